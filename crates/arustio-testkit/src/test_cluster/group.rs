@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use arustio_meta::namespace::limits::Limits;
 use arustio_meta::store::{MetadataStore as _, RaftRole};
 use arustio_server::{Engine, Role, Server, ServerConfig, data_dir};
 
@@ -52,13 +53,21 @@ impl TestCluster {
         self.servers.push(server);
     }
 
-    /// Starts all servers and waits until they take requests.
+    /// Starts all servers and waits until the group is at rest: they take requests, and each has heard
+    /// which rules the others know. They say that after they are ready, and it changes the membership.
     pub async fn start_all(&mut self) {
         for server in &mut self.servers {
             server.open().await.unwrap();
         }
         for server in &mut self.servers {
             server.ready().await.unwrap();
+        }
+        for server in &self.servers {
+            eventually(async || match server.metadata().membership().level {
+                Limits::NEWEST => Ok(()),
+                older => Err(format!("{} follows {older:?}", server.address())),
+            })
+            .await;
         }
     }
 
