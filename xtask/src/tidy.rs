@@ -46,7 +46,7 @@ impl fmt::Display for Finding {
 
 type Rule = fn(&[Source]) -> Vec<Finding>;
 
-const RULES: [Rule; 11] = [
+const RULES: [Rule; 12] = [
     files::headers,
     files::budgets,
     files::open_ends,
@@ -55,6 +55,7 @@ const RULES: [Rule; 11] = [
     files::unsafe_forbidden,
     files::nouns_stay_small,
     manifests::workspace_tables,
+    manifests::all_are_optimised,
     modules::no_circles,
     modules::one_type_of_a_name,
     promises::matched,

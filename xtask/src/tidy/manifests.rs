@@ -20,11 +20,30 @@ const OWN_LINTS: [&str; 5] = [
 /// No member: fuzzers need a compiler that the workspace does not.
 const OUTSIDE: &str = "proto/fuzz/Cargo.toml";
 
+/// What makes a build of the development profile as fast as a release.
+const OPTIMISED: &str = "xtask/optimised.toml";
+
 pub(super) fn workspace_tables(sources: &[Source]) -> Vec<Finding> {
     let manifests = sources
         .iter()
         .filter(|source| source.path.ends_with("/Cargo.toml") && source.path != OUTSIDE);
     manifests.flat_map(manifest).collect()
+}
+
+/// The development profile leaves our packages unoptimised, and installed programs come out of it: a
+/// package that [`OPTIMISED`] forgets would be installed and measured that way.
+pub(super) fn all_are_optimised(sources: &[Source]) -> Vec<Finding> {
+    let Some(levels) = sources.iter().find(|source| source.path == OPTIMISED) else {
+        return Vec::new();
+    };
+    let packages = sources.iter().filter_map(|source| {
+        let below = source.path.strip_prefix("crates/")?;
+        below.strip_suffix("/Cargo.toml")
+    });
+    packages
+        .filter(|package| !levels.text.contains(&format!("\n{package}.opt-level")))
+        .map(|package| Finding::new(levels, 1, format!("{package} has no `opt-level` here")))
+        .collect()
 }
 
 fn manifest(source: &Source) -> Vec<Finding> {

@@ -238,3 +238,15 @@ fn two_public_types_of_one_name_are_refused() {
     ];
     check(modules::one_type_of_a_name, &files, &[("b/src/lib.rs", 1)]);
 }
+
+#[test]
+fn no_package_is_installed_unoptimised() {
+    let files = [
+        ("xtask/optimised.toml", "[profile]\nnamed.opt-level = 3"),
+        ("crates/named/Cargo.toml", ""),
+        ("crates/forgotten/Cargo.toml", ""),
+    ];
+    let rule = manifests::all_are_optimised;
+    check(rule, &files[..2], &[]);
+    check(rule, &files, &[("xtask/optimised.toml", 1)]);
+}
