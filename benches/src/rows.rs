@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, bail};
+use arustio_testkit::processes::S3Choice;
 use clap::Args;
 
 use crate::report::Line;
@@ -43,6 +44,9 @@ pub(crate) struct Pace {
     /// row trees is measured with 0 and with 30
     #[arg(long, value_name = "MS")]
     pub(crate) store_delay: Option<u64>,
+    /// The store of rows trees and mount; at a distance it is always the built-in one
+    #[arg(long, value_enum, default_value = "minio")]
+    pub(crate) s3: S3Choice,
     /// MiB of the large file of row mount (otherwise 1,024); half as many are written
     #[arg(long, value_name = "MIB")]
     pub(crate) size: Option<u64>,

@@ -5,7 +5,9 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, Counted, Process, SECRET_KEY};
+use arustio_testkit::processes::{
+    self, ACCESS_KEY, ArustioCommand, Counted, Process, S3Choice, SECRET_KEY,
+};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;
@@ -23,7 +25,7 @@ pub(crate) struct Stage {
     bin_dir: PathBuf,
     endpoint: String,
     /// Where the S3 server tells what it has counted.
-    stats: String,
+    stats: Option<String>,
     cli: ArustioCommand,
     s3: Process,
     /// `None` while its data is looked at.
@@ -43,6 +45,10 @@ pub(crate) struct Watched {
     pub(crate) peak_rss: u64,
 }
 
+fn folder() -> std::io::Result<tempfile::TempDir> {
+    tempfile::Builder::new().prefix("arustio-bench-").tempdir()
+}
+
 impl Stage {
     /// Starts everything, with a store whose answers come so much later, and mounts the bucket.
     pub(crate) async fn start(
@@ -50,11 +56,29 @@ impl Stage {
         settings: &[(&str, &str)],
         store_delay: Duration,
     ) -> Result<Self> {
-        let folder = tempfile::Builder::new()
-            .prefix("arustio-bench-")
-            .tempdir()?;
         let (s3, Counted { endpoint, stats }) =
             processes::start_counted_s3(bin_dir, BUCKET, store_delay).await?;
+        Self::around((s3, endpoint, Some(stats)), folder()?, bin_dir, settings).await
+    }
+
+    /// The same for a comparison with other programs: at the store that is chosen, unless it is to be
+    /// at a distance, which only our own can play.
+    pub(crate) async fn for_contest(bin_dir: &Path, s3: S3Choice, delay: Duration) -> Result<Self> {
+        if !delay.is_zero() {
+            return Self::start(bin_dir, &[], delay).await;
+        }
+        let folder = folder()?;
+        let objects = folder.path().join("store");
+        let (s3, endpoint) = processes::start_s3(s3, bin_dir, &objects, BUCKET).await?;
+        Self::around((s3, endpoint, None), folder, bin_dir, &[]).await
+    }
+
+    async fn around(
+        (s3, endpoint, stats): (Process, String, Option<String>),
+        folder: tempfile::TempDir,
+        bin_dir: &Path,
+        settings: &[(&str, &str)],
+    ) -> Result<Self> {
         let data = folder.path().join("server");
         let (server, address) = processes::start_server_with(bin_dir, &data, settings).await?;
         let stage = Self {
@@ -185,7 +209,8 @@ impl Stage {
 
     /// Bytes of objects that the S3 server has sent so far.
     pub(crate) async fn store_bytes(&self) -> Result<f64> {
-        sent(&processes::stats(&self.stats).await?)
+        let stats = self.stats.as_ref().context("this store does not count")?;
+        sent(&processes::stats(stats).await?)
     }
 
     /// Runs a command and watches its output and memory.

@@ -192,6 +192,9 @@ pub(crate) struct Bench {
     /// Milliseconds before each answer of the store in rows 4, 5, 14, trees and mount
     #[arg(long, value_name = "MS")]
     store_delay: Option<u64>,
+    /// The store of rows trees and mount [default: minio]; at a distance it is the built-in one
+    #[arg(long, value_enum)]
+    s3: Option<S3>,
 }
 
 impl Bench {
@@ -206,6 +209,9 @@ impl Bench {
         }
         if self.json {
             flags.push("--json".into());
+        }
+        if let Some(s3) = self.s3 {
+            flags.extend(["--s3".into(), s3.name().into()]);
         }
         let numbers = [
             ("--rounds", self.rounds.map(|number| number.to_string())),

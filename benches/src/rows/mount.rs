@@ -91,7 +91,7 @@ pub(crate) async fn measure(bin_dir: &Path, pace: Pace) -> Result<Vec<Line>> {
     }
     let others = Mounter::others()?;
     let delay = Duration::from_millis(pace.store_delay.unwrap_or(0));
-    let stage = Stage::start(bin_dir, &[], delay).await?;
+    let stage = Stage::for_contest(bin_dir, pace.s3, delay).await?;
     let measured = contest(&stage, &others, pace).await;
     let stopped = stage.stop().await;
     let lines = measured?;

@@ -50,7 +50,7 @@ pub(crate) async fn measure(bin_dir: &Path, pace: Pace) -> Result<Vec<Line>> {
         .store_delay
         .map_or(DELAYS.to_vec(), |delay| vec![delay])
     {
-        let stage = Stage::start(bin_dir, &[], Duration::from_millis(delay)).await?;
+        let stage = Stage::for_contest(bin_dir, pace.s3, Duration::from_millis(delay)).await?;
         let measured = contest(&stage, &others, pace, delay).await;
         let stopped = stage.stop().await;
         lines.extend(measured?);
