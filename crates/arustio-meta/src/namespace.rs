@@ -5,11 +5,13 @@
 //! `apply` and `query` dispatch; every rule has a file of its own and is a function from
 //! the state and a command to changes and an outcome. `txn` gives typed access to the
 //! records, `resolve` walks paths, `dentry` keeps the positions that stale listings are
-//! measured against. `owed` knows what is announced and owed, and who has to wait.
+//! measured against. `owed` knows what is announced and owed, and who has to wait; `vacate` who need
+//! not wait for a tree that moves.
 //!
 //! # Invariants
 //! - A command is done whole or not at all; a refusal changes nothing but the session
-//!   that asked (one exception: a commit that lost its name also loses its intent).
+//!   that asked (two exceptions: a commit that lost its name also loses its intent, and whoever
+//!   has to wait for an object of a tree that moves has it moved ahead of its turn).
 //! - Every name leads to one inode, every inode but the root has one name, or lies in a
 //!   tree that was taken out and is being freed. [`Namespace::verify`] proves it.
 //! - A mutation of a key never passes an intent or effect of somebody else on it (P2).
@@ -45,6 +47,7 @@ mod state_hash;
 pub(crate) mod tree;
 pub(crate) mod txn;
 mod usage;
+mod vacate;
 mod verify;
 
 use std::path::Path;

@@ -100,6 +100,7 @@ fn attempt(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Read<Outcome>
             txn.rollback();
             Ok(*outcome)
         }
+        Err(CommandAbort::Prepared(outcome)) => Ok(*outcome),
         Err(CommandAbort::Fault(fault)) => Err(fault),
     }
 }

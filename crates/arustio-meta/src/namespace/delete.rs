@@ -15,7 +15,7 @@ use super::detached::Detached;
 use super::proof::Proofs;
 use super::resolve::{self, Missing, MountContext, Place};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, directory, inode, owed, permission, tree};
+use super::{dentry, inode, owed, permission, tree, vacate};
 
 /// What a caller of `delete` asks for.
 #[derive(Debug)]
@@ -37,7 +37,11 @@ pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, asked: &Delete<'_>) -> St
         if !asked.arustio_only {
             permission::writable(under, asked.path)?;
         }
-        owed::await_name(txn, ctx, under, asked.path)?;
+        // What is only forgotten has to be found again under its name, so its object has to arrive first.
+        match asked.arustio_only || (asked.recursive && place.dir().is_some()) {
+            true => owed::await_name(txn, ctx, under, asked.path)?,
+            false => vacate::await_name(txn, ctx, under, asked.path)?,
+        }
     }
     match (&place.inode.kind(), asked.recursive) {
         (arustio_types::meta::FileKind::File, _) => delete_file(txn, ctx, asked, &place),
@@ -54,8 +58,7 @@ pub(crate) fn absent(
     missing: &Missing,
     proofs: &[Proof],
 ) -> Step<Refusal> {
-    directory::prepare(txn, ctx, path, missing)?;
-    Proofs(proofs).absent(ctx, missing)?;
+    vacate::no_name(txn, ctx, path, missing, proofs)?;
     Ok(Refusal::on(
         ErrorKind::NotFound,
         path,
@@ -140,7 +143,7 @@ fn delete_empty(
     }
     let mut marker = None;
     if let Some(under) = &place.under {
-        owed::await_below(txn, ctx, under, asked.path)?;
+        vacate::empty_directory(txn, ctx, under, asked.path)?;
         if !asked.arustio_only {
             Proofs(asked.proofs).whole(ctx, asked.path)?;
             marker = inode::marker_of(dir, asked.path, under);

@@ -1,13 +1,14 @@
 //! Making directories, and the parents that something needs.
 
+use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{AttributeChange, Outcome, Proof, Refusal};
 use arustio_types::meta::effect::EffectKind;
 use arustio_types::{ErrorKind, FsPath, WriteId};
 
-use super::proof::{Proofs, first_missing};
+use super::proof::first_missing;
 use super::resolve::{self, Missing, MountContext, Place};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, inode, owed, permission, settings};
+use super::{dentry, inode, owed, settings, vacate};
 use crate::engine::record::{InodeRecord, Loaded};
 
 /// What a caller of `mkdir` asks for.
@@ -33,7 +34,7 @@ fn exists(txn: &Txn<'_>, ctx: &Context, asked: &Mkdir<'_>, place: &Place) -> Ste
     if let Some(under) = &place.under
         && !place.is_mount_point()
     {
-        owed::await_name(txn, ctx, under, asked.path)?;
+        vacate::await_name(txn, ctx, under, asked.path)?;
     }
     let taken = |message: &str| Refusal::on(ErrorKind::AlreadyExists, asked.path, message);
     if place.dir().is_none() {
@@ -46,13 +47,13 @@ fn exists(txn: &Txn<'_>, ctx: &Context, asked: &Mkdir<'_>, place: &Place) -> Ste
 }
 
 fn make(txn: &mut Txn<'_>, ctx: &Context, asked: &Mkdir<'_>, missing: &Missing) -> Step<Outcome> {
-    prepare(txn, ctx, asked.path, missing)?;
-    Proofs(asked.proofs).absent(ctx, missing)?;
+    let name = (asked.path, FileKind::Directory);
+    let loaded = vacate::new_name(txn, ctx, name, missing, asked.proofs)?;
     if !asked.parents {
         require_parent(asked.path, missing)?;
     }
     let count = missing.names.len();
-    let mut made_dirs = make_missing(txn, ctx, missing, count, &Loaded::Complete)?;
+    let mut made_dirs = make_missing(txn, ctx, missing, count, &loaded)?;
     if let Some(dir) = made_dirs.last_mut().filter(|_| ctx.limits.described) {
         inode::change_attributes(dir.inode.attributes_mut(), asked.attributes, asked.path)?;
         txn.put_inode(dir.id, &dir.inode);
@@ -97,21 +98,6 @@ fn made(
         status: inode::status(place, &conf, ctx.incarnation),
         effects,
     })
-}
-
-/// Stops where nothing may be made: below a read-only mount, or where something is owed
-/// on a name that is missing.
-pub(crate) fn prepare(txn: &Txn<'_>, ctx: &Context, path: &FsPath, missing: &Missing) -> Step<()> {
-    let Some(under) = &missing.dir.under else {
-        return Ok(());
-    };
-    permission::writable(under, path)?;
-    let mut at = missing.dir.path.clone();
-    for name in &missing.names {
-        at = resolve::path_in(&at, name)?;
-        owed::await_name(txn, ctx, under, &at)?;
-    }
-    Ok(())
 }
 
 /// Refuses when more than the last component is missing.

@@ -75,7 +75,7 @@ pub(crate) fn copy_settled(
 ) -> Step<Outcome> {
     let (effect, _) = ending(txn, ctx, id)?;
     let moving = moving(&effect)?;
-    set_source(txn, &moving, version)?;
+    set_source(txn, moving.inode, (&moving.new_path, &moving.to), version)?;
     owed::delete_effect(txn, &effect);
     let effect = Effect {
         kind: EffectKind::Delete {
@@ -90,33 +90,26 @@ pub(crate) fn copy_settled(
     Ok(Outcome::CopySettled(effect))
 }
 
-/// The record says where the object lies unless that is where whoever walks to it looks anyway,
-/// which is its old place as long as a directory above it is being moved (P3).
-fn set_source(txn: &mut Txn<'_>, moving: &Moving, version: &ObjectVersion) -> Step<()> {
-    let Some(mut inode) = txn.inode(moving.inode)? else {
+/// Records the object that an inode has now, under the key of its path.
+fn set_source(
+    txn: &mut Txn<'_>,
+    id: InodeId,
+    (path, key): (&FsPath, &UfsKey),
+    version: &ObjectVersion,
+) -> Step<()> {
+    let Some(mut inode) = txn.inode(id)? else {
         return Ok(());
     };
-    let under = match resolve::find(txn, &moving.new_path)? {
-        Found::Here(place) if place.id == moving.inode => place.under,
-        _ => None,
+    let key = match resolve::find(txn, path)? {
+        Found::Here(place) if place.id == id => place.key_to_record(path, key),
+        _ => Some(key.clone()),
     };
-    let explicit = |derived: Option<UfsKey>| {
-        let follows = derived.is_some_and(|derived| derived == moving.to);
-        (!follows).then(|| moving.to.clone())
-    };
+    let version = version.clone();
     match &mut inode {
-        InodeRecord::File(file) => {
-            file.key = explicit(under.map(|under| under.file_at(&moving.new_path)));
-            file.version = Some(version.clone());
-        }
-        InodeRecord::Dir(dir) => {
-            dir.marker = Some(Marker {
-                version: version.clone(),
-                key: explicit(under.map(|under| under.marker_at(&moving.new_path))),
-            });
-        }
+        InodeRecord::File(file) => (file.key, file.version) = (key, Some(version)),
+        InodeRecord::Dir(dir) => dir.marker = Some(Marker { version, key }),
     }
-    txn.put_inode(moving.inode, &inode);
+    txn.put_inode(id, &inode);
     Ok(())
 }
 
@@ -135,13 +128,8 @@ pub(crate) fn finish(
             dentry::touch(txn, ctx, &under, prefix)?;
         }
         EffectKind::PutMarker { key, dir, .. } => {
-            if let (Some(version), Some(InodeRecord::Dir(mut record))) = (marker, txn.inode(*dir)?)
-            {
-                record.marker = Some(Marker {
-                    version: version.clone(),
-                    key: None,
-                });
-                txn.put_inode(*dir, &InodeRecord::Dir(record));
+            if let (Some(version), Some(path)) = (marker, under.path_of(key)) {
+                set_source(txn, *dir, (&path, key), version)?;
             }
             dentry::touch(txn, ctx, &under, key)?;
         }
@@ -160,29 +148,23 @@ pub(crate) fn undo(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outco
     let moving = moving(&effect)?;
     owed::delete_effect(txn, &effect);
     match txn.inode(moving.inode)? {
-        Some(InodeRecord::File(_)) => return_file(txn, ctx, &under, &moving)?,
+        Some(InodeRecord::File(_)) => return_file(txn, ctx, &moving)?,
         Some(InodeRecord::Dir(_)) => return_marker(txn, ctx, &under, &moving)?,
         None => {}
     }
     cover(txn, ctx, &under, &moving)
 }
 
-fn return_file(
-    txn: &mut Txn<'_>,
-    ctx: &Context,
-    under: &MountContext,
-    moving: &Moving,
-) -> Step<()> {
+fn return_file(txn: &mut Txn<'_>, ctx: &Context, moving: &Moving) -> Step<()> {
     unlink_new(txn, ctx, moving)?;
     let Some(mut inode) = txn.inode(moving.inode)? else {
         return Ok(());
     };
+    let parent = directory::ensure_parent(txn, ctx, &moving.old_path)?;
     if let InodeRecord::File(file) = &mut inode {
-        let derived = under.file_key(&moving.old_path);
-        file.key = (moving.from != derived).then(|| moving.from.clone());
+        file.key = parent.key_to_record(&moving.old_path, &moving.from);
         file.version = Some(moving.version.clone());
     }
-    let parent = directory::ensure_parent(txn, ctx, &moving.old_path)?;
     let name = moving.old_path.name().unwrap_or_default();
     if txn.dentry(parent.id, name)?.is_some() {
         // Its key is covered by the effect, so nobody can have taken the name; if it

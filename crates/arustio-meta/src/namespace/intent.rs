@@ -3,17 +3,17 @@
 //! At most one intent lies on a key. The name appears, whole, with the commit; until
 //! then nothing of the write shows. A commit checks what the intent expected once more.
 
+use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{
     BeginWrite, CommitWrite, CreateMode, Outcome, Owed, Refusal, WriteGrant,
 };
 use arustio_types::meta::intent::Intent;
 use arustio_types::{BlockSize, ErrorKind, FsPath, InodeId, IntentId, ObjectVersion};
 
-use super::proof::Proofs;
 use super::resolve::{self, Found, Missing, MountContext, Place};
 use super::txn::{Context, Step, Txn};
-use super::{dentry, directory, inode, owed, permission, settings};
-use crate::engine::record::{FileRecord, InodeRecord, Loaded};
+use super::{dentry, directory, inode, owed, permission, settings, vacate};
+use crate::engine::record::{FileRecord, InodeRecord};
 
 /// Uploads that one intent remembers; a writer begins one, and one more after each
 /// request that got no answer.
@@ -66,7 +66,7 @@ fn outside(path: &FsPath) -> Refusal {
 
 /// A name that is there: the version that may be replaced.
 fn replaced(
-    txn: &Txn<'_>,
+    txn: &mut Txn<'_>,
     ctx: &Context,
     asked: &BeginWrite,
     place: &Place,
@@ -80,11 +80,12 @@ fn replaced(
         return Err(outside(path).into());
     };
     permission::writable(under, path)?;
-    owed::await_name(txn, ctx, under, path)?;
     if asked.mode == CreateMode::Exclusive {
+        vacate::await_name(txn, ctx, under, path)?;
         let message = "a file of this name exists; choose another name, or replace it (-f)";
         return Err(Refusal::on(ErrorKind::AlreadyExists, path, message).into());
     }
+    vacate::key(txn, ctx, under, path)?;
     Ok((under.clone(), file.version.clone()))
 }
 
@@ -99,13 +100,12 @@ fn created(
     let Some(under) = &missing.dir.under else {
         return Err(outside(path).into());
     };
-    directory::prepare(txn, ctx, path, missing)?;
-    Proofs(&asked.proofs).absent(ctx, missing)?;
+    let loaded = vacate::new_name(txn, ctx, (path, FileKind::File), missing, &asked.proofs)?;
     if !asked.parents {
         directory::require_parent(path, missing)?;
     }
     let parents = missing.names.len() - 1;
-    directory::make_missing(txn, ctx, missing, parents, &Loaded::Complete)?;
+    directory::make_missing(txn, ctx, missing, parents, &loaded)?;
     Ok(under.clone())
 }
 
@@ -196,7 +196,7 @@ fn publish(
             attributes = described;
         }
     }
-    let file = FileRecord {
+    let mut file = FileRecord {
         content: Some(intent.content),
         block_size: BlockSize::from_log2(intent.block_size_log2),
         target: asked.target.clone().filter(|_| ctx.limits.links),
@@ -207,6 +207,7 @@ fn publish(
         None => txn.next_inode()?,
     };
     let parent = directory::ensure_parent(txn, ctx, &intent.path)?;
+    file.key = parent.key_to_record(&intent.path, &intent.key);
     let name = intent.path.name().unwrap_or_default();
     dentry::link(txn, parent.id, name, id, &InodeRecord::File(file), ctx.at)?;
     Ok(())

@@ -44,6 +44,8 @@ pub struct Limits {
     pub described: bool,
     /// Paths may say how old names may be that mounted directories show. Else that is not kept.
     pub names_rest: bool,
+    /// Single names can be changed below both places of a tree that moves. Else they wait for the tree.
+    pub moves_give_way: bool,
 }
 
 impl Limits {
@@ -61,6 +63,7 @@ impl Limits {
         links: false,
         described: false,
         names_rest: false,
+        moves_give_way: false,
     };
 
     /// What they had by the second ones.
@@ -83,11 +86,17 @@ impl Limits {
         ..Self::THIRD
     };
 
-    /// What servers have.
-    pub const SERVER: Self = Self {
+    /// What they had by the fifth ones.
+    const FIFTH: Self = Self {
         described: true,
         names_rest: true,
         ..Self::FOURTH
+    };
+
+    /// What servers have.
+    pub const SERVER: Self = Self {
+        moves_give_way: true,
+        ..Self::FIFTH
     };
 
     /// What servers have by the rules of each level, the first one's first. A row is never changed.
@@ -96,6 +105,7 @@ impl Limits {
         Self::SECOND,
         Self::THIRD,
         Self::FOURTH,
+        Self::FIFTH,
         Self::SERVER,
     ];
 
@@ -116,6 +126,7 @@ impl Limits {
         links: true,
         described: true,
         names_rest: true,
+        moves_give_way: true,
     };
 }
 

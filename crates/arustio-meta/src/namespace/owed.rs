@@ -9,11 +9,11 @@ use std::time::Duration;
 use arustio_types::meta::command::{Outcome, Owed, PendingOn};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
-use arustio_types::{EffectId, FsPath, IntentId, MountId, SessionId};
+use arustio_types::{EffectId, FsPath, IntentId, MountId, SessionId, UfsKey};
 
 use super::resolve::MountContext;
 use super::session;
-use super::txn::{CommandAbort, Context, Read, Step, Txn};
+use super::txn::{Context, Read, Step, Txn};
 use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 use crate::mutation::Mutation;
@@ -107,19 +107,29 @@ pub(crate) fn on_name(txn: &Txn<'_>, under: &MountContext, path: &FsPath) -> Rea
             return Ok(Some(Owed::Effect(EffectId::new(id))));
         }
     }
-    tree_above(txn, mount, &keys[1])
+    tree_around(txn, under, path)
+}
+
+/// Whether an effect lies on exactly this key.
+pub(crate) fn has_effect(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<bool> {
+    let prefix = key::owed_exactly_on(mount, key.as_str());
+    Ok(first(txn, Family::Effects, &prefix)?.is_some())
 }
 
 /// Whether a name of a directory may have to be left alone: something lies below it, or
 /// it is part of a tree that is removed or moved.
 pub(crate) fn guards(txn: &Txn<'_>, under: &MountContext, dir: &FsPath) -> Read<bool> {
-    let prefix = under.dir_key(dir);
-    let above = tree_above(txn, under.id(), prefix.as_str())?;
-    Ok(above.is_some() || below(txn, under, dir)?.is_some())
+    Ok(tree_around(txn, under, dir)?.is_some() || below(txn, under, dir)?.is_some())
 }
 
-/// The removal or move of a tree that `key` lies in.
-fn tree_above(txn: &Txn<'_>, mount: MountId, key: &str) -> Read<Option<Owed>> {
+/// The removal or move of a tree that a path lies in, or is the top of.
+pub(crate) fn tree_around(
+    txn: &Txn<'_>,
+    under: &MountContext,
+    path: &FsPath,
+) -> Read<Option<Owed>> {
+    let key = under.dir_key(path);
+    let (mount, key) = (under.id(), key.as_str());
     for (at, _) in key.match_indices('/') {
         let prefix = key::tree_exactly_on(mount, &key[..=at]);
         if let Some(id) = first(txn, Family::Effects, &prefix)? {
@@ -147,12 +157,26 @@ pub(crate) fn below(txn: &Txn<'_>, under: &MountContext, dir: &FsPath) -> Read<O
     Ok(None)
 }
 
+/// The first effects of single objects below a prefix.
+pub(crate) fn effects_below(
+    txn: &Txn<'_>,
+    mount: MountId,
+    prefix: &UfsKey,
+    limit: usize,
+) -> Read<Vec<Effect>> {
+    let index = key::owed_below(mount, prefix.as_str());
+    let found = txn.keys(Family::Effects, &index, limit)?;
+    let ids = found.iter().filter_map(|at| key::last_number(at));
+    ids.filter_map(|id| txn.effect(EffectId::new(id)).transpose())
+        .collect()
+}
+
 fn first(txn: &Txn<'_>, family: Family, prefix: &[u8]) -> Read<Option<u64>> {
     let keys = txn.keys(family, prefix, 1)?;
     Ok(keys.first().and_then(|found| key::last_number(found)))
 }
 
-/// Stops a command on a name on which something is owed or announced.
+/// Stops a command on a name on which something is owed or announced, a tree around it included.
 pub(crate) fn await_name(
     txn: &Txn<'_>,
     ctx: &Context,
@@ -160,7 +184,7 @@ pub(crate) fn await_name(
     path: &FsPath,
 ) -> Step<()> {
     match on_name(txn, under, path)? {
-        Some(owed) => Err(pending(txn, ctx, owed)?),
+        Some(owed) => Err(pending(txn, ctx, owed)?.into()),
         None => Ok(()),
     }
 }
@@ -173,13 +197,13 @@ pub(crate) fn await_below(
     dir: &FsPath,
 ) -> Step<()> {
     match below(txn, under, dir)? {
-        Some(owed) => Err(pending(txn, ctx, owed)?),
+        Some(owed) => Err(pending(txn, ctx, owed)?.into()),
         None => Ok(()),
     }
 }
 
 /// The answer to a command that has to wait.
-fn pending(txn: &Txn<'_>, ctx: &Context, owed: Owed) -> Read<CommandAbort> {
+pub(crate) fn pending(txn: &Txn<'_>, ctx: &Context, owed: Owed) -> Read<Outcome> {
     let missing = || StateMachineError::Corrupt {
         what: "the index of intents and effects",
         detail: format!("{owed:?} lies on a key and has no record"),
@@ -204,8 +228,7 @@ fn pending(txn: &Txn<'_>, ctx: &Context, owed: Owed) -> Read<CommandAbort> {
         what,
         owed,
         claimable_in: Duration::from_millis(wait),
-    })
-    .into())
+    }))
 }
 
 /// The path that people know an effect by.
@@ -244,7 +267,7 @@ pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, owed: Owed) -> Step<Outcom
         Owed::Intent(id) => {
             let mut intent = txn.intent(id)?.ok_or(Outcome::Superseded)?;
             if wait_for(txn, ctx, intent.holder, intent.unanswered_until)? > 0 {
-                return Err(pending(txn, ctx, owed)?);
+                return Err(pending(txn, ctx, owed)?.into());
             }
             intent.holder = ctx.session;
             put_intent(txn, &intent);
@@ -253,7 +276,7 @@ pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, owed: Owed) -> Step<Outcom
         Owed::Effect(id) => {
             let mut effect = txn.effect(id)?.ok_or(Outcome::Superseded)?;
             if wait_for(txn, ctx, effect.executor, effect.unanswered_until)? > 0 {
-                return Err(pending(txn, ctx, owed)?);
+                return Err(pending(txn, ctx, owed)?.into());
             }
             effect.executor = ctx.session;
             put_effect(txn, &effect);

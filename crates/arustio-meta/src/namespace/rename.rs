@@ -9,6 +9,7 @@
 
 mod large;
 
+use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{Outcome, Proof, Refusal};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, WriteId};
@@ -17,10 +18,10 @@ use super::proof::Proofs;
 use super::resolve::{self, Missing, MountContext, Place};
 use super::tree::Node;
 use super::txn::{Context, Read, Step, Txn};
-use super::{delete, dentry, directory, inode, owed, permission, tree};
+use super::{delete, dentry, directory, inode, owed, permission, tree, vacate};
 use crate::engine::record::{InodeRecord, Loaded, Marker};
 
-pub(crate) use large::expand;
+pub(crate) use large::{expand, move_early};
 
 /// What a caller of `rename` asks for.
 #[derive(Debug)]
@@ -60,10 +61,14 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>) -> St
     }
     if let Some(under) = &source.under {
         permission::writable(under, asked.from)?;
-        owed::await_name(txn, ctx, under, asked.from)?;
+        match source.dir() {
+            Some(_) => owed::await_name(txn, ctx, under, asked.from)?,
+            None => vacate::await_name(txn, ctx, under, asked.from)?,
+        }
     }
     let target = target(txn, ctx, asked, &source)?;
     if let (Some(under), Some(_)) = (&source.under, source.dir()) {
+        owed::await_name(txn, ctx, under, asked.to)?;
         owed::await_below(txn, ctx, under, asked.from)?;
         owed::await_below(txn, ctx, under, asked.to)?;
     }
@@ -74,7 +79,7 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>) -> St
     Ok(Outcome::Renamed { effects })
 }
 
-fn target(txn: &Txn<'_>, ctx: &Context, asked: &Rename<'_>, source: &Place) -> Step<Target> {
+fn target(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>, source: &Place) -> Step<Target> {
     match resolve::lookup(txn, asked.to)? {
         Ok(place) => {
             if place.is_mount_point() || place.path.is_root() {
@@ -104,7 +109,7 @@ fn same_mount(asked: &Rename<'_>, source: &Place, target: Option<&MountContext>)
 }
 
 fn existing(
-    txn: &Txn<'_>,
+    txn: &mut Txn<'_>,
     ctx: &Context,
     asked: &Rename<'_>,
     source: &Place,
@@ -112,7 +117,7 @@ fn existing(
 ) -> Step<Target> {
     let refuse = |kind, message: &str| Refusal::on(kind, asked.to, message);
     if let Some(under) = &place.under {
-        owed::await_name(txn, ctx, under, asked.to)?;
+        vacate::await_name(txn, ctx, under, asked.to)?;
     }
     if place.dir().is_some() {
         let message = "a directory of this name exists; name a path inside it, or remove it first";
@@ -130,6 +135,9 @@ fn existing(
         let message = "a file of this name exists; choose another name or replace it (--force)";
         return Err(refuse(ErrorKind::AlreadyExists, message).into());
     }
+    if let Some(under) = &place.under {
+        vacate::key(txn, ctx, under, asked.to)?;
+    }
     match place.parent {
         Some(parent) => Ok(Target {
             parent,
@@ -139,9 +147,9 @@ fn existing(
     }
 }
 
-fn fresh(txn: &Txn<'_>, ctx: &Context, asked: &Rename<'_>, missing: &Missing) -> Step<Target> {
-    directory::prepare(txn, ctx, asked.to, missing)?;
-    Proofs(asked.proofs).absent(ctx, missing)?;
+fn fresh(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>, missing: &Missing) -> Step<Target> {
+    // A directory that brings objects along needs its prefix to itself, as a file does.
+    vacate::new_name(txn, ctx, (asked.to, FileKind::File), missing, asked.proofs)?;
     directory::require_parent(asked.to, missing)?;
     Ok(Target {
         parent: missing.dir.id,
@@ -164,6 +172,10 @@ fn move_file(
         file.content = inode::content_of(file, asked.from, under, ctx.incarnation);
         file.key = Some(object.key.clone());
         let replaced = target.replaced.as_ref().and_then(Place::file);
+        // If the move is undone, the name returns to its object, which may not have followed its tree.
+        let home = under
+            .path_of(&object.key)
+            .filter(|_| ctx.limits.moves_give_way);
         let kind = EffectKind::Rename {
             from: object.key,
             version: object.version,
@@ -171,7 +183,7 @@ fn move_file(
             expected: replaced.and_then(|file| file.version.clone()),
             write_id: asked.write_id,
             inode: source.id,
-            old_path: asked.from.clone(),
+            old_path: home.unwrap_or_else(|| asked.from.clone()),
             new_path: asked.to.clone(),
         };
         moved = Some((under.id(), kind));
@@ -363,6 +375,10 @@ fn detach_source(
     let Some(source) = source else {
         return Ok(None);
     };
+    // It was made at the new place, or moved ahead of its turn.
+    if ctx.limits.moves_give_way && (source.key == to || owed::has_effect(txn, under.id(), &to)?) {
+        return Ok(None);
+    }
     txn.put_inode(place.id, &inode);
     let write_id = WriteId::new(tree.write_id.get().wrapping_add(number.into()));
     Ok(Some(EffectKind::Rename {

@@ -44,6 +44,11 @@ impl MountContext {
         self.entry.id
     }
 
+    /// Whether its store has directories that exist by themselves, and go only when they are empty.
+    pub(crate) fn directories_are_real(&self) -> bool {
+        self.entry.spec.uri.starts_with("file:")
+    }
+
     /// Takes note of a directory on the way whose objects lie elsewhere.
     fn passing(&mut self, dir: &FsPath, origin: Option<&UfsKey>) {
         if let Some(prefix) = origin {
@@ -139,6 +144,20 @@ impl Place {
             InodeRecord::File(file) => Some(file),
             InodeRecord::Dir(_) => None,
         }
+    }
+
+    /// What the record of a path at or below this place has to say of the key of its object: nothing, if
+    /// that is where whoever walks to it looks anyway. He looks at the old place as long as a directory
+    /// above it is being moved (P3).
+    pub(crate) fn key_to_record(&self, path: &FsPath, key: &UfsKey) -> Option<UfsKey> {
+        let derived = self
+            .under
+            .as_ref()
+            .map(|under| match key.as_str().ends_with('/') {
+                true => under.marker_at(path),
+                false => under.file_at(path),
+            });
+        (derived.as_ref() != Some(key)).then(|| key.clone())
     }
 
     pub(crate) fn is_mount_point(&self) -> bool {

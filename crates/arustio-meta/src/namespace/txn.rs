@@ -24,6 +24,8 @@ use crate::namespace::limits::Limits;
 pub(crate) enum CommandAbort {
     /// With an answer to the caller.
     Answer(Box<Outcome>),
+    /// The same, but what it has recorded stays: the caller sees to that, and repeats the command.
+    Prepared(Box<Outcome>),
     /// Because this replica cannot go on.
     Fault(StateMachineError),
 }

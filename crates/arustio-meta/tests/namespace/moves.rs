@@ -19,6 +19,8 @@ struct House {
     /// Identities by key.
     objects: BTreeMap<String, String>,
     written: u32,
+    /// The version that a version is a copy of.
+    copied_from: BTreeMap<String, String>,
     /// Effects as they were told: their name, and what they are.
     owed: BTreeMap<String, String>,
 }
@@ -30,6 +32,7 @@ impl House {
             world: World::with(limits),
             objects: BTreeMap::new(),
             written: 0,
+            copied_from: BTreeMap::new(),
             owed: BTreeMap::new(),
         };
         house.world.run("c1 mount /data mem://b");
@@ -86,7 +89,10 @@ impl House {
             from = reached.trim_matches('"').to_owned();
         }
         for name in names.keys().filter_map(|name| name.strip_suffix('/')) {
-            self.look(&format!("{dir}/{name}"));
+            let below = format!("{dir}/{name}");
+            if self.world.run(&format!("stat {below}")).starts_with("dir") {
+                self.look(&below);
+            }
         }
     }
 
@@ -95,6 +101,7 @@ impl House {
         let told = self.world.run(line);
         for effect in told.lines() {
             let effect = effect.trim_start().trim_start_matches("settled; now ");
+            let effect = effect.trim_start_matches("claimed ");
             if let Some((id, what)) = effect.split_once(' ')
                 && id
                     .strip_prefix('e')
@@ -106,10 +113,77 @@ impl House {
         told
     }
 
+    /// Runs a line as a client does: it finishes what it is told to wait for, which is never a tree.
+    fn insist(&mut self, line: &str) -> String {
+        loop {
+            let told = self.run(line);
+            let Some(pending) = told.strip_prefix("pending ") else {
+                return told;
+            };
+            let (id, _) = pending.split_once(' ').unwrap();
+            self.run(&format!("c1 claim {id}"));
+            assert!(!self.owed[id].contains("tree"), "{line}: {told}");
+            self.carry_out(id);
+        }
+    }
+
+    /// What a look proves of a path: those names on the way of which the store has nothing.
+    fn proofs(&self, key: &str) -> String {
+        let ends = key.match_indices('/').map(|(at, _)| at).chain([key.len()]);
+        let is_free = |name: &&str| {
+            let below = format!("{name}/");
+            !self.objects.keys().any(|key| key.starts_with(&below))
+        };
+        let free = ends.map(|end| &key[..end]).filter(is_free);
+        free.flat_map(|name| [" proof=/data/", name]).collect()
+    }
+
+    /// Makes the directories above a key.
+    fn make_parents(&mut self, key: &str) {
+        let (dir, _) = key.rsplit_once('/').unwrap();
+        // What is finished on the way may leave a prefix empty, which a second look then proves.
+        let made = (0..2).any(|_| {
+            let line = format!("c1 mkdir /data/{dir} parents exist_ok{}", self.proofs(dir));
+            self.insist(&line).starts_with("made")
+        });
+        assert!(made, "{dir}");
+    }
+
+    /// Makes or replaces a file, under the conditions of a store.
+    fn write(&mut self, key: &str) -> String {
+        self.make_parents(key);
+        let told = self.insist(&format!("c1 begin /data/{key}{}", self.proofs(key)));
+        let words: Vec<&str> = told.split(' ').collect();
+        let there = self.objects.get(key).map(String::as_str);
+        assert_eq!(words[5].strip_prefix('@'), there, "{told}");
+        let version = self.put(key);
+        self.run(&format!("c1 commit {} v={version}", words[1]));
+        version
+    }
+
+    /// The bytes of all files by their paths, each named by the version that had them first.
+    fn files(&self) -> BTreeMap<String, String> {
+        let files = self.sources("/data").into_iter().filter(|(_, dir, _)| !dir);
+        let bytes = |(path, _, source): (FsPath, bool, Source)| {
+            let mut version = source.version.identity.as_str();
+            while let Some(original) = self.copied_from.get(version) {
+                version = original;
+            }
+            (
+                path.as_str()["/data/".len()..].to_owned(),
+                version.to_owned(),
+            )
+        };
+        files.map(bytes).collect()
+    }
+
     /// Carries one effect out.
     fn settle(&mut self, which: Index) {
         let ids: Vec<String> = self.owed.keys().cloned().collect();
-        let id = which.get(&ids);
+        self.carry_out(which.get::<String>(&ids));
+    }
+
+    fn carry_out(&mut self, id: &str) {
         let what = self.owed.remove(id).unwrap();
         let words: Vec<&str> = what.split(' ').collect();
         let object = |text: &str| {
@@ -122,6 +196,7 @@ impl House {
                 assert_eq!(self.objects.get(&from), Some(&version), "{what}");
                 let copy = self.put(words[3]);
                 self.run(&format!("c1 settle {id} v={copy}"));
+                self.copied_from.insert(copy, version);
             }
             "delete" => {
                 let (key, version) = object(words[1]);
@@ -219,6 +294,27 @@ fn limits() -> impl Strategy<Value = Limits> {
     prop::sample::select(vec![Limits::TINY, Limits::SERVER])
 }
 
+/// What happens while a tree moves.
+#[derive(Debug, Clone)]
+enum Meanwhile {
+    Write(String),
+    Remove(Index),
+    Move(Index, String),
+    Settle(Index),
+    Look,
+}
+
+fn meanwhile() -> impl Strategy<Value = Meanwhile> {
+    let key = || "[de]/(f0|f4|s/f1|s/deep/f2|bare/f3|s/new|new/f)";
+    prop_oneof![
+        2 => key().prop_map(Meanwhile::Write),
+        1 => any::<Index>().prop_map(Meanwhile::Remove),
+        2 => (any::<Index>(), key()).prop_map(|(from, to)| Meanwhile::Move(from, to)),
+        5 => any::<Index>().prop_map(Meanwhile::Settle),
+        1 => Just(Meanwhile::Look),
+    ]
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 64, ..ProptestConfig::default() })]
 
@@ -249,6 +345,45 @@ proptest! {
         let before = house.sources("/data");
         house.look("/data");
         prop_assert_eq!(house.sources("/data"), before);
+    }
+
+    #[test]
+    fn p2_files_below_both_places_change_without_waiting_for_the_tree(
+        limits in limits(),
+        steps in prop::collection::vec(meanwhile(), 0..40),
+        last in any::<Index>(),
+    ) {
+        let mut house = House::new(limits, 8);
+        house.run("c1 mv /data/d /data/e proof=/data/e proof=/data/d");
+        let mut files = house.files();
+        for step in steps {
+            let names: Vec<String> = files.keys().cloned().collect();
+            match step {
+                Meanwhile::Write(key) => drop(files.insert(key.clone(), house.write(&key))),
+                Meanwhile::Remove(which) if names.len() > 1 => {
+                    house.insist(&format!("c1 rm /data/{}", which.get(&names)));
+                    files.remove(which.get(&names));
+                }
+                Meanwhile::Move(which, to) => {
+                    house.make_parents(&to);
+                    let (from, proofs) = (which.get(&names), house.proofs(&to));
+                    house.insist(&format!("c1 mv /data/{from} /data/{to} replace{proofs}"));
+                    let bytes = files.remove(from).unwrap();
+                    files.insert(to, bytes);
+                }
+                Meanwhile::Settle(which) if !house.owed.is_empty() => house.settle(which),
+                Meanwhile::Look => house.look("/data"),
+                Meanwhile::Remove(_) | Meanwhile::Settle(_) => {}
+            }
+            house.check(files.len() - 1);
+            prop_assert_eq!(&house.files(), &files);
+        }
+        while !house.owed.is_empty() {
+            house.settle(last);
+        }
+        house.check_at_rest();
+        house.look("/data");
+        prop_assert_eq!(house.files(), files);
     }
 
     #[test]

@@ -404,8 +404,9 @@ fn n4_a_large_directory_moves_at_once_and_its_objects_follow_step_by_step() {
     }
     assert!(world.status(&path("/data/d")).is_none());
     for line in [
-        "c2 begin /data/e/left/new proof=/data/e/left/new",
-        "c2 mkdir /data/d",
+        "c2 rm /data/e/left r proof=/data/e/left",
+        "c2 mv /data/e/left /data/x proof=/data/x",
+        "c2 begin /data/d proof=/data/d",
     ] {
         let answer = world.run(line);
         assert!(answer.contains("pending"), "{line}: {answer}");

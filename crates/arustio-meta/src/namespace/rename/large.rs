@@ -7,12 +7,14 @@
 //!            own, as the objects of a small directory do at once; the last ends the tree
 //! ```
 //!
-//! As long as the effect lies on both prefixes nothing below can change but by it, so the
-//! walk goes on behind the last name that was reached, whoever the executor is.
+//! The walk goes on behind the last name that was reached, whoever the executor is. Names come and go
+//! meanwhile ([`vacate`](crate::namespace::vacate)), but none comes whose object the walk would have to move.
 
-use arustio_types::meta::command::{Outcome, Refusal};
+use std::time::Duration;
+
+use arustio_types::meta::command::{Outcome, Owed, PendingOn, Refusal};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
-use arustio_types::{EffectId, ErrorKind, FsPath};
+use arustio_types::{EffectId, ErrorKind, FsPath, SessionId};
 
 use super::{Proofs, Rename, Tree, detach_source, owe_all, place_of};
 use crate::engine::record::InodeRecord;
@@ -20,6 +22,9 @@ use crate::namespace::resolve::{MountContext, Place};
 use crate::namespace::tree::{self, Node};
 use crate::namespace::txn::{Context, Read, Step, Txn};
 use crate::namespace::{dentry, directory, owed};
+
+/// No rename on a local disk takes so long while somebody sees to it.
+const STUCK_AFTER_MILLIS: u64 = 20_000;
 
 /// Lets a directory find its objects where they are, and owes their move. That everything
 /// below is loaded is taken at the word of a caller who has just looked at it.
@@ -73,6 +78,33 @@ pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Out
     Ok(Outcome::Renamed { effects })
 }
 
+/// Gives one name of a tree that moves its effect ahead of the walk, unless it needs none. The effect
+/// belongs to nobody: whoever needs it done takes it at once.
+pub(crate) fn move_early(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    mut tree: Effect,
+    place: Place,
+) -> Step<Option<EffectId>> {
+    let mut moving = moving(&tree)?;
+    let under = owed::mount_of(txn, tree.mount)?;
+    let relative = place.path.relative_to(&moving.new_path).unwrap_or_default();
+    let Ok(path) = moving.old_path.join_relative(relative) else {
+        return Ok(None);
+    };
+    let old = Place { path, ..place };
+    let Some(kind) = detach_source(txn, ctx, &tree_of(&moving, &under), old, moving.moved)? else {
+        return Ok(None);
+    };
+    moving.moved += 1;
+    tree.kind = EffectKind::RenameTree(moving);
+    owed::put_effect(txn, &tree);
+    let mut effect = owed::new_effect(txn, ctx, under.id(), kind)?;
+    effect.executor = SessionId::new(0);
+    owed::put_effect(txn, &effect);
+    Ok(Some(effect.id))
+}
+
 fn moving(effect: &Effect) -> Step<TreeRename> {
     match &effect.kind {
         EffectKind::RenameTree(moving) => Ok(moving.clone()),
@@ -104,19 +136,46 @@ fn step(
         moving.after = Some(node.relative.clone());
         let old = moving.old_path.join_relative(&node.relative);
         let new = moving.new_path.join_relative(&node.relative);
-        let (Ok(old), Ok(_)) = (old, new) else {
+        if new.is_err() {
             leave(txn, ctx, &node)?;
             continue;
-        };
+        }
+        // A name that is too long for the old place was made at the new one.
+        let Ok(old) = old else { continue };
         let place = place_of(txn, node, old, Some(under.clone()))?;
         let tree = tree_of(moving, under);
         let Some(one) = detach_source(txn, ctx, &tree, place, moving.moved)? else {
             continue;
         };
+        await_emptied(txn, ctx, under, &one)?;
         moves.push(one);
         moving.moved += 1;
     }
     Ok(owe_all(txn, ctx, under.id(), moves)?)
+}
+
+/// A real directory would stay behind if it were moved while somebody else still takes a file out of it.
+/// That takes a moment; what has been there for longer is stuck, and holds nothing up.
+fn await_emptied(txn: &Txn<'_>, ctx: &Context, under: &MountContext, one: &EffectKind) -> Step<()> {
+    if ctx.limits.moves_give_way
+        && under.directories_are_real()
+        && let EffectKind::Rename { from, .. } = one
+        && from.as_str().ends_with('/')
+    {
+        for other in owed::effects_below(txn, under.id(), from, 2 * ctx.limits.moved_in_a_step)? {
+            let is_recent = ctx.time < other.recorded_time.saturating_add(STUCK_AFTER_MILLIS);
+            if other.recorded_at < ctx.at && other.last_error.is_none() && is_recent {
+                let pending = PendingOn {
+                    on: from.to_string(),
+                    what: "a file that leaves the directory".to_owned(),
+                    owed: Owed::Effect(other.id),
+                    claimable_in: Duration::ZERO,
+                };
+                return Err(Outcome::Pending(pending).into());
+            }
+        }
+    }
+    Ok(())
 }
 
 /// A name whose path would be too long where it is now stays where its object is: it goes
@@ -158,5 +217,8 @@ fn end(
     }
     let tree = tree_of(moving, under);
     let own = detach_source(txn, ctx, &tree, at(&moving.old_path), moving.moved)?;
+    if let Some(own) = &own {
+        await_emptied(txn, ctx, under, own)?;
+    }
     Ok(owe_all(txn, ctx, under.id(), own.into_iter().collect())?)
 }
