@@ -37,6 +37,9 @@ pub struct Global {
     /// Metadata servers, `host:port`, separated by commas [default: 127.0.0.1:7411]
     #[arg(long, global = true, env = "ARUSTIO_SERVER", value_delimiter = ',')]
     pub server: Vec<String>,
+    /// What `-o token=@FILE` of a mounted directory has named
+    #[arg(skip)]
+    pub token_file: Option<PathBuf>,
     /// Configuration file [default: $XDG_CONFIG_HOME/arustio/config.toml]
     #[arg(long, global = true, env = "ARUSTIO_CONFIG")]
     pub config: Option<PathBuf>,

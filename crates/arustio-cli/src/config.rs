@@ -23,6 +23,7 @@ pub(crate) fn load(global: &Global) -> Result<ClientConfig, FsError> {
     if !global.server.is_empty() {
         config.addresses = global.server.clone();
     }
+    config.token_file = global.token_file.clone().or(config.token_file);
     for address in &config.addresses {
         check_address(address)?;
     }

@@ -299,6 +299,7 @@ fn block_nodes(
     let buffers = BufferPool::default();
     let framed = FramedBlocks::new(cluster)
         .reporting(epoch)
+        .showing(config.token_file.clone())
         .receiving_into(buffers.clone());
     let local = config.local.enabled && config.read.verify != Verify::Always;
     match system.filter(|_| local) {

@@ -4,6 +4,7 @@
 //! hide in here; the builder takes them.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_types::ByteSize;
@@ -22,6 +23,9 @@ const LONGEST_LATE: Duration = Duration::from_secs(15 * 60);
 pub struct ClientConfig {
     /// Metadata servers of one cluster, `host:port`; those that run find the others.
     pub addresses: Vec<String>,
+    /// The file with the token of a server on this machine, where that is not found by itself: the server
+    /// is another user's, or its port is forwarded. It is read for each connection.
+    pub token_file: Option<PathBuf>,
     /// How long a connection may take before the server counts as not running.
     #[serde(with = "arustio_types::unit::duration")]
     pub connect_timeout: Duration,
@@ -240,6 +244,7 @@ impl Default for ClientConfig {
     fn default() -> Self {
         Self {
             addresses: vec!["127.0.0.1:7411".to_owned()],
+            token_file: None,
             connect_timeout: Duration::from_millis(2500),
             request_timeout: Duration::from_secs(30),
             session_ttl: Duration::from_secs(60),

@@ -8,6 +8,7 @@
 //! And a server on this machine is shown its [token](crate::token) with every request.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -31,8 +32,8 @@ pub struct Channel {
     token: Option<Arc<Token>>,
 }
 
-fn token_of(endpoint: &Endpoint) -> Option<Arc<Token>> {
-    Token::of(endpoint.uri().authority()?.as_str())
+fn token_of(endpoint: &Endpoint, named: Option<&Path>) -> Option<Arc<Token>> {
+    Token::of(endpoint.uri().authority()?.as_str(), named)
 }
 
 impl Service<Request<Body>> for Channel {
@@ -53,8 +54,8 @@ impl Service<Request<Body>> for Channel {
 }
 
 /// A connection that is made when it is first used, and again after it was lost.
-pub(crate) fn channel(endpoint: &Endpoint) -> Channel {
-    let token = token_of(endpoint);
+pub(crate) fn channel(endpoint: &Endpoint, token_file: Option<&Path>) -> Channel {
+    let token = token_of(endpoint, token_file);
     let connector = token.clone();
     let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
     let inner = endpoint.connect_with_connector_lazy(connector);
@@ -67,7 +68,7 @@ pub(crate) fn channel(endpoint: &Endpoint) -> Channel {
 ///
 /// Why it could not be made; nothing was sent.
 pub async fn channel_now(endpoint: &Endpoint) -> Result<Channel, Error> {
-    let token = token_of(endpoint);
+    let token = token_of(endpoint, None);
     let connector = token.clone();
     let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
     let inner = endpoint.connect_with_connector(connector).await?;

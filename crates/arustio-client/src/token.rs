@@ -70,6 +70,8 @@ pub fn file_name(address: SocketAddr) -> String {
 #[derive(Debug)]
 pub(crate) struct Token {
     files: Vec<PathBuf>,
+    /// The file that the user has named instead of those.
+    named: Option<PathBuf>,
     shown: Mutex<Shown>,
 }
 
@@ -89,24 +91,25 @@ struct Version {
 
 impl Token {
     /// `None` for a server on another machine.
-    pub(crate) fn of(address: &str) -> Option<Arc<Self>> {
+    pub(crate) fn of(address: &str, named: Option<&Path>) -> Option<Arc<Self>> {
         let shared = PathBuf::from(SHARED);
         let folders = own_folders().iter().chain([&shared]);
-        Self::within(folders, address)
+        let found = Self::within(folders, address)?;
+        let named = named.map(Path::to_owned);
+        Some(Arc::new(Self { named, ..found }))
     }
 
     fn within<'a>(
         folders: impl Iterator<Item = &'a PathBuf> + Clone,
         address: &str,
-    ) -> Option<Arc<Self>> {
+    ) -> Option<Self> {
         let names: Vec<String> = on_this_machine(address).map(file_name).collect();
         let files = |name| folders.clone().map(move |folder| folder.join(name));
         let files: Vec<PathBuf> = names.iter().flat_map(files).collect();
-        (!files.is_empty()).then(|| {
-            Arc::new(Self {
-                files,
-                shown: Mutex::default(),
-            })
+        (!files.is_empty()).then(|| Self {
+            files,
+            named: None,
+            shown: Mutex::default(),
         })
     }
 
@@ -134,16 +137,9 @@ impl Token {
     }
 
     fn read(&self) -> Option<HeaderValue> {
-        let user = rustix::process::geteuid().as_raw();
-        // A server that was killed leaves its file, so the newest counts.
-        let found = self.files.iter().filter_map(|file| {
-            // What a stranger has laid there is his own, or a link to something of ours.
-            let found = fs::symlink_metadata(file).ok()?;
-            let trusted = found.is_file() && (found.uid() == user || file.starts_with(SHARED));
-            trusted.then(|| (Version::of(&found), found.len(), file))
-        });
-        let (_, length, file) = found.max()?;
-        if length > LONGEST || !file.starts_with(SHARED) && check_folder(file.parent()?).is_err() {
+        let file = self.named.as_ref().or_else(|| self.find())?;
+        let found = fs::metadata(file).ok()?;
+        if !found.is_file() || found.len() > LONGEST {
             return None;
         }
         let text = fs::read(file).ok()?;
@@ -152,11 +148,24 @@ impl Token {
         token.set_sensitive(true);
         Some(token)
     }
+
+    fn find(&self) -> Option<&PathBuf> {
+        let user = rustix::process::geteuid().as_raw();
+        // A server that was killed leaves its file, so the newest counts.
+        let found = self.files.iter().filter_map(|file| {
+            // What a stranger has laid there is his own, or a link to something of ours.
+            let found = fs::symlink_metadata(file).ok()?;
+            let trusted = found.is_file() && (found.uid() == user || file.starts_with(SHARED));
+            trusted.then(|| (Version::of(&found), file))
+        });
+        let (_, file) = found.max()?;
+        (file.starts_with(SHARED) || check_folder(file.parent()?).is_ok()).then_some(file)
+    }
 }
 
 /// What a server at this address is shown without gRPC; empty where there is no token.
-pub(crate) fn bytes(address: &str) -> Vec<u8> {
-    let header = Token::of(address).and_then(|token| token.header());
+pub(crate) fn bytes(address: &str, named: Option<&Path>) -> Vec<u8> {
+    let header = Token::of(address, named).and_then(|token| token.header());
     let header = header.as_ref().map_or(&[][..], HeaderValue::as_bytes);
     header.strip_prefix(BEARER).unwrap_or_default().to_vec()
 }
@@ -200,7 +209,10 @@ mod tests {
         assert_eq!(found("[::ffff:127.0.0.1]:1"), ["127.0.0.1:1.token"]);
         assert_eq!(found("LocalHost:1"), ["127.0.0.1:1.token", "[::1]:1.token"]);
         for other in ["10.0.0.1:7411", "node1:7411", "127.0.0.1", "x", ""] {
-            assert!(Token::of(other).is_none(), "{other}");
+            assert!(
+                Token::of(other, Some(Path::new("named"))).is_none(),
+                "{other}"
+            );
         }
     }
 

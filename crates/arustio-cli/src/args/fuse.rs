@@ -38,7 +38,8 @@ pub struct FuseMountArgs {
     /// Permission bits that no file shows, in octal
     #[arg(long)]
     pub umask: Option<String>,
-    /// As other mounts have them: ro, allow_other, server=HOST:PORT, uid=, gid=, umask=, passthrough=no
+    /// As other mounts have them: ro, allow_other, server=HOST:PORT, token=@FILE, timeout=1m, uid=, gid=,
+    /// umask=, passthrough=no
     #[arg(short = 'o', value_name = "OPTION", value_delimiter = ',')]
     pub options: Vec<String>,
     /// The one that stays, started by the one that returns

@@ -10,6 +10,7 @@ use std::time::Duration;
 use arustio_client::FsError;
 use arustio_fuse::{Mount, MountConfig, background, unmount};
 use arustio_types::ErrorKind;
+use arustio_types::unit::parse_duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -260,6 +261,10 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
         None if option == "allow_other" => config.allow_other = true,
         None if WITHOUT_EFFECT.contains(&option) => {}
         Some(("server", server)) => global.server = server.split('+').map(str::to_owned).collect(),
+        Some(("token", value)) => global.token_file = Some(token_file(value)?),
+        Some(("timeout", time)) => {
+            config.timeout = parse_duration(time).map_err(|error| refuse(&error.to_string()))?;
+        }
         Some(("uid", uid)) => config.uid = number(uid)?,
         Some(("gid", gid)) => config.gid = number(gid)?,
         Some(("passthrough", "yes")) => config.passthrough = true,
@@ -269,11 +274,21 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
         _ => {
             return Err(refuse(
                 "there is no such option; there are ro, allow_other, server=HOST:PORT (several \
-                 joined by +), uid=, gid=, umask= and passthrough=yes or no",
+                 joined by +), token=@FILE, timeout=, uid=, gid=, umask= and passthrough=yes or no",
             ));
         }
     }
     Ok(())
+}
+
+/// The file of `token=@FILE`. Anything else may be the token itself, and is not repeated.
+fn token_file(value: &str) -> Result<PathBuf, FsError> {
+    let Some(file) = value.strip_prefix('@').map(Path::new) else {
+        let message = "-o token: expected token=@FILE, since every user can read a command line";
+        return Err(FsError::new(ErrorKind::InvalidArgument, message));
+    };
+    let found = std::fs::File::open(file).and_then(|_| std::path::absolute(file));
+    found.map_err(|error| failed(error.kind(), file, error.to_string()).during("read the token in"))
 }
 
 fn octal(text: &str) -> Result<u32, FsError> {

@@ -22,6 +22,7 @@ mod pool;
 pub(crate) mod tests;
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,6 +54,7 @@ pub struct FramedBlocks {
     epoch: Arc<Epoch>,
     cluster: ClusterIdentity,
     buffers: BufferPool,
+    token_file: Option<PathBuf>,
     /// Nodes on this host are handed files.
     files: Option<Files>,
     pools: Mutex<HashMap<Place, Arc<Pool>>>,
@@ -65,6 +67,7 @@ impl FramedBlocks {
             epoch: Arc::default(),
             cluster,
             buffers: BufferPool::default(),
+            token_file: None,
             files: None,
             pools: Mutex::default(),
         }
@@ -84,6 +87,13 @@ impl FramedBlocks {
         self
     }
 
+    /// Shows nodes on this machine the token in this file, instead of the one that is found.
+    #[must_use]
+    pub fn showing(mut self, token_file: Option<PathBuf>) -> Self {
+        self.token_file = token_file;
+        self
+    }
+
     fn pool(&self, place: Place) -> Arc<Pool> {
         let mut pools = self.pools.lock();
         if let Some(pool) = pools.get(&place) {
@@ -92,7 +102,12 @@ impl FramedBlocks {
         if pools.len() >= MOST_NODES {
             pools.clear();
         }
-        let pool = Arc::new(Pool::new(place.clone(), self.cluster, self.buffers.clone()));
+        let pool = Arc::new(Pool::new(
+            place.clone(),
+            self.cluster,
+            self.buffers.clone(),
+            self.token_file.clone(),
+        ));
         pools.insert(place, Arc::clone(&pool));
         pool
     }

@@ -10,6 +10,7 @@
 //! asked for anything.
 
 use std::collections::{HashMap, HashSet, VecDeque};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_types::ErrorKind;
@@ -41,6 +42,7 @@ pub(super) struct ServerDirectory {
     identity: Option<ClusterIdentity>,
     channels: HashMap<String, Channel>,
     connect_timeout: Duration,
+    token_file: Option<PathBuf>,
 }
 
 impl ServerDirectory {
@@ -61,6 +63,7 @@ impl ServerDirectory {
             usual: configured.get(chance % configured.len()).cloned(),
             configured,
             connect_timeout: config.connect_timeout,
+            token_file: config.token_file.clone(),
             ..Self::default()
         })
     }
@@ -145,7 +148,10 @@ impl ServerDirectory {
         if let Some(channel) = self.channels.get(address) {
             return Ok(channel.clone());
         }
-        let channel = net::channel(&endpoint(address, self.connect_timeout)?);
+        let channel = net::channel(
+            &endpoint(address, self.connect_timeout)?,
+            self.token_file.as_deref(),
+        );
         // Connections to servers that were forgotten go with them.
         let known = self.all();
         self.channels.retain(|address, _| known.contains(address));

@@ -584,3 +584,26 @@ async fn m9_in_a_tree_that_rests_names_are_as_old_as_was_allowed() {
     assert_eq!(one.says(both).await, "new\nnew", "its own changes show");
     assert_eq!(other.says(both).await, "old\nnew");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_server_of_another_user_is_shown_the_token_that_is_named() {
+    if !can_mount() {
+        return;
+    }
+    let runtime = tempfile::tempdir().unwrap();
+    let folder: &'static str = runtime.path().to_str().unwrap().to_owned().leak();
+    let mut env = TestEnv::with(vec![("XDG_RUNTIME_DIR", folder)].leak()).await;
+    let mut own = env.command();
+    own.env("XDG_RUNTIME_DIR", folder)
+        .args(["fs", "mkdir", "/data"]);
+    env.finish(own).await.ok();
+    let token = format!("token=@{folder}/arustio/{}.token", env.address);
+    let one = env.fuse_with("one", &["-o", &token]).await;
+    one.says("mkdir before").await;
+    // Each start of a server has another token.
+    env.crash().await;
+    assert_eq!(one.says("mkdir after; ls").await, "after\nbefore");
+    let typed = env.run(&["fuse", "mount", "-o", "token=hush", "/"]).await;
+    assert!(!format!("{typed:?}").contains("hush"));
+    typed.fails("InvalidArgument", 2, &["token=@FILE"]);
+}

@@ -13,6 +13,7 @@ use std::fmt;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -203,13 +204,14 @@ impl Connection {
         node: NodeId,
         cluster: ClusterIdentity,
         buffers: &BufferPool,
+        token_file: Option<&Path>,
     ) -> Result<Self, NoConnection> {
         let descriptors = ReceivedFds::default();
         match place {
             Place::Tcp(address) => {
                 let (read, write) = net::connect(address).await?.into_split();
                 let receiver = FrameReceiver::new(read, buffers.clone());
-                let hello = hello(node, cluster, token::bytes(address));
+                let hello = hello(node, cluster, token::bytes(address, token_file));
                 Self::greeted(receiver, WriteHalf::Tcp(write), descriptors, hello).await
             }
             Place::Unix(path) => {

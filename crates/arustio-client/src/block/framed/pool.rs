@@ -6,6 +6,7 @@
 //! version, is not tried again for a pause that doubles with each failure. One caller
 //! at a time connects; the others use what there is, or wait for the first.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ pub(super) struct Pool {
     place: Place,
     cluster: ClusterIdentity,
     buffers: BufferPool,
+    token_file: Option<PathBuf>,
     state: Mutex<State>,
     connecting: tokio::sync::Mutex<()>,
 }
@@ -67,11 +69,17 @@ enum Choice {
 }
 
 impl Pool {
-    pub(super) fn new(place: Place, cluster: ClusterIdentity, buffers: BufferPool) -> Self {
+    pub(super) fn new(
+        place: Place,
+        cluster: ClusterIdentity,
+        buffers: BufferPool,
+        token_file: Option<PathBuf>,
+    ) -> Self {
         Self {
             place,
             cluster,
             buffers,
+            token_file,
             state: Mutex::default(),
             connecting: tokio::sync::Mutex::default(),
         }
@@ -134,7 +142,13 @@ impl Pool {
         until: Instant,
         other: Option<Arc<Connection>>,
     ) -> Result<Arc<Connection>, String> {
-        let opening = Connection::open(&self.place, node, self.cluster, &self.buffers);
+        let opening = Connection::open(
+            &self.place,
+            node,
+            self.cluster,
+            &self.buffers,
+            self.token_file.as_deref(),
+        );
         let opened = tokio::time::timeout_at(until, opening).await;
         let late = |_| NoConnection::Unreachable(SILENT.to_owned());
         match opened.map_err(late).and_then(|opened| opened) {
