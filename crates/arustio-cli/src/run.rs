@@ -35,7 +35,7 @@ pub fn main() -> ExitCode {
     } = &cli.command
         && !args.foreground
     {
-        if let Err(error) = arustio_fuse::background::close_inherited() {
+        if let Err(error) = arustio_fuse::background::close_inherited(args.fd) {
             let message = format!("cannot see which files are open: {error}");
             return report(&FsError::new(ErrorKind::Internal, message), false);
         }

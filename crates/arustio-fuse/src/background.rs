@@ -10,16 +10,16 @@ use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
-/// Closes every descriptor that this process was started with, but for the first three: the mount that it
-/// starts would keep them, and whoever waits for the end of a pipe would wait as long as the mount
+/// Closes every descriptor that this process was started with, but for the first three and `kept`: the mount
+/// that it starts would keep them, and whoever waits for the end of a pipe would wait as long as the mount
 /// lives. Call it before anything is opened.
 ///
 /// # Errors
 /// Where the system does not say which there are.
-pub fn close_inherited() -> io::Result<()> {
+pub fn close_inherited(kept: Option<i32>) -> io::Result<()> {
     let open: Vec<i32> = fs::read_dir("/proc/self/fd")?
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .filter(|descriptor| *descriptor > 2)
+        .filter(|descriptor| *descriptor > 2 && Some(*descriptor) != kept)
         .collect();
     for descriptor in open {
         // The one by which we have read the list is closed already.

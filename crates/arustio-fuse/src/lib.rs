@@ -9,11 +9,12 @@
 //! `names` and `files` are the operations; `draft` and `publish` are how a file is written; `session`
 //! speaks to the kernel; `whole` and
 //! `backing` are how large files are read at the speed of the local disk.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 mod attributes;
 pub mod background;
 mod backing;
+mod device;
 mod directory;
 mod draft;
 mod errno;
@@ -33,7 +34,7 @@ mod whole;
 mod xattr;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,11 +47,13 @@ use tokio_util::task::TaskTracker;
 
 use attributes::Attributes;
 use backing::Passthrough;
+pub use device::inherited_device;
 use draft::folder::DraftFolder;
 use node::Nodes;
 use owner::Owners;
+pub use session::MountPoint;
 use tree::Tree;
-pub use unmount::{is_mounted, unmount};
+pub use unmount::{has_died, is_mounted, unmount};
 use whole::WholeFiles;
 
 /// Bytes of small files that are held while programs have them open.
@@ -139,7 +142,7 @@ impl std::fmt::Display for MountError {
 impl std::error::Error for MountError {}
 
 impl Mount {
-    /// Mounts a directory of `fs` at `dir`. It can be used when this returns.
+    /// Mounts a directory of `fs`. It can be used when this returns.
     ///
     /// Call it within a tokio runtime with several threads, which has to live as long as the mount.
     ///
@@ -147,7 +150,7 @@ impl Mount {
     /// Where the path is no directory of the namespace, drafts have no place, or the kernel refuses.
     pub async fn start(
         fs: Arc<dyn FileSystem>,
-        dir: &Path,
+        at: MountPoint,
         config: MountConfig,
     ) -> Result<Self, MountError> {
         let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
@@ -192,12 +195,12 @@ impl Mount {
             allow_other: config.allow_other,
             passthrough: config.passthrough,
         };
-        let (dir, served) = (dir.to_owned(), Arc::clone(&tree));
+        let served = Arc::clone(&tree);
         // The kernel asks the first thing before this returns.
         let runtime = tokio::runtime::Handle::current();
         let mounting = tokio::task::spawn_blocking(move || {
             let _runtime = runtime.enter();
-            session::mount(served, &dir, &way)
+            session::mount(served, at, &way)
         });
         let session = mounting
             .await

@@ -6,7 +6,8 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::path::Path;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
@@ -43,6 +44,16 @@ const ROOM: u64 = 1 << 50;
 /// Numbers of nodes are not used twice while the kernel knows them.
 const FIRST: Generation = Generation(0);
 
+/// Where a tree is shown.
+#[derive(Debug)]
+pub enum MountPoint {
+    /// An empty directory.
+    Directory(PathBuf),
+    /// Wherever somebody else has mounted this descriptor of `/dev/fuse`. His options say who may use it,
+    /// and whether it is read-only.
+    Device(OwnedFd),
+}
+
 /// How a directory is mounted.
 #[derive(Debug, Clone)]
 pub(crate) struct Way {
@@ -54,7 +65,7 @@ pub(crate) struct Way {
 }
 
 /// Mounts the tree and serves it.
-pub(crate) fn mount(tree: Arc<Tree>, dir: &Path, way: &Way) -> io::Result<BackgroundSession> {
+pub(crate) fn mount(tree: Arc<Tree>, at: MountPoint, way: &Way) -> io::Result<BackgroundSession> {
     let mut options = vec![
         MountOption::FSName(way.name.clone()),
         // The kernel alone compares owners and permission bits.
@@ -80,7 +91,12 @@ pub(crate) fn mount(tree: Arc<Tree>, dir: &Path, way: &Way) -> io::Result<Backgr
         runtime: Handle::current(),
     };
     let served = Arc::clone(&session.tree);
-    let mounted = fuser::spawn_mount(session, dir, &config)?;
+    let mounted = match at {
+        MountPoint::Directory(dir) => fuser::spawn_mount(session, dir, &config)?,
+        MountPoint::Device(device) => {
+            fuser::Session::from_fd(session, device, SessionACL::All, config)?.spawn()?
+        }
+    };
     served.passthrough.connect(mounted.notifier());
     Ok(mounted)
 }

@@ -30,6 +30,12 @@ pub fn is_mounted(dir: &Path) -> io::Result<bool> {
     Ok(mounted)
 }
 
+/// Whether the process that served a mounted directory is gone.
+pub fn has_died(dir: &Path) -> bool {
+    // The kernel keeps no answer to this, and a living mount asks no server for it.
+    rustix::fs::statfs(dir).is_err_and(|error| error == rustix::io::Errno::NOTCONN)
+}
+
 /// Unmounts a directory. With `lazy` it is gone at once, and ends when nobody uses it any more.
 ///
 /// # Errors

@@ -19,8 +19,12 @@ const LIBRARIES: [&str; 7] = [
     "crates/arustio-fuse/",
 ];
 
-/// Packages that map memory in one module, which cannot forbid `unsafe`, only deny it.
-const MAY_MAP_MEMORY: [&str; 2] = ["crates/arustio-block/", "crates/arustio-client/"];
+/// Packages that map memory or adopt a descriptor in one module, and cannot forbid `unsafe`, only deny it.
+const MAY_BE_UNSAFE: [&str; 3] = [
+    "crates/arustio-block/",
+    "crates/arustio-client/",
+    "crates/arustio-fuse/",
+];
 
 fn rust(sources: &[Source]) -> impl Iterator<Item = &Source> {
     sources
@@ -171,13 +175,13 @@ fn names_folder(text: &str, folder: &str) -> bool {
     })
 }
 
-/// Every library and program forbids `unsafe`, or denies it where one module maps memory.
+/// Every library and program forbids `unsafe`, or denies it where one module needs it.
 pub(super) fn unsafe_forbidden(sources: &[Source]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for source in rust(sources).filter(|source| is_crate_root(&source.path)) {
         let forbids = source.text.contains("#![forbid(unsafe_code)]");
         let denies = source.text.contains("#![deny(unsafe_code)]");
-        let may_deny = MAY_MAP_MEMORY
+        let may_deny = MAY_BE_UNSAFE
             .iter()
             .any(|folder| source.path.starts_with(folder));
         if !(forbids || denies && may_deny) {

@@ -9,6 +9,11 @@ use clap::{Args, Subcommand};
 pub enum FuseCommand {
     /// Show the namespace, or a directory of it, as a directory of this machine
     Mount(FuseMountArgs),
+    /// Succeed if a directory is mounted and its process answers, as a health check
+    Status {
+        /// The directory of this machine
+        dir: PathBuf,
+    },
     /// Take that away again
     #[command(alias = "umount")]
     Unmount {
@@ -42,6 +47,9 @@ pub struct FuseMountArgs {
     /// umask=, passthrough=no
     #[arg(short = 'o', value_name = "OPTION", value_delimiter = ',')]
     pub options: Vec<String>,
+    /// Serve this inherited descriptor of /dev/fuse, which somebody else has mounted at DIR
+    #[arg(long, value_name = "N")]
+    pub fd: Option<i32>,
     /// The one that stays, started by the one that returns
     #[arg(long, hide = true)]
     pub detached: bool,

@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::FsError;
-use arustio_fuse::{Mount, MountConfig, background, unmount};
+use arustio_fuse::{
+    Mount, MountConfig, MountPoint, background, has_died, inherited_device, is_mounted, unmount,
+};
 use arustio_types::ErrorKind;
 use arustio_types::unit::parse_duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -20,6 +22,9 @@ use crate::local;
 
 /// How long programs that still use a mount may hold up its end.
 const LAST_USERS: Duration = Duration::from_secs(10);
+
+/// How `mount(8)` is told to make the mount point.
+const MAKE_DIRECTORY: &str = "X-mount.mkdir";
 
 /// Options of `mount(8)` that mean nothing here, or what is the case anyway.
 const WITHOUT_EFFECT: [&str; 15] = [
@@ -66,6 +71,7 @@ pub(crate) fn in_background(typed: Vec<OsString>) -> ExitCode {
 pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, FsError> {
     match verb {
         FuseCommand::Mount(args) => mount(global, args).await,
+        FuseCommand::Status { dir } => status(&dir).map(|()| 0),
         FuseCommand::Unmount { lazy, dir } => {
             let ended = unmount(&dir, lazy).map_err(|error| {
                 let busy = error.kind() == std::io::ErrorKind::ResourceBusy;
@@ -78,6 +84,21 @@ pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, Fs
             ended.map(|()| 0)
         }
     }
+}
+
+fn status(dir: &Path) -> Result<(), FsError> {
+    let refuse = |kind, message| Err(FsError::new(kind, message).at_text(&dir.to_string_lossy()));
+    if !is_mounted(dir).map_err(|error| failed(error.kind(), dir, error.to_string()))? {
+        return refuse(ErrorKind::NotFound, "nothing of Arustio is mounted there");
+    }
+    if has_died(dir) {
+        return refuse(
+            ErrorKind::Unavailable,
+            "the process of this mount has died; mount it again",
+        );
+    }
+    println!("{} is mounted", dir.display());
+    Ok(())
 }
 
 async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> {
@@ -93,7 +114,7 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
     for option in &args.options {
         take(option, &mut config, global)?;
     }
-    let dir = mount_point(&args.dir)?;
+    let (dir, point) = mount_point(&args, &config)?;
     if home.starts_with(&dir) {
         let message = format!(
             "{} is below it, where files lie while they are written",
@@ -107,7 +128,7 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
     }
     raise_descriptors();
     let connection = Connection::open(global).await?;
-    let served = serve(&connection, &dir, config, &home, args.detached).await;
+    let served = serve(&connection, (&dir, point), config, &home, args.detached).await;
     connection.close().await?;
     served.map(|()| 0)
 }
@@ -126,7 +147,7 @@ fn raise_descriptors() {
 
 async fn serve(
     connection: &Connection,
-    dir: &Path,
+    (dir, point): (&Path, MountPoint),
     config: MountConfig,
     home: &Path,
     detached: bool,
@@ -135,7 +156,8 @@ async fn serve(
         |error: std::io::Error| failed(error.kind(), dir, error.to_string()).during("mount at");
     let mut ended = signal(SignalKind::terminate()).map_err(at)?;
     let path = config.path.clone();
-    let mount = Mount::start(Arc::new(connection.client()), dir, config).await;
+    let is_ours = matches!(point, MountPoint::Directory(_));
+    let mount = Mount::start(Arc::new(connection.client()), point, config).await;
     let mount = mount.map_err(|error| match error {
         arustio_fuse::MountError::Namespace(error) => error,
         arustio_fuse::MountError::Drafts(_, _) => {
@@ -172,6 +194,11 @@ async fn serve(
         _ = ended.recv() => "a signal",
         _ = tokio::signal::ctrl_c() => "ctrl-C",
     };
+    if !is_ours {
+        // Whoever has mounted it unmounts it.
+        publish.await;
+        return Ok(());
+    }
     eprintln!("{stopped}: unmounting");
     unmount(dir, true).map_err(at)?;
     tokio::select! {
@@ -227,16 +254,38 @@ fn failed(kind: std::io::ErrorKind, dir: &Path, message: String) -> FsError {
     FsError::new(kind, message).at_text(&dir.to_string_lossy())
 }
 
-/// The directory to mount at, whole and looked at.
-fn mount_point(typed: &Path) -> Result<PathBuf, FsError> {
+/// Where to mount, and the whole path of that.
+fn mount_point(
+    args: &FuseMountArgs,
+    config: &MountConfig,
+) -> Result<(PathBuf, MountPoint), FsError> {
     use std::io::ErrorKind as Io;
+    let typed = &args.dir;
     let refuse = |kind, message: &str| failed(kind, typed, message.to_owned()).during("mount at");
-    let dir =
-        std::path::absolute(typed).map_err(|error| refuse(error.kind(), &error.to_string()))?;
-    if arustio_fuse::is_mounted(&dir).unwrap_or_default() {
-        let message = "something of Arustio is mounted there already; `arustio fuse unmount` ends it, \
-                       also where its process has died";
-        return Err(refuse(Io::AlreadyExists, message));
+    let failed = |error: std::io::Error| refuse(error.kind(), &error.to_string());
+    let dir = std::path::absolute(typed).map_err(failed)?;
+    if let Some(number) = args.fd {
+        if config.read_only {
+            let message = "with --fd it is read-only if whoever mounts the descriptor says so";
+            return Err(refuse(Io::InvalidInput, message));
+        }
+        // A look at the directory would wait for this very process.
+        return Ok((
+            dir,
+            MountPoint::Device(inherited_device(number).map_err(failed)?),
+        ));
+    }
+    if is_mounted(&dir).unwrap_or_default() {
+        if !has_died(&dir) {
+            let message =
+                "something of Arustio is mounted there already; `arustio fuse unmount` ends it";
+            return Err(refuse(Io::AlreadyExists, message));
+        }
+        // So whoever restarts a mount that was killed has nothing else to do.
+        unmount(&dir, true).map_err(failed)?;
+    }
+    if args.options.iter().any(|option| option == MAKE_DIRECTORY) {
+        std::fs::create_dir_all(&dir).map_err(failed)?;
     }
     let mut entries = std::fs::read_dir(&dir).map_err(|error| match error.kind() {
         Io::NotFound => refuse(Io::NotFound, "there is no such directory; make it first"),
@@ -246,7 +295,7 @@ fn mount_point(typed: &Path) -> Result<PathBuf, FsError> {
         let message = "the directory is not empty, and what is in it could not be seen any more";
         return Err(refuse(Io::DirectoryNotEmpty, message));
     }
-    Ok(dir)
+    Ok((dir.clone(), MountPoint::Directory(dir)))
 }
 
 /// One option in the manner of `mount(8)`.
@@ -259,7 +308,7 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
     match option.split_once('=') {
         None if option == "ro" => config.read_only = true,
         None if option == "allow_other" => config.allow_other = true,
-        None if WITHOUT_EFFECT.contains(&option) => {}
+        None if option == MAKE_DIRECTORY || WITHOUT_EFFECT.contains(&option) => {}
         Some(("server", server)) => global.server = server.split('+').map(str::to_owned).collect(),
         Some(("token", value)) => global.token_file = Some(token_file(value)?),
         Some(("timeout", time)) => {

@@ -212,16 +212,19 @@ async fn m5_what_a_dead_mount_has_not_published_is_named_by_the_next() {
             .unwrap()
             .success()
     );
-    signal(&one.process, Signal::KILL);
-    one.process.wait().await.unwrap();
-    writer.kill().await.unwrap();
-    // A dead mount point answers, and another mount of it begins with its end.
-    assert!(arustio_fuse::is_mounted(&one.dir).unwrap());
     let dir = one.dir.to_str().unwrap();
+    env.run(&["fuse", "status", dir]).await.ok();
     env.run(&["fuse", "mount", dir])
         .await
         .fails("AlreadyExists", 4, &["fuse unmount"]);
-    env.run(&["fuse", "umount", dir]).await.ok();
+    signal(&one.process, Signal::KILL);
+    one.process.wait().await.unwrap();
+    writer.kill().await.unwrap();
+    // A dead mount point answers, and the next mount takes its place.
+    let code = i32::from(arustio_types::ErrorKind::Unavailable.exit_code());
+    env.run(&["fuse", "status", dir])
+        .await
+        .fails("Unavailable", code, &["has died"]);
 
     let mut command = env.command();
     command.env("XDG_CACHE_HOME", env.path("cache"));
@@ -606,4 +609,30 @@ async fn the_server_of_another_user_is_shown_the_token_that_is_named() {
     let typed = env.run(&["fuse", "mount", "-o", "token=hush", "/"]).await;
     assert!(!format!("{typed:?}").contains("hush"));
     typed.fails("InvalidArgument", 2, &["token=@FILE"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_descriptor_that_somebody_else_has_mounted_is_served() {
+    // Only root mounts without the helper.
+    if !can_mount() || !rustix::process::geteuid().is_root() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let script = "mkdir \"$1\"; exec 7<> /dev/fuse
+        mount -i -t fuse -o fd=7,rootmode=40000,user_id=0,group_id=0 driver \"$1\"
+        trap 'umount -clf \"$1\"' EXIT
+        \"$0\" fuse mount --fd 7 \"$1\" /data; exec 7>&-; echo hello > \"$1/f\"";
+    let mut command = Command::new("bash");
+    command
+        .envs(env.environment())
+        .env("XDG_CACHE_HOME", env.path("cache"));
+    command
+        .args(["-euc", script, env!("CARGO_BIN_EXE_arustio-under-test")])
+        .arg(env.path("one"));
+    env.finish(command).await.ok();
+    assert_eq!(env.s3.backdoor().get(BUCKET, "f").unwrap(), "hello\n");
+    for number in ["0", "99"] {
+        let done = env.run(&["fuse", "mount", "--fd", number, "/mnt"]).await;
+        done.fails("InvalidArgument", 2, &["no open /dev/fuse"]);
+    }
 }
