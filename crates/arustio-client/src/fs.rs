@@ -211,6 +211,12 @@ pub trait FileWriter: Send + fmt::Debug {
     /// Adds bytes at the end.
     async fn write(&mut self, bytes: Bytes) -> Result<()>;
 
+    /// The same for bytes that the content named by [`CreateOptions::replaces`] has at the same place.
+    /// A store that can copy them from there is not sent them again.
+    async fn write_unchanged(&mut self, bytes: Bytes) -> Result<()> {
+        self.write(bytes).await
+    }
+
     /// Attributes that the file gets when it is published, be it new or not.
     fn describe(&mut self, change: AttributeChange);
 

@@ -50,6 +50,8 @@ pub(crate) struct PendingWrite {
     pub(crate) length: Option<u64>,
     /// The file that it replaces, as far as it is known.
     pub(crate) replaced: Option<FileStatus>,
+    /// Its writer has named the content that it replaces, and so can know what is in it.
+    pub(crate) is_edit: bool,
     /// Permission bits of a new file.
     pub(crate) mode: Option<u32>,
     /// When the content was last changed, where that is not now.
@@ -290,6 +292,7 @@ impl WritePath {
             begun,
             length: options.length,
             replaced,
+            is_edit: options.replaces.is_some(),
             mode: options.mode,
             modified: options.modified,
             target,

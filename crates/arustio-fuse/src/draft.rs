@@ -9,9 +9,11 @@
 //! program had written at one instant.
 
 pub(crate) mod folder;
+mod unchanged;
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,6 +30,7 @@ use crate::attributes::Attributes;
 use crate::publish::Upload;
 use crate::whole::Taken;
 use folder::DraftFolder;
+use unchanged::Unchanged;
 
 /// What a draft takes the place of when it is published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,6 +77,8 @@ struct State {
     published: Option<u64>,
     /// The one that it could not be given.
     failed: Option<u64>,
+    /// What it still has of the content of its basis.
+    unchanged: Unchanged,
     /// Bytes from the beginning that were taken to be sent.
     taken: u64,
     /// Some of those have changed since: what was sent is of no use.
@@ -166,6 +171,7 @@ impl Draft {
                 edition: 1,
                 published: None,
                 failed: None,
+                unchanged: Unchanged::default(),
                 taken: 0,
                 spoiled: false,
                 publishing: false,
@@ -195,6 +201,7 @@ impl Draft {
         let mut state = self.state.lock();
         state.published = Some(state.edition);
         state.saved.1 = attributes.size;
+        state.unchanged = Unchanged::all(attributes.size);
         state.attributes = attributes;
     }
 
@@ -207,7 +214,7 @@ impl Draft {
 
     pub(crate) fn write(&self, offset: u64, data: &[u8], now: Timestamp) -> Written {
         let end = offset.saturating_add(data.len() as u64);
-        self.change(offset, now, |state| {
+        self.change(offset..end, now, |state| {
             self.file.write_all_at(data, offset)?;
             state.attributes.size = state.attributes.size.max(end);
             Ok(())
@@ -217,7 +224,7 @@ impl Draft {
     /// Cuts or extends it.
     pub(crate) fn truncate(&self, size: u64, now: Timestamp) -> Written {
         let from = size.min(self.attributes().size);
-        self.change(from, now, |state| {
+        self.change(from..u64::MAX, now, |state| {
             self.file.set_len(size)?;
             state.attributes.size = size;
             Ok(())
@@ -227,7 +234,8 @@ impl Draft {
     /// Makes room for bytes to come, or takes some away, as `fallocate(2)` does.
     pub(crate) fn allocate(&self, offset: u64, length: u64, mode: u32, now: Timestamp) -> Written {
         let mode = rustix::fs::FallocateFlags::from_bits_retain(mode);
-        self.change(offset, now, |state| {
+        // Some modes shift all that follows.
+        self.change(offset..u64::MAX, now, |state| {
             rustix::fs::fallocate(&self.file, mode, offset, length)?;
             state.attributes.size = self.file.metadata()?.len();
             Ok(())
@@ -236,7 +244,7 @@ impl Draft {
 
     fn change(
         &self,
-        from: u64,
+        range: Range<u64>,
         now: Timestamp,
         change: impl FnOnce(&mut State) -> io::Result<()>,
     ) -> Written {
@@ -249,8 +257,11 @@ impl Draft {
             return Written::Wait;
         }
         // A log or a database will be changed again.
-        state.rests &= from == state.attributes.size && !matches!(state.basis, Basis::Content(_));
-        state.spoiled |= from < state.taken;
+        state.rests &=
+            range.start == state.attributes.size && !matches!(state.basis, Basis::Content(_));
+        // Whoever changes a file in place will do so again, and nothing is sent ahead of him.
+        state.spoiled |= range.start < state.taken.max(state.unchanged.end);
+        state.unchanged.change(&range);
         state.edition += 1;
         state.written = Instant::now();
         state.attributes.modified = now;
@@ -286,6 +297,11 @@ impl Draft {
         let size = self.attributes().size;
         let left = usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX);
         read_part(&self.file, offset, length.min(left))
+    }
+
+    /// Whether these bytes are still those of its basis.
+    pub(crate) fn is_unchanged(&self, range: &Range<u64>) -> bool {
+        self.state.lock().unchanged.covers(range)
     }
 
     /// Bytes that may be sent already, since the file grows in order: at least `least`, from where the
@@ -378,6 +394,7 @@ impl Draft {
         }
         if let Some(content) = content {
             state.basis = Basis::Content(content);
+            state.unchanged = Unchanged::all(edition.size);
         }
     }
 

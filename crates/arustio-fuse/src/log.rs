@@ -4,7 +4,7 @@
 //! appending is published while it is open, too. Any other file is not: who reads it elsewhere would take a
 //! half for the whole.
 //!
-//! To publish is to send the whole file, so this takes a bounded share of the time, however long it is.
+//! To publish is to make a whole object, so this takes a bounded share of the time, however long it is.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,6 +3,7 @@
 //! A file appears in the namespace when its program closes it, or asks for `fsync`, and whole. What has
 //! been written in order until then is sent while the program goes on, so that closing a large file
 //! does not begin to send it. A program that seeks back into what was sent costs a second upload.
+//! Pieces that the store has already, in the version that is replaced, are copied there.
 
 use std::sync::Arc;
 
@@ -50,7 +51,10 @@ impl Upload {
             FsError::new(ErrorKind::Internal, message)
         })?;
         self.sent += bytes.len() as u64;
-        self.writer.write(bytes).await
+        match draft.is_unchanged(&(at..self.sent)) {
+            true => self.writer.write_unchanged(bytes).await,
+            false => self.writer.write(bytes).await,
+        }
     }
 
     async fn abort(self) {

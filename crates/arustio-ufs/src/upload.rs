@@ -4,10 +4,11 @@
 //! part, so that a caller can record it first (W3) and somebody else can clean up.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::WriteId;
+use arustio_types::{ObjectVersion, WriteId};
 use async_trait::async_trait;
 
 use crate::error::Result;
@@ -103,6 +104,19 @@ pub trait Upload: Send + Sync + fmt::Debug {
 
     /// Sends a part.
     async fn put_part(&self, number: u32, payload: Payload, deadline: Duration) -> Result<()>;
+
+    /// Has the store take a part from this version of the object that the upload is to replace, so that
+    /// its bytes need not be sent. `false`: this store does not do that, and the part is to be sent.
+    /// Where the version is gone it is [`Stale`](crate::UfsError::Stale).
+    async fn keep_part(
+        &self,
+        _number: u32,
+        _version: &ObjectVersion,
+        _range: Range<u64>,
+        _deadline: Duration,
+    ) -> Result<bool> {
+        Ok(false)
+    }
 
     /// Makes the object visible, whole. Every part must have been taken.
     async fn complete(&self, options: CompleteOptions) -> Result<Written>;

@@ -189,11 +189,13 @@ impl PendingWrite {
 }
 
 impl Sending {
-    /// Sends the next part once there is room for it.
+    /// Sends the next part once there is room for it. `unchanged_at` is where the object that is replaced
+    /// has the same bytes.
     pub(crate) async fn send(
         &mut self,
         write: &Arc<PendingWrite>,
         payload: Payload,
+        unchanged_at: Option<u64>,
         room: u64,
         parallel: usize,
     ) -> Result<()> {
@@ -208,7 +210,16 @@ impl Sending {
         self.parts.spawn(async move {
             // A part makes nothing visible: it need not be there before the lease ends that it was
             // sent under, only before the last one does.
-            let sent = upload.put_part(number, payload, PART_REQUEST);
+            let sent = async {
+                if let Some((at, old)) = unchanged_at.zip(write.grant.expected.as_ref())
+                    && upload
+                        .keep_part(number, old, at..at + bytes, PART_REQUEST)
+                        .await?
+                {
+                    return Ok(());
+                }
+                upload.put_part(number, payload, PART_REQUEST).await
+            };
             let sent = write
                 .write_path
                 .sessions

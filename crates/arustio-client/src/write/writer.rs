@@ -36,6 +36,8 @@ pub(crate) struct Writer(Option<Work>);
 struct Work {
     write: Arc<PendingWrite>,
     held: WriteBuffer,
+    /// Where the bytes end that were not said to be unchanged.
+    changed_to: u64,
     /// An upload is being begun.
     beginning: Option<oneshot::Receiver<Begun>>,
     sending: Option<Sending>,
@@ -105,6 +107,7 @@ impl Writer {
         Self(Some(Work {
             write: Arc::new(write),
             held: WriteBuffer::default(),
+            changed_to: 0,
             beginning: None,
             sending: None,
             unheld: None,
@@ -114,6 +117,13 @@ impl Writer {
             change: AttributeChange::default(),
             failed: false,
         }))
+    }
+
+    async fn add(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
+        let work = self.work()?;
+        let written = work.write(bytes, is_new).await;
+        let path = &work.write.path;
+        written.map_err(|error| error.at(path).during("write"))
     }
 
     fn work(&mut self) -> Result<&mut Work> {
@@ -140,10 +150,11 @@ impl Drop for Writer {
 #[async_trait]
 impl FileWriter for Writer {
     async fn write(&mut self, bytes: Bytes) -> Result<()> {
-        let work = self.work()?;
-        let written = work.write(bytes).await;
-        let path = &work.write.path;
-        written.map_err(|error| error.at(path).during("write"))
+        self.add(bytes, true).await
+    }
+
+    async fn write_unchanged(&mut self, bytes: Bytes) -> Result<()> {
+        self.add(bytes, false).await
     }
 
     fn describe(&mut self, change: AttributeChange) {
@@ -180,14 +191,21 @@ impl FileWriter for Writer {
 }
 
 impl Work {
-    async fn write(&mut self, bytes: Bytes) -> Result<()> {
+    async fn write(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
         if self.failed {
             let message = "an earlier write failed; abort this file and begin anew";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
         // Also when it is dropped half-way: a part may be lost with it.
         self.failed = true;
+        // A part that is full is no longer the last one, and these bytes change nothing of it.
+        if self.held.bytes == self.part() && !bytes.is_empty() {
+            self.send_part().await?;
+        }
         self.stats.bytes += bytes.len() as u64;
+        if is_new || !self.write.is_edit {
+            self.changed_to = self.stats.bytes;
+        }
         if let Some(tee) = &mut self.tee {
             tee.push(bytes.clone());
         }
@@ -220,13 +238,17 @@ impl Work {
             self.begin_upload().await?;
         }
         let part = self.part();
+        let at = self.stats.bytes - self.held.bytes;
+        let unchanged_at = (at >= self.changed_to).then_some(at);
         let payload = self.held.take(part);
         let config = &self.write.write_path.config.write;
         // The part that is being gathered counts as well.
         let room = config.buffer.get().saturating_sub(part);
         let parallel = config.parallel;
         if let Some(sending) = &mut self.sending {
-            sending.send(&self.write, payload, room, parallel).await?;
+            sending
+                .send(&self.write, payload, unchanged_at, room, parallel)
+                .await?;
             self.stats.ufs_requests += 1;
         }
         Ok(())

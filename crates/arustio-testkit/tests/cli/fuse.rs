@@ -636,3 +636,34 @@ async fn a_descriptor_that_somebody_else_has_mounted_is_served() {
         done.fails("InvalidArgument", 2, &["no open /dev/fuse"]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_parts_of_a_file_that_have_changed_are_sent_again() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let (one, twin) = (env.fuse("one").await, env.path("twin"));
+    let both = format!("f {}", twin.display());
+    one.says(&format!(
+        "head -c 25M /dev/urandom | tee {both} > /dev/null"
+    ))
+    .await;
+    let parts = async |change: &str| {
+        env.s3.stats().reset();
+        one.says(&format!("for f in {both}; do {change}; done"))
+            .await;
+        let stored = env.s3.backdoor().get(BUCKET, "f").unwrap();
+        assert!(stored == std::fs::read(&twin).unwrap(), "{change}");
+        let seen = env.s3.stats().snapshot();
+        [S3Operation::UploadPart, S3Operation::UploadPartCopy].map(|kind| seen.requests(kind))
+    };
+    assert_eq!(parts("echo more >> $f").await, [1, 3]);
+    let poke = |at| format!("printf xy | dd of=$f bs=1 seek={at} conv=notrunc status=none");
+    assert_eq!(parts(&poke(9 << 20)).await, [1, 3]);
+    assert_eq!(parts(&poke((16 << 20) - 1)).await, [2, 2]);
+    assert_eq!(parts("truncate -s 17M $f").await, [0, 3]);
+    let refusal = FaultRule::new(FaultAction::Deny).on(S3Operation::UploadPartCopy);
+    env.s3.faults().add(refusal);
+    assert_eq!(parts(&poke(0)).await, [3, 2]);
+}

@@ -9,6 +9,7 @@
 //! What is not repeated: beginning an upload whose reply was lost, because only the
 //! caller can tell the lost upload from somebody else's (W3).
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -491,6 +492,23 @@ impl Upload for ManagedUpload {
         };
         let mut tries = self.ufs.retry.begin(deadline);
         self.ufs.change(&mut tries, &self.key, put).await
+    }
+
+    async fn keep_part(
+        &self,
+        number: u32,
+        version: &ObjectVersion,
+        range: Range<u64>,
+        deadline: Duration,
+    ) -> Result<bool> {
+        let keep = |deadline| {
+            let kept = self
+                .inner
+                .keep_part(number, version, range.clone(), deadline);
+            self.ufs.metrics.count(Operation::Copy, kept)
+        };
+        let mut tries = self.ufs.retry.begin(deadline);
+        self.ufs.change(&mut tries, &self.key, keep).await
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {

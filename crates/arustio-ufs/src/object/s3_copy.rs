@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, HeaderName, Method};
 
-use super::fault::{Fault, Lost};
+use super::fault::Fault;
 use super::s3::{Shared, WRITE_ID_HEADER, quoted, version_of};
 use super::s3_answers::{TagAnswer, parse};
 use super::s3_conditions::Habit;
@@ -287,8 +287,9 @@ impl Copy<'_> {
         let single = ranges.len() == 1;
         futures::stream::iter(ranges)
             .map(|(number, first, last)| {
-                let range = (!single).then(|| format!("bytes={first}-{last}"));
-                async move { self.copy_part(upload, number, range).await }
+                let range = (!single).then_some(first..last + 1);
+                let source = (self.source.key, &self.options.source_version);
+                upload.copy_part(number, source, range, &self.until)
             })
             .buffer_unordered(PARTS_IN_FLIGHT)
             .try_collect::<()>()
@@ -301,60 +302,6 @@ impl Copy<'_> {
         let mut options = CompleteOptions::new(self.options.mode.clone(), self.left()?);
         options.guard = self.options.guard;
         upload.complete(options).await
-    }
-
-    async fn copy_part(&self, upload: &S3Upload, number: u32, range: Option<String>) -> Result<()> {
-        let unheard = &self.shared.unheard;
-        let copied = loop {
-            let stated = unheard.stated(Some(Habit::PartSource));
-            let sent = self.send_part(upload, number, range.clone(), stated.is_some());
-            match sent.await? {
-                Err(fault) if unheard.learns(stated, &fault) => {}
-                copied => break copied,
-            }
-        };
-        // A part is part of nothing yet: only the source can be refused.
-        let context = self.shared.context(self.source.key, true, Lost::Stale);
-        let copied = copied.map_err(|fault| match context.explain(fault) {
-            UfsError::NotFound { at } => UfsError::Stale { at },
-            // Stores that do not copy parts say so in many ways.
-            UfsError::InvalidArgument { at, .. } | UfsError::BadAnswer { at, .. } => {
-                UfsError::Unsupported {
-                    at,
-                    what: "copying a part",
-                    instead: "copy the whole object",
-                }
-            }
-            error => error,
-        })?;
-        upload.took(number, copied.e_tag);
-        Ok(())
-    }
-
-    async fn send_part(
-        &self,
-        upload: &S3Upload,
-        number: u32,
-        range: Option<String>,
-        states_source: bool,
-    ) -> Result<Result<TagAnswer, Fault>> {
-        let mut headers = vec![self.copy_source()];
-        if states_source {
-            headers.push(self.source_condition());
-        }
-        headers.extend(range.map(|range| ("x-amz-copy-source-range", range)));
-        let text = number.to_string();
-        let ask = Ask {
-            method: Method::PUT,
-            key: Some(self.target),
-            query: &[("partNumber", &text), ("uploadId", upload.id().as_str())],
-            headers,
-            ..Ask::default()
-        };
-        let copied = within(self.left()?, async {
-            parse::<TagAnswer>(&self.shared.requests.ask(ask).await?)
-        });
-        Ok(copied.await)
     }
 
     /// A new object, under the condition on the target alone: the source was read as the version

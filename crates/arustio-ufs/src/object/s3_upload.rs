@@ -4,11 +4,12 @@
 //! with metadata and still tell its id, and it completes without a condition.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_types::{UfsKey, WriteId};
+use arustio_types::{ObjectVersion, UfsKey, WriteId};
 use async_trait::async_trait;
 use http::{HeaderMap, Method};
 use object_store::PutPayload;
@@ -17,11 +18,12 @@ use parking_lot::Mutex;
 
 use super::fault::{Fault, Lost};
 use super::http::answer;
-use super::s3::{Shared, WRITE_ID_HEADER, version_of};
+use super::s3::{Shared, WRITE_ID_HEADER, quoted, version_of};
 use super::s3_answers::{BegunAnswer, TagAnswer, complete_document, parse};
 use super::s3_conditions::Habit;
 use super::s3_requests::{Ask, Header, within};
 use super::s3_write::{condition, condition_on_absent, lost};
+use crate::capability::Support;
 use crate::error::{Result, UfsError};
 use crate::ufs::{Guard, Payload, Written};
 use crate::until::Until;
@@ -75,8 +77,61 @@ impl S3Upload {
     }
 
     /// Notes the tag of a part that the store took.
-    pub(super) fn took(&self, number: u32, tag: String) {
+    fn took(&self, number: u32, tag: String) {
         self.tags.lock().insert(number, tag);
+    }
+
+    /// Has the store copy a part from a version of an object: a range of it, or all.
+    pub(super) async fn copy_part(
+        &self,
+        number: u32,
+        (source, version): (&UfsKey, &ObjectVersion),
+        range: Option<Range<u64>>,
+        until: &Until,
+    ) -> Result<()> {
+        let (shared, text) = (&self.shared, number.to_string());
+        let range =
+            range.map(|range| format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
+        let copied = loop {
+            let stated = shared.unheard.stated(Some(Habit::PartSource));
+            let mut headers = vec![("x-amz-copy-source", shared.requests.copy_source(source))];
+            headers.extend(stated.map(|_| ("x-amz-copy-source-if-match", quoted(version))));
+            headers.extend(
+                range
+                    .clone()
+                    .map(|range| ("x-amz-copy-source-range", range)),
+            );
+            let ask = Ask {
+                method: Method::PUT,
+                key: Some(&self.key),
+                query: &[("partNumber", &text), ("uploadId", self.id.as_str())],
+                headers,
+                ..Ask::default()
+            };
+            let sent = within(until.check(shared.place(&self.key))?, async {
+                parse::<TagAnswer>(&shared.requests.ask(ask).await?)
+            });
+            match sent.await {
+                Err(fault) if shared.unheard.learns(stated, &fault) => {}
+                copied => break copied,
+            }
+        };
+        // A part is part of nothing yet: only the source can be refused.
+        let context = shared.context(source, true, Lost::Stale);
+        let copied = copied.map_err(|fault| match context.explain(fault) {
+            UfsError::NotFound { at } => UfsError::Stale { at },
+            // Stores that do not copy parts say so in many ways.
+            UfsError::InvalidArgument { at, .. } | UfsError::BadAnswer { at, .. } => {
+                UfsError::Unsupported {
+                    at,
+                    what: "copying a part",
+                    instead: "copy the whole object",
+                }
+            }
+            error => error,
+        })?;
+        self.took(number, copied.e_tag);
+        Ok(())
     }
 
     async fn send(
@@ -171,6 +226,31 @@ impl Upload for S3Upload {
         let context = shared.context(&self.key, true, Lost::Conflict);
         self.took(number, sent.map_err(|fault| context.explain(fault))?);
         Ok(())
+    }
+
+    async fn keep_part(
+        &self,
+        number: u32,
+        version: &ObjectVersion,
+        range: Range<u64>,
+        deadline: Duration,
+    ) -> Result<bool> {
+        // Without the condition on the source nobody knows whose bytes were copied.
+        let is_guarded = || {
+            self.shared.capabilities().copy_source_if == Support::Atomic
+                && !self.shared.unheard.has(Habit::PartSource)
+        };
+        if !is_guarded() {
+            return Ok(false);
+        }
+        let until = Until::new(deadline);
+        match self
+            .copy_part(number, (&self.key, version), Some(range), &until)
+            .await
+        {
+            Err(UfsError::Unsupported { .. } | UfsError::PermissionDenied { .. }) => Ok(false),
+            copied => copied.map(|()| is_guarded()),
+        }
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
