@@ -229,7 +229,7 @@ impl Tree {
         match Arc::clone(&self.small).try_acquire_many_owned(length) {
             Ok(share) => {
                 let reader = Reader::whole(source, share).await;
-                reader.map_err(|error| errno::of(&error))
+                reader.map_err(|error| self.failures.note(&status.path, &error))
             }
             Err(_) => Ok(Reader::new(source)),
         }
@@ -286,7 +286,7 @@ impl Tree {
         let mut bytes = source.stream(0..status.size);
         let mut at = 0;
         while let Some(piece) = bytes.next().await {
-            let piece = piece.map_err(|error| errno::of(&error))?;
+            let piece = piece.map_err(|error| self.failures.note(&status.path, &error))?;
             self.written(draft.write(at, &piece, status.modified))?;
             at += piece.len() as u64;
         }

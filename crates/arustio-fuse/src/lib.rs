@@ -177,6 +177,7 @@ impl Mount {
             root: config.path.clone(),
             nodes,
             handles: handles::Handles::default(),
+            failures: xattr::Failures::default(),
             owners,
             drafts: Arc::new(drafts),
             whole: Arc::new(whole),

@@ -109,6 +109,7 @@ impl Tree {
         match self.send(&path, draft, &edition, under_way).await {
             Ok(status) => {
                 let attributes = self.attributes(&status);
+                self.failures.clear(&path);
                 let content = status.content_id();
                 // First the node stands for the new content, then its name is asked for elsewhere again.
                 self.nodes.published(node, status, attributes);
@@ -120,7 +121,7 @@ impl Tree {
             }
             Err(error) => {
                 draft.reopen(None);
-                Err(errno::of(&error))
+                Err(self.failures.note(&path, &error))
             }
         }
     }

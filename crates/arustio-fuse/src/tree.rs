@@ -22,6 +22,7 @@ use crate::handles::Handles;
 use crate::node::Nodes;
 use crate::owner::Owners;
 use crate::whole::WholeFiles;
+use crate::xattr::Failures;
 
 /// Before the metadata service is asked once more.
 const PAUSES: Backoff = Backoff {
@@ -36,6 +37,7 @@ pub(crate) struct Tree {
     pub(crate) root: FsPath,
     pub(crate) nodes: Nodes,
     pub(crate) handles: Handles,
+    pub(crate) failures: Failures,
     pub(crate) owners: Owners,
     pub(crate) drafts: Arc<DraftFolder>,
     pub(crate) whole: Arc<WholeFiles>,

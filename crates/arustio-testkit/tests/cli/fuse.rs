@@ -477,11 +477,20 @@ async fn bytes_that_the_store_refused_are_not_taken_for_the_file() {
     assert_ne!(done.code, 0, "{done:?}");
     assert_eq!(done.out, "bad\n");
     assert_eq!(one.says("cat f").await, "old");
+    let why = |name: &str| {
+        let mut text = [0; 2048];
+        let read = rustix::fs::getxattr(one.dir.join(name), "user.arustio.error", &mut text[..]);
+        read.map(|length| String::from_utf8_lossy(&text[..length]).into_owned())
+    };
+    one.run("echo never > new").await;
+    assert!(why("f").unwrap().contains("s3:PutObject"), "{:?}", why("f"));
+    assert!(why(".").unwrap().contains("/data/new"), "{:?}", why("."));
     env.s3.faults().remove(refused);
     assert_eq!(
         one.says("cat f; echo more >> f; cat f").await,
         "old\nold\nmore"
     );
+    assert_eq!(why("f"), Err(rustix::io::Errno::NODATA));
 }
 
 #[tokio::test(flavor = "multi_thread")]
