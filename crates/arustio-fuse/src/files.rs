@@ -80,7 +80,7 @@ impl Tree {
             } else if draft.is_none() {
                 whole = self.whole_file(&node, &status);
                 if whole.is_none() {
-                    reader = Some(self.reader(&node, &status).await?);
+                    reader = Some(Arc::new(self.reader(&node, &status).await?).into());
                 }
             }
         }
@@ -308,13 +308,31 @@ impl Tree {
                 .map(|bytes| vec![bytes])
                 .map_err(|error| errno::of_disk(&error));
         }
-        let reader = file.reader.as_ref().ok_or(Errno::BADF)?;
-        let bytes = reader
-            .read(offset, length)
-            .await
-            .map_err(|error| errno::of(&error))?;
-        file.node.is_read();
-        Ok(bytes)
+        let current = file.reader.as_ref().ok_or(Errno::BADF)?;
+        loop {
+            let reader = Arc::clone(&current.read());
+            let error = match reader.read(offset, length).await {
+                Ok(bytes) => {
+                    file.node.is_read();
+                    return Ok(bytes);
+                }
+                Err(error) => error,
+            };
+            // A reader finds an object that has moved under the name by which it was opened. If that
+            // has moved since, only the node knows where to.
+            let opened_as = reader.path();
+            if is_gone(&error)
+                && let Ok(path) = file.node.path(&self.root)
+                && path != opened_as
+                && let Ok(status) = self.stat(&path).await
+                && file.node.is(&status)
+            {
+                let moved = self.reader(&file.node, &Arc::new(status)).await?;
+                *current.write() = Arc::new(moved);
+                continue;
+            }
+            return Err(self.failures.note(&opened_as, &error));
+        }
     }
 
     /// Writes at once where that can be done without waiting. `None`: it cannot.

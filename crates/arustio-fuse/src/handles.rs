@@ -18,7 +18,7 @@ use crate::read::Reader;
 pub(crate) struct OpenFile {
     pub(crate) node: Arc<Node>,
     /// None where the bytes are in a file of the local disk: a whole one, or a draft, which lasts as long as somebody has the file open.
-    pub(crate) reader: Option<Reader>,
+    pub(crate) reader: Option<RwLock<Arc<Reader>>>,
     /// The whole file on the local disk that the bytes come from, where there is one.
     pub(crate) whole: Option<Arc<File>>,
     pub(crate) writes: bool,

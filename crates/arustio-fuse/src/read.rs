@@ -13,6 +13,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_client::{FileReader, FsError};
+use arustio_types::FsPath;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -70,6 +71,11 @@ impl Reader {
     pub(crate) fn kept_in(mut self, keeper: &Arc<WholeFiles>) -> Self {
         self.keeper = Some(Arc::clone(keeper));
         self
+    }
+
+    /// The name by which it was opened.
+    pub(crate) fn path(&self) -> FsPath {
+        self.source.status().path.clone()
     }
 
     /// Begins to keep what a stream from the beginning brings.

@@ -323,15 +323,25 @@ impl Fetcher {
     /// Begins to read a range of the pinned version from the store.
     pub(super) async fn open(&self, range: Range<u64>) -> Result<Source> {
         let pin = &self.pin;
-        let options = UfsReadOptions {
-            range: Some(range.clone()),
-            required: Some(pin.source.version.clone()),
+        let read = loop {
+            let source = pin.source();
+            let options = UfsReadOptions {
+                range: Some(range.clone()),
+                required: Some(source.version.clone()),
+            };
+            Counters::add(&self.counters.ufs_requests, 1);
+            let error = match pin.mounted.ufs.read(&source.key, options).await {
+                Ok(read) if read.entry.version == source.version => break read,
+                Ok(_) => pin.stale(),
+                Err(error) => self.failed(error),
+            };
+            // On the heap, since it is rare and large.
+            let follow = || Box::pin(pin.follow(&self.read_path, &source));
+            if error.kind() != ErrorKind::Stale || !follow().await {
+                return Err(error);
+            }
         };
-        Counters::add(&self.counters.ufs_requests, 1);
-        let read = pin.mounted.ufs.read(&pin.source.key, options).await;
-        let read = read.map_err(|error| self.failed(error))?;
-        let matches = read.entry.version == pin.source.version && read.entry.size == pin.length();
-        if !matches || read.range != range {
+        if read.entry.size != pin.length() || read.range != range {
             return Err(pin.stale());
         }
         if read.entry.link && !pin.status.is_link() {
@@ -411,7 +421,7 @@ impl Fetcher {
 
     fn short(&self, range: &Range<u64>, got: u64) -> FsError {
         let mount = &self.pin.mounted;
-        let place = mount.ufs.describe().place(&self.pin.source.key);
+        let place = mount.ufs.describe().place(&self.pin.source().key);
         FsError::on(
             ErrorKind::Unavailable,
             &self.pin.status.path,

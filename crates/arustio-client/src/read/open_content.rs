@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use arustio_types::meta::FileStatus;
-use arustio_types::{BlockSize, ContentId, ErrorKind, Source};
+use arustio_types::meta::{Answer, FileStatus};
+use arustio_types::{Backoff, BlockSize, ContentId, ErrorKind, Source};
+use parking_lot::Mutex;
 
 use crate::cache::fill_demand::FillDemand;
 use crate::error::{FsError, Result};
@@ -12,13 +14,22 @@ use crate::fs::ReadStats;
 use crate::mounts::Mounted;
 use crate::read::ReadPath;
 
+/// A store that renames in one step has done so a moment before the namespace is told.
+const ARRIVAL: Backoff = Backoff {
+    first: Duration::from_millis(5),
+    longest: Duration::from_secs(1),
+};
+/// Looks for that; about three seconds.
+const ARRIVAL_LOOKS: u32 = 10;
+
 /// One content, and where its bytes can be fetched.
 #[derive(Debug)]
 pub(crate) struct OpenContent {
     pub(crate) status: Arc<FileStatus>,
     pub(crate) mounted: Arc<Mounted>,
     pub(crate) content: ContentId,
-    pub(crate) source: Source,
+    /// Changes when the object follows a move of its name.
+    source: Mutex<Source>,
     pub(crate) block_size: BlockSize,
     /// Those who wait for what is brought of it.
     pub(crate) crowd: Arc<FillDemand>,
@@ -41,11 +52,38 @@ impl OpenContent {
         Ok(Self {
             mounted: read_path.mounts.mounted(mount).await?,
             content,
-            source,
+            source: Mutex::new(source),
             block_size: status.block_size,
             crowd: Arc::new(FillDemand::new(read_path.config.fill_wait)),
             status: Arc::new(status),
         })
+    }
+
+    /// Where its bytes were last known to be.
+    pub(crate) fn source(&self) -> Source {
+        self.source.lock().clone()
+    }
+
+    /// After an object was not found: whether its name still stands for this content, and that lies in
+    /// another object now.
+    pub(crate) async fn follow(&self, read_path: &ReadPath, gone: &Source) -> bool {
+        let path = &self.status.path;
+        for look in 0..ARRIVAL_LOOKS {
+            let now = match read_path.namespace.metadata.ask_stat(path).await {
+                Ok(Answer::Status(now)) if now.content_id() == Some(self.content) => now.source,
+                _ => return false,
+            };
+            if let Some(now) = now.filter(|now| now != gone) {
+                *self.source.lock() = now;
+                return true;
+            }
+            let is_moving = self.mounted.file_key(path).is_ok_and(|key| key != gone.key);
+            if !is_moving || !self.mounted.ufs.capabilities().atomic_rename {
+                break;
+            }
+            tokio::time::sleep(ARRIVAL.pause(look)).await;
+        }
+        false
     }
 
     /// Bytes of the content.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, LIMIT};
+use arustio_testkit::test_cluster::{BUCKET, LIMIT, eventually, within};
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
@@ -675,4 +675,39 @@ async fn only_the_parts_of_a_file_that_have_changed_are_sent_again() {
     let refusal = FaultRule::new(FaultAction::Deny).on(S3Operation::UploadPartCopy);
     env.s3.faults().add(refusal);
     assert_eq!(parts(&poke(0)).await, [3, 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn r1_an_open_file_is_read_on_when_its_object_has_followed_a_move() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    for key in ["d/before", "d/after"] {
+        env.s3.backdoor().put(BUCKET, key, vec![7; 2 << 20]);
+    }
+    let one = env.fuse("one").await;
+    let not_yet = FaultRule::new(FaultAction::SlowDown).on(S3Operation::CopyObject);
+    let not_yet = env.s3.faults().add(not_yet);
+    let mut reader = one.script(
+        "exec 5< d/before; mv d e; exec 6< e/after; echo; cat; cat <(cat <&5) - <&6 | wc -c",
+    );
+    let mut reader = reader
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut lines = BufReader::new(reader.stdout.take().unwrap()).lines();
+    within(lines.next_line()).await.unwrap();
+    env.s3.faults().remove(not_yet);
+    eventually(async || {
+        env.s3
+            .backdoor()
+            .list(BUCKET, "d/")
+            .pop()
+            .map_or(Ok(()), Err)
+    })
+    .await;
+    drop(reader.stdin.take());
+    assert_eq!(within(lines.next_line()).await.unwrap().unwrap(), "4194304");
 }

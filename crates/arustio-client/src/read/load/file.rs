@@ -308,10 +308,11 @@ impl Loader<'_> {
     async fn compare_version(&self) -> Result<()> {
         let pin = &self.fetcher.pin;
         Counters::add(&self.fetcher.counters.ufs_requests, 1);
-        let found = pin.mounted.ufs.head(&pin.source.key).await;
+        let source = pin.source();
+        let found = pin.mounted.ufs.head(&source.key).await;
         let found = found.map_err(|error| self.fetcher.failed(error))?;
         match found {
-            Some(entry) if entry.version == pin.source.version => Ok(()),
+            Some(entry) if entry.version == source.version => Ok(()),
             _ => Err(pin.stale()),
         }
     }
