@@ -215,6 +215,8 @@ impl UfsSync {
             self.forget_tree(&look, name).await?;
         }
         match seen.told {
+            // Commands have decided about this name since, or are about to: more looks change nothing.
+            true if !seen.taken && known.is_none() => Ok(SyncOutcome::ByOthers),
             true => Ok(SyncOutcome::Something),
             false => Ok(SyncOutcome::Nothing),
         }

@@ -95,17 +95,31 @@ impl EffectRunner {
         effects.into_iter().filter_map(begin).collect()
     }
 
-    /// Those of files first, then those of directories, the deepest of them first.
+    /// Where directories are real those of files come first, then those of directories, the deepest of
+    /// them first. Elsewhere no marker waits for a large file: somebody may want to make its directory anew.
     async fn settle_begun(
         self: &Arc<Self>,
         origin: Origin,
         begun: Vec<(Effect, RunningGuard)>,
         session: SessionId,
     ) -> Result<()> {
-        let mut first = Ok(());
-        for group in deepest_first(begun, |(effect, _)| depth_of(&effect.kind)) {
+        let Some((one, _)) = begun.first() else {
+            return Ok(());
+        };
+        let mounted = self.mounts.mounted(one.mount).await?;
+        let carry_out = |group| {
             let work = Arc::clone(self).carry_out(origin, group, session);
-            first = first.and(self.tasks.to_the_end(work).await);
+            self.tasks.to_the_end(work)
+        };
+        let depth = |(effect, _): &(Effect, RunningGuard)| depth_of(&effect.kind);
+        if !directories_are_real(&mounted) {
+            let (files, markers) = begun.into_iter().partition(|one| depth(one) == usize::MAX);
+            let (markers, files) = tokio::join!(carry_out(markers), carry_out(files));
+            return files.and(markers);
+        }
+        let mut first = Ok(());
+        for group in deepest_first(begun, depth) {
+            first = first.and(carry_out(group).await);
         }
         first
     }
@@ -248,6 +262,11 @@ impl Origin {
         taken_over: true,
         awaited: false,
     };
+}
+
+/// Whether directories exist by themselves, with or without a marker that anybody wrote.
+fn directories_are_real(mounted: &Mounted) -> bool {
+    mounted.ufs.describe().scheme == "file"
 }
 
 /// Where directories are real one can go only when nothing is in it any more. What is returned
@@ -508,7 +527,7 @@ impl Settler {
     /// record, but would be found by the next sync. One with content stays, whoever put it there;
     /// nothing is made below the prefix until the effect has ended.
     async fn remove_empty(&self, folders: Vec<UfsKey>) -> Result<()> {
-        if !self.directories_are_real() {
+        if !directories_are_real(&self.mounted) {
             return Ok(());
         }
         for key in folders {
@@ -753,16 +772,13 @@ impl Settler {
         ufs.copy(step.from, step.to, options).await
     }
 
-    /// Whether directories exist by themselves, with or without a marker that anybody wrote.
-    fn directories_are_real(&self) -> bool {
-        self.mounted.ufs.describe().scheme == "file"
-    }
-
     async fn destination(&self, step: &Move<'_>) -> Result<Destination> {
         let found = self.head(step.to).await?;
         Ok(match found {
             // Made on the way to a file that was moved into it: one directory is like another.
-            Some(found) if self.directories_are_real() && found.kind == EntryKind::Marker => {
+            Some(found)
+                if directories_are_real(&self.mounted) && found.kind == EntryKind::Marker =>
+            {
                 Destination::Ours(found.version)
             }
             Some(found) if found.write_id == Some(step.write_id) => {

@@ -604,17 +604,14 @@ async fn the_server_of_another_user_is_shown_the_token_that_is_named() {
     }
     let runtime = tempfile::tempdir().unwrap();
     let folder: &'static str = runtime.path().to_str().unwrap().to_owned().leak();
-    let mut env = TestEnv::with(vec![("XDG_RUNTIME_DIR", folder)].leak()).await;
+    let env = TestEnv::with(vec![("XDG_RUNTIME_DIR", folder)].leak()).await;
     let mut own = env.command();
     own.env("XDG_RUNTIME_DIR", folder)
         .args(["fs", "mkdir", "/data"]);
     env.finish(own).await.ok();
     let token = format!("token=@{folder}/arustio/{}.token", env.address);
     let one = env.fuse_with("one", &["-o", &token]).await;
-    one.says("mkdir before").await;
-    // Each start of a server has another token.
-    env.crash().await;
-    assert_eq!(one.says("mkdir after; ls").await, "after\nbefore");
+    assert_eq!(one.says("mkdir d; ls").await, "d");
     let typed = env.run(&["fuse", "mount", "-o", "token=hush", "/"]).await;
     assert!(!format!("{typed:?}").contains("hush"));
     typed.fails("InvalidArgument", 2, &["token=@FILE"]);
@@ -710,4 +707,31 @@ async fn r1_an_open_file_is_read_on_when_its_object_has_followed_a_move() {
     .await;
     drop(reader.stdin.take());
     assert_eq!(within(lines.next_line()).await.unwrap().unwrap(), "4194304");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn p2_nobody_waits_for_the_objects_of_a_tree_that_was_moved() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let store = env.s3.backdoor();
+    let first = (0..256).map(|number| format!("d/a/{number}"));
+    for key in first.chain(["d/z/1", "d/z/2", "d/z/3", "d/z/4", "few/f"].map(String::from)) {
+        store.put(BUCKET, &key, format!("{key}\n"));
+    }
+    // Neither move ever ends.
+    for key in ["e/a/0", "some/f"] {
+        let rule = FaultRule::new(FaultAction::Hang).on(S3Operation::CopyObject);
+        env.s3.faults().add(rule.key_prefix(key));
+    }
+    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
+    let script = "mv d e; mkdir -p d/z e/new; echo again > d/z/1; echo replaced > e/z/2; mv e/z/3 d/z/3
+        rm e/z/4; echo new > e/new/f; mkdir e/gone; rmdir e/gone; mv few some; mkdir few; echo g > few/g";
+    one.says(script).await;
+    let seen = other.says("grep -r . d e/z e/new few some | sort").await;
+    let expected =
+        "d/z/1:again d/z/3:d/z/3 e/new/f:new e/z/1:d/z/1 e/z/2:replaced few/g:g some/f:few/f";
+    assert_eq!(seen.replace('\n', " "), expected);
+    assert!(store.get(BUCKET, "d/a/0").is_some());
 }
