@@ -17,6 +17,7 @@ mod daemon;
 mod images;
 mod quick_start;
 mod several;
+mod sidecar;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -153,6 +154,12 @@ impl Stage {
         self.project("quick")
     }
 
+    /// The same, and a container that mounts it for another one.
+    fn with_sidecar(&self) -> Project {
+        self.quick_start()
+            .with("COMPOSE_FILE", "docker-compose.yml:sidecar.yml")
+    }
+
     /// The cluster of six.
     fn several(&self) -> Project {
         let project = self.project("several");
@@ -173,7 +180,7 @@ impl Stage {
     /// Removes both projects, whatever there is of them.
     async fn clean_up(&self) -> Result<()> {
         let several = several::with_credentials(self.several());
-        for project in [self.quick_start(), several] {
+        for project in [self.with_sidecar(), several] {
             project.remove().await?;
         }
         Ok(())

@@ -164,6 +164,9 @@ impl Daemon {
     pub(super) async fn start(folder: &Path) -> Result<Self> {
         // Sockets and locks of containerd have fixed names below /run.
         tool(&["mount", "-t", "tmpfs", "tmpfs", "/run"]).await?;
+        // As under systemd, so that containers can show their mounts to each other. This table has no
+        // tie to that of the machine.
+        tool(&["mount", "--make-rshared", "/"]).await?;
         // A key and folders that both make unasked.
         for shared in ["/etc", "/opt"] {
             cover(shared).await?;

@@ -36,6 +36,7 @@ async fn acts(stage: &Stage, project: &Project) -> Result<()> {
     stage
         .steps
         .ok("no WARN and no ERROR in a log, but MinIO's about its password and its one disk");
+    super::sidecar::play(stage).await?;
     stop_and_go(stage, project).await
 }
 
