@@ -152,7 +152,7 @@ async fn p4_a_move_whose_mover_was_killed_is_finished_by_another() {
     env.s3.faults().add(hang.key_prefix("a"));
     let removals = Asked::from_now(&env, S3Operation::DeleteObject);
     env.leases_of(BRIEF);
-    let mut child = env.spawn(&["fs", "mv", "/data/a", "/data/b"]);
+    let mut child = env.spawn(&["fs", "mv", "--wait", "/data/a", "/data/b"]);
     removals.times(1).await;
     child.kill().await.unwrap();
     env.s3.faults().clear();
