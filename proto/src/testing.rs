@@ -792,8 +792,9 @@ fn usual_entry(
 }
 
 fn name_answer() -> impl Strategy<Value = Answer> {
-    let absent = (path(), inode(), of(mount_id()), NAME, index()).prop_map(
-        |(dir, dir_inode, mount, name, position)| Absent {
+    let absent = (path(), inode(), of(mount_id()), NAME, index(), path_conf()).prop_map(
+        |(dir, dir_inode, mount, name, position, conf)| Absent {
+            interval: conf.sync_interval,
             dir,
             dir_inode,
             mount,

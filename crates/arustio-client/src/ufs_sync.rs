@@ -167,7 +167,7 @@ impl UfsSync {
         let max_age = if force {
             Duration::ZERO
         } else {
-            self.max_age(&path).await?.unwrap_or(ANY_AGE)
+            self.may_be_missing_for(absent, &path).await?
         };
         let mounted = self.mounts.mounted(mount).await?;
         let key = mounted.file_key(&path)?;
@@ -363,6 +363,15 @@ impl UfsSync {
             Some(known) => Ok(age_of(known.interval)),
             None => self.max_age(&status.path).await,
         }
+    }
+
+    /// The same of the name that it has found missing.
+    async fn may_be_missing_for(&self, absent: &Absent, missing: &FsPath) -> Result<Duration> {
+        let age = match absent.interval {
+            Some(interval) => age_of(interval),
+            None => self.max_age(missing).await?,
+        };
+        Ok(age.unwrap_or(ANY_AGE))
     }
 
     /// Looks at a name, and tells the namespace what it does not know yet.

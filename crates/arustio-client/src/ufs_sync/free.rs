@@ -11,8 +11,8 @@ use arustio_types::meta::Answer;
 use arustio_types::meta::command::Proof;
 use arustio_types::meta::query::Absent;
 
+use super::UfsSync;
 use super::probe::first_below;
-use super::{ANY_AGE, UfsSync};
 use crate::error::Result;
 
 impl UfsSync {
@@ -42,7 +42,7 @@ impl UfsSync {
         };
         let mounted = self.mounts.mounted(mount).await?;
         let (key, prefix) = (mounted.file_key(missing)?, mounted.directory_key(missing)?);
-        let max_age = self.max_age(missing).await?.unwrap_or(ANY_AGE);
+        let max_age = self.may_be_missing_for(absent, missing).await?;
         let is_known = || self.freshness.is_free(mount, key.as_str(), max_age);
         if is_known() {
             return Ok(true);

@@ -33,7 +33,7 @@ pub(super) fn page(
 ) -> Read<Answer> {
     let place = match resolve::find(&view.txn, path)? {
         Found::Here(place) if place.dir().is_some() => place,
-        Found::Missing(missing) => return Ok(absent(view, &missing)),
+        Found::Missing(missing) => return absent(view, &missing),
         Found::Here(file) | Found::Blocked(file) => {
             return Ok(Answer::Refused(resolve::blocked(path, &file)));
         }

@@ -11,6 +11,7 @@ use arustio_types::meta::query::{Absent, Answer, DetachedFile, MAX_PAGE, Query, 
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source, UfsKey};
 
 use super::detached::Detached;
+use super::proof::first_missing;
 use super::resolve::{self, Found, Missing, MountContext};
 use super::txn::{Read, Txn};
 use super::{effect, inode, listing, mount_table, nodes, settings, tree, usage};
@@ -64,7 +65,7 @@ fn stat(view: &View<'_>, path: &FsPath) -> Read<Answer> {
             });
             Answer::Status(status)
         }
-        Found::Missing(missing) => absent(view, &missing),
+        Found::Missing(missing) => absent(view, &missing)?,
         Found::Blocked(file) => Answer::Refused(resolve::blocked(path, &file)),
     })
 }
@@ -75,19 +76,21 @@ fn usage(view: &View<'_>, path: &FsPath, after: Option<&FsPath>) -> Read<Answer>
             position: view.applied.position.index,
             ..usage::part(&view.txn, place, after)?
         }),
-        Found::Missing(missing) => absent(view, &missing),
+        Found::Missing(missing) => absent(view, &missing)?,
         Found::Blocked(file) => Answer::Refused(resolve::blocked(path, &file)),
     })
 }
 
-pub(super) fn absent(view: &View<'_>, missing: &Missing) -> Answer {
-    Answer::Absent(Absent {
+pub(super) fn absent(view: &View<'_>, missing: &Missing) -> Read<Answer> {
+    let conf = settings::effective(&view.txn, &first_missing(missing)?)?;
+    Ok(Answer::Absent(Absent {
         dir: missing.dir.path.clone(),
         dir_inode: missing.dir.id,
         mount: missing.dir.under.as_ref().map(MountContext::id),
         name: missing.name().to_owned(),
         position: view.applied.position.index,
-    })
+        interval: Some(conf.effective_sync_interval()),
+    }))
 }
 
 fn page_size(limit: usize) -> usize {

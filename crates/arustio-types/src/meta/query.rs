@@ -10,7 +10,7 @@ use crate::meta::effect::Effect;
 use crate::meta::entries::Entries;
 use crate::meta::intent::Intent;
 use crate::meta::mount::MountEntry;
-use crate::meta::setting::{Origin, PathConf};
+use crate::meta::setting::{Origin, PathConf, SyncInterval};
 use crate::meta::status::FileStatus;
 use crate::path::FsPath;
 
@@ -171,6 +171,8 @@ pub struct Absent {
     pub name: String,
     /// The position of the answer; a merge names it as `seen`.
     pub position: LogIndex,
+    /// How old the knowledge may be that the store lacks this name, too; `None` where it is not told.
+    pub interval: Option<SyncInterval>,
 }
 
 /// A page of a directory.
