@@ -517,7 +517,7 @@ pub struct CopyArgs {
     /// Name every file, and say where the bytes came from
     #[arg(short)]
     pub v: bool,
-    /// Files copied at once [default: 128 small or 8 large ones]
+    /// Files copied at once [default: 256 small or 8 large ones]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
     /// From
@@ -554,7 +554,7 @@ pub struct MirrorArgs {
     /// Name every file
     #[arg(short)]
     pub v: bool,
-    /// Files copied at once [default: 128 small or 8 large ones]
+    /// Files copied at once [default: 256 small or 8 large ones]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
     /// The tree that is to be had

@@ -21,7 +21,7 @@ use std::num::NonZeroUsize;
 
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ErrorKind, FsPath};
-use futures::stream::BoxStream;
+use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -32,7 +32,11 @@ use crate::fs::{DeleteOptions, FileSystem, ListOptions, ReadStats, StatOptions, 
 
 /// Files on their way at once, unless the caller says how many: enough that a store which is 30 ms away
 /// is kept busy by small files.
-const AT_ONCE: usize = 128;
+const AT_ONCE: usize = 256;
+/// Of these, one part in so many begins together: what they ask and announce then travels in one request.
+const WAVES: usize = 8;
+/// A small file counts once for so many of its bytes, which are held until the store has them.
+const SMALL: u64 = 256 << 10;
 /// Of these, how many may be large: each of them holds buffers of its own.
 const LARGE_AT_ONCE: usize = 8;
 /// From here on a file is large.
@@ -195,17 +199,20 @@ impl<'a> TreeRunner<'a> {
         F: Future<Output = Result<FileDone>>,
     {
         let work = &work;
-        let running = jobs
-            .map(|job| async move { work(job?).await })
-            .buffer_unordered(self.at_once);
-        let mut running = std::pin::pin!(running);
-        while let Some(ended) = running.next().await {
-            match ended {
-                Ok(done) => summary.succeed(&done),
-                Err(error) => summary.fail(error),
-            }
-            if summary.gave_up {
-                return;
+        let mut jobs = std::pin::pin!(jobs.fuse());
+        let mut running = FuturesUnordered::new();
+        let mut takes = true;
+        while !summary.gave_up {
+            let room = self.at_once - running.len();
+            takes = room > 0 && (takes || room >= self.at_once / WAVES);
+            tokio::select! {
+                biased;
+                Some(job) = jobs.next(), if takes => running.push(async move { work(job?).await }),
+                Some(ended) = running.next() => match ended {
+                    Ok(done) => summary.succeed(&done),
+                    Err(error) => summary.fail(error),
+                },
+                else => return,
             }
         }
     }
@@ -337,10 +344,10 @@ impl<'a> TreeRunner<'a> {
 
     /// Waits until a file of this size may be on its way.
     async fn admit(&self, size: Option<u64>) -> tokio::sync::SemaphorePermit<'_> {
-        let large = size.is_none_or(|size| size > LARGE);
-        let permits = self
-            .permits
-            .acquire_many(if large { self.large } else { 1 });
+        let small = size.filter(|size| *size <= LARGE);
+        let weight = small.and_then(|size| u32::try_from(size.div_ceil(SMALL)).ok());
+        let weight = weight.unwrap_or(self.large).clamp(1, self.large);
+        let permits = self.permits.acquire_many(weight);
         permits.await.expect("the semaphore is never closed")
     }
 }

@@ -3,7 +3,8 @@
 //! Additive increase, multiplicative decrease, like TCP: while the bound is used up and
 //! answers are good it grows by one per round; when the store says that it is busy, or
 //! does not answer in time, it shrinks to seven tenths, once per round. A round is as
-//! many answers as the bound is high, so no clock is needed.
+//! many answers as the bound is high, so no clock is needed. Until the store is busy for the first
+//! time it grows with every answer (slow start): most commands are over after a few dozen rounds.
 //!
 //! A permit is held until the answer begins. Bodies are not counted: a reader that
 //! holds many bodies open while it asks for one more must not wait for itself.
@@ -58,6 +59,8 @@ struct State {
     owed: u32,
     /// Answers since the bound last changed.
     answers: u32,
+    /// The store has never been busy.
+    starting: bool,
 }
 
 /// What one answer does to the bound.
@@ -70,8 +73,11 @@ enum Step {
 
 impl State {
     fn answered(&mut self, config: &LimitConfig, congested: bool, used_up: bool) -> Step {
+        if self.starting && congested {
+            (self.starting, self.answers) = (false, 0);
+        }
         self.answers = self.answers.saturating_add(1);
-        if self.answers < self.bound && !(congested && self.answers == 1) {
+        if !self.starting && self.answers < self.bound && !(congested && self.answers == 1) {
             return Step::Keep;
         }
         if congested {
@@ -98,6 +104,7 @@ impl Gate {
                 bound,
                 owed: 0,
                 answers: 0,
+                starting: true,
             }),
         }
     }
@@ -195,7 +202,18 @@ mod tests {
             bound,
             owed: 0,
             answers: 0,
+            starting: false,
         }
+    }
+
+    #[test]
+    fn u6_the_bound_grows_with_every_answer_until_the_store_is_busy() {
+        let mut state = State {
+            starting: true,
+            ..state(8)
+        };
+        let steps = [false, false, true, false].map(|busy| state.answered(&CONFIG, busy, true));
+        assert_eq!(steps, [Step::Grow, Step::Grow, Step::Shrink(3), Step::Keep]);
     }
 
     #[test]

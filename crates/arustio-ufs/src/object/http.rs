@@ -37,8 +37,8 @@ const PATIENCE: Patience = Patience {
 };
 /// For the peer to acknowledge what was sent (P5).
 const UNACKNOWLEDGED: Duration = Duration::from_secs(20);
-/// Idle connections kept for each host.
-const IDLE: usize = 64;
+/// Idle connections kept for each host: as many as requests are in flight at most.
+const IDLE: usize = 256;
 
 /// Why there is no client.
 #[derive(Debug, thiserror::Error)]

@@ -22,6 +22,9 @@ use crate::tree::place::TreeEntry;
 /// What a shell calls the standard output of a command.
 const STANDARD_OUTPUT: &str = "/dev/stdout";
 
+/// So many bytes are in the page cache sooner than another thread is woken to put them there.
+const AT_ONCE: usize = 256 << 10;
+
 /// Makes a directory with everything above it.
 pub(in crate::tree) fn make_directory(path: &Path) -> Result<()> {
     fs::create_dir_all(path).map_err(|error| local_error("create", path, &error))
@@ -204,6 +207,11 @@ impl LocalFile {
 
     /// Appends.
     pub async fn write(&mut self, piece: Bytes) -> Result<()> {
+        if piece.len() <= AT_ONCE {
+            return (&*self.file)
+                .write_all(&piece)
+                .map_err(|error| self.failed(&error));
+        }
         self.on_disk(move |mut file| file.write_all(&piece)).await
     }
 
