@@ -268,6 +268,7 @@ impl Builder {
             cache: Arc::clone(&cache),
             tasks: tasks.clone(),
             config: config.read.clone(),
+            misses: 0.into(),
         };
         let write = WritePath {
             namespace: Arc::clone(&namespace),

@@ -19,6 +19,7 @@ pub mod sequential;
 pub(crate) mod stream;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use crate::cache::BlockCache;
 use crate::config::ReadConfig;
@@ -34,4 +35,6 @@ pub(crate) struct ReadPath {
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) tasks: ClientTasks,
     pub(crate) config: ReadConfig,
+    /// Blocks that were asked for in vain since a node last had anything.
+    pub(crate) misses: AtomicU64,
 }

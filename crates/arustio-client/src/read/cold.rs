@@ -64,7 +64,7 @@ impl Fetcher {
         Ok(pieces.boxed())
     }
 
-    fn shares(&self, range: &Range<u64>) -> bool {
+    pub(super) fn shares(&self, range: &Range<u64>) -> bool {
         let config = &self.read_path.config;
         let end = range.end.is_multiple_of(CHUNK) || range.end == self.pin.length();
         let chunks = range.start.is_multiple_of(CHUNK) && end;

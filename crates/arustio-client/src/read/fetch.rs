@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arustio_types::block::slices;
@@ -26,6 +27,9 @@ use crate::block::{BlockPart, BlockRead, BlockSelector, NodeError, NodeWrite, Pa
 use crate::cache::fill::checksum;
 use crate::error::{FsError, Result};
 use crate::read::ReadPath;
+
+/// Blocks that no node had, before small files are taken to be cold, too.
+const MISSES_IN_A_ROW: u64 = 16;
 
 /// Bytes at a position of the content.
 #[derive(Debug, Clone)]
@@ -205,6 +209,10 @@ impl Fetcher {
         let Some(node) = owners.choose(&view, &key, Instant::now()) else {
             return Box::pin(self.elsewhere(&view, None, &request)).await;
         };
+        let others = || owners.others(&view, &key, Some(node.id), self.read_path.config.replicas);
+        if self.is_likely_cold() && others().is_empty() {
+            return Vec::new();
+        }
         let deadline = self.read_path.config.node_timeout;
         let asked = self.read_from(node, &request, deadline, sink);
         let hedges = &self.read_path.cache.hedges;
@@ -235,10 +243,21 @@ impl Fetcher {
             return got.parts;
         }
         if came.bytes == 0 {
+            self.read_path.misses.fetch_add(1, Ordering::Relaxed);
             return Box::pin(self.elsewhere(&view, Some(node.id), &request)).await;
         }
         self.count_from_cache(came.bytes);
         came.parts
+    }
+
+    /// Whether this is one more small file of many that no node had. Asking for it would cost as much as
+    /// the rest of its read, and tell nothing new: a cold read asks the same node, which gives the bytes
+    /// instead of a lease if it has them.
+    fn is_likely_cold(&self) -> bool {
+        let (read_path, length) = (&self.read_path, self.pin.length());
+        length <= read_path.config.min_fetch.get()
+            && self.shares(&(0..length))
+            && read_path.misses.load(Ordering::Relaxed) >= MISSES_IN_A_ROW
     }
 
     async fn read_from(
@@ -289,6 +308,9 @@ impl Fetcher {
     }
 
     fn count_from_cache(&self, bytes: u64) {
+        if bytes > 0 {
+            self.read_path.misses.store(0, Ordering::Relaxed);
+        }
         Counters::add(&self.counters.cache_bytes, bytes);
         self.read_path.mounts.tally.cached(bytes);
     }
