@@ -19,7 +19,11 @@ pub(crate) struct Connection {
 impl Connection {
     /// Connects as the settings say.
     pub(crate) async fn open(global: &Global) -> Result<Self, FsError> {
-        let config = config::load(global)?;
+        Self::open_with(global, config::load(global)?).await
+    }
+
+    /// The same with settings that a command has adapted.
+    pub(crate) async fn open_with(global: &Global, config: ClientConfig) -> Result<Self, FsError> {
         let fs = connect(config.clone(), global.quiet).await?;
         Ok(Self {
             fs,

@@ -294,9 +294,14 @@ impl Draft {
 
     /// Up to `length` bytes from `offset`.
     pub(crate) fn read(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        self.read_into(Vec::new(), offset, length)
+    }
+
+    /// The same into memory that was used before.
+    pub(crate) fn read_into(&self, room: Vec<u8>, offset: u64, length: usize) -> io::Result<Bytes> {
         let size = self.attributes().size;
         let left = usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX);
-        read_part(&self.file, offset, length.min(left))
+        read_part(&self.file, room, offset, length.min(left))
     }
 
     /// Whether these bytes are still those of its basis.
@@ -436,8 +441,13 @@ impl Drop for Draft {
 
 /// Up to `length` bytes of a file on the local disk; fewer at its end, also where somebody cuts it
 /// meanwhile.
-pub(crate) fn read_part(file: &File, offset: u64, length: usize) -> io::Result<Bytes> {
-    let mut bytes = vec![0; length];
+pub(crate) fn read_part(
+    file: &File,
+    mut bytes: Vec<u8>,
+    offset: u64,
+    length: usize,
+) -> io::Result<Bytes> {
+    bytes.resize(length, 0);
     let mut read = 0;
     while read < bytes.len() {
         match file.read_at(&mut bytes[read..], offset + read as u64) {

@@ -303,7 +303,7 @@ impl Tree {
             return Ok(vec![bytes]);
         }
         if let Some(whole) = &file.whole {
-            let read = read_part(whole, offset, length);
+            let read = read_part(whole, Vec::new(), offset, length);
             return read
                 .map(|bytes| vec![bytes])
                 .map_err(|error| errno::of_disk(&error));

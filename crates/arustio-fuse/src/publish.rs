@@ -5,11 +5,13 @@
 //! does not begin to send it. A program that seeks back into what was sent costs a second upload.
 //! Pieces that the store has already, in the version that is replaced, are copied there.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use arustio_client::{CreateOptions, ErrorKind, FileWriter, FsError};
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
+use bytes::Bytes;
 
 use crate::draft::{Basis, Draft, Edition};
 use crate::errno::{self, Result};
@@ -26,22 +28,35 @@ pub(crate) const MOST_AHEAD: u64 = 1 << 30;
 pub(crate) struct Upload {
     writer: Box<dyn FileWriter>,
     sent: u64,
+    /// The last pieces, whose memory takes the next ones: new pages cost more than the copy into them.
+    pieces: VecDeque<Bytes>,
 }
 
 impl Upload {
     /// One that was announced and has sent nothing.
     pub(crate) fn new(writer: Box<dyn FileWriter>) -> Self {
-        Self { writer, sent: 0 }
+        Self {
+            writer,
+            sent: 0,
+            pieces: VecDeque::new(),
+        }
+    }
+
+    /// The memory of a piece that nobody needs any more, if there is one.
+    fn spare(&mut self) -> Vec<u8> {
+        let free = self.pieces.iter().position(Bytes::is_unique);
+        let piece = free.and_then(|at| self.pieces.remove(at));
+        piece.map(Vec::from).unwrap_or_default()
     }
 
     async fn send(&mut self, draft: &Arc<Draft>, length: u64) -> Result<(), FsError> {
-        let (file, at) = (Arc::clone(draft), self.sent);
+        let (file, at, room) = (Arc::clone(draft), self.sent, self.spare());
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         // A short piece comes from the page cache, and asking another thread would take longer.
         let read = if length < 1 << 20 {
-            file.read(at, length)
+            file.read_into(room, at, length)
         } else {
-            let reading = tokio::task::spawn_blocking(move || file.read(at, length));
+            let reading = tokio::task::spawn_blocking(move || file.read_into(room, at, length));
             reading
                 .await
                 .unwrap_or_else(|error| Err(std::io::Error::other(error)))
@@ -51,6 +66,7 @@ impl Upload {
             FsError::new(ErrorKind::Internal, message)
         })?;
         self.sent += bytes.len() as u64;
+        self.pieces.push_back(bytes.clone());
         match draft.is_unchanged(&(at..self.sent)) {
             true => self.writer.write_unchanged(bytes).await,
             false => self.writer.write(bytes).await,
@@ -88,6 +104,10 @@ impl Tree {
                 draft.spoil();
                 break;
             }
+        }
+        // The program may write nothing for hours.
+        if let Some(under_way) = upload.as_mut() {
+            under_way.pieces.clear();
         }
     }
 
