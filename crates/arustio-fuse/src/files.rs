@@ -23,6 +23,9 @@ use crate::publish::{MOST_AHEAD, PIECE, Upload};
 use crate::read::{Reader, SMALL};
 use crate::tree::Tree;
 
+/// Files from here on are not kept in the page cache twice.
+const READ_ONCE: u64 = 64 << 20;
+
 /// What a program asks for when it opens a file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Access {
@@ -196,6 +199,18 @@ impl Tree {
             node.back(&file);
         }
         Some(file)
+    }
+
+    /// Whether the kernel is to keep no pages of what is read through a handle. The first reader of a
+    /// large file most likely reads all of it; then it is in the page cache as a whole file, the next ones
+    /// read that, and a second copy costs as much again and serves nobody.
+    pub(crate) fn bypasses_page_cache(&self, open: &OpenFile) -> bool {
+        let size = open.node.attributes().size;
+        open.reader.is_some()
+            && size >= READ_ONCE
+            && !open.node.was_read()
+            && self.passthrough.is_on()
+            && self.whole.has_room_for(size)
     }
 
     /// Somebody wants to change a file that the kernel reads by itself for others, and cannot do so in the

@@ -249,6 +249,8 @@ impl Filesystem for Session {
             InitFlags::FUSE_DO_READDIRPLUS,
             InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_PARALLEL_DIROPS,
+            // Every kernel with passthrough has it, and only there are files read past the page cache.
+            InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
             // Else the kernel asks for an extended attribute before every write.
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
         ];
@@ -493,11 +495,12 @@ impl Filesystem for Session {
         let (tree, access) = (Arc::clone(&self.tree), access(request, flags.0));
         let opened = async move {
             let file = tree.open(node.0, access).await?;
-            let backing = tree.handles.file(file)?.node.backing();
-            Ok((tree, file, backing))
+            let open = tree.handles.file(file)?;
+            let direct = tree.bypasses_page_cache(&open);
+            Ok((tree, file, open.node.backing(), direct))
         };
         self.answer(opened, move |opened: Result<_>| {
-            let (tree, file, backing) = match opened {
+            let (tree, file, backing, direct) = match opened {
                 Ok(opened) => opened,
                 Err(error) => return reply.error(number(error)),
             };
@@ -512,6 +515,10 @@ impl Filesystem for Session {
                 .and_then(|backing| backing.id(&reply, &tree.passthrough))
             {
                 Some(id) => reply.opened_passthrough(file, flags, id),
+                None if direct => reply.opened(
+                    file,
+                    flags | FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_DIRECT_IO,
+                ),
                 // The node is its content: the pages that the kernel has are right.
                 None => reply.opened(file, flags | FopenFlags::FOPEN_KEEP_CACHE),
             }

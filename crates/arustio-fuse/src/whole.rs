@@ -133,14 +133,17 @@ impl WholeFiles {
         Ok(())
     }
 
+    /// Whether a file of this size would be kept.
+    pub(crate) fn has_room_for(&self, size: u64) -> bool {
+        size <= self.room(self.table.lock().used)
+    }
+
     /// Begins to keep a content that somebody reads from its beginning; `None` where it is here or has
     /// no room.
     pub(crate) fn fill(self: &Arc<Self>, content: ContentId, size: u64) -> Option<Filling> {
-        let table = self.table.lock();
-        if size > self.room(table.used) || table.files.contains_key(&content) {
+        if !self.has_room_for(size) || self.table.lock().files.contains_key(&content) {
             return None;
         }
-        drop(table);
         let (batches, come) = mpsc::channel(AHEAD);
         let whole = Arc::clone(self);
         tokio::task::spawn_blocking(move || {
