@@ -12,6 +12,7 @@ use arustio_types::meta::command::AttributeChange;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use rustix::io::Errno;
+use tokio::time::Instant;
 
 use crate::attributes::{Attributes, Kind, SET_GROUP, without_privileges};
 use crate::draft::{Basis, Draft, Written, read_part};
@@ -225,7 +226,11 @@ impl Tree {
         Errno::STALE
     }
 
-    async fn reader(&self, node: &Arc<Node>, status: &Arc<FileStatus>) -> Result<Reader> {
+    async fn reader(
+        self: &Arc<Self>,
+        node: &Arc<Node>,
+        status: &Arc<FileStatus>,
+    ) -> Result<Reader> {
         let options = || OpenOptions {
             version: Some(Arc::clone(status)),
             ..OpenOptions::default()
@@ -243,8 +248,12 @@ impl Tree {
         let length = u32::try_from(status.size).unwrap_or(u32::MAX);
         match Arc::clone(&self.small).try_acquire_many_owned(length) {
             Ok(share) => {
+                let began = Instant::now();
                 let reader = Reader::whole(source, share).await;
-                reader.map_err(|error| self.failures.note(&status.path, &error))
+                let reader = reader.map_err(|error| self.failures.note(&status.path, &error))?;
+                let fetched_in = reader.was_cold().then(|| began.elapsed());
+                self.has_read_small(node.parent(), status, fetched_in);
+                Ok(reader)
             }
             Err(_) => Ok(Reader::new(source)),
         }
@@ -309,7 +318,12 @@ impl Tree {
     }
 
     /// Bytes of an open file.
-    pub(crate) async fn read(&self, file: u64, offset: u64, length: usize) -> Result<Vec<Bytes>> {
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        file: u64,
+        offset: u64,
+        length: usize,
+    ) -> Result<Vec<Bytes>> {
         let file = self.handles.file(file)?;
         if let Some(draft) = file.node.draft() {
             let bytes = draft

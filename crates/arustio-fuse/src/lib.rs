@@ -28,6 +28,7 @@ mod owner;
 mod publish;
 mod read;
 mod session;
+mod sets;
 mod tree;
 mod unmount;
 mod whole;
@@ -78,6 +79,8 @@ pub struct MountConfig {
     pub umask: u32,
     /// Let the kernel read large files by itself that are whole on the local disk.
     pub passthrough: bool,
+    /// Bring the other small files of a directory to the cache when many of them are read.
+    pub read_ahead: bool,
     /// How long a program waits while no server answers, before it is told that.
     pub timeout: Duration,
 }
@@ -94,6 +97,7 @@ impl MountConfig {
             gid: rustix::process::getegid().as_raw(),
             umask: 0,
             passthrough: true,
+            read_ahead: true,
             timeout: Duration::from_secs(60),
         }
     }
@@ -182,6 +186,7 @@ impl Mount {
             drafts: Arc::new(drafts),
             whole: Arc::new(whole),
             passthrough: Passthrough::new(config.passthrough),
+            sets: config.read_ahead.then(|| Arc::new(sets::Sets::new())),
             clock,
             umask: config.umask,
             timeout: config.timeout,

@@ -78,6 +78,12 @@ impl Reader {
         self.source.status().path.clone()
     }
 
+    /// Whether the store was asked for any of its bytes, and not only because a node was late.
+    pub(crate) fn was_cold(&self) -> bool {
+        let stats = self.source.stats();
+        stats.ufs_bytes > 0 && stats.hedges == 0
+    }
+
     /// Begins to keep what a stream from the beginning brings.
     fn fill(&self) -> Option<Filling> {
         let status = self.source.status();

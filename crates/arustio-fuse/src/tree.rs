@@ -21,6 +21,7 @@ use crate::errno::{self, Result};
 use crate::handles::Handles;
 use crate::node::Nodes;
 use crate::owner::Owners;
+use crate::sets::Sets;
 use crate::whole::WholeFiles;
 use crate::xattr::Failures;
 
@@ -42,6 +43,8 @@ pub(crate) struct Tree {
     pub(crate) drafts: Arc<DraftFolder>,
     pub(crate) whole: Arc<WholeFiles>,
     pub(crate) passthrough: Passthrough,
+    /// `None` where nothing is read ahead but within files.
+    pub(crate) sets: Option<Arc<Sets>>,
     pub(crate) clock: Arc<dyn WallClock>,
     /// Bits that files do not show, whatever the namespace says.
     pub(crate) umask: u32,

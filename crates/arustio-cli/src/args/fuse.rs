@@ -44,7 +44,7 @@ pub struct FuseMountArgs {
     #[arg(long)]
     pub umask: Option<String>,
     /// As other mounts have them: ro, allow_other, server=HOST:PORT, token=@FILE, timeout=1m, uid=, gid=,
-    /// umask=, passthrough=no
+    /// umask=, passthrough=no, read_ahead=no
     #[arg(short = 'o', value_name = "OPTION", value_delimiter = ',')]
     pub options: Vec<String>,
     /// Serve this inherited descriptor of /dev/fuse, which somebody else has mounted at DIR

@@ -324,12 +324,14 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
         Some(("gid", gid)) => config.gid = number(gid)?,
         Some(("passthrough", "yes")) => config.passthrough = true,
         Some(("passthrough", "no")) => config.passthrough = false,
+        Some(("read_ahead", "yes")) => config.read_ahead = true,
+        Some(("read_ahead", "no")) => config.read_ahead = false,
         Some(("umask", umask)) => config.umask = octal(umask)?,
         Some((name, _)) if name.starts_with("x-") => {}
         _ => {
             return Err(refuse(
                 "there is no such option; there are ro, allow_other, server=HOST:PORT (several \
-                 joined by +), token=@FILE, timeout=, uid=, gid=, umask= and passthrough=yes or no",
+                 joined by +), token=@FILE, timeout=, uid=, gid=, umask=, passthrough=no and read_ahead=no",
             ));
         }
     }

@@ -5,6 +5,7 @@
 
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, LIMIT, eventually, within};
@@ -734,4 +735,30 @@ async fn p2_nobody_waits_for_the_objects_of_a_tree_that_was_moved() {
         "d/z/1:again d/z/3:d/z/3 e/new/f:new e/z/1:d/z/1 e/z/2:replaced few/g:g some/f:few/f";
     assert_eq!(seen.replace('\n', " "), expected);
     assert!(store.get(BUCKET, "d/a/0").is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn small_files_that_are_read_as_a_set_are_fetched_ahead_of_their_program() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    for number in 100..200 {
+        env.s3
+            .backdoor()
+            .put(BUCKET, &format!("set/{number}"), format!("{number}\n"));
+    }
+    let one = env.fuse("one").await;
+    let distant =
+        FaultRule::new(FaultAction::Delay(Duration::from_millis(15))).on(S3Operation::GetObject);
+    let fetched = env.s3.faults().add(distant.clone().key_prefix("set/100"));
+    env.s3.faults().add(distant);
+    one.says("cat set/1[4-9]?").await;
+    eventually(async || {
+        (env.s3.faults().hits(fetched) > 0)
+            .then_some(())
+            .ok_or("not fetched")
+    })
+    .await;
+    one.says("cat set/* | cmp - <(seq 100 199)").await;
 }
