@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::setting::SyncInterval;
@@ -42,8 +43,10 @@ impl Default for Turns {
 }
 
 /// Names of a directory that were looked at by themselves.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Singles {
+    /// Held by whoever lists the directory instead.
+    listing: Arc<tokio::sync::Mutex<()>>,
     since: Instant,
     count: usize,
     most: usize,
@@ -79,6 +82,13 @@ impl FreshnessCache {
             || above.into_iter().any(|prefix| fresh(nothing_below(prefix)))
     }
 
+    /// Whether nothing was found below a prefix within `age`.
+    pub(crate) fn was_empty(&self, mount: MountId, prefix: &str, age: Duration) -> bool {
+        let keys = self.keys.lock();
+        let looked = keys.get(&(mount, nothing_below(prefix)));
+        looked.is_some_and(|at| at.elapsed() < age)
+    }
+
     /// Nothing was found below a prefix, which ends in `/`.
     pub(crate) fn nothing_below(&self, mount: MountId, prefix: &str, began: Instant) {
         insert(&self.keys, (mount, nothing_below(prefix)), began);
@@ -105,11 +115,14 @@ impl FreshnessCache {
         if all.len() >= MOST {
             all.clear();
         }
-        let singles = all.entry((mount, prefix.to_owned())).or_insert(Singles {
-            since: now,
-            count: 0,
-            most: FEW,
-        });
+        let singles = all
+            .entry((mount, prefix.to_owned()))
+            .or_insert_with(|| Singles {
+                listing: Arc::default(),
+                since: now,
+                count: 0,
+                most: FEW,
+            });
         if now.duration_since(singles.since) > age {
             (singles.since, singles.count) = (now, 0);
         }
@@ -119,6 +132,15 @@ impl FreshnessCache {
         }
         singles.most = singles.most.saturating_mul(THEN);
         Some(std::mem::take(&mut singles.count))
+    }
+
+    /// The turn to decide whether a directory is listed instead of one of its names, and to do so.
+    pub(crate) fn turn_to_list(&self, mount: MountId, prefix: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let all = self.singles.lock();
+        let singles = all.get(&(mount, prefix.to_owned()));
+        singles
+            .map(|singles| Arc::clone(&singles.listing))
+            .unwrap_or_default()
     }
 
     /// The whole directory was listed; its prefix is empty or ends in `/`.

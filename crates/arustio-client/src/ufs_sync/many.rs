@@ -34,6 +34,15 @@ impl UfsSync {
             return Ok(None);
         }
         let prefix = mounted.directory_key(dir)?;
+        // Whoever comes while it is being listed waits for that, instead of asking the store beside it.
+        let turn = self.freshness.turn_to_list(mounted.id(), prefix.as_str());
+        let _turn = turn.lock().await;
+        if self
+            .freshness
+            .listed_within(mounted.id(), prefix.as_str(), max_age)
+        {
+            return Ok(Some(SyncOutcome::ByOthers));
+        }
         let looks = self
             .freshness
             .one_of(mounted.id(), prefix.as_str(), max_age);
