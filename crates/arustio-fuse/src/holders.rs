@@ -6,28 +6,37 @@
 //! when neither the process that closes it nor the one that opened it has another descriptor to write it.
 //! Where that cannot be told, it is published: once too often does no harm.
 
-use std::fs;
-
-use rustix::fs::OFlags;
+use rustix::fs::{Dir, DirEntry, Mode, OFlags, open, openat};
 
 /// Descriptors of a process that are looked at.
 const MOST: usize = 1_024;
+/// Flags and inode stand within so many bytes of what the kernel says of one.
+const HEAD: usize = 128;
 
 /// Whether the process of a thread can write a node.
 pub(crate) fn holds(thread: u32, node: u64) -> bool {
     if thread == 0 {
         return false;
     }
-    // The text names the inode, and asks nobody for it.
-    let Ok(descriptors) = fs::read_dir(format!("/proc/{thread}/fdinfo")) else {
+    let flags = OFlags::RDONLY | OFlags::CLOEXEC;
+    let Ok(folder) = open(format!("/proc/{thread}/fdinfo"), flags, Mode::empty()) else {
         return false;
     };
-    let texts = descriptors
-        .take(MOST)
-        .filter_map(|entry| fs::read_to_string(entry.ok()?.path()).ok());
-    texts
+    let descriptors = Dir::read_from(&folder)
         .into_iter()
-        .any(|text| writes(&text, node) == Some(true))
+        .flatten()
+        .map_while(Result::ok);
+    // The text names the inode, and asks nobody for it. This is done for every descriptor at every
+    // `close`, and so with as few calls as there can be.
+    let is_writer = |entry: DirEntry| {
+        let file = openat(&folder, entry.file_name(), flags, Mode::empty()).ok()?;
+        let mut head = [0; HEAD];
+        let length = rustix::io::read(file, &mut head).ok()?;
+        writes(&String::from_utf8_lossy(&head[..length]), node)
+    };
+    descriptors
+        .take(MOST)
+        .any(|entry| is_writer(entry) == Some(true))
 }
 
 fn writes(text: &str, node: u64) -> Option<bool> {
@@ -51,7 +60,7 @@ mod tests {
         let inode = file.metadata().unwrap().ino();
         let here = std::process::id();
         assert!(holds(here, inode));
-        let reader = fs::File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap();
+        let reader = std::fs::File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap();
         drop(file);
         assert!(!holds(here, inode));
         assert!(!holds(0, inode) && !holds(u32::MAX, inode));
