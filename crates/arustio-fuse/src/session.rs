@@ -277,9 +277,18 @@ impl Filesystem for Session {
         self.runtime.block_on(self.tree.tasks.wait());
     }
 
-    fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (tree, name) = (Arc::clone(&self.tree), text(name));
-        self.entry(async move { tree.lookup(parent.0, &name?).await }, reply);
+        let thread = request.pid();
+        let found = async move {
+            let found = tree.lookup(parent.0, &name?).await;
+            if found.is_err() {
+                // The `open` that was told to look ends here, and this says nothing of its next one (M1).
+                tree.told_to_look.lock().remove(&thread);
+            }
+            found
+        };
+        self.entry(found, reply);
     }
 
     fn forget(&self, _request: &Request, node: INodeNo, times: u64) {

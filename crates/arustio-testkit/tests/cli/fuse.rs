@@ -112,6 +112,12 @@ async fn m1_an_open_sees_what_was_closed_anywhere_before() {
         one.says(&format!("echo {next} > f")).await;
         assert_eq!(other.says(&script).await, next.to_string());
     }
+    // One thread finds that a listed name is gone, and then opens one that was replaced.
+    let script = format!(
+        "cat f > g; ls -l > /dev/null; rm {0}/g; echo last > {0}/f; read a < g && exit 1; read a < f; echo $a",
+        one.dir.display()
+    );
+    assert_eq!(other.says(&script).await, "last");
 }
 
 #[tokio::test(flavor = "multi_thread")]
