@@ -141,6 +141,9 @@ pub struct SyncConfig {
     pub max_rounds: usize,
     /// Listings that a recursive look has under way at a time.
     pub parallel: usize,
+    /// A store that answers sooner than this is asked for a tree with one listing.
+    #[serde(with = "arustio_types::unit::duration")]
+    pub distant: Duration,
 }
 
 /// How this client reaches the stores of mounts.
@@ -304,6 +307,7 @@ impl Default for SyncConfig {
     fn default() -> Self {
         Self {
             max_rounds: 8,
+            distant: Duration::from_millis(10),
             parallel: 8,
         }
     }

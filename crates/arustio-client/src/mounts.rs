@@ -70,6 +70,8 @@ pub(crate) struct MountTable {
 pub(crate) struct Mounted {
     pub(crate) entry: MountEntry,
     pub(crate) ufs: Arc<dyn UnderFileSystem>,
+    /// How long the last look at one object has taken.
+    pub(crate) round_trip: Mutex<Option<Duration>>,
     secrets: SecretOptions,
 }
 
@@ -223,6 +225,7 @@ impl MountTable {
         Ok(Mounted {
             ufs: self.open(&request)?,
             entry,
+            round_trip: Mutex::default(),
             secrets,
         })
     }

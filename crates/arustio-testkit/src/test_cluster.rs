@@ -205,6 +205,7 @@ pub fn client_config(addresses: Vec<String>) -> ClientConfig {
     config.read.node_timeout = LIMIT;
     config.read.fill_wait = LIMIT;
     config.read.hedge = false;
+    config.sync.distant = Duration::ZERO;
     config
 }
 

@@ -12,6 +12,7 @@ use arustio_types::{FsPath, ObjectVersion};
 use arustio_ufs::{ObjectEntry, UfsError, UfsListOptions, UfsReadOptions, UnderFileSystem};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
+use tokio::time::Instant;
 
 use super::UfsSync;
 use super::order::{agrees, file_entry, only};
@@ -35,7 +36,13 @@ impl UfsSync {
         let ufs = &mounted.ufs;
         let file = mounted.file_key(path)?;
         let prefix = mounted.directory_key(path)?;
-        let (head, below) = tokio::join!(ufs.head(&file), first_below(&**ufs, prefix.as_str()));
+        let head = async {
+            let began = Instant::now();
+            let found = ufs.head(&file).await;
+            *mounted.round_trip.lock() = Some(began.elapsed());
+            found
+        };
+        let (head, below) = tokio::join!(head, first_below(&**ufs, prefix.as_str()));
         let failed = |error| self.mounts.ufs_failed(mounted, path, error);
         if let Some(marker) = below.map_err(failed)? {
             return Ok(Found::Directory(marker));

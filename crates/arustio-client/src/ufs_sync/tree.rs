@@ -3,7 +3,8 @@
 //! A store that lists keys of any depth is asked for a tree as a whole, which is one request for a
 //! thousand keys. One listing alone would wait for each answer of a distant store, so that a long one
 //! is split: it keeps the directory that it is in, and what lies behind that is listed beside it
-//! ([`DirWalk::split`]). A small tree costs no request more, and a large one few.
+//! ([`DirWalk::split`]). A small tree costs no request more, and a large one few. Near the store nothing
+//! is split: there is no wait to hide, and MinIO has two thirds more work with the parts than with the whole.
 //!
 //! Other stores are listed directory by directory, several at a time. A directory that vanishes
 //! meanwhile is no failure.
@@ -91,6 +92,8 @@ impl UfsSync {
 
     async fn walk_tree(&self, look: LookDir) -> Result<Walked> {
         let mount = look.mount;
+        let round_trip = *self.mounts.mounted(mount).await?.round_trip.lock();
+        let is_distant = round_trip.is_none_or(|time| time >= self.config.distant);
         let whole = DirWalk::begin(self, look, Reach::Tree).await?;
         let mut waiting = vec![Part::Rest(Box::new(whole))];
         let mut running = FuturesUnordered::new();
@@ -113,7 +116,9 @@ impl UfsSync {
                 Some(Went::On(mut walk, covered)) => {
                     let is_long = walk.pages >= PATIENCE;
                     let idle = waiting.is_empty() && running.len() + 1 < self.config.parallel;
-                    let split = (is_long && idle).then(|| walk.split()).flatten();
+                    let split = (is_distant && is_long && idle)
+                        .then(|| walk.split())
+                        .flatten();
                     waiting.extend(split.map(Box::new).map(Part::Rest));
                     // What was found is looked at before more of it is.
                     let below = self.parts_below(&walk, &covered.directories);
