@@ -28,6 +28,10 @@ fn replay(text: &str) -> String {
                 "tiny" => Limits::TINY,
                 "level 3" => Limits::SERVERS[2],
                 "level 4" => Limits::SERVERS[3],
+                "tiny, level 5" => Limits {
+                    moves_give_way: false,
+                    ..Limits::TINY
+                },
                 _ => Limits::SERVER,
             });
         } else if !line.trim().is_empty() && !line.starts_with('#') {

@@ -56,7 +56,7 @@ macro_rules! program {
 }
 
 /// In this order: what fails early says most.
-pub(super) const PROGRAMS: [Program; 16] = [
+pub(super) const PROGRAMS: [Program; 17] = [
     program!("cp", MINUTES, []),
     program!("tar", MINUTES, [need("tar", "apt-get install tar")]),
     program!("rsync", MINUTES, [need("rsync", "apt-get install rsync")]),
@@ -75,6 +75,7 @@ pub(super) const PROGRAMS: [Program; 16] = [
     program!("zipfile", MINUTES, [PYTHON]),
     program!("checkpoint", MINUTES, [PYTHON]),
     program!("replace", MINUTES, [PYTHON]),
+    program!("moves", MINUTES, []),
     program!("crowd", MINUTES, [PYTHON]),
     program!("model", MINUTES, [PYTHON]),
     program!("fsx", MINUTES, [need("fsx", "cargo install fsx")]),
