@@ -95,6 +95,8 @@ struct State {
     listed: Option<Instant>,
     /// It lies in a tree that rests: its name may be so old (M9).
     rests: Duration,
+    /// Since when the kernel keeps the entries of such a directory.
+    entries_kept: Option<Instant>,
     draft: Option<Arc<Draft>>,
     /// The whole file that the kernel reads by itself, as long as somebody has the node open so.
     backing: Option<Arc<Backing>>,
@@ -232,6 +234,19 @@ impl Node {
     /// How old its name may be, where it lies in a tree that rests; else zero.
     pub(crate) fn rests(&self) -> Duration {
         self.state.lock().rests
+    }
+
+    /// A directory that rests is opened: whether the entries that the kernel has of it are young enough.
+    /// If not, it reads them anew, and their age counts from now.
+    pub(crate) fn keeps_entries(&self) -> bool {
+        let mut state = self.state.lock();
+        let young = state
+            .entries_kept
+            .is_some_and(|since| since.elapsed() < state.rests);
+        if !young {
+            state.entries_kept = Some(Instant::now());
+        }
+        young
     }
 
     /// Its bytes on the local disk, while somebody writes it here.
@@ -652,6 +667,7 @@ impl Node {
                 status: None,
                 listed: None,
                 rests: Duration::ZERO,
+                entries_kept: None,
                 draft: None,
                 backing: None,
                 lookups: 0,

@@ -678,8 +678,14 @@ impl Filesystem for Session {
     fn opendir(&self, _request: &Request, node: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         match self.tree.nodes.get(node.0) {
             Ok(node) => {
+                // The kernel drops the entries by itself when a name changes through this mount (M9).
+                let mut flags = FopenFlags::empty();
+                if !node.rests().is_zero() {
+                    flags |= FopenFlags::FOPEN_CACHE_DIR;
+                    flags.set(FopenFlags::FOPEN_KEEP_CACHE, node.keeps_entries());
+                }
                 let directory = self.tree.handles.add_directory(OpenDirectory::new(node));
-                reply.opened(FileHandle(directory), FopenFlags::empty());
+                reply.opened(FileHandle(directory), flags);
             }
             Err(error) => reply.error(number(error)),
         }

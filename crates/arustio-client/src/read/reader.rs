@@ -43,6 +43,10 @@ impl ReadPath {
             Some(version) => FileStatus::clone(&version),
             None => self.namespace.stat(path, knowledge).await?,
         };
+        if exactly && let Some(mount) = status.mount {
+            // Nobody was asked for the name, and nobody is waited for to hear that its mount is as it was.
+            self.mounts.stands(mount).await?;
+        }
         let pin = Arc::new(OpenContent::new(self, status).await?);
         Ok(Reader(Arc::new(Handle {
             read_path: Arc::clone(self),

@@ -602,6 +602,8 @@ async fn m9_in_a_tree_that_rests_names_are_as_old_as_was_allowed() {
     one.says("echo new > rests/f; echo new > moves/f").await;
     assert_eq!(one.says(both).await, "new\nnew", "its own changes show");
     assert_eq!(other.says(both).await, "old\nnew");
+    let own = "cd rests; ls; : > g; ls; mv g h; ls; rm f; ls";
+    assert_eq!(one.says(own).await.replace('\n', ""), "ffgfhh");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,11 +5,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arustio_client::types::BlockSize;
 use arustio_client::types::meta::setting::PathConf;
-use arustio_client::{ArustioFileSystem, ByteSize, ErrorKind, FileSystem, OpenOptions};
+use arustio_client::{
+    ArustioFileSystem, ByteSize, ErrorKind, FileSystem, OpenOptions, StatOptions,
+};
 use arustio_testkit::test_cluster::{TestCluster, p, within};
 use futures::StreamExt as _;
 
-use crate::clients::{FileSystemExt as _, fails};
+use crate::clients::{FileSystemExt as _, SHORT, Victim, fails};
 
 const MIB: usize = 1 << 20;
 
@@ -175,4 +177,21 @@ async fn r1_a_block_size_that_is_changed_later_changes_no_byte() {
         assert_eq!(again.status.block_size.bytes(), kib << 10);
         assert!(fs.read(&format!("/data/g{kib}")).await.unwrap() == pattern);
     }
+}
+
+#[tokio::test]
+async fn m9_a_version_that_is_known_is_opened_while_no_server_answers() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write("/data/f", "bytes").await.unwrap();
+    let (alone, path) = (Victim::of(&cluster).await, p("/data/f"));
+    alone.fs.read("/data/f").await.unwrap();
+    let status = fs.stat(&path, StatOptions::default()).await.unwrap();
+    alone.cut_off();
+    // What it knows of the mount grows old.
+    tokio::time::sleep(SHORT).await;
+    let options = OpenOptions {
+        version: Some(Arc::new(status)),
+        ..OpenOptions::default()
+    };
+    within(alone.fs.open(&path, options)).await.unwrap();
 }
