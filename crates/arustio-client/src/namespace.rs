@@ -334,11 +334,16 @@ impl NamespaceOps {
     /// What is missing the command refuses, unless something is owed there.
     async fn known_now(&self, path: &FsPath) -> Result<Presence> {
         let mut was_directory = false;
-        if let Ok(Answer::Status(status)) = self.metadata.ask_stat(path).await {
-            if self.ufs_sync.refresh(&status, true).await? == SyncOutcome::Nothing {
-                return Ok(Presence::Here(Box::new(status)));
+        match self.metadata.ask_stat(path).await {
+            Ok(Answer::Status(status)) => {
+                if self.ufs_sync.refresh(&status, true).await? == SyncOutcome::Nothing {
+                    return Ok(Presence::Here(Box::new(status)));
+                }
+                was_directory = status.is_dir();
             }
-            was_directory = status.is_dir();
+            // Asking once more would double the wait for a server that is away.
+            Err(error) if error.kind() != ErrorKind::NotADirectory => return Err(error),
+            Ok(_) | Err(_) => {}
         }
         match self.stat(path, Knowledge::Now).await {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(match was_directory {

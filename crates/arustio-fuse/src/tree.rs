@@ -10,7 +10,7 @@ use arustio_types::{Backoff, FsPath, WallClock};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -91,20 +91,22 @@ impl Tree {
         F: Future<Output = Result<T, FsError>>,
     {
         let begun = Instant::now();
+        let is_away =
+            |error: &FsError| matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout);
+        let mut answer = ask().await;
         let mut failures = 0;
-        loop {
-            let error = match ask().await {
-                Ok(answer) => return Ok(answer),
-                Err(error) => error,
+        while answer.as_ref().is_err_and(is_away) {
+            let again = async {
+                sleep(PAUSES.pause(failures)).await;
+                ask().await
             };
-            let pause = PAUSES.pause(failures);
-            let away = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout);
-            if !away || begun.elapsed() + pause > self.timeout {
-                return Err(error);
+            match timeout(self.timeout.saturating_sub(begun.elapsed()), again).await {
+                Ok(next) => answer = next,
+                Err(_) => break,
             }
-            tokio::time::sleep(pause).await;
             failures += 1;
         }
+        answer
     }
 
     /// The path of a name in a directory.

@@ -132,6 +132,8 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
     }
     raise_descriptors();
     let mut client = crate::config::load(global)?;
+    // Commands are repeated by the client alone, which knows whether they were applied.
+    client.request_timeout = config.timeout;
     client.local.bytes = client.local.bytes.min(MAPPED_BLOCKS);
     let connection = Connection::open_with(global, client).await?;
     let served = serve(&connection, (&dir, point), config, &home, args.detached).await;
