@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use arustio_client::{ClientConfig, FsError};
+use arustio_client::{ByteSize, ClientConfig, FsError};
 use arustio_types::ErrorKind;
 
 use crate::args::Global;
@@ -13,6 +13,17 @@ const NEAR: usize = 3;
 /// A setting of the release before that does nothing any more. A file that has it is still taken;
 /// the release after this one refuses it.
 const RETIRED: &str = "transport";
+
+/// Blocks of a node on this machine that stay mapped where none is read twice.
+const MAPPED_BLOCKS: ByteSize = ByteSize::mib(32);
+
+/// The settings of a command that reads each byte once, or of a mount, whose bytes the kernel keeps.
+/// Mapped blocks would only count as their memory.
+pub(crate) fn load_for_one_pass(global: &Global) -> Result<ClientConfig, FsError> {
+    let mut config = load(global)?;
+    config.local.bytes = config.local.bytes.min(MAPPED_BLOCKS);
+    Ok(config)
+}
 
 /// The settings of this run.
 pub(crate) fn load(global: &Global) -> Result<ClientConfig, FsError> {

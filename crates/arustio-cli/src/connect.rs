@@ -6,7 +6,6 @@ use arustio_client::{ArustioFileSystem, Builder, ClientConfig, FileSystem, FsErr
 use arustio_types::meta::command::Principal;
 
 use crate::args::Global;
-use crate::config;
 
 /// A client of the metadata servers that this run speaks to.
 #[derive(Debug)]
@@ -18,12 +17,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Connects as the settings say.
-    pub(crate) async fn open(global: &Global) -> Result<Self, FsError> {
-        Self::open_with(global, config::load(global)?).await
-    }
-
-    /// The same with settings that a command has adapted.
-    pub(crate) async fn open_with(global: &Global, config: ClientConfig) -> Result<Self, FsError> {
+    pub(crate) async fn open(global: &Global, config: ClientConfig) -> Result<Self, FsError> {
         let fs = connect(config.clone(), global.quiet).await?;
         Ok(Self {
             fs,

@@ -17,6 +17,7 @@ use tracing_subscriber::prelude::*;
 
 use crate::args::{Cli, CommandGroup, FuseCommand, Global};
 use crate::command;
+use crate::config;
 use crate::connect::Connection;
 use crate::habits;
 use crate::output::Output;
@@ -76,7 +77,8 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
             Ok(0)
         }
         CommandGroup::Fs { verb } => {
-            let connection = Connection::open(&cli.global).await?;
+            let connection =
+                Connection::open(&cli.global, config::load_for_one_pass(&cli.global)?).await?;
             let work = command::fs(&connection, &cli.global, verb);
             interruptible(&connection, work).await
         }
@@ -86,7 +88,7 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
             _ = tokio::signal::ctrl_c() => Ok(INTERRUPTED),
         },
         CommandGroup::Bench { no_limit, workload } => {
-            let connection = Connection::open(&cli.global).await?;
+            let connection = Connection::open(&cli.global, config::load(&cli.global)?).await?;
             let work = command::bench::run(&connection, &cli.global, workload, !no_limit);
             interruptible(&connection, work).await
         }

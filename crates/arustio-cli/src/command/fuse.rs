@@ -12,7 +12,7 @@ use arustio_fuse::{
     Mount, MountConfig, MountPoint, background, has_died, inherited_device, is_mounted, unmount,
 };
 use arustio_types::ErrorKind;
-use arustio_types::unit::{ByteSize, parse_duration};
+use arustio_types::unit::parse_duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -22,10 +22,6 @@ use crate::local;
 
 /// How long programs that still use a mount may hold up its end.
 const LAST_USERS: Duration = Duration::from_secs(10);
-
-/// Blocks of a node on this machine that stay mapped. They count as memory of the mount, and what was
-/// read through it the kernel keeps anyway.
-const MAPPED_BLOCKS: ByteSize = ByteSize::mib(32);
 
 /// How `mount(8)` is told to make the mount point.
 const MAKE_DIRECTORY: &str = "X-mount.mkdir";
@@ -131,11 +127,10 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
         left.map_err(|error| failed(error.kind(), &dir, error.to_string()).during("mount at"))?;
     }
     raise_descriptors();
-    let mut client = crate::config::load(global)?;
+    let mut client = crate::config::load_for_one_pass(global)?;
     // Commands are repeated by the client alone, which knows whether they were applied.
     client.request_timeout = config.timeout;
-    client.local.bytes = client.local.bytes.min(MAPPED_BLOCKS);
-    let connection = Connection::open_with(global, client).await?;
+    let connection = Connection::open(global, client).await?;
     let served = serve(&connection, (&dir, point), config, &home, args.detached).await;
     connection.close().await?;
     served.map(|()| 0)
