@@ -318,6 +318,16 @@ impl UfsSync {
         target: SyncTarget,
         max_age: Duration,
     ) -> Result<Option<Ticket>> {
+        self.turn_within(target, max_age, LONGEST_TURN).await
+    }
+
+    /// The same; after `patience` the ticket is one that nobody waits for, beside whoever has the turn.
+    async fn turn_within(
+        &self,
+        target: SyncTarget,
+        max_age: Duration,
+        patience: Duration,
+    ) -> Result<Option<Ticket>> {
         let began = Instant::now();
         loop {
             let request = SyncRequest {
@@ -338,7 +348,7 @@ impl UfsSync {
                         held: Some(held),
                     }));
                 }
-                SyncTurn::Busy { .. } if began.elapsed() > LONGEST_TURN => {
+                SyncTurn::Busy { .. } if began.elapsed() >= patience => {
                     return Ok(Some(Ticket {
                         began: Instant::now(),
                         seen: self.metadata.position().await?,

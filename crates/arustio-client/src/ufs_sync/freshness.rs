@@ -29,6 +29,8 @@ pub(crate) struct FreshnessCache {
     intervals: Mutex<HashMap<FsPath, (Instant, SyncInterval)>>,
     /// By the prefix of the directory.
     singles: Mutex<HashMap<(MountId, String), Singles>>,
+    /// Listings under way, by prefix: when they began, and the name below which they have told all.
+    partial: Mutex<HashMap<(MountId, String), (Instant, String)>>,
     turns: Turns,
 }
 
@@ -64,7 +66,14 @@ impl FreshnessCache {
         };
         let bare = key.strip_suffix('/').unwrap_or(key);
         let listing = bare.rfind('/').map_or("", |slash| &bare[..=slash]);
-        fresh(key) || fresh(&listing_of(listing))
+        let is_told = || {
+            let partial = self.partial.lock();
+            let told = partial.get(&(mount, listing.to_owned()));
+            told.is_some_and(|(at, below)| {
+                now.duration_since(*at) < age && bare[listing.len()..] < **below
+            })
+        };
+        fresh(key) || fresh(&listing_of(listing)) || is_told()
     }
 
     /// Whether a file can be made at a key that the namespace does not have: its directory was listed
@@ -143,6 +152,16 @@ impl FreshnessCache {
             .unwrap_or_default()
     }
 
+    /// A listing has told all names below this one. It goes on as fast as its names are taken, and who
+    /// takes them often opens each.
+    pub(crate) fn listed_below(&self, mount: MountId, prefix: &str, name: &str, began: Instant) {
+        insert(
+            &self.partial,
+            (mount, prefix.to_owned()),
+            (began, name.to_owned()),
+        );
+    }
+
     /// The whole directory was listed; its prefix is empty or ends in `/`.
     pub(crate) fn listing(&self, mount: MountId, prefix: &str, began: Instant) {
         self.singles.lock().remove(&(mount, prefix.to_owned()));
@@ -173,6 +192,7 @@ impl FreshnessCache {
         self.keys.lock().clear();
         self.intervals.lock().clear();
         self.singles.lock().clear();
+        self.partial.lock().clear();
     }
 }
 

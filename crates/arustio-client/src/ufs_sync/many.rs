@@ -53,9 +53,13 @@ impl UfsSync {
             dir: inode,
             name: None,
         };
-        let Some(ticket) = self.turn(target, max_age).await? else {
+        let Some(ticket) = self.turn_within(target, max_age, Duration::ZERO).await? else {
             return Ok(Some(SyncOutcome::ByOthers));
         };
+        if ticket.held.is_none() {
+            // Another listing has the turn, and may stand still until this very name was looked at.
+            return Ok(None);
+        }
         let look = LookDir {
             seen: ticket.seen,
             ..self.look_dir(dir).await?

@@ -115,6 +115,11 @@ impl OpenDir {
             return Ok(None);
         }
         self.from = covered.to.clone().unwrap_or_default();
+        if covered.to.is_some() && !self.moved_on {
+            let (mount, prefix) = (self.look.mount, self.prefix.as_str());
+            sync.freshness
+                .listed_below(mount, prefix, self.settled(), self.began);
+        }
         self.summary.unusable += unusable;
         self.marker = marker.or_else(|| self.marker.take());
         Ok(Some(covered))

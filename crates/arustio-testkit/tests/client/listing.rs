@@ -194,11 +194,11 @@ async fn many_names_of_a_directory_are_looked_at_with_one_listing() {
 async fn a_directory_that_is_too_large_to_be_listed_for_a_few_names_is_left_alone() {
     let (cluster, fs) = TestCluster::mounted().await;
     // A page has 1,000 names: eight of them are what eight looks are worth.
-    for i in 0..8_001 {
+    for i in 0..8_050 {
         cluster.put(&format!("d/f{i:04}"), "x");
     }
     cluster.s3.stats().reset();
-    for i in 0..40 {
+    for i in 8_010..8_050 {
         assert!(fs.exists(&format!("/data/d/f{i:04}")).await);
     }
     let asked = cluster.s3.stats().snapshot();

@@ -199,3 +199,35 @@ async fn u3_a_tree_is_what_its_keys_say_whatever_they_are_and_whoever_changes_th
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn l4_a_listing_that_waits_for_its_reader_answers_for_its_names_and_holds_up_no_others() {
+    let (cluster, fs) = with_pages_of(10).await;
+    for file in 0..400 {
+        cluster.put(&format!("{file:03}"), "x");
+    }
+    let looks = || {
+        cluster
+            .s3
+            .stats()
+            .snapshot()
+            .requests(S3Operation::HeadObject)
+    };
+    cluster.s3.stats().reset();
+    let mut listing = fs.list(&p("/data"), ListOptions::default());
+    for _ in 0..30 {
+        let entry = listing.try_next().await.unwrap().unwrap();
+        assert!(fs.exists(entry.path.as_str()).await);
+    }
+    assert_eq!(looks(), 0);
+    // Who had waited for the turn in vain would list the directory beside it.
+    for file in 380..400 {
+        assert!(fs.exists(&format!("/data/{file}")).await);
+    }
+    let lists = cluster
+        .s3
+        .stats()
+        .snapshot()
+        .requests(S3Operation::ListObjectsV2);
+    assert!(lists - looks() < 16, "{lists}");
+}
