@@ -91,6 +91,7 @@ impl NamespaceOps {
         let mut found_by_others = None;
         let mut in_the_way = false;
         for _ in 0..MOST_LOOKS * (path.depth() + 1) {
+            let noted = self.ufs_sync.freshness.noted();
             let answer = match self.metadata.ask_stat(path).await {
                 Err(error) if !in_the_way && self.gave_way(path, &error, force).await? => {
                     in_the_way = true;
@@ -109,7 +110,11 @@ impl NamespaceOps {
                 }
                 Answer::Absent(absent) => {
                     let missing = absent.dir.join(&absent.name)?;
-                    match self.ufs_sync.discover(&absent, force && !refreshed).await? {
+                    match self
+                        .ufs_sync
+                        .discover(&absent, noted, force && !refreshed)
+                        .await?
+                    {
                         SyncOutcome::Something => {}
                         SyncOutcome::ByOthers if found_by_others.as_ref() != Some(&missing) => {
                             found_by_others = Some(missing);

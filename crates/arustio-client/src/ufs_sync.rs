@@ -161,8 +161,13 @@ impl UfsSync {
     }
 
     /// Looks for the first missing component of a path: something was learned when it is
-    /// there now.
-    pub(crate) async fn discover(&self, absent: &Absent, force: bool) -> Result<SyncOutcome> {
+    /// there now. `noted` is [`FreshnessCache::noted`] from before the namespace was asked.
+    pub(crate) async fn discover(
+        &self,
+        absent: &Absent,
+        noted: u64,
+        force: bool,
+    ) -> Result<SyncOutcome> {
         let Some(mount) = absent.mount else {
             return Ok(SyncOutcome::Nothing);
         };
@@ -175,7 +180,11 @@ impl UfsSync {
         let mounted = self.mounts.mounted(mount).await?;
         let key = mounted.file_key(&path)?;
         if self.freshness.within(mount, key.as_str(), max_age) {
-            return Ok(SyncOutcome::Nothing);
+            // Another task may have brought the name while the answer that it is missing was on its way.
+            return Ok(match self.freshness.noted() == noted {
+                true => SyncOutcome::Nothing,
+                false => SyncOutcome::ByOthers,
+            });
         }
         let prefix = mounted.directory_key(&absent.dir)?;
         if self

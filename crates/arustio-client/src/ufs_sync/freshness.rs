@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arustio_types::meta::setting::SyncInterval;
@@ -31,6 +32,8 @@ pub(crate) struct FreshnessCache {
     singles: Mutex<HashMap<(MountId, String), Singles>>,
     /// Listings under way, by prefix: when they began, and the name below which they have told all.
     partial: Mutex<HashMap<(MountId, String), (Instant, String)>>,
+    /// Counts the looks that were noted.
+    noted: AtomicU64,
     turns: Turns,
 }
 
@@ -55,6 +58,11 @@ struct Singles {
 }
 
 impl FreshnessCache {
+    /// Changes before any look shows in [`within`](Self::within).
+    pub(crate) fn noted(&self) -> u64 {
+        self.noted.load(Ordering::SeqCst)
+    }
+
     /// Whether `key`, or the whole listing that it belongs to, was looked at within
     /// `age`.
     pub(crate) fn within(&self, mount: MountId, key: &str, age: Duration) -> bool {
@@ -113,6 +121,7 @@ impl FreshnessCache {
 
     /// The name was looked at; `began` is when the look began.
     pub(crate) fn name(&self, mount: MountId, key: &str, began: Instant) {
+        self.noted.fetch_add(1, Ordering::SeqCst);
         insert(&self.keys, (mount, key.to_owned()), began);
     }
 
@@ -155,6 +164,7 @@ impl FreshnessCache {
     /// A listing has told all names below this one. It goes on as fast as its names are taken, and who
     /// takes them often opens each.
     pub(crate) fn listed_below(&self, mount: MountId, prefix: &str, name: &str, began: Instant) {
+        self.noted.fetch_add(1, Ordering::SeqCst);
         insert(
             &self.partial,
             (mount, prefix.to_owned()),
@@ -164,6 +174,7 @@ impl FreshnessCache {
 
     /// The whole directory was listed; its prefix is empty or ends in `/`.
     pub(crate) fn listing(&self, mount: MountId, prefix: &str, began: Instant) {
+        self.noted.fetch_add(1, Ordering::SeqCst);
         self.singles.lock().remove(&(mount, prefix.to_owned()));
         insert(&self.keys, (mount, listing_of(prefix)), began);
     }

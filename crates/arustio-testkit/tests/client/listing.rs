@@ -243,3 +243,22 @@ async fn r3_what_is_older_than_the_interval_of_its_path_is_looked_at_again() {
     fs.set_conf(&p("/data/d"), each_time, vec![]).await.unwrap();
     assert_eq!(size().await, 7);
 }
+
+#[tokio::test]
+async fn r3_a_name_is_found_that_a_listing_brought_while_it_was_asked_for() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    // The question stands still after each of its first steps in turn, while a listing overtakes it.
+    for steps in 1..6 {
+        let (dir, file) = (format!("/data/{steps}"), format!("/data/{steps}/f"));
+        cluster.put(&format!("{steps}/f"), "x");
+        assert!(fs.exists(&dir).await);
+        let mut asked = std::pin::pin!(futures::future::maybe_done(fs.exists(&file)));
+        for _ in 0..steps {
+            let _goes_on = futures::poll!(asked.as_mut());
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(fs.names(&dir).await, ["f"]);
+        asked.as_mut().await;
+        assert_eq!(asked.take_output(), Some(true), "after {steps} steps");
+    }
+}
