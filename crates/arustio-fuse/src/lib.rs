@@ -7,8 +7,8 @@
 //!
 //! Read in this order: `node` says what the kernel is told of and why its page cache is right for ever;
 //! `names` and `files` are the operations; `draft` and `publish` are how a file is written; `session`
-//! speaks to the kernel; `whole` and
-//! `backing` are how large files are read at the speed of the local disk.
+//! speaks to the kernel; `whole` and `backing` are how large files are read at the speed of the local disk,
+//! and `sets` how small ones are fetched ahead.
 #![deny(unsafe_code)]
 
 mod attributes;
