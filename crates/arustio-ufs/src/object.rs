@@ -1,10 +1,8 @@
 //! Object stores over HTTP, and the only place that names the crate `object_store`.
 //!
-//! For S3 that crate writes objects and sends parts, wherever its `Path` can state the key.
-//! Everything else is asked by `s3_requests`: looking and reading, listing (its own fails a
-//! whole page for one key such as `a//b`), conditional completion, copy and delete, and the
-//! uploads of others. Both go through one HTTP client and one signer, and both report
-//! refusals as the same typed value (`http`), so that there is one mapping of errors.
+//! For S3 that crate finds credentials and signs. The requests are put together by `s3_requests`, since
+//! its own cannot state every key (it fails a whole page for one such as `a//b`) and every condition.
+//! All go through one HTTP client, which reports refusals as one typed value (`http`).
 //!
 //! Its own retries are off: [`ManagedUfs`](crate::layer::ManagedUfs) is what repeats.
 
@@ -25,5 +23,6 @@ mod s3_settings;
 mod s3_upload;
 mod s3_write;
 mod transfer;
+mod trust;
 
 pub use s3::{S3Provider, S3Ufs};

@@ -16,12 +16,12 @@ use object_store::client::{
     HttpResponseBody, HttpService,
 };
 use rustls::ClientConfig;
-use rustls_platform_verifier::BuilderVerifierExt as _;
 
 use super::fault::{Fault, Refusal, shorten};
 use super::s3_answers::ErrorAnswer;
 use super::s3_rights::right;
 use super::transfer::{Answered, Patience, Sent, failed};
+use super::trust::LazyVerifier;
 
 /// Longest answer that is read as a whole.
 const LONGEST_ANSWER: usize = 16 << 20;
@@ -78,9 +78,10 @@ fn client_with(authority: &str, patience: Patience) -> Result<HttpClient, NoClie
 /// for the process, which may have a provider of its own.
 fn tls() -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut tls = ClientConfig::builder_with_provider(provider)
+    let mut tls = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?
-        .with_platform_verifier()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(LazyVerifier::new(provider)))
         .with_no_client_auth();
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(tls)
