@@ -28,14 +28,23 @@ pub(crate) struct CommandRunner {
     pub(crate) effects: Arc<EffectRunner>,
 }
 
+/// The final answer to a command.
+#[derive(Debug)]
+pub(crate) struct Executed {
+    pub(crate) outcome: Outcome,
+    /// It holds whatever was made.
+    pub(crate) session: SessionId,
+    /// A directory that was looked at for it has keys that cannot be paths (U3).
+    pub(crate) saw_unusable: bool,
+}
+
 impl CommandRunner {
     /// Proposes what `make` makes of the proofs so far, until the answer is final.
-    /// Returns the session that holds whatever was made.
     pub(crate) async fn execute(
         &self,
         depth: Depth,
         make: impl Fn(Vec<Proof>) -> Command + Send + Sync,
-    ) -> Result<(Outcome, SessionId)> {
+    ) -> Result<Executed> {
         self.execute_unless(|_| false, depth, make).await
     }
 
@@ -45,7 +54,8 @@ impl CommandRunner {
         is_final: impl Fn(&PendingOn) -> bool + Send + Sync,
         depth: Depth,
         make: impl Fn(Vec<Proof>) -> Command + Send + Sync,
-    ) -> Result<(Outcome, SessionId)> {
+    ) -> Result<Executed> {
+        let mut saw_unusable = false;
         let mut proofs = Proofs::default();
         let mut waiting = PendingWait::new(&self.effects);
         loop {
@@ -55,12 +65,22 @@ impl CommandRunner {
                     proofs.demanded(&dir, name.as_deref(), self.ufs_sync.config.max_rounds)?;
                     match name {
                         Some(name) => proofs.extend(self.ufs_sync.prove_name(&dir, &name).await?),
-                        None => proofs.extend(self.ufs_sync.prove_dir(&dir, depth).await?),
+                        None => {
+                            let loaded = self.ufs_sync.prove_dir(&dir, depth).await?;
+                            saw_unusable |= loaded.summary.unusable > 0;
+                            proofs.extend(loaded.proof);
+                        }
                     }
                 }
                 Outcome::Pending(on) if !is_final(&on) => waiting.step(&self.effects, &on).await?,
                 Outcome::Refused(refusal) => return Err(FsError::refused(refusal)),
-                outcome => return Ok((outcome, session)),
+                outcome => {
+                    return Ok(Executed {
+                        outcome,
+                        session,
+                        saw_unusable,
+                    });
+                }
             }
         }
     }

@@ -13,9 +13,10 @@ use arustio_types::meta::command::{AttributeChange, PendingOn, Proof};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{Answer, Command, Consistency, FileStatus, Outcome, Query};
 use arustio_types::{ErrorKind, FsPath, SessionId};
+use futures::TryStreamExt as _;
 
 use crate::cache::BlockCache;
-use crate::commands::CommandRunner;
+use crate::commands::{CommandRunner, Executed};
 use crate::effects::EffectRunner;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result, not_found};
@@ -30,6 +31,8 @@ use crate::ufs_sync::{SyncOutcome, UfsSync};
 
 /// Looks at one path before an operation gives up: every component may need some.
 const MOST_LOOKS: usize = 3;
+/// Keys that a removal names of those that stay.
+const MOST_NAMED: usize = 20;
 
 /// How well a name has to be known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -163,10 +166,11 @@ impl NamespaceOps {
             self.commands
                 .execute_unless(&is_final, Depth::Entries, &make)
         };
-        match execute().await {
-            Err(error) if self.gave_way(path, &error, true).await? => execute().await,
-            executed => executed,
-        }
+        let executed = match execute().await {
+            Err(error) if self.gave_way(path, &error, true).await? => execute().await?,
+            executed => executed?,
+        };
+        Ok((executed.outcome, executed.session))
     }
 
     /// Like the others below it has to be seen through when its caller stops waiting
@@ -255,8 +259,11 @@ impl NamespaceOps {
             write_id,
             proofs,
         };
-        match self.commands.execute(Depth::Tree, make).await? {
-            (Outcome::Renamed { effects }, session) => {
+        let Executed {
+            outcome, session, ..
+        } = self.commands.execute(Depth::Tree, make).await?;
+        match outcome {
+            Outcome::Renamed { effects } => {
                 let owed = effects.len();
                 let ours = match options.objects {
                     ObjectsMove::Awaited => effects,
@@ -270,7 +277,7 @@ impl NamespaceOps {
                 self.effects.settle(ours, session).await?;
                 Ok(RenameSummary { objects_follow })
             }
-            (other, _) => Err(unexpected("moving", &other)),
+            other => Err(unexpected("moving", &other)),
         }
     }
 
@@ -287,7 +294,12 @@ impl NamespaceOps {
         let mut file = None;
         if !options.arustio_only {
             match self.known_now(path).await? {
-                Presence::WasDirectory => return Ok(DeleteSummary { names: 1 }),
+                Presence::WasDirectory => {
+                    return Ok(DeleteSummary {
+                        names: 1,
+                        ..DeleteSummary::default()
+                    });
+                }
                 Presence::Here(status) => file = Some(status),
                 Presence::Missing => {}
             }
@@ -304,19 +316,38 @@ impl NamespaceOps {
             }
             removed => removed,
         };
-        match removed? {
-            (Outcome::Deleted { effects, names }, session) => {
-                let settled = self.effects.settle(effects, session).await;
-                if settled.is_err() {
-                    // What the store has kept is there, and gets its name back at once.
-                    let _ = self.known_now(path).await;
-                }
-                settled?;
-                file.iter().for_each(|file| self.cache.retire(file));
-                Ok(DeleteSummary { names })
-            }
-            (other, _) => Err(unexpected("removing", &other)),
+        let removed = removed?;
+        let Outcome::Deleted { effects, names } = removed.outcome else {
+            return Err(unexpected("removing", &removed.outcome));
+        };
+        let mut summary = DeleteSummary {
+            names,
+            ..DeleteSummary::default()
+        };
+        // Before the objects go: a file that a directory hides looks like any other afterwards.
+        let named = match removed.saw_unusable {
+            true => self.name_unusable(path, &mut summary).await,
+            false => Ok(()),
+        };
+        let settled = self.effects.settle(effects, removed.session).await;
+        if settled.is_err() {
+            // What the store has kept is there, and gets its name back at once.
+            let _ = self.known_now(path).await;
         }
+        settled.and(named)?;
+        file.iter().for_each(|file| self.cache.retire(file));
+        Ok(summary)
+    }
+
+    async fn name_unusable(&self, path: &FsPath, summary: &mut DeleteSummary) -> Result<()> {
+        let mut findings = Arc::clone(&self.ufs_sync).sync_report(path.clone());
+        while let Some(finding) = findings.try_next().await? {
+            summary.unusable += 1;
+            if summary.first_unusable.len() < MOST_NAMED {
+                summary.first_unusable.push(finding);
+            }
+        }
+        Ok(())
     }
 
     /// Looks whether a directory still has what the namespace knows of it; `false` where no store
@@ -436,7 +467,7 @@ impl NamespaceOps {
             looked => looked?,
         };
         let mut summary = match status.is_dir() && status.mount.is_some() {
-            true if options.recursive => self.ufs_sync.load_tree(path).await?.0,
+            true if options.recursive => self.ufs_sync.load_tree(path).await?.summary,
             true => self.ufs_sync.sync_one(path).await?,
             false => SyncSummary::default(),
         };

@@ -28,7 +28,9 @@ use tokio::sync::Semaphore;
 
 use self::place::Place;
 use crate::error::{FsError, Result};
-use crate::fs::{DeleteOptions, FileSystem, ListOptions, ReadStats, StatOptions, SyncFinding};
+use crate::fs::{
+    DeleteOptions, DeleteSummary, FileSystem, ListOptions, ReadStats, StatOptions, SyncFinding,
+};
 
 /// Files on their way at once, unless the caller says how many: enough that a store which is 30 ms away
 /// is kept busy by small files.
@@ -39,6 +41,8 @@ const WAVES: usize = 8;
 const SMALL: u64 = 256 << 10;
 /// Of these, how many may be large: each of them holds buffers of its own.
 const LARGE_AT_ONCE: usize = 8;
+/// Local files that are being opened at a time: each takes a thread, and each thread memory of its own.
+const OPENED_AT_ONCE: usize = 16;
 /// From here on a file is large.
 const LARGE: u64 = 1 << 20;
 /// Failures that are told one by one.
@@ -116,6 +120,18 @@ impl TreeSummary {
         self.failures.extend(other.failures.into_iter().take(room));
     }
 
+    /// Adds the keys that a removal has left.
+    fn add_unusable(&mut self, deleted: DeleteSummary) {
+        let keys = deleted.first_unusable.iter();
+        self.add_failures(Self {
+            failed: deleted.unusable,
+            failures: keys
+                .map(|key| unusable_key(key, "it stays in the store"))
+                .collect(),
+            ..Self::default()
+        });
+    }
+
     fn succeed(&mut self, done: &FileDone) {
         self.hopeless = 0;
         self.done += u64::from(!done.uncounted);
@@ -125,6 +141,12 @@ impl TreeSummary {
         self.read.ufs_bytes += done.read.ufs_bytes;
         self.read.ufs_requests += done.read.ufs_requests;
     }
+}
+
+/// A key that cannot be a path, and what follows from that.
+fn unusable_key(finding: &SyncFinding, follows: &str) -> FsError {
+    let message = format!("{follows}: {}", finding.reason);
+    FsError::new(ErrorKind::InvalidPath, message).at_text(&finding.key)
 }
 
 /// What one file has cost.
@@ -143,6 +165,7 @@ pub struct TreeRunner<'a> {
     watch: &'a (dyn Fn(TreeEvent<'_>) + Sync),
     at_once: usize,
     permits: Semaphore,
+    opening: Semaphore,
     large: u32,
     links: bool,
     /// Held while a local link is made, and while the directories of a local file are: nothing is
@@ -175,6 +198,7 @@ impl<'a> TreeRunner<'a> {
             watch,
             at_once,
             permits: Semaphore::new(at_once),
+            opening: Semaphore::new(OPENED_AT_ONCE),
             large: u32::try_from(large).unwrap_or(1),
             links: false,
             linking: Mutex::default(),
@@ -231,21 +255,10 @@ impl<'a> TreeRunner<'a> {
         let remove = |path: FsPath| {
             let stay = &stay;
             async move {
-                let whole = options.recursive && !options.arustio_only;
-                let is_stored = whole && self.is_stored_directory(&path).await;
-                let deleted = self.fs.delete(&path, options.clone()).await;
-                let is_missing = |error: &FsError| error.kind() == ErrorKind::NotFound;
-                if !(may_be_missing && deleted.as_ref().is_err_and(is_missing)) {
-                    deleted?;
-                }
-                if is_stored {
-                    // Nothing else is left there to be listed.
-                    let mut unusable = TreeSummary::default();
-                    let mut stays = self.stays(&path, "it stays in the store");
-                    while let Some(error) = stays.next().await {
-                        unusable.fail(error);
-                    }
-                    stay.lock().add_failures(unusable);
+                match self.fs.delete(&path, options.clone()).await {
+                    Ok(deleted) => stay.lock().add_unusable(deleted),
+                    Err(error) if may_be_missing && error.kind() == ErrorKind::NotFound => {}
+                    Err(error) => return Err(error),
                 }
                 (self.watch)(TreeEvent::Removed(path.as_str()));
                 Ok(FileDone::default())
@@ -311,11 +324,7 @@ impl<'a> TreeRunner<'a> {
     /// What a store has below a path and the namespace cannot have.
     fn stays(&self, path: &FsPath, stays: &'static str) -> BoxStream<'static, FsError> {
         let named = move |finding: Result<SyncFinding>| match finding {
-            Ok(finding) => {
-                let message = format!("{stays}: {}", finding.reason);
-                let error = FsError::new(ErrorKind::InvalidPath, message);
-                error.at_text(&finding.key)
-            }
+            Ok(finding) => unusable_key(&finding, stays),
             Err(error) => error,
         };
         self.fs.sync_report(path).map(named).boxed()

@@ -137,6 +137,10 @@ pub struct DeleteOptions {
 pub struct DeleteSummary {
     /// Names that went.
     pub names: u64,
+    /// Keys below a directory that cannot be paths, and so stay in the store (U3).
+    pub unusable: u64,
+    /// The first twenty of them.
+    pub first_unusable: Vec<SyncFinding>,
 }
 
 /// What to mount, as it was typed.

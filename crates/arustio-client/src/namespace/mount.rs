@@ -114,9 +114,9 @@ impl NamespaceOps {
             path: path.clone(),
             force,
         };
-        let (mount, abandoned) = match self.commands.execute(Depth::Entries, make).await? {
-            (Outcome::Unmounted { mount, abandoned }, _) => (mount, abandoned),
-            (other, _) => return Err(unexpected("unmounting", &other)),
+        let (mount, abandoned) = match self.commands.execute(Depth::Entries, make).await?.outcome {
+            Outcome::Unmounted { mount, abandoned } => (mount, abandoned),
+            other => return Err(unexpected("unmounting", &other)),
         };
         self.mounts.forget(mount);
         self.ufs_sync.freshness.forget();
@@ -239,9 +239,10 @@ impl NamespaceOps {
             .commands
             .execute(Depth::Entries, |_| command.clone())
             .await?
+            .outcome
         {
-            (Outcome::Mounted { entry, already }, _) => Ok(MountOutcome { entry, already }),
-            (other, _) => Err(unexpected("mounting", &other)),
+            Outcome::Mounted { entry, already } => Ok(MountOutcome { entry, already }),
+            other => Err(unexpected("mounting", &other)),
         }
     }
 }

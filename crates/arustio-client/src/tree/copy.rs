@@ -185,8 +185,23 @@ impl TreeRunner<'_> {
         }
     }
 
+    /// Opens a file to be read from its beginning to its end.
+    pub(super) async fn open(&self, place: &Place) -> Result<Source> {
+        Ok(match place {
+            Place::Local(path) => {
+                let _turn = self.opening.acquire().await;
+                Source::Local(Box::new(LocalSource::open(path.clone()).await?))
+            }
+            Place::Namespace(path) => {
+                let reader = self.fs.open(path, OpenOptions::default()).await?;
+                let bytes = reader.stream(0..u64::MAX);
+                Source::Namespace { reader, bytes }
+            }
+        })
+    }
+
     async fn copy_file(&self, from: &Place, to: &Place, overwrite: bool) -> Result<FileDone> {
-        let mut source = Source::open(self.fs, from).await?;
+        let mut source = self.open(from).await?;
         let about = source.about();
         let mut target = match to {
             Place::Local(path) => Writing::Local(LocalTarget::create(path, overwrite, self.links)?),
@@ -356,17 +371,6 @@ pub(super) enum Source {
 }
 
 impl Source {
-    pub(super) async fn open(fs: &dyn FileSystem, place: &Place) -> Result<Self> {
-        Ok(match place {
-            Place::Local(path) => Self::Local(Box::new(LocalSource::open(path.clone()).await?)),
-            Place::Namespace(path) => {
-                let reader = fs.open(path, OpenOptions::default()).await?;
-                let bytes = reader.stream(0..u64::MAX);
-                Self::Namespace { reader, bytes }
-            }
-        })
-    }
-
     fn about(&self) -> TreeEntry {
         match self {
             Self::Local(source) => source.about().clone(),

@@ -13,7 +13,7 @@ use futures::stream::{self, BoxStream, Peekable};
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 
-use super::copy::{CopyStep, EmptyDirectories, Source, file_step};
+use super::copy::{CopyStep, EmptyDirectories, file_step};
 use super::local;
 use super::names::NameList;
 use super::pattern::Filter;
@@ -263,8 +263,8 @@ impl TreeRunner<'_> {
     }
 
     async fn same_bytes(&self, one: &Place, other: &Place) -> Result<bool> {
-        let mut one = Source::open(self.fs, one).await?;
-        let mut other = Source::open(self.fs, other).await?;
+        let mut one = self.open(one).await?;
+        let mut other = self.open(other).await?;
         let (mut left, mut right) = (bytes::Bytes::new(), bytes::Bytes::new());
         loop {
             if left.is_empty() {
@@ -303,9 +303,10 @@ impl TreeRunner<'_> {
             return;
         }
         let mut removed = TreeSummary::default();
+        let stay = &Mutex::new(TreeSummary::default());
         let remove = |(name, kind): (String, TreeKind)| async move {
             let place = to.join(&name)?;
-            let is_gone = options.dry_run || self.remove_one(&place, kind, options).await?;
+            let is_gone = options.dry_run || self.remove_one(&place, kind, options, stay).await?;
             if is_gone {
                 (self.watch)(TreeEvent::Removed(&place.to_string()));
             }
@@ -339,6 +340,7 @@ impl TreeRunner<'_> {
         }
         summary.removed = removed.done;
         summary.add_failures(removed);
+        summary.add_failures(std::mem::take(&mut stay.lock()));
     }
 
     /// Returns whether it is gone: where something takes no part, a directory may have to stay.
@@ -347,6 +349,7 @@ impl TreeRunner<'_> {
         place: &Place,
         kind: TreeKind,
         options: &MirrorOptions,
+        stay: &Mutex<TreeSummary>,
     ) -> Result<bool> {
         let recursive = kind == TreeKind::Directory && options.filter.takes_all();
         let removed = match place {
@@ -356,7 +359,8 @@ impl TreeRunner<'_> {
                     recursive,
                     ..DeleteOptions::default()
                 };
-                self.fs.delete(path, options).await.map(drop)
+                let deleted = self.fs.delete(path, options).await;
+                deleted.map(|deleted| stay.lock().add_unusable(deleted))
             }
         };
         match removed {

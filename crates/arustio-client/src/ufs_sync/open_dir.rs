@@ -6,11 +6,15 @@
 use arustio_types::meta::Consistency;
 use arustio_types::meta::merge::{MergeEntry, MergeKind};
 use arustio_types::meta::query::MAX_PAGE;
+use arustio_types::path::MAX_PATH;
 use arustio_types::{LogIndex, ObjectVersion, UfsKey};
 use arustio_ufs::ListPage;
+use futures::future::try_join_all;
 use tokio::time::Instant;
 
 use super::order::{self, Known, Slice};
+use super::probe::Found;
+use super::report::Shadows;
 use super::{LookDir, UfsSync};
 use crate::error::Result;
 use crate::fs::SyncSummary;
@@ -39,6 +43,7 @@ pub(super) struct OpenDir {
     marker: Option<(ObjectVersion, LogIndex)>,
     /// Names to look at again: the first ones, [`MOST_AGAIN`] at most.
     skipped: Vec<String>,
+    shadows: Shadows,
     summary: SyncSummary,
 }
 
@@ -76,6 +81,7 @@ impl OpenDir {
             from: String::new(),
             marker: None,
             skipped: Vec::new(),
+            shadows: Shadows::default(),
             summary: SyncSummary {
                 directories: 1,
                 ..SyncSummary::default()
@@ -107,7 +113,8 @@ impl OpenDir {
             directories: directories(&slice.entries),
             any: !slice.entries.is_empty(),
         };
-        let unusable = slice.unusable;
+        let mut shadows = self.shadows.clone();
+        let unusable = slice.unusable + self.unusable_here(&slice.entries, &mut shadows);
         let marker = slice.marker.clone().map(|marker| (marker, self.look.seen));
         // A page may lie within one of the directories that were told before.
         let nothing = slice.range.to.as_ref() == Some(&slice.range.from);
@@ -121,8 +128,25 @@ impl OpenDir {
                 .listed_below(mount, prefix, self.settled(), self.began);
         }
         self.summary.unusable += unusable;
+        self.shadows = shadows;
         self.marker = marker.or_else(|| self.marker.take());
         Ok(Some(covered))
+    }
+
+    /// Counts what a page does not show by itself: names whose path is too long, and files of earlier
+    /// pages that a directory hides.
+    fn unusable_here(&self, entries: &[MergeEntry], shadows: &mut Shadows) -> u64 {
+        let mut count = 0;
+        for entry in entries {
+            let key = order::child_key(entry);
+            count += shadows.pass(&key).len() as u64;
+            if self.look.path.as_str().len() + 1 + entry.name.len() > MAX_PATH {
+                count += 1;
+            } else if !key.ends_with('/') {
+                shadows.file(key);
+            }
+        }
+        count
     }
 
     /// Names strictly below this one can be shown: nothing that is still to come changes them.
@@ -135,14 +159,23 @@ impl OpenDir {
 
     /// After the last page: looks again at what was skipped, and remembers the look.
     pub(super) async fn finish(mut self, sync: &UfsSync) -> Result<SyncSummary> {
-        for name in &self.skipped {
-            sync.prove_name(&self.look.path, name).await?;
+        let looks = self
+            .skipped
+            .iter()
+            .map(|name| sync.look_up(&self.look.path, name));
+        // A file that is skipped once more is one that a command is making or removing right now.
+        let mut is_known = self.skipped.len() < MOST_AGAIN;
+        for ((_, seen), name) in try_join_all(looks).await?.into_iter().zip(&self.skipped) {
+            is_known &= seen.taken || !matches!(seen.found, Found::Directory(_));
+            if seen.full && !self.full.contains(name) {
+                self.full.push(name.clone());
+            }
         }
         for name in std::mem::take(&mut self.full) {
             sync.forget_tree(&self.look, &name).await?;
         }
         self.tell_marker(sync).await?;
-        if !self.moved_on && self.skipped.is_empty() {
+        if !self.moved_on && is_known {
             let looked = &sync.freshness;
             looked.listing(self.look.mount, self.prefix.as_str(), self.began);
         }

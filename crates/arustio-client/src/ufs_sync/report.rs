@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use arustio_types::FsPath;
 use arustio_types::meta::Answer;
-use arustio_types::{FsPath, UfsKey};
 use arustio_ufs::key::{KeyFault, meaning};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::stream::BoxStream;
@@ -62,7 +62,7 @@ fn of_page(mounted: &Mounted, shadows: &mut Shadows, page: ListPage) -> Vec<Sync
         });
     }
     for entry in &page.entries {
-        for shadowed in shadows.pass(&entry.key) {
+        for shadowed in shadows.pass(entry.key.as_str()) {
             found.push(finding(&shadowed, KeyFault::Shadowed));
         }
         if let Some(reason) = fault(mounted, entry) {
@@ -71,7 +71,7 @@ fn of_page(mounted: &Mounted, shadows: &mut Shadows, page: ListPage) -> Vec<Sync
                 reason,
             });
         } else if !entry.key.as_str().ends_with('/') {
-            shadows.file(&entry.key);
+            shadows.file(entry.key.to_string());
         }
     }
     found
@@ -95,17 +95,16 @@ fn finding(key: &str, fault: KeyFault) -> SyncFinding {
 
 /// Files that a later key may still show to be hidden by a directory: all are prefixes
 /// of the key that comes next, so there are never many.
-#[derive(Debug, Default)]
-struct Shadows(Vec<String>);
+#[derive(Debug, Clone, Default)]
+pub(super) struct Shadows(Vec<String>);
 
 impl Shadows {
-    fn file(&mut self, key: &UfsKey) {
-        self.0.push(key.as_str().to_owned());
+    pub(super) fn file(&mut self, key: String) {
+        self.0.push(key);
     }
 
     /// Keys come in byte order; those that this one shows to be hidden.
-    fn pass(&mut self, key: &UfsKey) -> Vec<String> {
-        let key = key.as_str();
+    pub(super) fn pass(&mut self, key: &str) -> Vec<String> {
         let mut hidden = Vec::new();
         self.0.retain(|file| match key.strip_prefix(file.as_str()) {
             Some(rest) if rest.starts_with('/') => {
@@ -128,9 +127,8 @@ mod tests {
         let mut shadows = Shadows::default();
         let mut hidden = Vec::new();
         for key in ["a", "a-1", "a-1/x", "a.txt", "a/b", "a/b/c", "b"] {
-            let key = UfsKey::new(key);
-            hidden.extend(shadows.pass(&key));
-            shadows.file(&key);
+            hidden.extend(shadows.pass(key));
+            shadows.file(key.to_string());
         }
         assert_eq!(hidden, ["a-1", "a", "a/b"]);
     }

@@ -40,9 +40,9 @@ const PATIENCE: usize = 8;
 
 /// What looking at one directory brought.
 #[derive(Debug, Default)]
-struct Loaded {
-    summary: SyncSummary,
-    proof: Option<Proof>,
+pub(crate) struct Loaded {
+    pub(crate) summary: SyncSummary,
+    pub(crate) proof: Option<Proof>,
 }
 
 /// A part of a tree that is still to be looked at.
@@ -59,13 +59,12 @@ enum Went<'a> {
 
 impl UfsSync {
     /// Proves what lies in a directory (L3).
-    pub(crate) async fn prove_dir(&self, dir: &FsPath, depth: Depth) -> Result<Vec<Proof>> {
+    pub(crate) async fn prove_dir(&self, dir: &FsPath, depth: Depth) -> Result<Loaded> {
         if depth == Depth::Tree {
-            return Ok(self.load_tree(dir).await?.1.into_iter().collect());
+            return self.load_tree(dir).await;
         }
         let look = self.look_dir(dir).await?;
-        let loaded = self.load_dir(look, depth == Depth::Any).await?;
-        Ok(loaded.proof.into_iter().collect())
+        self.load_dir(look, depth == Depth::Any).await
     }
 
     /// Looks at a name, and at the entries of a directory.
@@ -76,7 +75,7 @@ impl UfsSync {
 
     /// Looks at everything below a directory of a mount, the directory included. The proof is that
     /// of the directory: it says that everything below is known.
-    pub(crate) async fn load_tree(&self, root: &FsPath) -> Result<(SyncSummary, Option<Proof>)> {
+    pub(crate) async fn load_tree(&self, root: &FsPath) -> Result<Loaded> {
         let mut look = self.look_dir(root).await?;
         let ticket = self.turn_now(&look).await?;
         look.seen = ticket.seen;
@@ -87,7 +86,10 @@ impl UfsSync {
         let walked = walked?;
         let path = root.clone();
         let proof = walked.complete.then_some(Proof { path, seen });
-        Ok((walked.summary, proof))
+        Ok(Loaded {
+            summary: walked.summary,
+            proof,
+        })
     }
 
     async fn walk_tree(&self, look: LookDir) -> Result<Walked> {
