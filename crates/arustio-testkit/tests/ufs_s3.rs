@@ -376,7 +376,8 @@ async fn u7_whatever_is_refused_in_the_middle_of_a_probe_nothing_stays_behind() 
     ] {
         for spared in 0..8 {
             let deny = FaultRule::new(FaultAction::Deny).on(operation);
-            let rule = server.faults().add(deny.skip(spared).times(1));
+            // An upload is tried once more, with its body signed.
+            let rule = server.faults().add(deny.skip(spared).times(2));
             let probed = probe(&*ufs, 0xabc, DEADLINE).await;
             if server.faults().remove(rule) == Some(0) {
                 probed.unwrap();
@@ -403,7 +404,10 @@ async fn u7_whatever_is_refused_in_the_middle_of_a_probe_nothing_stays_behind() 
 #[tokio::test]
 async fn a_bucket_that_insists_on_digests_gets_them() {
     let server = S3Server::builder().credentials("key", "hush-hush");
-    let server = server.bucket("bucket").insists_on_digests();
+    let server = server
+        .bucket("bucket")
+        .insists_on_digests()
+        .insists_on_signed_bodies();
     let server = server.start().await.unwrap();
     let ufs = open(&server, "s3://bucket");
     // Parts and objects, whichever comes first.

@@ -29,7 +29,7 @@ use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 
 pub use crate::write::{Guard, Payload, WriteMode, Written};
 
-/// Objects of one [`UnderFileSystem::delete_batch`]: the most that S3 takes.
+/// Objects of one [`UnderFileSystem::delete_batch`]: as many as S3 lists at once.
 pub const DELETE_BATCH: usize = 1000;
 /// Batches in flight of one [`delete_many`].
 const BATCHES_IN_FLIGHT: usize = 4;
@@ -112,7 +112,7 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
     /// Deletes one object; an absent one is success.
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted>;
 
-    /// Deletes up to [`DELETE_BATCH`] objects by one request. The results are in the order of the
+    /// Deletes up to [`DELETE_BATCH`] objects together. The results are in the order of the
     /// requests, each as of [`delete`](Self::delete). [`UfsError::Unsupported`] where the store has no
     /// such request, or these keys cannot stand in it: then nothing was done.
     async fn delete_batch(

@@ -68,6 +68,8 @@ pub(crate) struct Demands {
     pub(crate) region: Option<String>,
     /// The digest of what they upload, as where objects are locked.
     pub(crate) digests: bool,
+    /// A signature that covers the body.
+    pub(crate) signed_bodies: bool,
 }
 
 impl Demands {
@@ -78,6 +80,10 @@ impl Demands {
             && !signed.contains(&format!("/{region}/s3/"))
         {
             return Err(elsewhere(region));
+        }
+        let body = headers.get("x-amz-content-sha256");
+        if self.signed_bodies && body.is_some_and(|body| body == "UNSIGNED-PAYLOAD") {
+            return Err(s3_error!(AccessDenied, "Access Denied"));
         }
         let uploads = matches!(
             operation,

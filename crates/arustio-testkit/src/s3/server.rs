@@ -192,6 +192,13 @@ impl S3ServerBuilder {
         self
     }
 
+    /// Takes no body that its signature does not cover, as the policy of a bucket may say.
+    #[must_use]
+    pub fn insists_on_signed_bodies(mut self) -> Self {
+        self.demands.signed_bodies = true;
+        self
+    }
+
     /// Starts the server on the current tokio runtime.
     ///
     /// # Errors

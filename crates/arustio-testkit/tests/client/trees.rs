@@ -122,7 +122,6 @@ async fn p3_objects_of_a_removed_tree_go_in_several_requests_at_once() {
     for number in 0..3_500 {
         cluster.put(&format!("t/{:02}/{number}", number % 30), "x");
     }
-    cluster.put("t/00//b", "x");
     fs.names("/data/t").await;
     let slow = FaultRule::new(FaultAction::Delay(Duration::from_secs(1)));
     cluster.fault(slow.on(S3Operation::DeleteObjects));
@@ -133,14 +132,49 @@ async fn p3_objects_of_a_removed_tree_go_in_several_requests_at_once() {
     };
     let runner = TreeRunner::new(&fs, None, &|_| ());
     let removed = runner.remove(vec![p("/data/t")], &options, false).await;
-    assert_eq!((removed.done, removed.failed), (1, 1), "{removed:?}");
-    assert_eq!(cluster.bucket().list(BUCKET, ""), ["t/00//b"]);
+    assert_eq!((removed.done, removed.failed), (1, 0), "{removed:?}");
+    assert!(cluster.keys().is_empty());
     let asked = cluster.s3.stats().snapshot();
-    assert_eq!(asked.requests(S3Operation::DeleteObjects), 4, "{asked:?}");
-    assert_eq!(asked.peak_in_flight, 4, "{asked:?}");
-    // One look at the name, four pages of the tree, one before each removal, and one for what stays.
+    assert_eq!(asked.requests(S3Operation::DeleteObjects), 14, "{asked:?}");
+    assert!(asked.peak_in_flight > 4, "{asked:?}");
+    // One look at the name, four pages of the tree, and one before each thousand removals.
     let listings = asked.requests(S3Operation::ListObjectsV2);
-    assert_eq!(listings, 1 + 4 + 4 + 1, "{asked:?}");
+    assert_eq!(listings, 1 + 4 + 4, "{asked:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn u3_a_removal_names_every_key_that_it_leaves() {
+    let long = format!("t/{}", "n".repeat(256));
+    let below_long = format!("{long}/x");
+    let odd = [
+        "t/a",
+        "t/a/b",
+        "t/a//b",
+        "t//",
+        "t/../x",
+        "t/a/.",
+        "t/z/",
+        &long,
+        &below_long,
+    ];
+    // A file and the directory that hides it come on one page, or on two.
+    for page in [1, 1_000] {
+        let (cluster, fs) = with_pages_of(page).await;
+        for key in odd {
+            for key in [key, "t/a.txt", "t/a/b/c"] {
+                cluster.put(key, "x");
+            }
+            let options = DeleteOptions {
+                recursive: true,
+                ..DeleteOptions::default()
+            };
+            let deleted = fs.delete(&p("/data/t"), options).await.unwrap();
+            let named: Vec<_> = deleted.first_unusable.iter().map(|it| &it.key).collect();
+            assert_eq!(cluster.keys(), [key]);
+            assert_eq!(named, [key], "pages of {page}");
+            cluster.bucket().delete(BUCKET, key);
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

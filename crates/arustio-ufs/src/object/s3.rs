@@ -19,8 +19,7 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Method};
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::path::Path;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{BackoffConfig, RetryConfig};
 
 use super::fault::{Context, Fault, Lost, Route};
@@ -28,9 +27,9 @@ use super::http::{Connector, client};
 use super::proxy::proxy_before;
 use super::s3_answers::header_time;
 use super::s3_conditions::Unheard;
-use super::s3_digests::{self, Digests};
+use super::s3_digests::{self, DigestSet, Digests};
 use super::s3_keys::Keyring;
-use super::s3_requests::{Ask, Header, Requests, within};
+use super::s3_requests::{Ask, Requests, within};
 use super::s3_settings::S3Settings;
 use super::s3_upload::S3Upload;
 use super::{s3_copy, s3_delete, s3_list, s3_write};
@@ -44,14 +43,10 @@ use crate::ufs::{
 };
 use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 
-/// The metadata that holds the write id (W2), as `object_store` names it.
-pub(super) const WRITE_ID: &str = "arustio-write-id";
-/// The same as a header.
+/// The metadata that holds the write id (W2).
 pub(super) const WRITE_ID_HEADER: &str = "x-amz-meta-arustio-write-id";
 /// The metadata by which s3fs knows a symbolic link: type and permissions as `stat` gives them, in
 /// decimal digits. So each of us sees the links of the other.
-pub(super) const MODE: &str = "mode";
-/// The same as a header.
 pub(super) const MODE_HEADER: &str = "x-amz-meta-mode";
 /// The mode of a symbolic link, 0o120777.
 pub(super) const LINK_MODE: &str = "41471";
@@ -96,7 +91,6 @@ pub struct S3Ufs {
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) requests: Requests,
-    pub(super) store: AmazonS3,
     /// What is known of the store, but for what it has refused to hear of since.
     known: Capabilities,
     pub(super) unheard: Unheard,
@@ -115,15 +109,11 @@ impl S3Ufs {
         };
         let http = client(&settings.authority());
         let http = http.map_err(|error| failed(format!("no HTTP client: {error}")))?;
-        let built = |builder: AmazonS3Builder| {
-            let built = builder.with_http_connector(Connector(http.clone())).build();
-            built.map_err(|error| failed(error.to_string()))
-        };
         let (service, named) = lender(&settings, request);
-        let service = Arc::clone(built(service)?.credentials());
-        let keyring = Arc::new(Keyring::new(request, service, named));
-        let keys = Arc::<Keyring>::clone(&keyring);
-        let store = built(builder(&settings).with_credentials(keys))?;
+        let service = service.with_http_connector(Connector(http.clone())).build();
+        let service = service.map_err(|error| failed(error.to_string()))?;
+        let keyring = Keyring::new(request, Arc::clone(service.credentials()), named);
+        let proxy = proxy_before(&settings.bucket_url(), &request.environment);
         let mut capabilities = assumed(&settings);
         if let Some(measured) = &request.measured {
             capabilities = capabilities.with_mount(measured);
@@ -134,17 +124,16 @@ impl S3Ufs {
         };
         let shared = Shared {
             requests: Requests::new(http, keyring, &settings),
-            store,
             known: capabilities,
             unheard,
-            digests: Digests::default(),
+            digests: Digests::new(&settings.endpoint, proxy.is_some()),
             description: Description {
                 scheme: "s3",
                 root: Arc::from(format!("s3://{}", settings.bucket)),
                 endpoint: settings.foreign.then(|| settings.endpoint.clone()),
             },
             route: Arc::new(Route {
-                proxy: proxy_before(&settings.bucket_url(), &request.environment),
+                proxy,
                 endpoint: settings.endpoint,
                 bucket: settings.bucket,
                 region: settings.region,
@@ -191,33 +180,6 @@ fn no_retries() -> RetryConfig {
         max_retries: 0,
         retry_timeout: Duration::ZERO,
     }
-}
-
-fn builder(settings: &S3Settings) -> AmazonS3Builder {
-    let endpoint = match settings.path_style {
-        true => settings.endpoint.clone(),
-        false => settings.bucket_url(),
-    };
-    let mut builder = AmazonS3Builder::new()
-        .with_bucket_name(&settings.bucket)
-        .with_region(&settings.region)
-        .with_endpoint(endpoint)
-        .with_virtual_hosted_style_request(!settings.path_style)
-        .with_allow_http(settings.allow_http)
-        .with_request_payer(settings.request_payer)
-        .with_disable_tagging(true)
-        .with_retry(no_retries());
-    if let Some(sse) = &settings.sse {
-        builder = builder.with_config(encryption_key("aws_server_side_encryption"), sse);
-    }
-    if let Some(key_id) = &settings.sse_kms_key_id {
-        builder = builder.with_sse_kms_encryption(key_id);
-    }
-    builder
-}
-
-fn encryption_key(name: &str) -> AmazonS3ConfigKey {
-    name.parse().expect("a key that object_store documents")
 }
 
 /// Who lends credentials when none are given (C2), and whether anybody has named him: the
@@ -284,12 +246,6 @@ impl Shared {
         }
     }
 
-    /// The key as `object_store` can state it, if it can.
-    pub(super) fn plain(&self, key: &UfsKey) -> Option<Path> {
-        let path = Path::parse(key.as_str()).ok()?;
-        (path.as_ref() == key.as_str() && !key.as_str().is_empty()).then_some(path)
-    }
-
     /// What stands under a key, and everything that the store says of it.
     pub(super) async fn head_with_headers(
         &self,
@@ -315,19 +271,6 @@ impl Shared {
     pub(super) async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
         let found = self.head_with_headers(key).await?;
         Ok(found.map(|(entry, _)| entry))
-    }
-
-    /// Runs a request of `object_store`, with its errors as faults.
-    pub(super) async fn through_store<T>(
-        &self,
-        deadline: Duration,
-        request: impl Future<Output = object_store::Result<T>>,
-    ) -> Result<T, Fault> {
-        within(deadline, async {
-            self.requests.has_credentials().await?;
-            request.await.map_err(|error| Fault::of(&error))
-        })
-        .await
     }
 
     pub(super) fn bad_answer(&self, key: &UfsKey, what: &str) -> UfsError {
@@ -394,32 +337,36 @@ impl Shared {
         self.look_before(key, mode, support, guard).await
     }
 
-    /// A PUT of a whole object, or of a part, where `object_store` cannot state the key or what
-    /// the store insists on. Gives the tag.
-    pub(super) async fn put_raw(
+    /// A PUT of a whole object, or of a part, with the digests that the store wants. Gives the tag.
+    pub(super) async fn put(
         &self,
-        key: &UfsKey,
-        payload: Payload,
-        query: &[(&str, &str)],
-        mut headers: Vec<Header>,
-        carried: HeaderMap,
+        ask: Ask<'_>,
         deadline: Duration,
     ) -> Result<ObjectVersion, Fault> {
-        let body = payload.to_bytes();
-        if self.digests.are_wanted() {
-            headers.push(s3_digests::header(&body));
-        }
-        let ask = Ask {
-            method: Method::PUT,
-            key: Some(key),
-            query,
-            headers,
-            carried,
-            encrypts: query.is_empty(),
-            body,
-        };
-        let answer = within(deadline, self.requests.send(ask)).await?;
-        version_in(answer.headers())
+        within(deadline, async {
+            loop {
+                let wanted = self.digests.wanted();
+                let mut ask = Ask {
+                    method: Method::PUT,
+                    unsigned_body: !wanted.sha256 && !ask.body.is_empty(),
+                    ..ask.clone()
+                };
+                // Also of an empty body, which stores refuse without it.
+                ask.headers
+                    .push(("content-length", ask.body.len().to_string()));
+                ask.headers
+                    .extend(wanted.md5.then(|| s3_digests::md5(&ask.body)));
+                let sent = DigestSet {
+                    sha256: !ask.unsigned_body,
+                    ..wanted
+                };
+                match self.requests.send(ask).await {
+                    Err(fault) if self.digests.learns(sent, &fault) => {}
+                    answer => return version_in(answer?.headers()),
+                }
+            }
+        })
+        .await
     }
 
     /// Reads an object, and returns the headers of the answer as well.

@@ -1,4 +1,4 @@
-//! Deleting several objects by one request (P3, U7).
+//! Deleting several objects by few requests (P3, U7).
 //!
 //! Each object is named with the version that is meant. Not every store compares it, so a listing of the
 //! range directly before tells which versions are there; that is one request for a thousand objects, where
@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::{ObjectVersion, UfsKey};
+use bytes::Bytes;
 use futures::TryStreamExt as _;
+use futures::future::join_all;
 use http::Method;
 
 use super::fault::Lost;
@@ -20,9 +22,12 @@ use super::s3_digests;
 use super::s3_list::{self, PAGE};
 use super::s3_requests::{Ask, within};
 use crate::error::{Result, UfsError};
-use crate::ufs::{DeleteRequest, Deleted, UfsListOptions, first_key, no_batches};
+use crate::ufs::{DeleteRequest, Deleted, UfsListOptions, no_batches};
 use crate::until::Until;
 
+/// Objects of one request. MinIO deletes them one after the other, and is a fifth faster with four
+/// requests side by side than with one.
+const PART: usize = 256;
 /// Pages of the listing beyond those that the objects themselves fill.
 const MORE_PAGES: usize = 2;
 
@@ -57,52 +62,73 @@ pub(super) async fn batch(
         Some(_) => Ok(true),
     };
     let mut results: Vec<Result<Deleted>> = Vec::with_capacity(requests.len());
-    let mut named = HashMap::new();
+    let mut meant = Vec::new();
     for (at, request) in requests.iter().enumerate() {
-        let meant = is_meant(request);
-        if matches!(meant, Ok(true)) {
-            named.insert(request.key.as_str(), at);
+        let is_meant = is_meant(request);
+        if matches!(is_meant, Ok(true)) {
+            meant.push((at, request));
         }
-        results.push(meant.map(|_| Deleted::default()));
+        results.push(is_meant.map(|_| Deleted::default()));
     }
-    if named.is_empty() {
-        return Ok(results);
+    // Each is seen to its end, whatever becomes of the others (P5).
+    let parts = meant.chunks(PART).map(|part| delete(shared, part, &until));
+    let mut failures = Vec::new();
+    for answer in join_all(parts).await {
+        match answer {
+            Ok(refused) => refused
+                .into_iter()
+                .for_each(|(at, error)| results[at] = Err(error)),
+            Err(error) => failures.push(error),
+        }
     }
-    let objects = requests
+    // Above all the caller has to hear of one that may still be carried out.
+    match failures.into_iter().max_by_key(UfsError::unanswered) {
+        Some(error) => Err(error),
+        None => Ok(results),
+    }
+}
+
+/// One request, for objects with their places in the batch. Returns what the store has refused.
+async fn delete(
+    shared: &Shared,
+    part: &[(usize, &DeleteRequest)],
+    until: &Until,
+) -> Result<Vec<(usize, UfsError)>> {
+    let Some((_, first)) = part.first() else {
+        return Ok(Vec::new());
+    };
+    let objects = part
         .iter()
-        .filter(|request| named.contains_key(request.key.as_str()));
-    let objects = objects.map(|request| (&request.key, request.required.as_ref().map(quoted)));
-    let document = delete_document(objects);
-    let digest = s3_digests::header(document.as_bytes());
+        .map(|(_, request)| (&request.key, request.required.as_ref().map(quoted)));
+    let document = Bytes::from(delete_document(objects)).into();
+    let digest = s3_digests::md5(&document);
     let ask = Ask {
         method: Method::POST,
         query: &[("delete", "")],
         headers: vec![digest, ("content-type", "application/xml".to_owned())],
-        body: document.into(),
+        body: document,
         ..Ask::default()
     };
-    let first = first_key(requests);
-    let left = until.check(shared.place(&first))?;
+    let explain = |key, fault| shared.context(key, true, Lost::Conflict).explain(fault);
+    let left = until.check(shared.place(&first.key))?;
     let answer = match within(left, shared.requests.ask(ask)).await {
-        Ok(answer) => answer,
-        Err(fault) if shared.unheard.learns(stated, &fault) => {
-            return no_batches(&shared.description, requests);
+        Err(fault) if shared.unheard.learns(Some(Habit::DeleteBatch), &fault) => {
+            return no_batches(&shared.description, std::slice::from_ref(first));
         }
-        Err(fault) => return Err(shared.context(&first, true, Lost::Conflict).explain(fault)),
+        answer => answer.and_then(|answer| parse::<DeletedAnswer>(&answer)),
     };
-    let answer: DeletedAnswer = parse(&answer)
-        .map_err(|fault| shared.context(&first, true, Lost::Conflict).explain(fault))?;
-    for error in answer.errors {
-        let Some(at) = named.get(error.key.as_str()) else {
-            return Err(shared.bad_answer(&first, "it refuses a key that was not named"));
+    let mut refused = Vec::new();
+    for error in answer.map_err(|fault| explain(&first.key, fault))?.errors {
+        let named = part.iter().find(|(_, it)| it.key.as_str() == error.key);
+        let Some((at, request)) = named else {
+            return Err(shared.bad_answer(&first.key, "it refuses a key that was not named"));
         };
-        let context = shared.context(&requests[*at].key, true, Lost::Conflict);
-        results[*at] = match context.explain(error.into_fault()) {
-            UfsError::NotFound { .. } => Ok(Deleted::default()),
-            error => Err(error),
-        };
+        match explain(&request.key, error.into_fault()) {
+            UfsError::NotFound { .. } => {}
+            error => refused.push((*at, error)),
+        }
     }
-    Ok(results)
+    Ok(refused)
 }
 
 /// What stands under the keys now. `None` where too much else lies between them.

@@ -10,8 +10,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
-use object_store::CredentialProvider;
 use object_store::aws::{AwsCredential, AwsCredentialProvider};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -158,25 +156,6 @@ fn none() -> Fault {
          and AWS_SECRET_ACCESS_KEY, or use a profile"
             .to_owned(),
     )
-}
-
-/// Why there are no keys, for `object_store`.
-#[derive(Debug, thiserror::Error)]
-#[error("no credentials: {0}")]
-struct NoKeys(String);
-
-#[async_trait]
-impl CredentialProvider for Keyring {
-    type Credential = AwsCredential;
-
-    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
-        self.keys()
-            .await
-            .map_err(|fault| object_store::Error::Generic {
-                store: "S3",
-                source: Box::new(NoKeys(fault.words())),
-            })
-    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
-//! Signed requests of our own: what `object_store` lacks, or does without a condition.
+//! Signed requests to a bucket.
 //!
-//! Signed by its public [`AwsAuthorizer`], sent by the client that it uses itself.
+//! `object_store` finds the credentials and signs ([`AwsAuthorizer`]); the requests are ours, since
+//! its own cannot state every key and every condition.
 //! This file knows how a request is put together; what the requests are for stands in
 //! the files beside it.
 //!
@@ -8,20 +9,21 @@
 //! request would name another object. Such keys are refused here, and listed all the
 //! same (U3).
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::UfsKey;
-use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use object_store::PutPayload;
 use object_store::aws::AwsAuthorizer;
 use object_store::client::{HttpClient, HttpRequest, HttpRequestBody, HttpResponse};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::fault::{Fault, Refusal};
 use super::http::answer;
+use super::s3_digests;
 use super::s3_keys::Keyring;
 use super::s3_settings::S3Settings;
+use crate::ufs::Payload;
 
 /// What stays as it is in a query.
 const QUERY: &AsciiSet = &NON_ALPHANUMERIC
@@ -39,7 +41,7 @@ pub(super) type Header = (&'static str, String);
 #[derive(Debug)]
 pub(super) struct Requests {
     http: HttpClient,
-    keyring: Arc<Keyring>,
+    keyring: Keyring,
     bucket: String,
     bucket_url: String,
     region: String,
@@ -48,7 +50,7 @@ pub(super) struct Requests {
 }
 
 /// One request, before it is signed.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Ask<'a> {
     pub(super) method: Method,
     pub(super) key: Option<&'a UfsKey>,
@@ -58,12 +60,14 @@ pub(super) struct Ask<'a> {
     pub(super) carried: HeaderMap,
     /// The request makes an object, which is encrypted as the mount says.
     pub(super) encrypts: bool,
-    pub(super) body: Bytes,
+    pub(super) body: Payload,
+    /// The signature does not cover the body.
+    pub(super) unsigned_body: bool,
 }
 
 impl Requests {
     /// Requests to the bucket of `settings`.
-    pub(super) fn new(http: HttpClient, keyring: Arc<Keyring>, settings: &S3Settings) -> Self {
+    pub(super) fn new(http: HttpClient, keyring: Keyring, settings: &S3Settings) -> Self {
         Self {
             http,
             keyring,
@@ -77,8 +81,10 @@ impl Requests {
 
     /// Sends a request and gives the beginning of its answer.
     pub(super) async fn send(&self, ask: Ask<'_>) -> Result<HttpResponse, Fault> {
+        let digest = (!ask.unsigned_body).then(|| s3_digests::sha256(&ask.body));
         let mut request = self.build(ask)?;
-        self.signed(&mut request).await?;
+        self.sign(&mut request, digest.as_ref().map(AsRef::as_ref))
+            .await?;
         let sent = self.http.execute(request).await;
         sent.map_err(|error| Fault::of(&error))
     }
@@ -87,12 +93,6 @@ impl Requests {
     pub(super) async fn ask(&self, ask: Ask<'_>) -> Result<Vec<u8>, Fault> {
         let response = self.send(ask).await?;
         answer(response.into_body()).await
-    }
-
-    /// Whether there are credentials to sign with; asked before `object_store` signs, so
-    /// that a missing one is not taken for a store that cannot be reached.
-    pub(super) async fn has_credentials(&self) -> Result<(), Fault> {
-        self.keyring.keys().await.map(drop)
     }
 
     /// The value of `x-amz-copy-source`, without a slash in front: not every store takes one.
@@ -105,7 +105,8 @@ impl Requests {
     }
 
     fn build(&self, ask: Ask<'_>) -> Result<HttpRequest, Fault> {
-        let mut request = HttpRequest::new(HttpRequestBody::from(ask.body));
+        let pieces: PutPayload = ask.body.pieces().iter().cloned().collect();
+        let mut request = HttpRequest::new(HttpRequestBody::from(pieces));
         *request.method_mut() = ask.method;
         *request.headers_mut() = ask.carried;
         let url = self.url(ask.key, ask.query)?;
@@ -126,11 +127,12 @@ impl Requests {
         Ok(request)
     }
 
-    async fn signed(&self, request: &mut HttpRequest) -> Result<(), Fault> {
+    async fn sign(&self, request: &mut HttpRequest, body: Option<&[u8]>) -> Result<(), Fault> {
         let credential = self.keyring.keys().await?;
         let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region)
+            .with_sign_payload(body.is_some())
             .with_request_payer(self.request_payer);
-        let signed = authorizer.try_authorize(request, None);
+        let signed = authorizer.try_authorize(request, body);
         signed.map_err(|error| Fault::BadAnswer(format!("the request cannot be signed: {error}")))
     }
 

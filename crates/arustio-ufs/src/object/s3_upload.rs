@@ -1,7 +1,4 @@
 //! Multipart uploads: begun with a write id, completed under a condition.
-//!
-//! `object_store` sends the parts where it can state the key; it cannot begin an upload
-//! with metadata and still tell its id, and it completes without a condition.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -11,9 +8,8 @@ use std::time::Duration;
 
 use arustio_types::{ObjectVersion, UfsKey, WriteId};
 use async_trait::async_trait;
+use bytes::Bytes;
 use http::{HeaderMap, Method};
-use object_store::PutPayload;
-use object_store::multipart::MultipartStore;
 use parking_lot::Mutex;
 
 use super::fault::{Fault, Lost};
@@ -134,40 +130,6 @@ impl S3Upload {
         Ok(())
     }
 
-    async fn send(
-        &self,
-        number: u32,
-        payload: Payload,
-        deadline: Duration,
-    ) -> Result<String, Fault> {
-        let is_plain = !self.shared.digests.are_wanted();
-        let Some(path) = self.shared.plain(&self.key).filter(|_| is_plain) else {
-            let text = number.to_string();
-            let query = [
-                ("partNumber", text.as_str()),
-                ("uploadId", self.id.as_str()),
-            ];
-            let sent = self
-                .shared
-                .put_raw(
-                    &self.key,
-                    payload,
-                    &query,
-                    Vec::new(),
-                    HeaderMap::new(),
-                    deadline,
-                )
-                .await?;
-            return Ok(sent.identity.to_string());
-        };
-        let pieces: PutPayload = payload.pieces().iter().cloned().collect();
-        let id = self.id.as_str().to_owned();
-        let index = number.saturating_sub(1) as usize;
-        let sent = self.shared.store.put_part(&path, &id, index, pieces);
-        let sent = self.shared.through_store(deadline, sent).await?;
-        Ok(sent.content_id)
-    }
-
     fn document(&self) -> Result<String> {
         let tags = self.tags.lock();
         let count = u32::try_from(tags.len()).unwrap_or(u32::MAX);
@@ -192,7 +154,7 @@ impl S3Upload {
             key: Some(&self.key),
             query: &[("uploadId", self.id.as_str())],
             headers: condition.into_iter().collect(),
-            body: document.into(),
+            body: Bytes::from(document).into(),
             ..Ask::default()
         };
         within(deadline, async {
@@ -214,17 +176,19 @@ impl Upload for S3Upload {
     }
 
     async fn put_part(&self, number: u32, payload: Payload, deadline: Duration) -> Result<()> {
-        let (until, shared) = (Until::new(deadline), &self.shared);
-        let digest = shared.digests.are_wanted();
-        let mut sent = self.send(number, payload.clone(), deadline).await;
-        if let Err(fault) = &sent
-            && shared.digests.learns(digest, fault)
-        {
-            let left = until.check(shared.place(&self.key))?;
-            sent = self.send(number, payload, left).await;
-        }
-        let context = shared.context(&self.key, true, Lost::Conflict);
-        self.took(number, sent.map_err(|fault| context.explain(fault))?);
+        let text = number.to_string();
+        let ask = Ask {
+            key: Some(&self.key),
+            query: &[("partNumber", &text), ("uploadId", self.id.as_str())],
+            body: payload,
+            ..Ask::default()
+        };
+        let sent = self.shared.put(ask, deadline).await;
+        let context = self.shared.context(&self.key, true, Lost::Conflict);
+        self.took(
+            number,
+            quoted(&sent.map_err(|fault| context.explain(fault))?),
+        );
         Ok(())
     }
 

@@ -3,17 +3,11 @@
 //! A condition is stated as long as the store does not refuse to hear of it, and compared
 //! immediately before where the store is not known to obey it.
 
-use arustio_types::{ObjectVersion, UfsKey};
+use arustio_types::UfsKey;
 use http::{HeaderMap, Method};
-use object_store::path::Path;
-use object_store::{
-    Attribute, Attributes, ObjectStore as _, PutMode, PutOptions, PutPayload, UpdateVersion,
-};
 
-use super::fault::{Fault, Lost};
-use super::s3::{
-    LINK_MODE, MODE, MODE_HEADER, Shared, WRITE_ID, WRITE_ID_HEADER, quoted, version_of,
-};
+use super::fault::Lost;
+use super::s3::{LINK_MODE, MODE_HEADER, Shared, WRITE_ID_HEADER, quoted};
 use super::s3_conditions::Habit;
 use super::s3_requests::{Ask, Header, within};
 use crate::capability::Support;
@@ -34,28 +28,21 @@ pub(super) async fn write(
     loop {
         shared.look_before_write(key, mode, options.guard).await?;
         let stated = shared.unheard.stated(Habit::of_write(mode));
-        let attempt = UfsWriteOptions {
-            mode: match stated {
-                Some(_) => mode.clone(),
-                None => WriteMode::Replace,
-            },
-            deadline: until.check(shared.place(key))?,
-            ..options.clone()
+        let mut headers = vec![(WRITE_ID_HEADER, options.write_id.to_string())];
+        headers.extend(condition(mode).filter(|_| stated.is_some()));
+        headers.extend(options.link.then(|| (MODE_HEADER, LINK_MODE.to_owned())));
+        let ask = Ask {
+            key: Some(key),
+            headers,
+            carried: carried.clone(),
+            encrypts: true,
+            body: payload.clone(),
+            ..Ask::default()
         };
-        let payload = payload.clone();
-        let digest = shared.digests.are_wanted();
-        let is_plain = carried.is_empty() && !digest;
-        let written = match shared.plain(key).filter(|_| is_plain) {
-            Some(path) => write_store(shared, &path, payload, &attempt).await,
-            None => write_raw(shared, key, payload, &attempt, carried.clone()).await,
-        };
-        let fault = match written {
+        let fault = match shared.put(ask, until.check(shared.place(key))?).await {
             Ok(version) => return Ok(Written::answered(version)),
             Err(fault) => fault,
         };
-        if shared.digests.learns(digest, &fault) {
-            continue;
-        }
         if options.guard == Guard::StoreOnly || !shared.unheard.learns(stated, &fault) {
             let context = shared.context(key, true, lost(mode));
             return Err(condition_on_absent(context.explain(fault), mode));
@@ -114,61 +101,6 @@ pub(super) async fn delete(
             error => Err(error),
         };
     }
-}
-
-async fn write_store(
-    shared: &Shared,
-    path: &Path,
-    payload: Payload,
-    options: &UfsWriteOptions,
-) -> Result<ObjectVersion, Fault> {
-    let put = PutOptions {
-        mode: match &options.mode {
-            WriteMode::CreateOnly => PutMode::Create,
-            WriteMode::Replace => PutMode::Overwrite,
-            WriteMode::ReplaceIf(version) => PutMode::Update(UpdateVersion {
-                e_tag: Some(quoted(version)),
-                version: None,
-            }),
-        },
-        attributes: attributes(options),
-        ..PutOptions::default()
-    };
-    let pieces: PutPayload = payload.pieces().iter().cloned().collect();
-    let done = shared.store.put_opts(path, pieces, put);
-    let done = shared.through_store(options.deadline, done).await?;
-    match done.e_tag {
-        Some(tag) => Ok(version_of(&tag, done.version.as_deref())),
-        None => Err(Fault::BadAnswer("it has no ETag".to_owned())),
-    }
-}
-
-/// A write under any key, with headers of another object that are carried over.
-async fn write_raw(
-    shared: &Shared,
-    key: &UfsKey,
-    payload: Payload,
-    options: &UfsWriteOptions,
-    carried: HeaderMap,
-) -> Result<ObjectVersion, Fault> {
-    let mut headers = vec![(WRITE_ID_HEADER, options.write_id.to_string())];
-    headers.extend(condition(&options.mode));
-    headers.extend(options.link.then(|| (MODE_HEADER, LINK_MODE.to_owned())));
-    shared
-        .put_raw(key, payload, &[], headers, carried, options.deadline)
-        .await
-}
-
-fn attributes(options: &UfsWriteOptions) -> Attributes {
-    let mut attributes = Attributes::new();
-    attributes.insert(
-        Attribute::Metadata(WRITE_ID.into()),
-        options.write_id.to_string().into(),
-    );
-    if options.link {
-        attributes.insert(Attribute::Metadata(MODE.into()), LINK_MODE.into());
-    }
-    attributes
 }
 
 /// The header that states a mode.
