@@ -357,6 +357,17 @@ pub enum FsCommand {
     },
 }
 
+impl FsCommand {
+    /// Whether it is a copy that was told to leave the cache alone.
+    pub(crate) fn no_cache(&self) -> bool {
+        match self {
+            Self::Cp(args) | Self::CopyFromLocal(args) | Self::CopyToLocal(args) => args.no_cache,
+            Self::Mirror(args) => args.no_cache,
+            _ => false,
+        }
+    }
+}
+
 /// `arustio fs mount`
 #[derive(Debug, Args)]
 pub struct MountArgs {
@@ -517,6 +528,9 @@ pub struct CopyArgs {
     /// Name every file, and say where the bytes came from
     #[arg(short)]
     pub v: bool,
+    /// Neither ask nor fill the cache: faster for what nobody will read again
+    #[arg(long)]
+    pub no_cache: bool,
     /// Files copied at once [default: 256 small or 8 large ones]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
@@ -554,6 +568,9 @@ pub struct MirrorArgs {
     /// Name every file
     #[arg(short)]
     pub v: bool,
+    /// Neither ask nor fill the cache: faster for what nobody will read again
+    #[arg(long)]
+    pub no_cache: bool,
     /// Files copied at once [default: 256 small or 8 large ones]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,

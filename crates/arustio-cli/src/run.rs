@@ -26,6 +26,9 @@ const INTERRUPTED: u8 = 130;
 
 /// Parses the arguments of this process, runs, reports; returns the exit code.
 pub fn main() -> ExitCode {
+    // With huge pages each thread that has ever read a file keeps megabytes. Where this is refused the
+    // command only needs more memory.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     let typed = habits::complete(std::env::args_os());
     let cli = match Cli::try_parse_from(&typed) {
         Ok(cli) => cli,
@@ -77,8 +80,9 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
             Ok(0)
         }
         CommandGroup::Fs { verb } => {
-            let connection =
-                Connection::open(&cli.global, config::load_for_one_pass(&cli.global)?).await?;
+            let mut config = config::load_for_one_pass(&cli.global)?;
+            config.read.cache &= !verb.no_cache();
+            let connection = Connection::open(&cli.global, config).await?;
             let work = command::fs(&connection, &cli.global, verb);
             interruptible(&connection, work).await
         }

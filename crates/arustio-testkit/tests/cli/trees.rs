@@ -574,3 +574,33 @@ async fn nothing_is_written_through_a_link_that_a_copy_has_made() {
     assert!(!file.is_symlink(), "it is replaced as a file is");
     assert_eq!(std::fs::read(file).unwrap(), b"ours");
 }
+
+#[tokio::test]
+async fn u3_a_file_that_a_directory_hides_is_named_when_its_tree_is_removed() {
+    for line in ["fs rm -r /data/t/d", "fs mirror --delete local:@/t /data/t"] {
+        let env = TestEnv::mounted().await;
+        env.file("t/kept", b"x");
+        for key in ["t/d/both", "t/d/both/inside"] {
+            env.s3.backdoor().put(BUCKET, key, "x");
+        }
+        env.line(line).await.did_a_part(&["t/d/both"]);
+        assert_eq!(env.s3.backdoor().list(BUCKET, "t/d"), ["t/d/both"]);
+    }
+}
+
+#[tokio::test]
+async fn a_copy_can_be_told_to_leave_the_cache_alone() {
+    let env = TestEnv::mounted().await;
+    env.file("t/f", b"bytes");
+    for (line, from_store) in [
+        ("fs copy-from-local --no-cache -r @/t /data/t", 0),
+        ("fs mirror --no-cache /data/t local:@/a", 1),
+        ("fs copy-to-local /data/t/f @/b", 1),
+        ("fs copy-to-local --no-cache /data/t/f @/c", 1),
+    ] {
+        env.s3.stats().reset();
+        env.line(line).await.ok();
+        let asked = env.s3.stats().snapshot();
+        assert_eq!(asked.requests(S3Operation::GetObject), from_store, "{line}");
+    }
+}
