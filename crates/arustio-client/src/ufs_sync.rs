@@ -172,6 +172,7 @@ impl UfsSync {
             return Ok(SyncOutcome::Nothing);
         };
         let path = absent.dir.join(&absent.name)?;
+        self.freshness.note_missing(&path, absent);
         let max_age = if force {
             Duration::ZERO
         } else {

@@ -18,6 +18,13 @@ use crate::error::Result;
 impl UfsSync {
     /// Proves that a file can be made at a path. Without a proof the command asks for a look of its own.
     pub(crate) async fn prove_free(&self, path: &FsPath) -> Result<Vec<Proof>> {
+        // Whether the namespace has got the name since, the command sees for itself.
+        if let Some(absent) = self.freshness.take_missing(path)
+            && self.is_known_free(path, &absent).await == Some(true)
+        {
+            let (path, seen) = (path.clone(), absent.position);
+            return Ok(vec![Proof { path, seen }]);
+        }
         // What is wrong with the path the command says.
         let Ok(Answer::Absent(absent)) = self.metadata.ask_stat(path).await else {
             return Ok(Vec::new());
@@ -34,6 +41,14 @@ impl UfsSync {
         };
         let below = below.filter(|path| path.starts_with(&missing));
         Ok(below.map(proof).collect())
+    }
+
+    /// `None` where the answer is of no use any more, as when its mount has gone.
+    async fn is_known_free(&self, path: &FsPath, absent: &Absent) -> Option<bool> {
+        let mounted = self.mounts.mounted(absent.mount?).await.ok()?;
+        let key = mounted.file_key(path).ok()?;
+        let max_age = self.may_be_missing_for(absent, path).await.ok()?;
+        Some(self.freshness.is_free(mounted.id(), key.as_str(), max_age))
     }
 
     async fn is_free(&self, path: &FsPath, missing: &FsPath, absent: &Absent) -> Result<bool> {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arustio_types::meta::query::Absent;
 use arustio_types::meta::setting::SyncInterval;
 use arustio_types::{FsPath, MountId};
 use parking_lot::Mutex;
@@ -32,6 +33,8 @@ pub(crate) struct FreshnessCache {
     singles: Mutex<HashMap<(MountId, String), Singles>>,
     /// Listings under way, by prefix: when they began, and the name below which they have told all.
     partial: Mutex<HashMap<(MountId, String), (Instant, String)>>,
+    /// What the namespace has said of names that it does not have.
+    missing: Mutex<HashMap<FsPath, (Instant, Absent)>>,
     /// Counts the looks that were noted.
     noted: AtomicU64,
     turns: Turns,
@@ -109,6 +112,21 @@ impl FreshnessCache {
     /// Nothing was found below a prefix, which ends in `/`.
     pub(crate) fn nothing_below(&self, mount: MountId, prefix: &str, began: Instant) {
         insert(&self.keys, (mount, nothing_below(prefix)), began);
+    }
+
+    /// The namespace does not have a name. Programs ask for one before they make it.
+    pub(crate) fn note_missing(&self, path: &FsPath, absent: &Absent) {
+        insert(
+            &self.missing,
+            path.clone(),
+            (Instant::now(), absent.clone()),
+        );
+    }
+
+    /// That answer, once, while the settings in it are taken as known.
+    pub(crate) fn take_missing(&self, path: &FsPath) -> Option<Absent> {
+        let (at, absent) = self.missing.lock().remove(path)?;
+        (at.elapsed() < SETTING_AGE).then_some(absent)
     }
 
     /// The turn to look at a key.
@@ -204,6 +222,7 @@ impl FreshnessCache {
         self.intervals.lock().clear();
         self.singles.lock().clear();
         self.partial.lock().clear();
+        self.missing.lock().clear();
     }
 }
 

@@ -14,7 +14,9 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use bytes::Bytes;
 
-use crate::clients::{FileSystemExt as _, client_of_older_group, client_with_hook, fails};
+use crate::clients::{
+    FileSystemExt as _, client_of_older_group, client_with_hook, counted_client, fails,
+};
 
 const MIB: usize = 1 << 20;
 
@@ -343,4 +345,39 @@ async fn l3_what_was_seen_for_a_file_does_not_make_room_for_a_directory() {
     let below = fs.create(&p("/data/taken/below"), parents).await;
     fails(below, ErrorKind::NotADirectory);
     assert_eq!(fs.read("/data/taken").await.unwrap(), "theirs");
+}
+
+#[tokio::test]
+async fn l4_a_directory_that_is_being_written_is_known_after_one_listing() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let (fs, sent) = counted_client(&cluster).await;
+    // Its object is there and not published yet, so that a listing has to skip it.
+    let writer = other
+        .create(&p("/data/busy"), CreateOptions::default())
+        .await;
+    cluster.put("busy", "x");
+    fs.names("/data").await;
+    let before = sent.load(Ordering::Relaxed);
+    for number in 0..50 {
+        assert!(!fs.exists(&format!("/data/{number}")).await);
+    }
+    let sent = sent.load(Ordering::Relaxed) - before;
+    assert!(sent < 75, "{sent} questions about 50 names");
+    writer.unwrap().abort().await.unwrap();
+}
+
+#[tokio::test]
+async fn w2_a_name_that_was_missing_a_moment_ago_is_not_taken_from_who_has_made_it_since() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let (fs, _) = counted_client(&cluster).await;
+    assert!(!fs.exists("/data/file").await && !fs.exists("/data/dir").await);
+    other.write("/data/file", "theirs").await.unwrap();
+    other.mkdirs("/data/dir").await;
+    fails(
+        fs.write("/data/file", "ours").await,
+        ErrorKind::AlreadyExists,
+    );
+    fails(fs.write("/data/dir", "ours").await, ErrorKind::IsADirectory);
+    assert_eq!(cluster.keys(), ["dir/", "file"]);
+    assert_eq!(fs.read("/data/file").await.unwrap(), "theirs");
 }
