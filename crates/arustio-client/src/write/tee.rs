@@ -56,12 +56,15 @@ impl Tee {
         }
     }
 
-    /// Offers the last block and waits for the answers; the number of blocks that nodes
-    /// took.
-    pub(crate) async fn finish(&mut self) -> u64 {
+    /// No more bytes come: offers the last block.
+    pub(crate) fn end(&mut self) {
         for cut in self.cutter.finish() {
             self.offer(cut);
         }
+    }
+
+    /// Waits for the answers; the number of blocks that nodes took.
+    pub(crate) async fn finish(&mut self) -> u64 {
         for index in std::mem::take(&mut self.cutter.misjudged) {
             let before = self.answers.remove(&index).unwrap_or_default();
             let block = BlockSelector::Block(self.key(index));

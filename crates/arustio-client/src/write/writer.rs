@@ -286,6 +286,10 @@ impl Work {
             self.give_up_quietly().await;
             return Err(error);
         }
+        // Nodes take the last block while the store is waited for.
+        if let Some(tee) = &mut self.tee {
+            tee.end();
+        }
         match self.finish_object().await {
             Ok(CommitOutcome::There(version)) => {
                 let status = self.publish(version.clone()).await?;
