@@ -182,6 +182,11 @@ impl Namespace {
         credential::load(&Txn::new(&*self.engine), mount)
     }
 
+    /// Whether records of removed trees are left. Commands free them, whatever they are for.
+    pub fn has_garbage(&self) -> Result<bool, StateMachineError> {
+        Ok(tree::first_discarded(&Txn::new(&*self.engine))?.is_some())
+    }
+
     /// The sum over all records. Equal states have equal sums, however they came about.
     pub fn state_hash(&self) -> StateHash {
         self.hash

@@ -17,6 +17,7 @@ use crate::data_dir::DataDir;
 use crate::engines::Engine;
 use crate::error::ServerError;
 use crate::frames::{self, Listeners};
+use crate::garbage;
 use crate::http::{self, Readiness, Shown};
 use crate::listen::{Addresses, listen, local, ready_line};
 use crate::metadata_node::start::MetadataNodeStarter;
@@ -240,6 +241,9 @@ impl Server {
             self.jobs.stopping(),
         );
         self.jobs.spawn("recovery", job);
+        let (late, interval) = (Arc::clone(&metadata.late), self.settings.recovery.interval);
+        let job = garbage::collect(late, interval, self.jobs.stopping());
+        self.jobs.spawn("garbage", job);
         Ok(())
     }
 }

@@ -26,6 +26,7 @@ mod engines;
 pub mod error;
 mod founding;
 mod frames;
+mod garbage;
 mod health;
 mod http;
 mod introduction;

@@ -498,8 +498,7 @@ impl Settler {
             let (files, incarnation) = self.detached(root).await?;
             // The directory itself comes last, and ends with the effect.
             let last_page = files.iter().any(|file| file.inode == root);
-            let mut inodes: Vec<_> = files.iter().map(|file| file.inode).collect();
-            inodes.retain(|inode| *inode != root);
+            let inodes: Vec<_> = files.iter().map(|file| file.inode).collect();
             let folders = folders_of(&files, prefix);
             let cached: Vec<_> = files
                 .iter()
@@ -511,14 +510,15 @@ impl Settler {
             }
             self.runner.cache.filler.retire(cached);
             self.remove_empty(folders).await?;
+            if last_page {
+                // Nobody will go on behind these names, and the service frees them in its own time.
+                self.finish(None).await?;
+                return Ok(refused.into_result()?);
+            }
             for freed in inodes.chunks(TREE_PAGE) {
                 let (effect, inodes) = (self.effect, freed.to_vec());
                 self.record(Command::FreeDetached { effect, inodes })
                     .await?;
-            }
-            if last_page {
-                self.finish(None).await?;
-                return Ok(refused.into_result()?);
             }
         }
     }

@@ -226,15 +226,20 @@ pub(crate) fn discard(txn: &mut Txn<'_>, root: InodeId) {
     txn.put_raw(Family::Jobs, key::garbage(root), Vec::new());
 }
 
+/// The tree that is freed next.
+pub(crate) fn first_discarded(txn: &Txn<'_>) -> Read<Option<InodeId>> {
+    let next = txn.keys(Family::Jobs, key::RECORDS, 1)?;
+    let root = next.first().and_then(|at| key::tagged_number(at));
+    Ok(root.map(InodeId::new))
+}
+
 /// Frees a few records of what was discarded.
 pub(crate) fn free_some(txn: &mut Txn<'_>, limit: usize) -> Read<()> {
     let mut budget = limit;
     while budget > 0 {
-        let next = txn.keys(Family::Jobs, key::RECORDS, 1)?;
-        let Some(root) = next.first().and_then(|at| key::tagged_number(at)) else {
+        let Some(root) = first_discarded(txn)? else {
             return Ok(());
         };
-        let root = InodeId::new(root);
         let freed = free_below(txn, root, budget)?;
         if freed < budget {
             txn.delete_inode(root);

@@ -404,3 +404,23 @@ async fn p4_the_server_uses_its_own_files_only_where_its_operator_says_so() {
     fs.take_over_all().await;
     fs.nothing_owed().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_records_of_a_removed_tree_go_although_no_client_is_left() {
+    let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, |config| {
+        config.recovery.enabled = true;
+        config.recovery.interval = Duration::from_millis(10);
+    })
+    .await;
+    (0..2_000).for_each(|number| cluster.put(&format!("t/{number}"), "x"));
+    fs.rm_r("/data/t").await.unwrap();
+    fs.close().await.unwrap();
+    let store = cluster.servers[0].metadata();
+    eventually(|| async {
+        match store.with_state(|state| state.verify().unwrap().files) {
+            0 => Ok(()),
+            files => Err(files),
+        }
+    })
+    .await;
+}
