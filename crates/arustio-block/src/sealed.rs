@@ -95,19 +95,22 @@ impl Sealed {
         if taken < needed {
             return Err(NotSealed::Holes);
         }
-        Ok(Self::mapped(file, length, taken == needed)?)
+        // Its checksum is compared next, which maps the pages for less.
+        Ok(Self::mapped(file, length, taken == needed, false)?)
     }
 
     /// Seals and maps what this process has written.
     pub(crate) fn own(file: &File, length: u64) -> io::Result<Self> {
         fcntl_add_seals(file, FINAL | SealFlags::SEAL)?;
-        Self::mapped(file, length, true)
+        // A write from pages that are not mapped yet makes the file system zero the page cache first
+        // and copy a second time.
+        Self::mapped(file, length, true, true)
     }
 
-    fn mapped(file: &File, length: u64, exact: bool) -> io::Result<Self> {
+    fn mapped(file: &File, length: u64, exact: bool, populate: bool) -> io::Result<Self> {
         // Another opening of the same file: what is passed on can only read.
         let file = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        let mapping = Mapping::of_sealed(&file, length)?;
+        let mapping = Mapping::of_sealed(&file, length, populate)?;
         Ok(Self(Arc::new(Inner {
             file: Arc::new(file),
             mapping,

@@ -26,12 +26,12 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Maps the first `length` bytes of a sealed memory file.
+    /// Maps the first `length` bytes of a sealed memory file; with `populate` all pages at once.
     ///
     /// # Errors
     /// `InvalidInput` for any other file, and for one that is shorter; else why there is no
     /// room to map it.
-    pub(super) fn of_sealed(file: &File, length: u64) -> io::Result<Self> {
+    pub(super) fn of_sealed(file: &File, length: u64, populate: bool) -> io::Result<Self> {
         let needed = SealFlags::WRITE | SealFlags::SHRINK;
         let sealed = fcntl_get_seals(file)?.contains(needed);
         let reaches = file.metadata()?.len() >= length;
@@ -39,9 +39,8 @@ impl Mapping {
         if !sealed || !reaches || length == 0 {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        // Its pages are there. Populated, since a write from pages that are not mapped yet makes
-        // the file system zero the page cache first and copy a second time.
-        let (protect, flags) = (ProtFlags::READ, MapFlags::SHARED | MapFlags::POPULATE);
+        let (protect, mut flags) = (ProtFlags::READ, MapFlags::SHARED);
+        flags.set(MapFlags::POPULATE, populate);
         // SAFETY: a new mapping at a place that the kernel chooses touches no other memory.
         let start = unsafe { mmap(ptr::null_mut(), length, protect, flags, file, 0) }?;
         let start = NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?;
