@@ -14,8 +14,9 @@ use std::time::Duration;
 use arustio_types::BlockKey;
 use tokio::time::Instant;
 
-/// It is quiet when no block has come for so long.
-const QUIET: Duration = Duration::from_millis(100);
+/// It is quiet when no block has come for so long. A writer pauses for some tenths of a second
+/// whenever all of its parts are on their way.
+const QUIET: Duration = Duration::from_secs(1);
 /// The longest that a block waits.
 const LONGEST: Duration = Duration::from_secs(10);
 
