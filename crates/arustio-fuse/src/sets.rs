@@ -21,8 +21,13 @@ use tokio::time::{Instant, timeout};
 use crate::read::SMALL;
 use crate::tree::Tree;
 
-/// Files of a directory that were waited for, one after the other, when it is taken for a set.
-const MANY: usize = 32;
+/// Files of a directory that were waited for when it is taken for a set.
+const MANY: i32 = 32;
+/// Of these, how many one that came quickly makes up for: a store nearby is slow for a while, too, when
+/// the machine is busy.
+const QUICK: i32 = 8;
+/// And how many all quick ones together.
+const ALL_QUICK: i32 = 512;
 /// A store that answers sooner keeps up with a program, and reading ahead would only cost processor time.
 const DISTANT: Duration = Duration::from_millis(10);
 /// Files that may be brought for each one that is read from then on.
@@ -58,8 +63,8 @@ struct State {
 
 #[derive(Debug)]
 enum Set {
-    /// So many of its files were waited for.
-    Watched(usize),
+    /// So many of its files were waited for, less what came quickly.
+    Watched(i32),
     /// It is read ahead, one file for each permit; closed when that has ended.
     Followed(Arc<Semaphore>),
 }
@@ -111,8 +116,10 @@ impl Sets {
             // There is no block node, or none with room.
             Set::Followed(credit) if brought && cold => credit.close(),
             Set::Followed(credit) => credit.add_permits(FOR_EACH),
-            Set::Watched(count) if fetched_in.is_some_and(|time| time < DISTANT) => *count = 0,
-            Set::Watched(count) if *count < MANY => *count += usize::from(cold),
+            Set::Watched(count) if fetched_in.is_some_and(|time| time < DISTANT) => {
+                *count = (*count - QUICK).max(-ALL_QUICK)
+            }
+            Set::Watched(count) if *count < MANY => *count += i32::from(cold),
             Set::Watched(_) => {
                 let credit = Arc::new(Semaphore::new(FOR_EACH));
                 *set = Set::Followed(Arc::clone(&credit));
@@ -225,7 +232,10 @@ mod tests {
         let sets = Sets::new();
         assert!(followed(&sets, None).is_none());
         assert!(followed(&sets, Some(DISTANT / 2)).is_none());
-        let credit = followed(&sets, Some(DISTANT)).unwrap();
+        assert!(followed(&sets, Some(DISTANT)).is_none(), "a busy moment");
+        let credit = (0..QUICK)
+            .find_map(|_| followed(&sets, Some(DISTANT)))
+            .unwrap();
         assert!(sets.note(7, FILE, None).is_none() && sets.note(8, FILE, Some(DISTANT)).is_none());
         assert_eq!(credit.available_permits(), 2 * FOR_EACH);
     }
