@@ -34,8 +34,12 @@ pub(crate) enum Copier {
 pub(crate) enum Job<'a> {
     /// Makes a key of a local folder.
     Up { from: &'a str, key: &'a str },
-    /// Makes a local folder of a key.
-    Down { key: &'a str, to: &'a str },
+    /// Makes a local folder of a key; `options` are for our command.
+    Down {
+        key: &'a str,
+        to: &'a str,
+        options: &'a [&'a str],
+    },
     /// Gives a key another name.
     Rename { key: &'a str, to: &'a str },
     /// Removes all that is below a key.
@@ -100,7 +104,9 @@ fn arustio(stage: &Stage, job: Job<'_>) -> Command {
     command.args(["--json", "fs"]);
     match job {
         Job::Up { from, key } => command.args(["copy-from-local", "-r", from, &at(key)]),
-        Job::Down { key, to } => command.args(["copy-to-local", "-r", &at(key), to]),
+        Job::Down { key, to, options } => command
+            .args(["copy-to-local", "-r", &at(key), to])
+            .args(options),
         Job::Rename { key, to } => command.args(["mv", &at(key), &at(to)]),
         Job::Remove { key } => command.args(["rm", "-r", &at(key)]),
         Job::Count { key } => command.args(["count", &at(key)]),
@@ -118,7 +124,7 @@ fn s5cmd(program: &Path, stage: &Stage, job: Job<'_>) -> Command {
     command.env("AWS_SECRET_ACCESS_KEY", SECRET_KEY);
     match job {
         Job::Up { from, key } => command.args(["cp", &format!("{from}/"), &at(key)]),
-        Job::Down { key, to } => command.args(["cp", &below(key), &format!("{to}/")]),
+        Job::Down { key, to, .. } => command.args(["cp", &below(key), &format!("{to}/")]),
         Job::Rename { key, to } => command.args(["mv", &below(key), &at(to)]),
         Job::Remove { key } => command.args(["rm", &below(key)]),
         Job::Count { key } => command.args(["--json", "du", &below(key)]),
@@ -131,7 +137,7 @@ fn rclone(program: &Path, stage: &Stage, job: Job<'_>) -> Command {
     let mut command = rclone_at(program, stage);
     match job {
         Job::Up { from, key } => command.args(["copy", from, &at(key)]),
-        Job::Down { key, to } => command.args(["copy", &at(key), to]),
+        Job::Down { key, to, .. } => command.args(["copy", &at(key), to]),
         Job::Rename { key, to } => command.args(["moveto", &at(key), &at(to)]),
         Job::Remove { key } => command.args(["purge", &at(key)]),
         Job::Count { key } => command.args(["size", "--json", &at(key)]),

@@ -20,6 +20,7 @@ mod plain;
 mod pread;
 mod redis;
 mod report;
+mod rest;
 mod rows;
 mod service;
 mod stage;

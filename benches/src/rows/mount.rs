@@ -21,6 +21,7 @@ use super::Pace;
 use crate::load;
 use crate::mounter::{Mounted, Mounter};
 use crate::report::{Line, median};
+use crate::rest::at_rest;
 use crate::stage::{BUCKET, Stage};
 use crate::tree;
 
@@ -34,6 +35,9 @@ const THREADS: u64 = 8;
 const MADE: u64 = 10;
 /// What a mount may take in memory.
 const MEMORY: f64 = 512.0 * MIB as f64;
+/// Files a second that have to be made where the store is so many milliseconds away, and the goal: one
+/// `PUT` each, and nothing else waited for.
+const MADE_AT_A_DISTANCE: (u64, f64, f64) = (30, 180.0, 230.0);
 const LOCAL: &str = "a local directory";
 
 /// What is done, and how.
@@ -160,6 +164,7 @@ async fn contest(stage: &Stage, others: &[Mounter], pace: Pace) -> Result<Vec<Li
 
 /// Does it once; bytes or files a second.
 async fn once(root: &Path, work: &Work, sizes: Sizes, round: usize) -> Result<f64> {
+    at_rest().await?;
     if work.cold {
         rustix::fs::sync();
         std::fs::write("/proc/sys/vm/drop_caches", "3")?;
@@ -241,7 +246,13 @@ fn line(work: &Work, rates: &BTreeMap<&str, Vec<f64>>, sizes: Sizes, delay: u64)
     let others = peers.iter().filter(|(name, _)| *name != LOCAL);
     let fastest = others.max_by(|one, other| one.1.total_cmp(&other.1));
     let mut line = Line::stated("mount", work.name, params, median(ours)?, unit);
-    if let Some((name, _)) = fastest {
+    let (distance, floor, goal) = MADE_AT_A_DISTANCE;
+    if work.job == Job::Create && delay == distance {
+        let ratios: Vec<_> = ours.iter().map(|rate| rate / floor).collect();
+        line = line
+            .against("wanted", &[floor], &ratios)?
+            .bounded(1.0, goal / floor);
+    } else if let Some((name, _)) = fastest {
         let limits = &rates[name];
         let ratios: Vec<_> = ours.iter().zip(limits).map(|(a, b)| a / b).collect();
         line = line.against(name, limits, &ratios)?;

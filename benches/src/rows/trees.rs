@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 use super::Pace;
 use crate::copier::{Copier, Job};
 use crate::report::{Line, median};
+use crate::rest::at_rest;
 use crate::stage::{BUCKET, Stage};
 use crate::tree;
 
@@ -72,25 +73,29 @@ async fn contest(stage: &Stage, others: &[Copier], pace: Pace, delay: u64) -> Re
     let (objects, folders) = (counted.to_string(), directories.to_string());
     stage.plain("fill", &["many", &objects, &folders]).await?;
 
-    let contest = Contest {
+    let mut contest = Contest {
         stage,
-        others,
+        order: others.iter().chain([&Copier::Arustio]).collect(),
         store: processes::bucket(stage.endpoint(), BUCKET)?,
     };
     let [mut up, mut cold, mut warm, mut count]: [Times; 4] = Default::default();
-    let [mut file_up, mut file_down]: [Times; 2] = Default::default();
+    let [mut file_up, mut file_down, mut file_past]: [Times; 3] = Default::default();
     let [mut renamed, mut removed]: [Ending; 2] = Default::default();
     let (fill, empty): (&[_], &[_]) = (&["fs", "load", "--wait"], &["fs", "free"]);
     for _ in 0..pace.rounds {
         contest.up(&tree, &mut up).await?;
-        contest.down(&tree, fill, &mut warm).await?;
-        contest.down(&tree, empty, &mut cold).await?;
+        contest.down(&tree, fill, &[], &mut warm).await?;
+        contest.down(&tree, empty, &[], &mut cold).await?;
         contest.rename(files, &mut renamed).await?;
         contest.remove(MOVED, &mut removed).await?;
         contest.up(&file, &mut file_up).await?;
-        contest.down(&file, empty, &mut file_down).await?;
+        contest.down(&file, empty, &[], &mut file_down).await?;
+        contest
+            .down(&file, empty, &["--no-cache"], &mut file_past)
+            .await?;
         contest.remove("", &mut Ending::default()).await?;
         contest.count(counted, &mut count).await?;
+        contest.order.rotate_right(1);
     }
     let small = json!({"files": files, "store_delay_ms": delay});
     let large = json!({"files": 1, "size": GIB, "store_delay_ms": delay});
@@ -107,26 +112,27 @@ async fn contest(stage: &Stage, others: &[Copier], pace: Pace, delay: u64) -> Re
         bounded(count.line("first count", &many)?),
         bounded(file_up.line("up", &large)?),
         bounded(file_down.line("down, cold", &large)?),
+        bounded(file_past.line("down, --no-cache", &large)?),
     ])
 }
 
 /// Everybody at one store. Each has a key of its own name.
 struct Contest<'a> {
     stage: &'a Stage,
-    others: &'a [Copier],
+    /// It changes with each round: who comes first finds the disk rested, and the store's caches cold.
+    order: Vec<&'a Copier>,
     store: AmazonS3,
 }
 
 impl Contest<'_> {
-    /// In turn, ours last.
     fn all(&self) -> impl Iterator<Item = &Copier> {
-        self.others.iter().chain([&Copier::Arustio])
+        self.order.iter().copied()
     }
 
     async fn up(&self, source: &Path, times: &mut Times) -> Result<()> {
         let from = source.to_str().context("the folder's name")?;
         for copier in self.all() {
-            let (key, started) = (copier.name(), Instant::now());
+            let (key, started) = (copier.name(), at_rest().await?);
             copier.run(self.stage, Job::Up { from, key }).await?;
             times.add(copier, started);
         }
@@ -134,14 +140,22 @@ impl Contest<'_> {
     }
 
     /// `prepare` decides what is in our cache.
-    async fn down(&self, source: &Path, prepare: &[&str], times: &mut Times) -> Result<()> {
+    async fn down(
+        &self,
+        source: &Path,
+        prepare: &[&str],
+        options: &[&str],
+        times: &mut Times,
+    ) -> Result<()> {
         let ours = format!("/data/{}", Copier::Arustio.name());
         self.stage.cli().run(&[prepare, &[&ours]].concat()).await?;
         let back = self.stage.path("back");
         let to = back.to_str().context("the folder's name")?;
         for copier in self.all() {
-            let (key, started) = (copier.name(), Instant::now());
-            copier.run(self.stage, Job::Down { key, to }).await?;
+            let (key, started) = (copier.name(), at_rest().await?);
+            copier
+                .run(self.stage, Job::Down { key, to, options })
+                .await?;
             times.add(copier, started);
             let mut diff = Command::new("diff");
             let same = diff
@@ -196,7 +210,7 @@ impl Contest<'_> {
         job: Job<'_>,
         times: &mut Ending,
     ) -> Result<()> {
-        let started = Instant::now();
+        let started = at_rest().await?;
         copier.run(self.stage, job).await?;
         times.returned.add(copier, started);
         let key = key.into();
@@ -222,7 +236,7 @@ impl Contest<'_> {
     async fn count(&self, files: u64, times: &mut Times) -> Result<()> {
         self.stage.mount_again().await?;
         for copier in self.all() {
-            let started = Instant::now();
+            let started = at_rest().await?;
             let counted = copier.count(self.stage, "many").await?;
             times.add(copier, started);
             ensure!(counted == files, "{} counts {counted} files", copier.name());

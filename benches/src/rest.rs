@@ -1,0 +1,38 @@
+//! Waiting until nobody pays for the job before his own.
+//!
+//! Programs leave work behind: the kernel writes their files out, a store empties its trash, our cache
+//! makes its copies on disk.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use tokio::time::sleep;
+
+/// Longer than a block node waits before it writes to its disk.
+const QUIET: Duration = Duration::from_millis(1_250);
+/// Ticks of 10 ms that all processors together may work meanwhile.
+const MOST_BUSY: u64 = 15;
+/// A machine that has other work never comes to rest.
+const LOOKS: usize = 6;
+
+/// The moment from which a job is timed.
+pub(crate) async fn at_rest() -> Result<Instant> {
+    for _ in 0..LOOKS {
+        rustix::fs::sync();
+        let before = busy()?;
+        sleep(QUIET).await;
+        if busy()?.saturating_sub(before) <= MOST_BUSY {
+            break;
+        }
+    }
+    Ok(Instant::now())
+}
+
+/// Ticks of users' programs and of the system since it was started.
+fn busy() -> Result<u64> {
+    let text = std::fs::read_to_string("/proc/stat")?;
+    let ticks = text.split_whitespace().skip(1).take(3);
+    ticks
+        .map(|ticks| ticks.parse::<u64>().context("/proc/stat"))
+        .sum()
+}
