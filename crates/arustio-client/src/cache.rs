@@ -4,7 +4,6 @@
 //! where the first is late ([`hedge`]), and sends in the background what others will want
 //! ([`fill`]). Whatever fails here costs time and never a byte: the object store has them all (R4).
 
-pub(crate) mod budget;
 pub(crate) mod fill;
 pub(crate) mod fill_demand;
 pub(crate) mod hedge;
@@ -19,14 +18,17 @@ use arustio_types::cluster::ClusterView;
 use arustio_types::meta::FileStatus;
 
 use crate::block::{BlockClient, BlockExtent, BlockSelector};
+use crate::budget::Budget;
 use crate::config::ReadConfig;
 use crate::error::Result;
 use crate::metadata::MetadataClient;
 use crate::tasks::ClientTasks;
-use budget::Budget;
 use fill::Filler;
 use hedge::Hedges;
 use selection::NodeSelector;
+
+/// How many times as long as for a read a node is waited for that removes thousands of files.
+const WHOLE_MOUNT: u32 = 10;
 
 /// The block nodes of a cluster together.
 #[derive(Debug)]
@@ -90,7 +92,10 @@ impl BlockCache {
 
     /// Makes every node forget; the number of nodes that could not be asked.
     pub(crate) async fn remove(&self, selector: BlockSelector) -> u64 {
-        let deadline = self.config.node_timeout;
+        let deadline = match selector {
+            BlockSelector::Mount(_) => self.config.node_timeout.saturating_mul(WHOLE_MOUNT),
+            _ => self.config.node_timeout,
+        };
         self.filler.remove(selector, deadline).await
     }
 }

@@ -131,6 +131,8 @@ pub struct WriteConfig {
     pub parallel: usize,
     /// Bytes that one writer buffers (W5).
     pub buffer: ByteSize,
+    /// Bytes of parts that all writers together have on their way to one store; `buffer` at least.
+    pub in_flight: ByteSize,
 }
 
 /// Settings of looking at the under file system.
@@ -299,6 +301,7 @@ impl Default for WriteConfig {
             part: ByteSize::mib(8),
             parallel: 8,
             buffer: ByteSize::mib(64),
+            in_flight: ByteSize::mib(96),
         }
     }
 }

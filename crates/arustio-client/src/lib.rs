@@ -27,6 +27,7 @@
 
 pub mod admin;
 pub mod block;
+mod budget;
 pub mod builder;
 mod cache;
 mod commands;

@@ -8,7 +8,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_types::meta::credential::SecretOptions;
@@ -24,6 +24,7 @@ use futures::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::budget::Budget;
 use crate::config::UfsConfig;
 use crate::error::{FsError, Result};
 use crate::metadata::{MetadataClient, unexpected};
@@ -72,6 +73,8 @@ pub(crate) struct Mounted {
     pub(crate) ufs: Arc<dyn UnderFileSystem>,
     /// How long the last look at one object has taken.
     pub(crate) round_trip: Mutex<Option<Duration>>,
+    /// Room for parts on their way, from the first one on. A store that hangs holds up no other.
+    pub(crate) parts: OnceLock<Budget>,
     secrets: SecretOptions,
 }
 
@@ -226,6 +229,7 @@ impl MountTable {
             ufs: self.open(&request)?,
             entry,
             round_trip: Mutex::default(),
+            parts: OnceLock::new(),
             secrets,
         })
     }

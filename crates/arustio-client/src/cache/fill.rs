@@ -22,13 +22,13 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::budget::Budget;
 use super::fill_demand::FillDemand;
 use super::selection::NodeSelector;
 use crate::block::{
     BlockClient, BlockExtent, BlockLease, BlockSelector, BlockStored, LeaseWord, NodeError,
     NodeWrite,
 };
+use crate::budget::Budget;
 use crate::config::ReadConfig;
 use crate::metadata::MetadataClient;
 use crate::tasks::ClientTasks;

@@ -30,7 +30,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::file::Loader;
 use super::fetch::Fetcher;
 use super::open_content::{Counters, OpenContent};
-use crate::cache::budget::Budget;
+use crate::budget::Budget;
 use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, LoadEvent, LoadOptions, LoadedFile};
 use crate::pace::Pace;

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::PendingWrite;
+use crate::budget::Budget;
 use crate::effects::{SMALL_REQUEST, Sent};
 use crate::error::{FsError, Result};
 
@@ -205,9 +206,14 @@ impl Sending {
         {
             self.join_one().await?;
         }
+        let config = &write.write_path.config.write;
+        let all = config.in_flight.max(config.buffer).get();
+        let budget = write.mounted.parts.get_or_init(|| Budget::new(all));
+        let share = budget.wait_for(bytes.min(all)).await;
         let number = u32::try_from(self.sent + 1).unwrap_or(u32::MAX);
         let (upload, write) = (Arc::clone(&self.upload), Arc::clone(write));
         self.parts.spawn(async move {
+            let _share = share;
             // A part makes nothing visible: it need not be there before the lease ends that it was
             // sent under, only before the last one does.
             let sent = async {

@@ -381,3 +381,32 @@ async fn w2_a_name_that_was_missing_a_moment_ago_is_not_taken_from_who_has_made_
     assert_eq!(cluster.keys(), ["dir/", "file"]);
     assert_eq!(fs.read("/data/file").await.unwrap(), "theirs");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn w5_writers_share_a_bound_on_what_is_on_its_way() {
+    let (cluster, _) = TestCluster::mounted().await;
+    let fs = cluster
+        .client_with(|config| {
+            config.write.buffer = config.write.part;
+            config.write.in_flight = config.write.part;
+        })
+        .await;
+    let hang = cluster.fault(
+        FaultRule::new(FaultAction::Hang)
+            .on(S3Operation::UploadPart)
+            .key_prefix("a"),
+    );
+    let create = async |path| fs.create(&p(path), CreateOptions::default()).await.unwrap();
+    let (mut first, mut second) = (create("/data/a").await, create("/data/b").await);
+    let bytes = Bytes::from(vec![7; 9 * MIB]);
+    first.write(bytes.clone()).await.unwrap();
+    cluster.struck(hang).await;
+    let mut waiting = second.write(bytes);
+    let early = tokio::time::timeout(Duration::from_millis(500), &mut waiting).await;
+    assert!(early.is_err(), "there is no room for its part");
+    fs.write("/data/small", "waits for nobody").await.unwrap();
+    first.abort().await.unwrap();
+    waiting.await.unwrap();
+    second.commit().await.unwrap();
+    assert_eq!(cluster.keys(), ["b", "small"]);
+}

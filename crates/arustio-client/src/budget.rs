@@ -12,7 +12,7 @@ pub(crate) struct Budget(Arc<Semaphore>);
 
 impl Budget {
     pub(crate) fn new(bytes: u64) -> Self {
-        let kib = usize::try_from(bytes >> 10).unwrap_or(usize::MAX);
+        let kib = usize::try_from(bytes.div_ceil(1 << 10)).unwrap_or(usize::MAX);
         Self(Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))))
     }
 
@@ -31,8 +31,15 @@ impl Budget {
         if let Some(share) = self.take(bytes) {
             return Some(share);
         }
-        let share = Arc::clone(&self.0).acquire_many_owned(kib(bytes)?);
-        timeout(patience, share).await.ok()?.ok()
+        timeout(patience, self.wait_for(bytes)).await.ok()?
+    }
+
+    /// The same, however long it takes; first come, first served.
+    pub(crate) async fn wait_for(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0)
+            .acquire_many_owned(kib(bytes)?)
+            .await
+            .ok()
     }
 }
 
