@@ -23,6 +23,8 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ContentId, Timestamp};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rustix::buffer::spare_capacity;
+use rustix::io::{pread, retry_on_intr};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
@@ -59,7 +61,7 @@ pub(crate) enum Written {
 pub(crate) struct Draft {
     folder: Arc<DraftFolder>,
     number: u64,
-    file: File,
+    file: Arc<File>,
     state: Mutex<State>,
     /// What of it is on its way to the store. Whoever publishes holds this.
     pub(crate) upload: AsyncMutex<Option<Upload>>,
@@ -152,7 +154,7 @@ impl Draft {
     fn with(
         folder: &Arc<DraftFolder>,
         number: u64,
-        file: File,
+        file: Arc<File>,
         attributes: Attributes,
         basis: Basis,
         change: AttributeChange,
@@ -294,14 +296,9 @@ impl Draft {
 
     /// Up to `length` bytes from `offset`.
     pub(crate) fn read(&self, offset: u64, length: usize) -> io::Result<Bytes> {
-        self.read_into(Vec::new(), offset, length)
-    }
-
-    /// The same into memory that was used before.
-    pub(crate) fn read_into(&self, room: Vec<u8>, offset: u64, length: usize) -> io::Result<Bytes> {
         let size = self.attributes().size;
         let left = usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX);
-        read_part(&self.file, room, offset, length.min(left))
+        read_part(&self.file, offset, length.min(left))
     }
 
     /// Whether these bytes are still those of its basis.
@@ -433,31 +430,26 @@ impl Draft {
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        if !self.state.lock().keep {
-            self.folder.end(self.number);
+        let state = self.state.get_mut();
+        match (state.keep, state.shared) {
+            (true, _) => {}
+            (false, true) => self.folder.end(self.number),
+            (false, false) => self.folder.give_back(self.number, Arc::clone(&self.file)),
         }
     }
 }
 
 /// Up to `length` bytes of a file on the local disk; fewer at its end, also where somebody cuts it
 /// meanwhile.
-pub(crate) fn read_part(
-    file: &File,
-    mut bytes: Vec<u8>,
-    offset: u64,
-    length: usize,
-) -> io::Result<Bytes> {
-    bytes.resize(length, 0);
-    let mut read = 0;
-    while read < bytes.len() {
-        match file.read_at(&mut bytes[read..], offset + read as u64) {
-            Ok(0) => break,
-            Ok(more) => read += more,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
+pub(crate) fn read_part(file: &File, offset: u64, length: usize) -> io::Result<Bytes> {
+    let mut bytes = Vec::with_capacity(length);
+    while bytes.len() < length {
+        let at = offset + bytes.len() as u64;
+        if retry_on_intr(|| pread(file, spare_capacity(&mut bytes), at))? == 0 {
+            break;
         }
     }
-    bytes.truncate(read);
+    bytes.truncate(length);
     Ok(bytes.into())
 }
 

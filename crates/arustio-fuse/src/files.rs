@@ -332,7 +332,7 @@ impl Tree {
             return Ok(vec![bytes]);
         }
         if let Some(whole) = &file.whole {
-            let read = read_part(whole, Vec::new(), offset, length);
+            let read = read_part(whole, offset, length);
             return read
                 .map(|bytes| vec![bytes])
                 .map_err(|error| errno::of_disk(&error));
@@ -457,9 +457,9 @@ impl Tree {
     /// A program has closed one of its descriptors. The file is published with the last of them.
     pub(crate) async fn closed(&self, file: u64, thread: u32) -> Result<()> {
         let open = self.handles.file(file)?;
-        let node = open.node.number;
+        let holds = |thread| holds(thread, open.node.number, &open.node.name());
         let is_opener = thread == open.opener;
-        if !open.writes || holds(thread, node) || !is_opener && holds(open.opener, node) {
+        if !open.writes || holds(thread) || !is_opener && holds(open.opener) {
             return Ok(());
         }
         self.flush(file).await

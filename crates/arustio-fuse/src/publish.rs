@@ -5,21 +5,21 @@
 //! does not begin to send it. A program that seeks back into what was sent costs a second upload.
 //! Pieces that the store has already, in the version that is replaced, are copied there.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 
 use arustio_client::{CreateOptions, ErrorKind, FileWriter, FsError};
 use arustio_types::FsPath;
 use arustio_types::meta::FileStatus;
-use bytes::Bytes;
 
 use crate::draft::{Basis, Draft, Edition};
 use crate::errno::{self, Result};
 use crate::node::Node;
 use crate::tree::Tree;
 
-/// Bytes that are read from a draft and sent at a time; smaller files are one request.
+/// Bytes that are sent at a time; smaller files are one request.
 pub(crate) const PIECE: u64 = 8 << 20;
+/// Of these, how many are read from the draft at a time: an upload that waits for its turn holds them.
+const READ: u64 = 2 << 20;
 /// Bytes that a program may be ahead of the store before its writes wait.
 pub(crate) const MOST_AHEAD: u64 = 1 << 30;
 
@@ -28,35 +28,29 @@ pub(crate) const MOST_AHEAD: u64 = 1 << 30;
 pub(crate) struct Upload {
     writer: Box<dyn FileWriter>,
     sent: u64,
-    /// The last pieces, whose memory takes the next ones: new pages cost more than the copy into them.
-    pieces: VecDeque<Bytes>,
 }
 
 impl Upload {
     /// One that was announced and has sent nothing.
     pub(crate) fn new(writer: Box<dyn FileWriter>) -> Self {
-        Self {
-            writer,
-            sent: 0,
-            pieces: VecDeque::new(),
-        }
-    }
-
-    /// The memory of a piece that nobody needs any more, if there is one.
-    fn spare(&mut self) -> Vec<u8> {
-        let free = self.pieces.iter().position(Bytes::is_unique);
-        let piece = free.and_then(|at| self.pieces.remove(at));
-        piece.map(Vec::from).unwrap_or_default()
+        Self { writer, sent: 0 }
     }
 
     async fn send(&mut self, draft: &Arc<Draft>, length: u64) -> Result<(), FsError> {
-        let (file, at, room) = (Arc::clone(draft), self.sent, self.spare());
+        for done in (0..length).step_by(READ as usize) {
+            self.send_next(draft, READ.min(length - done)).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_next(&mut self, draft: &Arc<Draft>, length: u64) -> Result<(), FsError> {
+        let (file, at) = (Arc::clone(draft), self.sent);
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         // A short piece comes from the page cache, and asking another thread would take longer.
         let read = if length < 1 << 20 {
-            file.read_into(room, at, length)
+            file.read(at, length)
         } else {
-            let reading = tokio::task::spawn_blocking(move || file.read_into(room, at, length));
+            let reading = tokio::task::spawn_blocking(move || file.read(at, length));
             reading
                 .await
                 .unwrap_or_else(|error| Err(std::io::Error::other(error)))
@@ -66,7 +60,6 @@ impl Upload {
             FsError::new(ErrorKind::Internal, message)
         })?;
         self.sent += bytes.len() as u64;
-        self.pieces.push_back(bytes.clone());
         match draft.is_unchanged(&(at..self.sent)) {
             true => self.writer.write_unchanged(bytes).await,
             false => self.writer.write(bytes).await,
@@ -104,10 +97,6 @@ impl Tree {
                 draft.spoil();
                 break;
             }
-        }
-        // The program may write nothing for hours.
-        if let Some(under_way) = upload.as_mut() {
-            under_way.pieces.clear();
         }
     }
 

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -17,8 +18,12 @@ use rustix::fs::{FlockOperation, flock};
 
 /// How long files are kept that a dead mount has left.
 const KEPT: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// Which file stands for which path, a line each.
+/// Which file stands for which path, a line each; the last one of a file holds.
 const NAMES: &str = "names";
+/// Lines after which those of files that are gone are dropped.
+pub(super) const MOST_LINES: usize = 16_384;
+/// Empty files that are kept for the next drafts.
+const MOST_SPARE: usize = 32;
 const LOCK: &str = "lock";
 /// Where whole files lie. They end with their mount.
 const WHOLE: &str = "whole";
@@ -29,7 +34,10 @@ const MOST_MOUNTS: u32 = 10_000;
 #[derive(Debug)]
 pub(crate) struct DraftFolder {
     path: PathBuf,
-    names: Mutex<File>,
+    /// With the number of lines that were added to it.
+    names: Mutex<(File, usize)>,
+    /// Empty files, with their numbers: to make one and remove it costs more than to write a small one.
+    spare: Mutex<Vec<(u64, Arc<File>)>>,
     next: AtomicU64,
     _lock: File,
 }
@@ -77,7 +85,8 @@ impl DraftFolder {
                 .open(path.join(NAMES))?;
             let folder = Self {
                 path,
-                names: Mutex::new(names),
+                names: Mutex::new((names, 0)),
+                spare: Mutex::default(),
                 next: AtomicU64::new(0),
                 _lock: lock,
             };
@@ -86,8 +95,13 @@ impl DraftFolder {
         Err(io::Error::other("every folder for drafts is taken"))
     }
 
-    /// A new file for the bytes of a path.
-    pub(crate) fn begin(&self, path: &str) -> io::Result<(u64, File)> {
+    /// An empty file for the bytes of a path.
+    pub(crate) fn begin(&self, path: &str) -> io::Result<(u64, Arc<File>)> {
+        let spare = self.spare.lock().pop();
+        if let Some((number, file)) = spare {
+            self.note(number, path)?;
+            return Ok((number, file));
+        }
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let file = OpenOptions::new()
             .read(true)
@@ -95,11 +109,11 @@ impl DraftFolder {
             .create_new(true)
             .open(self.path_of(number))?;
         self.note(number, path)?;
-        Ok((number, file))
+        Ok((number, Arc::new(file)))
     }
 
     /// Takes over a file of the same disk for the bytes of a path.
-    pub(crate) fn take(&self, path: &str, file: &Path) -> io::Result<(u64, File)> {
+    pub(crate) fn take(&self, path: &str, file: &Path) -> io::Result<(u64, Arc<File>)> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         fs::rename(file, self.path_of(number))?;
         let file = OpenOptions::new()
@@ -107,12 +121,28 @@ impl DraftFolder {
             .write(true)
             .open(self.path_of(number))?;
         self.note(number, path)?;
-        Ok((number, file))
+        Ok((number, Arc::new(file)))
     }
 
     fn note(&self, number: u64, path: &str) -> io::Result<()> {
         let line = format!("{number}\t{path:?}\n");
-        self.names.lock().write_all(line.as_bytes())
+        let mut names = self.names.lock();
+        if names.1 >= MOST_LINES {
+            *names = (self.rewrite_names()?, 0);
+        }
+        names.1 += 1;
+        names.0.write_all(line.as_bytes())
+    }
+
+    fn rewrite_names(&self) -> io::Result<File> {
+        let names = names_in(&self.path)?;
+        let line = |(number, _)| Some(format!("{number}\t{}\n", names.get(&number)?));
+        let lines: String = drafts_in(&self.path)?.filter_map(line).collect();
+        let new = self.path.join(NAMES).with_extension("new");
+        let mut file = File::create(&new)?;
+        file.write_all(lines.as_bytes())?;
+        fs::rename(new, self.path.join(NAMES))?;
+        Ok(file)
     }
 
     /// Where whole files lie.
@@ -122,6 +152,15 @@ impl DraftFolder {
 
     pub(crate) fn path_of(&self, number: u64) -> PathBuf {
         self.path.join(number.to_string())
+    }
+
+    /// Takes back a file that nobody else has open.
+    pub(crate) fn give_back(&self, number: u64, file: Arc<File>) {
+        let has_room = self.spare.lock().len() < MOST_SPARE;
+        match has_room && file.set_len(0).is_ok() {
+            true => self.spare.lock().push((number, file)),
+            false => self.end(number),
+        }
     }
 
     /// Removes a file that is not needed any more.
@@ -136,6 +175,9 @@ impl DraftFolder {
 impl Drop for DraftFolder {
     fn drop(&mut self) {
         let _turn = self.path.parent().map(turn);
+        for (number, _) in std::mem::take(self.spare.get_mut()) {
+            self.end(number);
+        }
         let empty = drafts_in(&self.path).is_ok_and(|mut files| files.next().is_none());
         if empty && let Err(error) = fs::remove_dir_all(&self.path) {
             tracing::debug!(%error, "the folder for drafts could not be removed");
@@ -183,13 +225,32 @@ fn drafts_in(folder: &Path) -> io::Result<impl Iterator<Item = (u64, PathBuf)>> 
     Ok(entries)
 }
 
-/// What a dead mount has left; what is old is removed.
+/// What a dead mount has left; what is old or empty is removed.
 fn left_in(folder: &Path, now: Timestamp) -> io::Result<Vec<LeftDraft>> {
     if let Err(error) = fs::remove_dir_all(folder.join(WHOLE))
         && error.kind() != io::ErrorKind::NotFound
     {
         return Err(error);
     }
+    let names = names_in(folder)?;
+    let mut left = Vec::new();
+    for (number, file) in drafts_in(folder)? {
+        let found = fs::metadata(&file)?;
+        if found.len() == 0 || now.since(found.modified()?.into()) > KEPT {
+            fs::remove_file(&file)?;
+            continue;
+        }
+        let path = names
+            .get(&number)
+            .map_or("", |path| path.trim_matches('"'))
+            .to_owned();
+        left.push(LeftDraft { path, file });
+    }
+    Ok(left)
+}
+
+/// The paths of files by their numbers, in quotes.
+fn names_in(folder: &Path) -> io::Result<HashMap<u64, String>> {
     let names = match fs::read_to_string(folder.join(NAMES)) {
         Ok(names) => names,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
@@ -197,18 +258,7 @@ fn left_in(folder: &Path, now: Timestamp) -> io::Result<Vec<LeftDraft>> {
     };
     let line = |line: &str| {
         let (number, path) = line.split_once('\t')?;
-        Some((number.parse().ok()?, path.trim_matches('"').to_owned()))
+        Some((number.parse().ok()?, path.to_owned()))
     };
-    let names: HashMap<u64, String> = names.lines().filter_map(line).collect();
-    let mut left = Vec::new();
-    for (number, file) in drafts_in(folder)? {
-        let modified = Timestamp::from(fs::metadata(&file)?.modified()?);
-        if now.since(modified) > KEPT {
-            fs::remove_file(&file)?;
-            continue;
-        }
-        let path = names.get(&number).cloned().unwrap_or_default();
-        left.push(LeftDraft { path, file });
-    }
-    Ok(left)
+    Ok(names.lines().filter_map(line).collect())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use arustio_types::Timestamp;
 use arustio_types::meta::command::AttributeChange;
 
-use super::folder::DraftFolder;
+use super::folder::{DraftFolder, MOST_LINES};
 use super::{Basis, Draft, Written};
 use crate::attributes::{Attributes, Kind};
 
@@ -107,4 +107,41 @@ fn mounts_that_begin_and_end_at_the_same_time_have_a_folder_each() {
             });
         }
     });
+}
+
+#[test]
+fn files_that_are_used_again_show_nothing_old_and_are_named_by_their_last_path() {
+    let home = tempfile::tempdir().unwrap();
+    let folder = Arc::new(DraftFolder::open(home.path(), NOW).unwrap().0);
+    let named = |path| {
+        Draft::new(
+            &folder,
+            path,
+            attributes(),
+            Basis::Free,
+            AttributeChange::default(),
+        )
+        .unwrap()
+    };
+    let first = named("/first");
+    for _ in 0..MOST_LINES {
+        done(draft(&folder).write(0, b"private", NOW));
+    }
+    let last = named("/last");
+    for draft in [first, last] {
+        done(draft.write(3, b"x", NOW));
+        assert_eq!(std::fs::read(draft.keep()).unwrap(), b"\0\0\0x");
+    }
+    // As a spare file of a mount that is killed.
+    draft(&folder).keep();
+    assert!(
+        std::fs::metadata(home.path().join("0/names"))
+            .unwrap()
+            .len()
+            < 1_000
+    );
+    drop(folder);
+    let (_next, left) = DraftFolder::open(home.path(), NOW).unwrap();
+    let paths: Vec<_> = left.iter().map(|left| &left.path).collect();
+    assert_eq!(paths, ["/first", "/last"]);
 }
