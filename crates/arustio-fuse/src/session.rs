@@ -88,6 +88,7 @@ pub(crate) fn mount(tree: Arc<Tree>, at: MountPoint, way: &Way) -> io::Result<Ba
     let session = Session {
         tree,
         passthrough: way.passthrough,
+        direct_writes: direct_writes_are_seen(),
         runtime: Handle::current(),
     };
     let served = Arc::clone(&session.tree);
@@ -105,7 +106,17 @@ struct Session {
     tree: Arc<Tree>,
     /// Whether it is wanted.
     passthrough: bool,
+    direct_writes: bool,
     runtime: Handle,
+}
+
+/// Whether those who read through the page cache see what is written past it (M3). Kernels before 7 may
+/// drop their pages only before such a write, and keep what is read during it.
+fn direct_writes_are_seen() -> bool {
+    let kernel = rustix::system::uname();
+    let release = kernel.release().to_string_lossy();
+    let major = release.split('.').next().and_then(|it| it.parse().ok());
+    major.is_some_and(|major: u32| major >= 7)
 }
 
 impl Session {
@@ -552,6 +563,13 @@ impl Filesystem for Session {
             maker(owner, mode, umask),
         );
         let access = access(request, flags);
+        // The draft has the pages of a new file, and who cannot read it needs no second copy of them.
+        let mut direct = FopenFlags::empty();
+        let only_writes = OpenFlags(flags).acc_mode() == OpenAccMode::O_WRONLY;
+        direct.set(
+            FopenFlags::FOPEN_DIRECT_IO,
+            only_writes && self.direct_writes,
+        );
         let made = async move { tree.create(parent.0, &name?, access, maker).await };
         self.answer(made, move |made| match made {
             Ok((node, file)) => reply.created_with_ttls(
@@ -560,7 +578,7 @@ impl Filesystem for Session {
                 &shown(node.number, &node.attributes()),
                 FIRST,
                 FileHandle(file),
-                FopenFlags::FOPEN_KEEP_CACHE,
+                FopenFlags::FOPEN_KEEP_CACHE | direct,
             ),
             Err(error) => reply.error(number(error)),
         });

@@ -770,3 +770,22 @@ async fn small_files_that_are_read_as_a_set_are_fetched_ahead_of_their_program()
     .await;
     one.says("cat set/* | cmp - <(seq 100 199)").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn m3_no_page_that_is_read_during_a_write_outlives_it() {
+    if !can_mount() {
+        return;
+    }
+    let env = TestEnv::mounted().await;
+    let one = env.fuse("one").await;
+    let script = "exec 5> f; printf 0 >&5
+        (while [ ! -e ../end ]; do read -r _ < f || true; done) 5>&- &
+        trap 'touch ../end; wait' EXIT
+        all=0
+        for n in $(seq 300); do
+            printf $n >&5; all=$all$n
+            read -r seen < f || true
+            [ \"$seen\" = $all ] || echo $n
+        done";
+    assert_eq!(one.says(script).await, "");
+}
