@@ -49,6 +49,7 @@ pub fn main() -> ExitCode {
     }
     telemetry(&cli.global);
     let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(workers(&cli.command))
         .enable_all()
         .build()
     {
@@ -65,6 +66,16 @@ pub fn main() -> ExitCode {
     match ended {
         Ok(code) => ExitCode::from(code),
         Err(error) => report(&error, verbose),
+    }
+}
+
+/// A mount shares the processors with its programs and with the threads that take the kernel's requests.
+/// More workers would mostly wake one another.
+fn workers(command: &CommandGroup) -> usize {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    match command {
+        CommandGroup::Fuse { .. } => processors.div_ceil(2),
+        _ => processors,
     }
 }
 
