@@ -64,11 +64,15 @@ pub(crate) enum Through {
 
 /// Does it, and prints the bytes that were read or written, or the size of what was listed, and the seconds.
 pub(crate) fn run(job: &Through) -> Result<()> {
-    let mut piece = vec![0; PIECE];
-    SmallRng::seed_from_u64(7).fill_bytes(&mut piece);
+    // At the beginning of a page. The C library puts it 16 bytes behind one, and some processors of AMD
+    // copy to there six times as slowly, whatever the file system.
+    let mut memory = vec![0_u8; 2 * PIECE];
+    let start = memory.as_ptr().addr().wrapping_neg() % PIECE;
+    let piece = &mut memory[start..start + PIECE];
+    SmallRng::seed_from_u64(7).fill_bytes(piece);
     let started = Instant::now();
     let bytes = match job {
-        Through::Read { file } => read(file, &mut piece)?,
+        Through::Read { file } => read(file, piece)?,
         Through::Epoch {
             folder,
             files,
@@ -90,7 +94,7 @@ pub(crate) fn run(job: &Through) -> Result<()> {
         Through::Write { file, mib } => {
             let mut file = File::create(file)?;
             for _ in 0..*mib {
-                file.write_all(&piece)?;
+                file.write_all(piece)?;
             }
             // Ours and s3fs upload here; a failure shows as a missing object.
             drop(file);
