@@ -457,9 +457,9 @@ impl Tree {
     /// A program has closed one of its descriptors. The file is published with the last of them.
     pub(crate) async fn closed(&self, file: u64, thread: u32) -> Result<()> {
         let open = self.handles.file(file)?;
-        let holds = |thread| holds(thread, open.node.number, &open.node.name());
+        let node = open.node.number;
         let is_opener = thread == open.opener;
-        if !open.writes || holds(thread) || !is_opener && holds(open.opener) {
+        if !open.writes || holds(thread, node) || !is_opener && holds(open.opener, node) {
             return Ok(());
         }
         self.flush(file).await

@@ -6,35 +6,30 @@
 //! when neither the process that closes it nor the one that opened it has another descriptor to write it.
 //! Where that cannot be told, it is published: once too often does no harm.
 
-use rustix::fs::{Dir, DirEntry, Mode, OFlags, open, openat, readlinkat};
+use rustix::fs::{Dir, DirEntry, Mode, OFlags, open, openat};
 
 /// Descriptors of a process that are looked at.
 const MOST: usize = 1_024;
 /// Flags and inode stand within so many bytes of what the kernel says of one.
 const HEAD: usize = 128;
 
-/// Whether the process of a thread can write a node, which has this name.
-pub(crate) fn holds(thread: u32, node: u64, name: &str) -> bool {
+/// Whether the process of a thread can write a node.
+pub(crate) fn holds(thread: u32, node: u64) -> bool {
     if thread == 0 {
         return false;
     }
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-    let Ok(folder) = open(format!("/proc/{thread}/fd"), flags, Mode::empty()) else {
+    let Ok(folder) = open(format!("/proc/{thread}/fdinfo"), flags, Mode::empty()) else {
         return false;
     };
     let descriptors = Dir::read_from(&folder)
         .into_iter()
         .flatten()
         .map_while(Result::ok);
-    // Neither the link nor the text asks any file system. This is done for every descriptor at every
-    // `close`, and the link alone rules most of them out.
+    // The text names the inode, and asks nobody for it. This is done for every descriptor at every
+    // `close`, and so with as few calls as there can be.
     let is_writer = |entry: DirEntry| {
-        let number: u32 = entry.file_name().to_str().ok()?.parse().ok()?;
-        let link = readlinkat(&folder, entry.file_name(), Vec::new()).ok()?;
-        if !link.to_string_lossy().contains(name) {
-            return Some(false);
-        }
-        let file = openat(&folder, format!("../fdinfo/{number}"), flags, Mode::empty()).ok()?;
+        let file = openat(&folder, entry.file_name(), flags, Mode::empty()).ok()?;
         let mut head = [0; HEAD];
         let length = rustix::io::read(file, &mut head).ok()?;
         writes(&String::from_utf8_lossy(&head[..length]), node)
@@ -61,10 +56,7 @@ mod tests {
 
     #[test]
     fn a_file_is_found_as_long_as_it_is_open_for_writing() {
-        let file = tempfile::NamedTempFile::with_suffix("name")
-            .unwrap()
-            .into_file();
-        let holds = |thread, node| holds(thread, node, "name");
+        let file = tempfile::tempfile().unwrap();
         let inode = file.metadata().unwrap().ino();
         let here = std::process::id();
         assert!(holds(here, inode));

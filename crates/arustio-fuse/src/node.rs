@@ -112,16 +112,6 @@ struct Place {
 }
 
 impl Node {
-    /// Its name in its directory; empty when it was removed.
-    pub(crate) fn name(&self) -> Arc<str> {
-        let state = self.state.lock();
-        state
-            .place
-            .as_ref()
-            .map(|place| Arc::clone(&place.name))
-            .unwrap_or_default()
-    }
-
     /// Where it lies in the namespace; `NOENT` when it was removed.
     pub(crate) fn path(&self, root: &FsPath) -> Result<FsPath> {
         if self.number == ROOT {
