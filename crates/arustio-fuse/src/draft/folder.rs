@@ -251,8 +251,9 @@ fn left_in(folder: &Path, now: Timestamp) -> io::Result<Vec<LeftDraft>> {
 
 /// The paths of files by their numbers, in quotes.
 fn names_in(folder: &Path) -> io::Result<HashMap<u64, String>> {
-    let names = match fs::read_to_string(folder.join(NAMES)) {
-        Ok(names) => names,
+    let names = match fs::read(folder.join(NAMES)) {
+        // A full disk may have cut a line in the middle of a character.
+        Ok(names) => String::from_utf8_lossy(&names).into_owned(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(error),
     };
