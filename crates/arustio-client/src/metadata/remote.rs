@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use super::leader_router::{Call, LeaderRouter, Repeat, Want, request};
-use super::request_batcher::RequestBatcher;
+use super::request_batcher::{Answers, RequestBatcher};
 use super::trouble::Failed;
 use super::{ArrivedPage, ClusterIdentity, CommandReply, MetadataClient, PageAnswer};
 use crate::config::ClientConfig;
@@ -70,8 +70,8 @@ pub struct RemoteMetadata {
     /// For what goes on when nobody waits.
     this: Weak<Self>,
     route: LeaderRouter,
-    /// Questions about names.
-    stats: RequestBatcher<Query, Answer>,
+    /// Questions about names, each with its deadline.
+    stats: RequestBatcher<(Query, Instant), Answer>,
     /// Commands of the session.
     proposals: RequestBatcher<Proposal, Option<CommandReply>>,
     view: Mutex<Option<(Instant, Arc<ClusterView>)>>,
@@ -100,8 +100,18 @@ impl RemoteMetadata {
         Ok(Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             route,
-            stats: RequestBatcher::new(MOST_QUESTIONS_UNDER_WAY),
-            proposals: RequestBatcher::new(MOST_COMMANDS_UNDER_WAY),
+            stats: RequestBatcher::new(
+                MOST_QUESTIONS_UNDER_WAY,
+                sent_by(this, |this, all| {
+                    Box::pin(async move { this.stat_all(all).await })
+                }),
+            ),
+            proposals: RequestBatcher::new(
+                MOST_COMMANDS_UNDER_WAY,
+                sent_by(this, |this, all| {
+                    Box::pin(async move { this.propose_all(all).await })
+                }),
+            ),
             view: Mutex::default(),
             renewing: AtomicBool::new(false),
             epoch: Arc::default(),
@@ -129,18 +139,16 @@ impl RemoteMetadata {
         Answer::try_from(answer).map_err(unreadable)
     }
 
-    /// Asks about a name: together with others who do, where they would wait.
-    async fn stat(&self, query: Query) -> Result<Answer> {
-        let (began, consistency) = (Instant::now(), Consistency::Linearizable);
-        let ask = |queries: Vec<Query>| async move {
-            let left = self.request_timeout.saturating_sub(began.elapsed());
-            let asked = self.ask_all(wanted(consistency), left, &queries, consistency);
-            let (own, others) = asked.await?;
-            let others: Result<_, _> = others.into_iter().map(Answer::try_from).collect();
-            let own = Answer::try_from(own).map_err(unreadable)?;
-            Ok((own, others.map_err(unreadable)?))
-        };
-        self.stats.ask(query, ask).await
+    /// Asks about names, until the deadline of the first.
+    async fn stat_all(&self, all: Vec<(Query, Instant)>) -> Result<(Answer, Vec<Answer>)> {
+        let left = all.first().map(|(_, until)| *until - Instant::now());
+        let queries: Vec<_> = all.into_iter().map(|(query, _)| query).collect();
+        let (left, consistency) = (left.unwrap_or_default(), Consistency::Linearizable);
+        let asked = self.ask_all(wanted(consistency), left, &queries, consistency);
+        let (own, others) = asked.await?;
+        let others: Result<_, _> = others.into_iter().map(Answer::try_from).collect();
+        let own = Answer::try_from(own).map_err(unreadable)?;
+        Ok((own, others.map_err(unreadable)?))
     }
 
     /// Asks the first of the queries, and the others with it.
@@ -236,6 +244,18 @@ impl RemoteMetadata {
     }
 }
 
+/// How a batcher sends its requests, without keeping its owner alive.
+fn sent_by<Q, A>(
+    owner: &Weak<RemoteMetadata>,
+    send: fn(Arc<RemoteMetadata>, Vec<Q>) -> Answers<A>,
+) -> impl Fn(Vec<Q>) -> Answers<A> + use<Q, A> {
+    let owner = Weak::clone(owner);
+    move |questions| match owner.upgrade() {
+        Some(owner) => send(owner, questions),
+        None => Box::pin(async { Err(FsError::new(ErrorKind::Internal, "the client has gone")) }),
+    }
+}
+
 /// Whom a read may be asked of.
 fn wanted(consistency: Consistency) -> Want {
     match consistency {
@@ -276,10 +296,8 @@ impl MetadataClient for RemoteMetadata {
             sent: Arc::default(),
         };
         if !alone {
-            let asked = self
-                .proposals
-                .ask(proposal.clone(), |proposals| self.propose_all(proposals));
-            // Whoever asks for all may have more time than this one.
+            let asked = self.proposals.ask(proposal.clone());
+            // The first of its request may have more time than this one.
             let late = || Failed {
                 undecided: proposal.sent.load(Ordering::Relaxed) > 0,
                 waited: context.deadline,
@@ -298,7 +316,8 @@ impl MetadataClient for RemoteMetadata {
 
     async fn query(&self, query: Query, consistency: Consistency) -> Result<Answer> {
         if matches!(query, Query::Stat { .. }) && consistency == Consistency::Linearizable {
-            return self.stat(query).await;
+            let until = Instant::now() + self.request_timeout;
+            return self.stats.ask((query, until)).await;
         }
         let (want, timeout) = (wanted(consistency), self.request_timeout);
         self.ask(want, timeout, query, consistency).await

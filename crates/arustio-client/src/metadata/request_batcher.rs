@@ -7,160 +7,171 @@
 //! is asked together was asked by everybody before it was sent, so an answer is as new as it
 //! would have been (linearizable).
 //!
-//! Nobody works for others in the background: one of those who wait is told to ask for all.
-//! If it stops, the others ask again.
+//! Requests are sent by tasks of their own. One of those who wait could do it for all, but nobody knows
+//! when he is polled: he may be a listing that goes on only when one of the others has his answer.
 
+use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 
 use arustio_proto::convert::MAX_QUESTIONS;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// Who asks, and who waits. `Q`: a question; `A`: its answer.
-#[derive(Debug)]
-pub(super) struct RequestBatcher<Q, A>(Arc<Mutex<State<Q, A>>>);
+use crate::error::Result;
 
-#[derive(Debug)]
+/// The answer to the first question of a request, and those to the others in their order. Whose answer
+/// is missing asks again, and an error is that of the first alone.
+pub(super) type Answers<A> = BoxFuture<'static, Result<(A, Vec<A>)>>;
+
+/// Who waits, and who asks for them. `Q`: a question; `A`: its answer.
+pub(super) struct RequestBatcher<Q, A>(Arc<Shared<Q, A>>);
+
+struct Shared<Q, A> {
+    send: Box<dyn Fn(Vec<Q>) -> Answers<A> + Send + Sync>,
+    most_senders: usize,
+    state: Mutex<State<Q, A>>,
+}
+
 struct State<Q, A> {
-    most_under_way: usize,
-    under_way: usize,
-    waiting: Vec<Waiter<Q, A>>,
+    senders: usize,
+    /// Of these, how many are about to take what waits.
+    gathering: usize,
+    waiting: VecDeque<(Q, oneshot::Sender<Result<A>>)>,
 }
 
-/// Somebody who waits, with what it asks.
-#[derive(Debug)]
-struct Waiter<Q, A> {
-    question: Q,
-    word: oneshot::Sender<BatchReply<Q, A>>,
-}
-
-#[derive(Debug)]
-enum BatchReply<Q, A> {
-    /// Another one has asked.
-    Answer(A),
-    /// Ask, for these as well.
-    Lead(BatchPermit<Q, A>),
-}
-
-/// One of the requests that may be under way; it passes on to those who wait when it is
-/// dropped.
-#[derive(Debug)]
-struct BatchPermit<Q, A> {
-    state: Arc<Mutex<State<Q, A>>>,
-    others: Vec<Waiter<Q, A>>,
-}
-
-impl<Q, A> RequestBatcher<Q, A> {
-    /// With so many requests under way at a time.
-    pub(super) fn new(most_under_way: usize) -> Self {
-        Self(Arc::new(Mutex::new(State {
-            most_under_way,
-            under_way: 0,
-            waiting: Vec::new(),
-        })))
+impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
+    /// With so many requests under way at a time, each of which is made by `send`.
+    pub(super) fn new(
+        most_under_way: usize,
+        send: impl Fn(Vec<Q>) -> Answers<A> + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(Shared {
+            send: Box::new(send),
+            most_senders: most_under_way,
+            state: Mutex::new(State {
+                senders: 0,
+                gathering: 0,
+                waiting: VecDeque::new(),
+            }),
+        }))
     }
-}
 
-impl<Q: Clone, A> RequestBatcher<Q, A> {
-    /// Asks one question. `ask` gets it first and those of others behind it; answers come
-    /// in the same order, and whose answer is missing asks again.
-    ///
-    /// # Errors
-    /// Those of `ask`. Others who were asked for see none of it and ask for themselves.
-    pub(super) async fn ask<F, E>(
-        &self,
-        question: Q,
-        ask: impl Fn(Vec<Q>) -> F + Send + Sync,
-    ) -> Result<A, E>
-    where
-        F: Future<Output = Result<(A, Vec<A>), E>> + Send,
-    {
+    /// Asks one question.
+    pub(super) async fn ask(&self, question: Q) -> Result<A> {
         loop {
-            let mut turn = match self.join(&question) {
-                Ok(turn) => turn.gather().await,
-                Err(word) => match word.await {
-                    Ok(BatchReply::Answer(answer)) => return Ok(answer),
-                    Ok(BatchReply::Lead(turn)) => turn,
-                    // Who was to ask has stopped.
-                    Err(_) => continue,
-                },
-            };
-            let others = turn.others.iter().map(|other| other.question.clone());
-            let questions = [question.clone()].into_iter().chain(others).collect();
-            let (own, answers) = ask(questions).await?;
-            turn.tell(answers);
-            return Ok(own);
+            let (word, heard) = oneshot::channel();
+            if let Some(sender) = self.enqueue(question.clone(), word) {
+                tokio::spawn(sender.run());
+            }
+            if let Ok(answer) = heard.await {
+                return answer;
+            }
         }
     }
 
-    /// The turn to ask, or where to wait for a word.
-    fn join(&self, question: &Q) -> Result<BatchPermit<Q, A>, oneshot::Receiver<BatchReply<Q, A>>> {
-        let mut state = self.0.lock();
-        if state.under_way < state.most_under_way {
-            state.under_way += 1;
-            return Ok(BatchPermit {
-                state: Arc::clone(&self.0),
-                others: Vec::new(),
-            });
+    /// Returns one more sender where those that gather have no room for the question.
+    fn enqueue(&self, question: Q, word: oneshot::Sender<Result<A>>) -> Option<Sender<Q, A>> {
+        let mut state = self.0.state.lock();
+        state.waiting.push_back((question, word));
+        let has_room = state.waiting.len() <= state.gathering * MAX_QUESTIONS;
+        if has_room || state.senders == self.0.most_senders {
+            return None;
         }
-        let (word, heard) = oneshot::channel();
-        state.waiting.push(Waiter {
-            question: question.clone(),
-            word,
-        });
-        Err(heard)
+        state.senders += 1;
+        state.gathering += 1;
+        Some(Sender {
+            shared: Arc::clone(&self.0),
+            gathers: true,
+        })
     }
 }
 
-impl<Q, A> BatchPermit<Q, A> {
-    /// Lets those ask who can at this moment, as after an answer to all of them.
-    async fn gather(mut self) -> Self {
-        tokio::task::yield_now().await;
-        let mut state = self.state.lock();
-        let count = state.waiting.len().min(MAX_QUESTIONS - 1);
-        self.others.extend(state.waiting.drain(..count));
-        drop(state);
-        self
-    }
-
-    fn tell(&mut self, answers: Vec<A>) {
-        for (other, answer) in self.others.drain(..).zip(answers) {
-            // It may have stopped waiting.
-            let _ = other.word.send(BatchReply::Answer(answer));
-        }
+impl<Q, A> fmt::Debug for RequestBatcher<Q, A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RequestBatcher").finish_non_exhaustive()
     }
 }
 
-impl<Q, A> Drop for BatchPermit<Q, A> {
-    fn drop(&mut self) {
-        // Those who got no answer ask again.
-        self.others.clear();
-        let mut state = self.state.lock();
-        state.waiting.retain(|waiter| !waiter.word.is_closed());
-        if state.waiting.is_empty() {
-            state.under_way -= 1;
+/// Sends one request after the other, as long as somebody waits.
+struct Sender<Q, A> {
+    shared: Arc<Shared<Q, A>>,
+    gathers: bool,
+}
+
+impl<Q, A> Sender<Q, A> {
+    async fn run(mut self) {
+        loop {
+            // Lets those ask who can at this moment, as after an answer to all of them.
+            tokio::task::yield_now().await;
+            self.send_next().await;
+            let mut state = self.shared.state.lock();
+            if state.waiting.len() <= state.gathering * MAX_QUESTIONS {
+                return;
+            }
+            state.gathering += 1;
+            self.gathers = true;
+        }
+    }
+
+    async fn send_next(&mut self) {
+        let (questions, mut words): (Vec<_>, VecDeque<_>) = {
+            let mut state = self.shared.state.lock();
+            state.gathering -= 1;
+            self.gathers = false;
+            let waiting = std::iter::from_fn(|| state.waiting.pop_front());
+            let wanted = waiting.filter(|(_, word)| !word.is_closed());
+            wanted.take(MAX_QUESTIONS).unzip()
+        };
+        let Some(mut first) = words.pop_front() else {
             return;
-        }
-        let count = state.waiting.len().min(MAX_QUESTIONS);
-        let mut others: Vec<_> = state.waiting.drain(..count).collect();
-        drop(state);
-        let first = others.remove(0);
-        let state = Arc::clone(&self.state);
-        // If it has stopped meanwhile, the turn comes back, is dropped and passes on.
-        drop(first.word.send(BatchReply::Lead(Self { state, others })));
+        };
+        let answers = tokio::select! {
+            biased;
+            // The request has his deadline, and ends with him.
+            () = first.closed() => return,
+            answers = (self.shared.send)(questions) => answers,
+        };
+        // Any of them may have stopped waiting.
+        let own = answers.map(|(own, others)| {
+            for (word, answer) in words.into_iter().zip(others) {
+                let _ = word.send(Ok(answer));
+            }
+            own
+        });
+        let _ = first.send(own);
+    }
+}
+
+impl<Q, A> Drop for Sender<Q, A> {
+    fn drop(&mut self) {
+        let mut state = self.shared.state.lock();
+        state.senders -= 1;
+        state.gathering -= usize::from(self.gathers);
+        // Whoever counted on this one asks again.
+        let room = state.gathering * MAX_QUESTIONS;
+        state.waiting.truncate(room);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::time::Duration;
 
+    use arustio_types::ErrorKind;
     use futures::FutureExt as _;
     use futures::future::join_all;
     use tokio::sync::Semaphore;
+    use tokio::time::timeout;
 
     use super::*;
+    use crate::error::FsError;
+
+    /// On a paused clock: until nothing can go on.
+    const IDLE: Duration = Duration::from_secs(1);
+    /// A request that begins with this question fails.
+    const BAD: u32 = 999;
 
     /// Answers ten times the question, when it may, and notes what was asked together.
     #[derive(Debug)]
@@ -172,78 +183,88 @@ mod tests {
     }
 
     impl Server {
-        fn new(may: usize, answers: usize) -> Self {
-            Self {
-                may: Semaphore::new(may),
-                seen: Mutex::default(),
-                answers,
-            }
-        }
-
-        async fn ask(&self, questions: Vec<u32>) -> Result<(u32, Vec<u32>), Infallible> {
+        async fn ask(self: Arc<Self>, questions: Vec<u32>) -> Result<(u32, Vec<u32>)> {
             self.seen.lock().push(questions.clone());
             self.may.acquire().await.unwrap().forget();
+            if questions[0] == BAD {
+                return Err(FsError::new(ErrorKind::Timeout, "no answer"));
+            }
             let mut answers = questions.iter().map(|question| question * 10);
             let first = answers.next().unwrap();
             Ok((first, answers.take(self.answers - 1).collect()))
         }
     }
 
-    async fn all(server: &Server, together: &RequestBatcher<u32, u32>, count: u32) -> Vec<u32> {
-        let ask = |question| together.ask(question, |questions| server.ask(questions));
-        let answers = join_all((0..count).map(ask)).await;
+    fn served(may: usize, answers: usize) -> (Arc<Server>, RequestBatcher<u32, u32>) {
+        let server = Arc::new(Server {
+            may: Semaphore::new(may),
+            seen: Mutex::default(),
+            answers,
+        });
+        let asked = Arc::clone(&server);
+        let send = move |questions| Arc::clone(&asked).ask(questions).boxed();
+        (server, RequestBatcher::new(2, send))
+    }
+
+    async fn all(together: &RequestBatcher<u32, u32>, count: u32) -> Vec<u32> {
+        let answers = join_all((0..count).map(|question| together.ask(question))).await;
         answers.into_iter().map(|answer| answer.unwrap()).collect()
     }
 
-    #[tokio::test]
-    async fn who_asks_while_two_are_under_way_asks_together() {
-        let (server, together) = (Server::new(100, 100), RequestBatcher::new(2));
-        let answers = all(&server, &together, 6).await;
-        assert_eq!(answers, [0, 10, 20, 30, 40, 50]);
-        let seen = server.seen.lock().clone();
-        assert_eq!(seen, [vec![0, 2, 3, 4, 5], vec![1]]);
-        assert_eq!(together.0.lock().under_way, 0);
+    /// Questions that come one after the other, and have no answer yet.
+    async fn begun(
+        together: &RequestBatcher<u32, u32>,
+        count: u32,
+    ) -> Vec<BoxFuture<'_, Result<u32>>> {
+        let mut all: Vec<_> = (0..count).map(|it| together.ask(it).boxed()).collect();
+        for asking in &mut all {
+            timeout(IDLE, asking).await.unwrap_err();
+        }
+        all
     }
 
     #[tokio::test]
-    async fn a_request_carries_so_many_at_most() {
-        let (server, together) = (Server::new(100, 100), RequestBatcher::new(2));
+    async fn who_asks_in_one_moment_asks_with_as_few_requests_as_carry_them() {
+        let (server, together) = served(100, 100);
         let count = u32::try_from(MAX_QUESTIONS).unwrap() * 3 + 5;
-        assert_eq!(all(&server, &together, count).await.len(), count as usize);
-        let seen = server.seen.lock();
-        let sizes: Vec<usize> = seen.iter().map(Vec::len).collect();
+        let expected: Vec<_> = (0..count).map(|question| question * 10).collect();
+        assert_eq!(all(&together, count).await, expected);
+        let sizes: Vec<usize> = server.seen.lock().iter().map(Vec::len).collect();
         assert_eq!(sizes, [MAX_QUESTIONS, MAX_QUESTIONS, MAX_QUESTIONS, 5]);
+        assert_eq!(together.0.state.lock().senders, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_asks_while_two_are_under_way_asks_together() {
+        let (server, together) = served(0, 100);
+        let asking = begun(&together, 5).await;
+        server.may.add_permits(3);
+        assert!(join_all(asking).await.iter().all(Result::is_ok));
+        assert_eq!(*server.seen.lock(), [vec![0], vec![1], vec![2, 3, 4]]);
     }
 
     #[tokio::test]
     async fn who_is_not_answered_asks_again() {
-        let (server, together) = (Server::new(100, 1), RequestBatcher::new(2));
-        let answers = all(&server, &together, 5).await;
-        assert_eq!(answers, [0, 10, 20, 30, 40]);
+        let (_, together) = served(100, 1);
+        assert_eq!(all(&together, 5).await, [0, 10, 20, 30, 40]);
+        let (bad, good) = tokio::join!(biased; together.ask(BAD), together.ask(1));
+        assert_eq!((bad.ok(), good.ok()), (None, Some(10)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_stops_passes_its_turn_on_whether_it_asks_or_waits() {
-        let (server, together) = (Server::new(0, 100), RequestBatcher::new(2));
-        let ask = |question| {
-            let (server, together) = (&server, &together);
-            together
-                .ask(question, |questions| server.ask(questions))
-                .boxed()
-        };
-        let mut early = vec![ask(0), ask(1), ask(2), ask(3)];
-        for _ in 0..2 {
-            for asking in &mut early {
-                assert!(asking.now_or_never().is_none());
-            }
-            tokio::task::yield_now().await;
-        }
-        let (late, stopped) = (early.pop().unwrap(), early);
-        assert_eq!(server.seen.lock().len(), 2, "two have asked");
-        drop(stopped);
+    async fn who_stops_holds_nobody_up_and_is_not_asked_for() {
+        let (server, together) = served(0, 100);
+        let late = begun(&together, 4).await.pop().unwrap();
         server.may.add_permits(1);
-        let answer = tokio::time::timeout(Duration::from_secs(9), late).await;
-        assert_eq!(answer.unwrap().unwrap(), 30);
-        assert_eq!(together.0.lock().under_way, 0);
+        assert_eq!(timeout(IDLE, late).await.unwrap().unwrap(), 30);
+        assert_eq!(*server.seen.lock(), [[0], [1], [3]]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_is_not_polled_holds_nobody_up() {
+        let (server, together) = served(0, 100);
+        let _resting = begun(&together, 3).await;
+        server.may.add_permits(100);
+        assert_eq!(timeout(IDLE, together.ask(7)).await.unwrap().unwrap(), 70);
     }
 }

@@ -45,7 +45,7 @@ const STAGE: Duration = Duration::from_secs(60);
 /// Stages that brought nothing new, one after the other, before a listing gives up.
 const MOST_IN_VAIN: usize = 8;
 /// Directories that are told at once.
-const TOLD_AT_ONCE: usize = 64;
+const TOLD_AT_ONCE: usize = 256;
 
 /// How deep a walk goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
