@@ -7,6 +7,8 @@
 //!
 //! And a server on this machine is shown its [token](crate::token) with every request.
 
+mod corked;
+
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -24,6 +26,7 @@ use tonic::transport::{self, Endpoint, Error};
 use tower::Service;
 
 use crate::token::Token;
+use corked::Corked;
 
 /// A connection of gRPC to one of our servers.
 #[derive(Debug, Clone)]
@@ -94,7 +97,7 @@ async fn connect_uri(
     // Nothing is inspected: the closure goes with the stream, and the token learns of its end.
     let connected = token.map(|token| token.connected());
     let stream = InspectReader::new(stream, move |_| _ = &connected);
-    Ok(TokioIo::new(stream))
+    Ok(TokioIo::new(Corked::new(stream)))
 }
 
 fn missing() -> io::Error {
