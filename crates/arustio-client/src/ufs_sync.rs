@@ -49,9 +49,6 @@ pub(crate) use ticket::Ticket;
 
 /// How long to wait for somebody else's look before looking as well.
 const LONGEST_TURN: Duration = Duration::from_secs(30);
-/// Programs make a directory, and look for each name in it before they make that. For so long the look
-/// that has proven the directory missing answers them.
-const JUST_MADE: Duration = Duration::from_secs(1);
 /// Any age will do.
 const ANY_AGE: Duration = Duration::from_secs(100 * 365 * 86_400);
 
@@ -190,7 +187,7 @@ impl UfsSync {
         let prefix = mounted.directory_key(&absent.dir)?;
         if self
             .freshness
-            .was_empty(mount, prefix.as_str(), max_age.min(JUST_MADE))
+            .is_being_filled(mount, prefix.as_str(), max_age)
         {
             return Ok(SyncOutcome::Nothing);
         }

@@ -48,6 +48,7 @@ impl UfsSync {
         let mounted = self.mounts.mounted(absent.mount?).await.ok()?;
         let key = mounted.file_key(path).ok()?;
         let max_age = self.may_be_missing_for(absent, path).await.ok()?;
+        self.freshness.note_made(mounted.id(), key.as_str());
         Some(self.freshness.is_free(mounted.id(), key.as_str(), max_age))
     }
 

@@ -19,6 +19,8 @@ use tokio::time::Instant;
 const MOST: usize = 8_192;
 /// How long a setting of a path is taken as known.
 const SETTING_AGE: Duration = Duration::from_secs(1);
+/// The longest pause of somebody who fills a directory.
+const A_MOMENT: Duration = Duration::from_secs(1);
 /// Names of a directory that are looked at by themselves before it is listed.
 const FEW: usize = 8;
 /// How many times as many, when it was too large for that.
@@ -102,11 +104,23 @@ impl FreshnessCache {
             || above.into_iter().any(|prefix| fresh(nothing_below(prefix)))
     }
 
-    /// Whether nothing was found below a prefix within `age`.
-    pub(crate) fn was_empty(&self, mount: MountId, prefix: &str, age: Duration) -> bool {
+    /// Whether nothing was found below a prefix within `age`, and this client is making files there.
+    /// Programs make a directory, and look for each name in it before they make that: the look that has
+    /// proven the directory missing answers them. Who comes later may wait for the files of others.
+    pub(crate) fn is_being_filled(&self, mount: MountId, prefix: &str, age: Duration) -> bool {
         let keys = self.keys.lock();
-        let looked = keys.get(&(mount, nothing_below(prefix)));
-        looked.is_some_and(|at| at.elapsed() < age)
+        let within = |text, age| {
+            keys.get(&(mount, text))
+                .is_some_and(|at| at.elapsed() < age)
+        };
+        within(nothing_below(prefix), age)
+            && (within(made_in(prefix), A_MOMENT) || within(nothing_below(prefix), A_MOMENT))
+    }
+
+    /// This client makes a file at a key.
+    pub(crate) fn note_made(&self, mount: MountId, key: &str) {
+        let prefix = key.rfind('/').map_or("", |slash| &key[..=slash]);
+        insert(&self.keys, (mount, made_in(prefix)), Instant::now());
     }
 
     /// Nothing was found below a prefix, which ends in `/`.
@@ -236,6 +250,11 @@ fn nothing_below(prefix: &str) -> String {
     format!("{prefix}\0\0")
 }
 
+/// The same for a directory in which a file was made.
+fn made_in(prefix: &str) -> String {
+    format!("{prefix}\0\0\0")
+}
+
 fn insert<K: Hash + Eq, V>(map: &Mutex<HashMap<K, V>>, key: K, value: V) {
     let mut map = map.lock();
     if map.len() >= MOST {
@@ -278,6 +297,22 @@ mod tests {
         for _ in 0..3 * FEW {
             assert_eq!(looked.one_of(mount, "d/", age), None);
             tokio::time::advance(age / 4).await;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn r3_a_new_directory_is_not_looked_at_while_it_is_filled_within_the_interval() {
+        let (looked, mount, age) = (FreshnessCache::default(), MountId::new(1), A_MOMENT * 5);
+        for prefix in ["busy/", "idle/"] {
+            looked.nothing_below(mount, prefix, Instant::now());
+        }
+        for halves in 0..12 {
+            let filled =
+                ["busy/", "idle/", "old/"].map(|it| looked.is_being_filled(mount, it, age));
+            assert_eq!(filled, [halves < 10, halves < 2, false], "{halves}");
+            looked.note_made(mount, "busy/f");
+            looked.note_made(mount, "old/f");
+            tokio::time::advance(A_MOMENT / 2).await;
         }
     }
 
