@@ -6,7 +6,11 @@
 //! when neither the process that closes it nor the one that opened it has another descriptor to write it.
 //! Where that cannot be told, it is published: once too often does no harm.
 
-use rustix::fs::{Dir, DirEntry, Mode, OFlags, open, openat};
+use std::ffi::CStr;
+use std::fs::File;
+use std::mem::MaybeUninit;
+
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, StatxFlags, open, statx};
 
 /// Descriptors of a process that are looked at.
 const MOST: usize = 1_024;
@@ -19,27 +23,36 @@ pub(crate) fn holds(thread: u32, node: u64) -> bool {
         return false;
     }
     let flags = OFlags::RDONLY | OFlags::CLOEXEC;
-    let Ok(folder) = open(format!("/proc/{thread}/fdinfo"), flags, Mode::empty()) else {
+    let Ok(folder) = open(format!("/proc/{thread}/fd"), flags, Mode::empty()) else {
         return false;
     };
-    let descriptors = Dir::read_from(&folder)
-        .into_iter()
-        .flatten()
-        .map_while(Result::ok);
-    // The text names the inode, and asks nobody for it. This is done for every descriptor at every
-    // `close`, and so with as few calls as there can be.
-    let is_writer = |entry: DirEntry| {
-        let file = openat(&folder, entry.file_name(), flags, Mode::empty()).ok()?;
-        let mut head = [0; HEAD];
-        let length = rustix::io::read(file, &mut head).ok()?;
-        writes(&String::from_utf8_lossy(&head[..length]), node)
-    };
-    descriptors
-        .take(MOST)
-        .any(|entry| is_writer(entry) == Some(true))
+    let mut buffer = [MaybeUninit::uninit(); 2_048];
+    let mut descriptors = RawDir::new(&folder, &mut buffer);
+    for _ in 0..MOST {
+        let Some(Ok(entry)) = descriptors.next() else {
+            break;
+        };
+        if entry.file_type() == FileType::Directory {
+            continue;
+        }
+        // This is done for every descriptor at every `close`, and so with one call. It takes what the
+        // kernel knows, and asks no file system, which might be this one.
+        let name = entry.file_name();
+        let known = statx(&folder, name, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
+        let is_another = known.is_ok_and(|file| file.stx_ino != node);
+        if !is_another && is_writer(thread, name, node) == Some(true) {
+            return true;
+        }
+    }
+    false
 }
 
-fn writes(text: &str, node: u64) -> Option<bool> {
+fn is_writer(thread: u32, descriptor: &CStr, node: u64) -> Option<bool> {
+    let descriptor = descriptor.to_str().ok()?;
+    let file = File::open(format!("/proc/{thread}/fdinfo/{descriptor}")).ok()?;
+    let mut head = [0; HEAD];
+    let length = rustix::io::read(file, &mut head).ok()?;
+    let text = String::from_utf8_lossy(&head[..length]);
     let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
     let inode: u64 = field("ino:")?.trim().parse().ok()?;
     let flags = u32::from_str_radix(field("flags:")?.trim(), 8).ok()?;
@@ -60,7 +73,7 @@ mod tests {
         let inode = file.metadata().unwrap().ino();
         let here = std::process::id();
         assert!(holds(here, inode));
-        let reader = std::fs::File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap();
+        let reader = File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).unwrap();
         drop(file);
         assert!(!holds(here, inode));
         assert!(!holds(0, inode) && !holds(u32::MAX, inode));
