@@ -12,16 +12,18 @@ use tokio::time::sleep;
 const QUIET: Duration = Duration::from_millis(1_250);
 /// Ticks of 10 ms that all processors together may work meanwhile.
 const MOST_BUSY: u64 = 15;
+/// Pages of files that may be written meanwhile.
+const MOST_WRITTEN: u64 = 1_024;
 /// A machine that has other work never comes to rest.
-const LOOKS: usize = 6;
+const LOOKS: usize = 10;
 
 /// The moment from which a job is timed.
 pub(crate) async fn at_rest() -> Result<Instant> {
     for _ in 0..LOOKS {
         rustix::fs::sync();
-        let before = busy()?;
+        let (ticks, pages) = (busy()?, written()?);
         sleep(QUIET).await;
-        if busy()?.saturating_sub(before) <= MOST_BUSY {
+        if busy()? <= ticks + MOST_BUSY && written()? <= pages + MOST_WRITTEN {
             break;
         }
     }
@@ -35,4 +37,15 @@ fn busy() -> Result<u64> {
     ticks
         .map(|ticks| ticks.parse::<u64>().context("/proc/stat"))
         .sum()
+}
+
+/// Pages of files that were written since the system was started.
+fn written() -> Result<u64> {
+    let text = std::fs::read_to_string("/proc/vmstat")?;
+    let pages = text
+        .lines()
+        .find_map(|line| line.strip_prefix("nr_dirtied "));
+    pages
+        .and_then(|pages| pages.parse().ok())
+        .context("/proc/vmstat")
 }

@@ -6,6 +6,9 @@
 //! memory could run out of blocks that it may give up at once. What waits takes up nothing:
 //! the blocks are in memory anyway.
 //!
+//! That no block comes does not mean that nobody needs the disk: whoever has read a file through a mount
+//! reads it from there the second time. So the writes are spread over the time that is left for them.
+//!
 //! No I/O, no clock, no locks.
 
 use std::collections::VecDeque;
@@ -19,13 +22,16 @@ use tokio::time::Instant;
 const QUIET: Duration = Duration::from_secs(1);
 /// The longest that a block waits.
 const LONGEST: Duration = Duration::from_secs(10);
+/// Bytes a second that are written at least, once it is quiet.
+const SLOWEST: u64 = 128 << 20;
 
 /// The queue.
 #[derive(Debug, Default)]
 pub(super) struct WriteBackQueue {
     queue: VecDeque<Waiting>,
     bytes: u64,
-    newest: Option<Instant>,
+    /// When the next one is written, unless something is more urgent.
+    next: Option<Instant>,
     /// Somebody waits until nothing waits here.
     hurry: bool,
     /// Somebody sees to the queue, until it was told that nothing waits.
@@ -62,7 +68,7 @@ impl WriteBackQueue {
             since: now,
         });
         self.bytes += bytes;
-        self.newest = Some(now);
+        self.next = Some(now + QUIET);
         while self.bytes > most && self.pop().is_some() {}
         !std::mem::replace(&mut self.attended, true)
     }
@@ -79,10 +85,16 @@ impl WriteBackQueue {
             (self.hurry, self.attended) = (false, false);
             return Due::Nothing;
         };
-        let quiet = self.newest.map_or(now, |newest| newest + QUIET);
-        let at = quiet.min(oldest.since + LONGEST);
+        let (next, latest) = (self.next.unwrap_or(now), oldest.since + LONGEST);
+        let at = next.min(latest);
         if !self.hurry && self.bytes <= room && now < at {
             return Due::At(at);
+        }
+        if next <= now {
+            let for_all = (latest - now).as_secs_f64();
+            let for_each_byte = (for_all / self.bytes.max(1) as f64).min(1.0 / SLOWEST as f64);
+            let micros = for_each_byte * oldest.bytes as f64 * 1e6;
+            self.next = Some(next + Duration::from_micros(micros as u64));
         }
         self.pop().map_or(Due::Nothing, Due::Now)
     }
@@ -123,6 +135,26 @@ mod tests {
         assert_eq!(later.due(next + QUIET, ROOM), Due::Now(key(0)));
         assert_eq!(later.due(next + QUIET, ROOM), Due::Now(key(1)));
         assert_eq!(later.due(next + QUIET, ROOM), Due::Nothing);
+    }
+
+    #[test]
+    fn writes_are_spread_evenly_and_end_in_time() {
+        const BLOCK: u64 = 4 << 20;
+        for (blocks, seconds) in [(64, 2.0), (4_096, (LONGEST - QUIET).as_secs_f64())] {
+            let (mut later, start) = (WriteBackQueue::default(), Instant::now());
+            for index in 0..blocks {
+                later.push(key(index), BLOCK, start, u64::MAX);
+            }
+            let mut now = start;
+            for index in 0..blocks {
+                if let Due::At(at) = later.due(now, u64::MAX) {
+                    now = at;
+                }
+                assert_eq!(later.due(now, u64::MAX), Due::Now(key(index)));
+                let expected = seconds * index as f64 / blocks as f64;
+                assert!(((now - start - QUIET).as_secs_f64() - expected).abs() < 0.01);
+            }
+        }
     }
 
     #[test]
