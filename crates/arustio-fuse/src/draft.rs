@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_types::block::FILE_WRITE;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ContentId, Timestamp};
 use bytes::Bytes;
@@ -217,7 +218,12 @@ impl Draft {
     pub(crate) fn write(&self, offset: u64, data: &[u8], now: Timestamp) -> Written {
         let end = offset.saturating_add(data.len() as u64);
         self.change(offset..end, now, |state| {
-            self.file.write_all_at(data, offset)?;
+            for (at, slice) in (offset..end)
+                .step_by(FILE_WRITE)
+                .zip(data.chunks(FILE_WRITE))
+            {
+                self.file.write_all_at(slice, at)?;
+            }
             state.attributes.size = state.attributes.size.max(end);
             Ok(())
         })

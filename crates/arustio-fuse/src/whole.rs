@@ -12,19 +12,20 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, IoSlice, Write as _};
+use std::io::{self, BufWriter, Write as _};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arustio_types::ContentId;
+use arustio_types::block::FILE_WRITE;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 /// They may have the fourth part of what would be free without them.
 const SHARE: u64 = 4;
-/// Bytes that are written at a time: they may come in thousands of small pieces.
+/// Bytes that the writing thread is woken for: they may come in thousands of small pieces.
 const BATCH: u64 = 1 << 20;
 /// Batches that a reader may be ahead of the disk.
 const AHEAD: usize = 32;
@@ -169,16 +170,19 @@ impl WholeFiles {
         // Whoever else reads the same content at this time keeps it.
         let mut file = match File::create_new(&path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
-            opened => opened?,
+            opened => BufWriter::new(opened?),
         };
         let mut written = 0;
         let mut write = || {
             while written < size
                 && let Some(batch) = batches.blocking_recv()
             {
-                written += write_all(&mut file, &batch)?;
+                for slice in batch.iter().flat_map(|piece| piece.chunks(FILE_WRITE)) {
+                    file.write_all(slice)?;
+                    written += slice.len() as u64;
+                }
             }
-            io::Result::Ok(())
+            file.flush()
         };
         let done = write();
         if done.is_ok() && written == size {
@@ -248,21 +252,6 @@ impl Table {
             rests: entry.rests,
         })
     }
-}
-
-fn write_all(file: &mut File, pieces: &[Bytes]) -> io::Result<u64> {
-    let mut slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
-    let (mut left, mut written) = (&mut slices[..], 0);
-    while !left.is_empty() {
-        match file.write_vectored(left)? {
-            0 => return Err(io::ErrorKind::WriteZero.into()),
-            some => {
-                IoSlice::advance_slices(&mut left, some);
-                written += some as u64;
-            }
-        }
-    }
-    Ok(written)
 }
 
 /// A content that is on its way here. It is kept if all of it comes.

@@ -14,6 +14,11 @@ use crate::id::MountId;
 /// readers bring and wait for begins and ends where chunks do, or with the block.
 pub const CHUNK: u64 = 32 << 10;
 
+/// Bytes that are written to a local file with one call. Linux takes memory for the page cache in pieces
+/// as large as the write. Larger ones than this gain nothing, and took three times as long on a virtual
+/// machine that had none at hand.
+pub const FILE_WRITE: usize = 128 << 10;
+
 /// A power of two between 64 KiB and 256 MiB.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockSize(u8);

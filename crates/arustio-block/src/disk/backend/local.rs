@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_types::ByteSize;
+use arustio_types::block::FILE_WRITE;
 use bytes::Bytes;
 use rustix::fs::{FlockOperation, flock};
 
@@ -70,8 +71,8 @@ impl LocalDisk {
             .create_new(true)
             .mode(0o600)
             .open(path)?;
-        for part in parts {
-            file.write_all(part)?;
+        for slice in parts.iter().flat_map(|part| part.chunks(FILE_WRITE)) {
+            file.write_all(slice)?;
         }
         if sync {
             file.sync_all()?;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
+use arustio_types::block::FILE_WRITE;
 use arustio_types::{ErrorKind, Timestamp};
 use bytes::Bytes;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -212,7 +213,12 @@ impl LocalFile {
                 .write_all(&piece)
                 .map_err(|error| self.failed(&error));
         }
-        self.on_disk(move |mut file| file.write_all(&piece)).await
+        self.on_disk(move |mut file| {
+            piece
+                .chunks(FILE_WRITE)
+                .try_for_each(|slice| file.write_all(slice))
+        })
+        .await
     }
 
     /// Gives it its name; a file that has the name is replaced.
