@@ -79,7 +79,7 @@ async fn contest(stage: &Stage, others: &[Copier], pace: Pace, delay: u64) -> Re
         store: processes::bucket(stage.endpoint(), BUCKET)?,
     };
     let [mut up, mut cold, mut warm, mut count]: [Times; 4] = Default::default();
-    let [mut file_up, mut file_down, mut file_past]: [Times; 3] = Default::default();
+    let [mut file_up, mut file_warm, mut file_down, mut file_past]: [Times; 4] = Default::default();
     let [mut renamed, mut removed]: [Ending; 2] = Default::default();
     let (fill, empty): (&[_], &[_]) = (&["fs", "load", "--wait"], &["fs", "free"]);
     for _ in 0..pace.rounds {
@@ -89,6 +89,7 @@ async fn contest(stage: &Stage, others: &[Copier], pace: Pace, delay: u64) -> Re
         contest.rename(files, &mut renamed).await?;
         contest.remove(MOVED, &mut removed).await?;
         contest.up(&file, &mut file_up).await?;
+        contest.down(&file, fill, &[], &mut file_warm).await?;
         contest.down(&file, empty, &[], &mut file_down).await?;
         contest
             .down(&file, empty, &["--no-cache"], &mut file_past)
@@ -112,6 +113,7 @@ async fn contest(stage: &Stage, others: &[Copier], pace: Pace, delay: u64) -> Re
         bounded(count.line("first count", &many)?),
         bounded(file_up.line("up", &large)?),
         bounded(file_down.line("down, cold", &large)?),
+        bounded(file_warm.line("down, cached", &large)?),
         bounded(file_past.line("down, --no-cache", &large)?),
     ])
 }
