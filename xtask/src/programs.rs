@@ -329,7 +329,7 @@ pub(crate) fn start(program: (&str, &str), profile: Profile, flags: Vec<OsString
     become_program(program, &folder, flags)
 }
 
-/// Builds programs as fast as those of a release, and returns the folder in which they are.
+/// Builds optimised programs, and returns the folder in which they are.
 ///
 /// They come out of the development profile, so that the tests find every dependency compiled. Cargo
 /// puts them where it puts those of the tests, too; the next build would replace them while they run,

@@ -20,7 +20,7 @@ const OWN_LINTS: [&str; 5] = [
 /// No member: fuzzers need a compiler that the workspace does not.
 const OUTSIDE: &str = "proto/fuzz/Cargo.toml";
 
-/// What makes a build of the development profile as fast as a release.
+/// What optimises our own packages in the development profile.
 const OPTIMISED: &str = "xtask/optimised.toml";
 
 pub(super) fn workspace_tables(sources: &[Source]) -> Vec<Finding> {
