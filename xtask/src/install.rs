@@ -9,11 +9,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 
+use crate::programs::{self, PROGRAMS};
 use crate::rocksdb::{self, RocksDb};
 use crate::shell::{Exit, human_size};
-use crate::{programs, workspace};
-
-const PROGRAMS: [&str; 2] = ["arustio", "arustio-server"];
+use crate::workspace;
 
 /// Put `arustio` and `arustio-server` on the PATH.
 #[derive(Debug, Args)]
@@ -30,7 +29,10 @@ pub(crate) struct Install {
 impl Install {
     pub(crate) fn run(&self) -> Result<()> {
         let bin = bin_folder(self.prefix.as_deref())?;
-        let built = programs::optimised(&PROGRAMS, self.rocksdb)?;
+        let built = match self.rocksdb {
+            RocksDb::Bundled => programs::released(&[], self.rocksdb)?,
+            RocksDb::System => programs::optimised(&PROGRAMS)?,
+        };
 
         fs::create_dir_all(&bin).with_context(|| format!("cannot create {}", bin.display()))?;
         for program in PROGRAMS {

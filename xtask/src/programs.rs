@@ -15,8 +15,10 @@ use crate::rocksdb::RocksDb;
 use crate::shell::Cmd;
 use crate::{install, setup, suite, workspace};
 
-/// What the other programs start.
-const SYSTEM: [&str; 3] = ["arustio", "arustio-server", "arustio-s3"];
+/// What people run.
+pub(crate) const PROGRAMS: [&str; 2] = ["arustio", "arustio-server"];
+/// What the other programs start beside those.
+const STORE: &str = "arustio-s3";
 
 const DEMO: (&str, &str) = ("arustio-testkit", "arustio-demo");
 const CLUSTER: (&str, &str) = ("arustio-testkit", "arustio-cluster");
@@ -50,7 +52,7 @@ pub(crate) enum S3 {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Profile {
-    /// As fast as what `install` installs
+    /// Optimised
     Release,
     /// As the tests have built them
     Dev,
@@ -139,8 +141,8 @@ impl Containers {
             return start(CONTAINERS, self.profile, flags);
         }
         // An image keeps somebody's data, as an installed program does.
-        let programs = [&SYSTEM[..], &[CONTAINERS.1]].concat();
-        become_program(CONTAINERS, &optimised(&programs, RocksDb::Bundled)?, flags)
+        let folder = released(&[STORE, CONTAINERS.1], RocksDb::Bundled)?;
+        become_program(CONTAINERS, &folder, flags)
     }
 }
 
@@ -199,7 +201,8 @@ pub(crate) struct Bench {
 
 impl Bench {
     pub(crate) fn run(&self) -> Result<()> {
-        start(BENCH, Profile::Release, self.flags())
+        let folder = released(&[STORE, BENCH.1], RocksDb::System)?;
+        become_program(BENCH, &folder, self.flags())
     }
 
     fn flags(&self) -> Vec<OsString> {
@@ -264,7 +267,7 @@ pub(crate) struct Sim {
 impl Sim {
     pub(crate) fn run(&self) -> Result<()> {
         // Every optimised build has the simulation in it, and needs nothing that the tests have not compiled.
-        let optimised = optimised(&[], RocksDb::System)?;
+        let optimised = optimised(&[])?;
         let built = folder(&workspace::members()?, Profile::Dev);
         let program = optimised.join("sim");
         install::replace(&built.join("examples").join("sim"), &program)?;
@@ -321,51 +324,58 @@ pub(crate) fn start(program: (&str, &str), profile: Profile, flags: Vec<OsString
             progress::build(build, Targets::AllPrograms, RocksDb::System, &env)?;
             folder(&metadata, profile)
         }
-        Profile::Release => {
-            let programs = [&SYSTEM[..], &[program.1]].concat();
-            optimised(&programs, RocksDb::System)?
-        }
+        Profile::Release => optimised(&[PROGRAMS, [STORE, program.1]].concat())?,
     };
     become_program(program, &folder, flags)
 }
 
-/// Builds optimised programs, and returns the folder in which they are.
+/// Builds optimised programs quickly, and returns the folder in which they are.
 ///
 /// They come out of the development profile, so that the tests find every dependency compiled. Cargo
 /// puts them where it puts those of the tests, too; the next build would replace them while they run,
 /// and so they get a second name in a folder of their own.
-pub(crate) fn optimised(programs: &[&str], rocksdb: RocksDb) -> Result<PathBuf> {
+pub(crate) fn optimised(programs: &[&str]) -> Result<PathBuf> {
     let env = setup::ready()?;
     let metadata = workspace::members()?;
-    let build = optimised_build(programs, rocksdb)?;
+    // All packages are named, and an example, since features follow from who asks for them: the tests ask
+    // for more than the programs do, and any difference would compile half of the dependencies again.
+    let build = Cmd::cargo("build --workspace --example sim --config")
+        .arg(workspace::root()?.join("xtask/optimised.toml"))
+        .args(programs.iter().flat_map(|program| ["--bin", program]));
     eprintln!("$ {build}");
-    progress::build(build, Targets::Programs(programs), rocksdb, &env)?;
-
-    let (built, folder) = (
-        folder(&metadata, Profile::Dev),
-        folder(&metadata, Profile::Release),
-    );
-    std::fs::create_dir_all(&folder)
-        .with_context(|| format!("cannot create {}", folder.display()))?;
-    for program in programs {
-        install::replace(&built.join(program), &folder.join(program))?;
-    }
-    Ok(folder)
+    progress::build(build, Targets::Programs(programs), RocksDb::System, &env)?;
+    let to = folder(&metadata, Profile::Release);
+    gather(programs, &folder(&metadata, Profile::Dev), &to)?;
+    Ok(to)
 }
 
-/// All packages are named, and an example, since features follow from who asks for them: the tests ask for
-/// more than the programs do, and any difference would compile half of the dependencies again.
-fn optimised_build(programs: &[&str], rocksdb: RocksDb) -> Result<Cmd> {
-    let settings = workspace::root()?.join("xtask");
-    let build =
-        Cmd::cargo("build --workspace --example sim --config").arg(settings.join("optimised.toml"));
+/// Builds the two programs as people run them (ADR 0040), and returns a folder with them and `helpers`.
+pub(crate) fn released(helpers: &[&str], rocksdb: RocksDb) -> Result<PathBuf> {
+    let env = setup::ready()?;
+    let target = workspace::members()?.target_directory.into_std_path_buf();
+    let to = target.join("released");
+    if !helpers.is_empty() {
+        gather(helpers, &optimised(helpers)?, &to)?;
+    }
+    let build = Cmd::cargo("build --release --bins -p arustio-cli -p arustio-server");
     let build = match rocksdb {
         RocksDb::System => build,
-        RocksDb::Bundled => build.arg("--config").arg(settings.join("installed.toml")),
+        RocksDb::Bundled => build
+            .arg("--config")
+            .arg(workspace::root()?.join("xtask/installed.toml")),
     };
-    Ok(programs
-        .iter()
-        .fold(build, |build, program| build.arg("--bin").arg(program)))
+    eprintln!("$ {build}");
+    progress::build(build, Targets::Released(&PROGRAMS), rocksdb, &env)?;
+    gather(&PROGRAMS, &target.join("release"), &to)?;
+    Ok(to)
+}
+
+fn gather(programs: &[&str], from: &Path, to: &Path) -> Result<()> {
+    std::fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
+    for program in programs {
+        install::replace(&from.join(program), &to.join(program))?;
+    }
+    Ok(())
 }
 
 /// Where the programs of a profile are once they are built.

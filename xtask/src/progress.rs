@@ -28,6 +28,8 @@ const ENOUGH_TO_TELL: f64 = 0.02;
 const WEIGHTS: &str = include_str!("progress/weights.txt");
 /// Of what is not in the list.
 const LIGHT: f64 = 0.7;
+/// Of optimising a program together with all of its libraries.
+const WHOLE_PROGRAM: f64 = 130.0;
 /// RocksDB's source, where it is compiled: more than everything else together, and one package.
 const ROCKSDB: &str = "librocksdb-sys";
 const ROCKSDB_SOURCE: f64 = 2000.0;
@@ -39,6 +41,8 @@ const ROCKSDB_FILES: f64 = 329.0;
 pub(crate) enum Targets<'a> {
     /// These programs
     Programs(&'a [&'a str]),
+    /// These programs, each optimised as a whole
+    Released(&'a [&'a str]),
     /// All programs and examples
     AllPrograms,
     /// All tests
@@ -111,7 +115,10 @@ impl Work {
                 continue;
             }
             for target in targets.of(package) {
-                let weight = weigh(&format!("{name}:{target}"));
+                let weight = match targets {
+                    Targets::Released(names) if names.contains(&target.as_str()) => WHOLE_PROGRAM,
+                    _ => weigh(&format!("{name}:{target}")),
+                };
                 open.insert((package.id.clone(), Some(target)), weight);
             }
         }
@@ -196,7 +203,7 @@ impl Targets<'_> {
         let built = package.targets.iter().filter(|target| {
             let kind = |kind: TargetKind| target.kind.contains(&kind);
             match self {
-                Self::Programs(names) => {
+                Self::Programs(names) | Self::Released(names) => {
                     kind(TargetKind::Lib) || names.contains(&target.name.as_str())
                 }
                 Self::AllPrograms => !kind(TargetKind::Test) && !kind(TargetKind::Bench),
@@ -211,7 +218,7 @@ impl Targets<'_> {
 /// The packages from which the targets are built.
 fn needed<'a>(metadata: &'a Metadata, targets: Targets<'_>) -> Vec<&'a Package> {
     let wanted = |package: &&Package| match targets {
-        Targets::Programs(names) => {
+        Targets::Programs(names) | Targets::Released(names) => {
             let mut targets = package.targets.iter();
             targets.any(|target| names.contains(&target.name.as_str()))
         }
