@@ -15,11 +15,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use arustio_proto::convert::MAX_QUESTIONS;
+use arustio_types::ErrorKind;
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::error::Result;
+use crate::error::{FsError, Result};
 
 /// The answer to the first question of a request, and those to the others in their order. Whose answer
 /// is missing asks again, and an error is that of the first alone.
@@ -62,11 +64,15 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
     pub(super) async fn ask(&self, question: Q) -> Result<A> {
         loop {
             let (word, heard) = oneshot::channel();
-            if let Some(sender) = self.enqueue(question.clone(), word) {
-                tokio::spawn(sender.run());
-            }
+            let sender = self.enqueue(question.clone(), word);
+            let task = sender.map(|sender| tokio::spawn(sender.run()));
             if let Ok(answer) = heard.await {
                 return answer;
+            }
+            // On a runtime that has ended, the next task would not run either.
+            if let Some(Err(error)) = task.and_then(|task| task.now_or_never()) {
+                let message = format!("the metadata service cannot be asked: {error}");
+                return Err(FsError::new(ErrorKind::Internal, message));
             }
         }
     }
@@ -159,14 +165,11 @@ impl<Q, A> Drop for Sender<Q, A> {
 mod tests {
     use std::time::Duration;
 
-    use arustio_types::ErrorKind;
-    use futures::FutureExt as _;
     use futures::future::join_all;
     use tokio::sync::Semaphore;
     use tokio::time::timeout;
 
     use super::*;
-    use crate::error::FsError;
 
     /// On a paused clock: until nothing can go on.
     const IDLE: Duration = Duration::from_secs(1);
@@ -209,6 +212,18 @@ mod tests {
     async fn all(together: &RequestBatcher<u32, u32>, count: u32) -> Vec<u32> {
         let answers = join_all((0..count).map(|question| together.ask(question))).await;
         answers.into_iter().map(|answer| answer.unwrap()).collect()
+    }
+
+    #[test]
+    fn a_question_fails_where_the_runtime_has_ended() {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
+        let handle = runtime.handle().clone();
+        drop(runtime);
+        let (_, together) = served(1, 1);
+        let answer = handle.block_on(async { together.ask(1).now_or_never() });
+        assert_eq!(answer.unwrap().unwrap_err().kind(), ErrorKind::Internal);
     }
 
     /// Questions that come one after the other, and have no answer yet.
