@@ -35,6 +35,7 @@ use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::freshness::FreshnessCache;
 use crate::usage_reporter::report_usage;
 use crate::write::WritePath;
+use crate::write::commit_group::CommitGroup;
 
 /// Connects to the metadata service at `host:port`, with defaults for everything else.
 /// Several servers of one cluster are separated by commas: `a:7411,b:7411,c:7411`.
@@ -280,6 +281,7 @@ impl Builder {
             effects,
             clock: self.clock,
             entropy,
+            commits: CommitGroup::default(),
             tasks,
             config,
         };

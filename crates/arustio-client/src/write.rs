@@ -3,10 +3,12 @@
 //! An intent is recorded before the first request, an upload's id before its first part,
 //! and the file appears with one command at the end. `writer` is the handle and its
 //! buffer; `upload` sends parts; `commit` decides what an answer, or none, means;
-//! `tee` sends blocks to nodes beside. A request that got no answer is never forgotten:
+//! `commit_group` lets many writes end together; `tee` sends blocks to nodes beside.
+//! A request that got no answer is never forgotten:
 //! it is waited out, or the intent stays until it cannot be carried out any more (P5).
 
 pub(crate) mod commit;
+pub(crate) mod commit_group;
 pub mod sequential;
 pub(crate) mod tee;
 pub(crate) mod upload;
@@ -34,6 +36,7 @@ use crate::mounts::{MountTable, Mounted};
 use crate::namespace::{Knowledge, NamespaceOps};
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
+use commit_group::CommitGroup;
 use writer::Writer;
 
 /// A write that is announced: what every step of it needs.
@@ -129,6 +132,7 @@ pub(crate) struct WritePath {
     pub(crate) effects: Arc<EffectRunner>,
     pub(crate) clock: Arc<dyn WallClock>,
     pub(crate) entropy: Arc<Entropy>,
+    pub(crate) commits: CommitGroup,
     pub(crate) tasks: ClientTasks,
     pub(crate) config: ClientConfig,
 }

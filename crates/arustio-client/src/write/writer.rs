@@ -290,8 +290,11 @@ impl Work {
         if let Some(tee) = &mut self.tee {
             tee.end();
         }
+        let write_path = Arc::clone(&self.write.write_path);
+        let at_store = write_path.commits.enter();
         match self.finish_object().await {
             Ok(CommitOutcome::There(version)) => {
+                at_store.gather().await;
                 let status = self.publish(version.clone()).await?;
                 if let Some(tee) = &mut self.tee {
                     let wait = self.write.write_path.config.read.node_timeout;
