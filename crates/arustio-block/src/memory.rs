@@ -376,8 +376,13 @@ impl MemoryTier {
         }
     }
 
-    /// Evicts a block; false if all are pinned.
-    fn evict_one(&self, overflow: Overflow<'_>) -> bool {
+    /// Bytes that can be taken without evicting.
+    pub(crate) fn free(&self) -> u64 {
+        self.budget.capacity().saturating_sub(self.budget.used())
+    }
+
+    /// Evicts a block; false if all are pinned. Its bytes count until nobody holds them.
+    pub(crate) fn evict_one(&self, overflow: Overflow<'_>) -> bool {
         let victim = self.state.lock().blocks.pop_victim();
         let Some((_, entry, weight)) = victim else {
             return false;

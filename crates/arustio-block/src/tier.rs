@@ -6,11 +6,11 @@
 //!   its space, merged with what is on disk already.
 //! - What is on its way to disk is bounded in bytes. Beyond it blocks stay in memory,
 //!   or are forgotten if memory needs their space. A write waits for the disk only when
-//!   memory has no room for it at all.
+//!   memory has no room for it at all, or when it is part of a load and memory is full.
 //! - The second half of that room is for *proven* blocks: read since they came, or back
 //!   soon after a tier had given them up. So when the disk cannot keep up, what is read
 //!   once is what does not get there.
-//! - A read takes what memory has and the rest from disk, which is kept in memory.
+//! - A read takes what memory has, or is on its way, and the rest from disk, which is kept in memory.
 //! - Removing also stops what is on its way. A write that runs at the same moment may
 //!   leave its block behind; its bytes are right all the same.
 //!
@@ -25,12 +25,13 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use arustio_types::{BlockKey, BlockSelector, MountId, Regard};
+use arustio_types::{BlockKey, BlockSelector, Regard};
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::{MutexGuard, Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::disk::Disks;
@@ -44,6 +45,9 @@ use crate::store::{
 };
 
 use later::{Due, WriteBackQueue};
+
+/// How long a block of a load waits for the disk, which may hang: less than its lease lasts by default.
+const LOAD_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A memory tier over a disk tier.
 #[derive(Debug)]
@@ -62,6 +66,8 @@ struct Inner {
     hurried: Notify,
     /// Something has reached the disk, or will not.
     arrived: Notify,
+    /// Held by the block of a load that makes room, until it has taken that room.
+    loading: tokio::sync::Mutex<()>,
     limit: u64,
     tasks: TaskTracker,
     closed: AtomicBool,
@@ -83,7 +89,7 @@ impl Spills {
 
 #[derive(Debug)]
 struct Spill {
-    mount: MountId,
+    image: Image,
     cancelled: bool,
     /// Goes with it: whoever waits for its end hears that.
     end: watch::Sender<()>,
@@ -100,6 +106,7 @@ impl TieredStore {
             later: Mutex::default(),
             hurried: Notify::new(),
             arrived: Notify::new(),
+            loading: tokio::sync::Mutex::default(),
             tasks: TaskTracker::new(),
             closed: AtomicBool::new(false),
         });
@@ -227,12 +234,46 @@ impl Inner {
         }
         spills.bytes += bytes;
         let spill = Spill {
-            mount: image.mount,
+            image: image.clone(),
             cancelled: false,
             end: watch::Sender::new(()),
         };
         spills.under_way.insert(image.key, spill);
         true
+    }
+
+    /// A complete block that is on its way, whether memory still has it or not.
+    fn under_way(&self, key: BlockKey) -> Option<Image> {
+        let spills = self.spills.lock();
+        let spill = spills.under_way.get(&key)?;
+        (!spill.cancelled && spill.image.is_complete()).then(|| spill.image.clone())
+    }
+
+    /// Makes room for a block at the pace of the disk.
+    ///
+    /// A victim takes up memory until it has reached the disk. So memory by itself evicts on until the
+    /// way there is full and one is forgotten, which for a load is one that it has brought.
+    async fn room_for_load(self: &Arc<Self>, image: &Image) -> Option<MutexGuard<'_, ()>> {
+        // A block that comes in parts is copied once more, and the index of the disk may double meanwhile.
+        let needed = 3 * image.block_len + 2 * self.disk.index_memory();
+        let is_roomy = self.memory.free() >= needed.saturating_add(self.limit);
+        if is_roomy || needed > self.memory.capacity() / 2 {
+            return None;
+        }
+        let turn = self.loading.lock().await;
+        loop {
+            let arrived = self.arrived.notified();
+            if self.memory.free() >= needed {
+                return Some(turn);
+            }
+            let victim = image.key.size.bytes();
+            let is_open = self.spills.lock().fits(victim, self.limit);
+            if !is_open {
+                arrived.await;
+            } else if !self.memory.evict_one(&|victim| self.spill(victim)) {
+                return Some(turn);
+            }
+        }
     }
 
     fn is_cancelled(&self, key: BlockKey) -> bool {
@@ -250,8 +291,8 @@ impl Inner {
         if spill.as_ref().is_some_and(|spill| spill.cancelled) {
             self.disk.forget(BlockSelector::Block(key)).await;
         }
-        self.count_index();
         drop(spill);
+        self.count_index();
         self.arrived.notify_waiters();
     }
 
@@ -260,7 +301,7 @@ impl Inner {
         let mut spills = self.spills.lock();
         let mut ends = Vec::new();
         for (key, spill) in &mut spills.under_way {
-            if selector.matches(key, spill.mount) {
+            if selector.matches(key, spill.image.mount) {
                 spill.cancelled = true;
                 ends.push(spill.end.subscribe());
             }
@@ -277,12 +318,20 @@ impl Inner {
         kept
     }
 
-    async fn write(self: &Arc<Self>, image: Image) -> WriteOutcome {
+    async fn write(self: &Arc<Self>, image: Image, wanted: bool) -> WriteOutcome {
         let on_disk = self.disk.known(image.key);
         if on_disk.is_some_and(|presence| presence.is_complete()) {
             return self.disk.put(image).await;
         }
-        match self.keep(&image, true) {
+        let turn = match wanted {
+            true => timeout(LOAD_PATIENCE, self.room_for_load(&image))
+                .await
+                .ok(),
+            false => None,
+        };
+        let kept = self.keep(&image, true);
+        drop(turn);
+        match kept {
             WriteOutcome::Rejected(Rejection::TooLarge | Rejection::NoSpace) => {
                 self.disk.put(image).await
             }
@@ -292,6 +341,7 @@ impl Inner {
 
     async fn read(self: &Arc<Self>, key: BlockKey, range: &Range<u64>) -> Parts {
         let in_memory = self.memory.lookup(key, range);
+        let in_memory = in_memory.or_else(|| Some(self.under_way(key)?.touching(range)));
         let parts = self.memory.parts(in_memory.as_ref(), range);
         self.memory.count_read(&parts, range);
         let gaps = parts.missing(range);
@@ -370,13 +420,16 @@ impl BlockStore for TieredStore {
         if self.inner.closed.load(Ordering::Acquire) {
             return Ok(WriteOutcome::Rejected(Rejection::Closed));
         }
-        Ok(self.inner.write(image).await)
+        Ok(self.inner.write(image, write.wanted).await)
     }
 
     async fn contains(&self, key: BlockKey) -> Result<Option<Presence>, BlockError> {
         let memory = self.inner.memory.presence(key);
         if memory.is_some_and(|presence| presence.is_complete()) {
             return Ok(memory);
+        }
+        if let Some(image) = self.inner.under_way(key) {
+            return Ok(Some(image.presence()));
         }
         let disk = self.inner.disk.presence(key).await;
         Ok(memory.into_iter().chain(disk).max_by_key(|p| p.present))

@@ -50,6 +50,7 @@ fn write(key: BlockKey, range: Range<u64>) -> BlockWrite {
         block_len: LEN,
         mount: MountId::new(1),
         sealed: None,
+        wanted: false,
     }
 }
 

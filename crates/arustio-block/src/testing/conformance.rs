@@ -68,6 +68,7 @@ fn write(key: BlockKey, range: Range<u64>) -> BlockWrite {
         block_len: LEN,
         mount: MOUNT,
         sealed: None,
+        wanted: false,
     }
 }
 

@@ -4,7 +4,7 @@ mod clocks;
 
 use std::time::Duration;
 
-use arustio_types::SystemClock;
+use arustio_types::{MountId, SystemClock};
 use proptest::prelude::*;
 
 use super::*;
@@ -287,6 +287,51 @@ async fn of_a_disk_that_cannot_keep_up_the_second_half_is_for_what_was_read() {
     assert!(on_disk(4) && on_disk(6), "{:?}", disk.names());
     let late = (20..40).filter(|index| on_disk(*index));
     assert!(late.eq(left), "what memory still has gets there");
+}
+
+/// Writes a block in so many parts, as a load does.
+async fn load(store: &TieredStore, key: BlockKey, parts: u64) {
+    for part in 0..parts {
+        let wanted = BlockWrite {
+            wanted: true,
+            ..write(key, part * LEN / parts..(part + 1) * LEN / parts)
+        };
+        assert_eq!(store.write(wanted).await.unwrap(), WriteOutcome::Stored);
+        store.regard(key, Regard::Wanted);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_load_that_is_larger_than_memory_and_faster_than_the_disk_loses_nothing() {
+    for parts in [1, 2] {
+        let (store, _) = slow_store(&MemDisk::new(), 10 * LEN, 4).await;
+        let keys = || (0..40).map(|index| small_key(1, index));
+        for key in keys() {
+            load(&store, key, parts).await;
+        }
+        for key in keys() {
+            let presence = store.contains(key).await.unwrap();
+            assert!(
+                presence.is_some_and(|it| it.is_complete()),
+                "{key}, {parts}"
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_load_goes_on_beside_a_disk_that_hangs_and_what_is_on_its_way_there_is_found() {
+    let (store, faulty) = slow_store(&MemDisk::new(), 10 * LEN, 4).await;
+    let _stall = faulty.stall();
+    for index in 0..40 {
+        // A paused clock does not go on by itself while a thread of the disk works.
+        let time = tokio::time::advance(2 * LOAD_PATIENCE);
+        tokio::join!(biased; load(&store, small_key(1, index), 1), time);
+    }
+    let first = small_key(1, 0);
+    assert!(store.try_read_memory(first, 0..LEN).is_none());
+    assert!(store.contains(first).await.unwrap().is_some());
+    assert_eq!(there(&store, first, 0..LEN).await, LEN);
 }
 
 #[tokio::test]

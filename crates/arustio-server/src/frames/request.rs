@@ -275,6 +275,7 @@ pub(super) fn brought(
         block_len: header.block_length.into(),
         mount: header.mount,
         sealed,
+        wanted: regard(header) == Some(Regard::Wanted),
     })
 }
 
