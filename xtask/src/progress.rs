@@ -153,6 +153,10 @@ impl Work {
         if artifact.target.kind.contains(&TargetKind::CustomBuild) {
             return;
         }
+        if artifact.target.name.replace('_', "-") == ROCKSDB {
+            // Its weight stands for its files from here on, which would count twice.
+            self.source = None;
+        }
         let target = self
             .ours
             .contains(&artifact.package_id)
@@ -296,4 +300,45 @@ fn objects(folder: &Path) -> usize {
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
     entries.map(|entry| entry.path())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_source_of_rocksdb_counts_once() {
+        let folder = std::env::temp_dir().join(format!("arustio-progress-{}", std::process::id()));
+        let out = folder.join("release/build/librocksdb-sys-1/out");
+        std::fs::create_dir_all(&out).unwrap();
+        for number in 0..400 {
+            std::fs::write(out.join(format!("{number}.o")), "").unwrap();
+        }
+        let item = |name: &str| ((PackageId { repr: name.into() }, None), ROCKSDB_SOURCE);
+        let mut work = Work {
+            open: [item(ROCKSDB), item("as large")].into(),
+            ours: HashSet::new(),
+            count: 2,
+            total: 2.0 * ROCKSDB_SOURCE,
+            done: 0.0,
+            start: Instant::now(),
+            source: Some(RocksDbSource {
+                folder: folder.clone(),
+                before: 0,
+            }),
+        };
+        assert!(work.line().unwrap().starts_with("50 %"));
+
+        let built = r#"{"reason": "compiler-artifact", "package_id": "librocksdb-sys",
+            "target": {"name": "librocksdb_sys", "kind": ["lib"], "src_path": ""},
+            "profile": {"opt_level": "2", "debug_assertions": false, "overflow_checks": false, "test": false},
+            "features": [], "filenames": [], "fresh": false}"#;
+        let built = built.replace('\n', "");
+        match Message::parse_stream(built.as_bytes()).next() {
+            Some(Ok(Message::CompilerArtifact(artifact))) => work.finish(artifact),
+            other => panic!("{other:?}"),
+        }
+        assert!(work.line().unwrap().starts_with("50 %"));
+        std::fs::remove_dir_all(folder).unwrap();
+    }
 }
