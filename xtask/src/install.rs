@@ -20,8 +20,8 @@ pub(crate) struct Install {
     /// Programs go to `bin` in this folder [default: ~/.local]
     #[arg(long)]
     prefix: Option<PathBuf>,
-    /// `system` is there in minutes and good for a trial: its releases have faults, mended since, by which
-    /// a disk that fails or a lost power can cost data
+    /// `system` is there in minutes and good for a trial: the programs are less optimised, and its releases
+    /// have faults, mended since, by which a disk that fails or a lost power can cost data
     #[arg(long, value_enum, default_value_t = RocksDb::Bundled)]
     rocksdb: RocksDb,
 }

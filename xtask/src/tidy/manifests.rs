@@ -30,8 +30,8 @@ pub(super) fn workspace_tables(sources: &[Source]) -> Vec<Finding> {
     manifests.flat_map(manifest).collect()
 }
 
-/// The development profile leaves our packages unoptimised, and installed programs come out of it: a
-/// package that [`OPTIMISED`] forgets would be installed and measured that way.
+/// The development profile leaves our packages unoptimised, and the demo's programs come out of it: a
+/// package that [`OPTIMISED`] forgets would be shown that way.
 pub(super) fn all_are_optimised(sources: &[Source]) -> Vec<Finding> {
     let Some(levels) = sources.iter().find(|source| source.path == OPTIMISED) else {
         return Vec::new();
