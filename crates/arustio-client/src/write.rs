@@ -4,8 +4,8 @@
 //! and the file appears with one command at the end. `writer` is the handle and its
 //! buffer; `upload` sends parts; `commit` decides what an answer, or none, means;
 //! `commit_group` lets many writes end together; `tee` sends blocks to nodes beside.
-//! A request that got no answer is never forgotten:
-//! it is waited out, or the intent stays until it cannot be carried out any more (P5).
+//! A request that got no answer is never forgotten: it is waited out, or the intent stays
+//! until it cannot be carried out any more (P5).
 
 pub(crate) mod commit;
 pub(crate) mod commit_group;
