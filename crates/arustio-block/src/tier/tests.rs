@@ -161,7 +161,7 @@ async fn a_slow_disk_slows_no_write_and_a_removed_block_stays_removed() {
         tokio::task::yield_now().await;
     }
     let removing = store.remove(BlockSelector::Mount(MountId::new(1)));
-    let removing = tokio::time::timeout(Duration::from_millis(1), removing);
+    let removing = timeout(Duration::from_millis(1), removing);
     assert!(removing.await.is_err(), "the disk part waits for the disk");
     drop(stall);
     store.settled().await;
