@@ -245,6 +245,7 @@ impl Builder {
             tasks: tasks.clone(),
             entropy: Arc::clone(&entropy),
             pending_wait: config.pending_wait,
+            busy_timeout: config.busy_timeout.unwrap_or(config.pending_wait),
         });
         tasks.background(come_by(Arc::downgrade(&effects)));
         let counters = Arc::downgrade(&mounts.tally);

@@ -57,7 +57,7 @@ impl CommandRunner {
     ) -> Result<Executed> {
         let mut saw_unusable = false;
         let mut proofs = Proofs::default();
-        let mut waiting = PendingWait::new(&self.effects);
+        let mut waiting = PendingWait::new();
         loop {
             let (outcome, session) = self.sessions.propose(make(proofs.list())).await?;
             match outcome {

@@ -43,6 +43,15 @@ pub struct ClientConfig {
     /// How long an operation waits for what others owe on its keys (P2).
     #[serde(with = "arustio_types::unit::duration")]
     pub pending_wait: Duration,
+    /// How long an operation waits for another client's unfinished write before it fails with an
+    /// error for which [`FsError::is_busy`] is true. `None` uses `pending_wait`, as do waits for
+    /// effects and for this client's own writes.
+    #[serde(with = "optional_duration", skip_serializing_if = "Option::is_none")]
+    pub busy_timeout: Option<Duration>,
+    /// How long a write, mkdir, rename or delete keeps retrying after the store starts to fail
+    /// with timeouts, connection errors or 5xx responses. `None` fails after three attempts.
+    #[serde(with = "optional_duration", skip_serializing_if = "Option::is_none")]
+    pub store_timeout: Option<Duration>,
     /// Blocks of a node on this host.
     pub local: LocalConfig,
     /// Reading.
@@ -53,6 +62,27 @@ pub struct ClientConfig {
     pub sync: SyncConfig,
     /// Reaching it.
     pub ufs: UfsConfig,
+}
+
+/// Serializes an optional duration in the same format as a required one, such as `10s`.
+mod optional_duration {
+    use std::time::Duration;
+
+    use arustio_types::unit::{duration, format_duration};
+    use serde::{Deserializer, Serialize as _, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(
+        value: &Option<Duration>,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        value.map(format_duration).serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Option<Duration>, D::Error> {
+        duration::deserialize(deserializer).map(Some)
+    }
 }
 
 /// Blocks of a node on this host: read by their descriptors, which the node passes, instead
@@ -255,6 +285,8 @@ impl Default for ClientConfig {
             session_ttl: Duration::from_secs(60),
             late_request: Duration::from_secs(20),
             pending_wait: Duration::from_secs(90),
+            busy_timeout: None,
+            store_timeout: None,
             local: LocalConfig::default(),
             read: ReadConfig::default(),
             write: WriteConfig::default(),

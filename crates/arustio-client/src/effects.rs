@@ -53,6 +53,8 @@ pub(crate) struct EffectRunner {
     pub(crate) entropy: Arc<Entropy>,
     /// How long a command waits for what others do.
     pub(crate) pending_wait: Duration,
+    /// How long a command waits for another client's write intent.
+    pub(crate) busy_timeout: Duration,
 }
 
 impl std::fmt::Debug for EffectRunner {

@@ -26,6 +26,7 @@ struct Inner {
     path: Option<String>,
     message: String,
     source: Option<Arc<dyn Error + Send + Sync>>,
+    busy: bool,
 }
 
 impl FsError {
@@ -37,7 +38,15 @@ impl FsError {
             path: None,
             message: message.into(),
             source: None,
+            busy: false,
         }))
+    }
+
+    /// Creates the `Conflict` of a wait for pending work that timed out.
+    pub(crate) fn busy(message: impl Into<String>) -> Self {
+        let mut error = Self::new(ErrorKind::Conflict, message);
+        error.0.busy = true;
+        error
     }
 
     /// A failure on a path.
@@ -95,6 +104,12 @@ impl FsError {
     /// What the caller should do.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
+    }
+
+    /// Returns whether this is a `Conflict` because a wait for an unfinished write or a pending
+    /// store operation timed out. Returns `false` for a failed precondition.
+    pub fn is_busy(&self) -> bool {
+        self.0.busy
     }
 
     /// The verb, such as `open`; empty where none was named.

@@ -217,6 +217,10 @@ pub trait FileWriter: Send + fmt::Debug {
         self.write(bytes).await
     }
 
+    /// Returns the id that the content will have if this write commits. After an `Unknown` error, a
+    /// file with this content id proves that the write committed.
+    fn content_id(&self) -> ContentId;
+
     /// Attributes that the file gets when it is published, be it new or not.
     fn describe(&mut self, change: AttributeChange);
 

@@ -216,6 +216,9 @@ impl FileWriter for Empty {
     async fn write(&mut self, _: Bytes) -> Result<()> {
         Ok(())
     }
+    fn content_id(&self) -> ContentId {
+        ContentId::new(1)
+    }
     fn describe(&mut self, _: AttributeChange) {}
     async fn commit(self: Box<Self>) -> Result<Committed> {
         Ok(Committed {

@@ -8,7 +8,7 @@ use arustio_types::meta::command::{Owed, PendingOn};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query};
-use arustio_types::{Backoff, ErrorKind, MountId, SessionId};
+use arustio_types::{Backoff, MountId, SessionId};
 use futures::StreamExt as _;
 use tokio::time::Instant;
 
@@ -133,15 +133,18 @@ pub(crate) enum ClaimResult {
 /// One operation's waiting for others: bounded, and announced once for each cause.
 #[derive(Debug)]
 pub(crate) struct PendingWait {
-    until: Instant,
+    started: Instant,
+    /// Time spent waiting for other clients' write intents.
+    blocked_by_writers: Duration,
     waits: u32,
     announced: Option<Owed>,
 }
 
 impl PendingWait {
-    pub(crate) fn new(runner: &EffectRunner) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
-            until: Instant::now() + runner.pending_wait,
+            started: Instant::now(),
+            blocked_by_writers: Duration::ZERO,
             waits: 0,
             announced: None,
         }
@@ -150,9 +153,17 @@ impl PendingWait {
     /// Finishes what is owed when nobody does, else waits a while. An error when the
     /// time is used up.
     pub(crate) async fn step(&mut self, runner: &Arc<EffectRunner>, on: &PendingOn) -> Result<()> {
-        let left = self.until.saturating_duration_since(Instant::now());
+        let step_started = Instant::now();
+        let is_other_writer = matches!(on.owed, Owed::Intent(_))
+            && !on.claimable_in.is_zero()
+            && !runner.running.contains(on.owed);
+        let (timeout, waited) = match is_other_writer {
+            true => (runner.busy_timeout, self.blocked_by_writers),
+            false => (runner.pending_wait, self.started.elapsed()),
+        };
+        let left = timeout.saturating_sub(waited);
         if left.is_zero() {
-            return Err(busy(on, runner.pending_wait));
+            return Err(busy(on, timeout));
         }
         if runner.running.wait(on.owed, left).await {
             return Ok(());
@@ -171,20 +182,20 @@ impl PendingWait {
         let wait = WAITS.pause(self.waits).min(left);
         self.waits += 1;
         tokio::time::sleep(runner.entropy.jitter(wait)).await;
+        if is_other_writer {
+            self.blocked_by_writers += step_started.elapsed();
+        }
         Ok(())
     }
 }
 
 fn busy(on: &PendingOn, waited: Duration) -> FsError {
-    FsError::new(
-        ErrorKind::Conflict,
-        format!(
-            "{} is still under way after {} s; repeat the command when it has ended (see \
+    FsError::busy(format!(
+        "{} is still under way after {} s; repeat the command when it has ended (see \
              `arustio fs pending`)",
-            on.what,
-            waited.as_secs()
-        ),
-    )
+        on.what,
+        waited.as_secs()
+    ))
     .at_text(&on.on)
 }
 

@@ -156,8 +156,8 @@ impl AsyncWrite for SequentialWriter {
 mod tests {
     use std::sync::Arc;
 
-    use arustio_types::ErrorKind;
     use arustio_types::meta::command::AttributeChange;
+    use arustio_types::{ContentId, ErrorKind};
     use async_trait::async_trait;
     use parking_lot::Mutex;
     use tokio::io::AsyncWriteExt as _;
@@ -182,6 +182,10 @@ mod tests {
             }
             kept.extend_from_slice(&bytes);
             Ok(())
+        }
+
+        fn content_id(&self) -> ContentId {
+            ContentId::new(1)
         }
 
         fn describe(&mut self, _change: AttributeChange) {}

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::WriteType;
-use arustio_types::{ErrorKind, ObjectVersion};
+use arustio_types::{ContentId, ErrorKind, ObjectVersion};
 use arustio_ufs::{AbortOptions, CompleteOptions, Payload, UfsWriteOptions};
 use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
@@ -30,7 +30,11 @@ const GATHERED: usize = 256 << 10;
 
 /// A file being written.
 #[derive(Debug)]
-pub(crate) struct Writer(Option<Work>);
+pub(crate) struct Writer {
+    content: ContentId,
+    /// `None` once the write is committed or aborted.
+    work: Option<Work>,
+}
 
 #[derive(Debug)]
 struct Work {
@@ -104,7 +108,8 @@ impl Writer {
                 write.length,
             )
         });
-        Self(Some(Work {
+        let content = grant.content;
+        let work = Some(Work {
             write: Arc::new(write),
             held: WriteBuffer::default(),
             changed_to: 0,
@@ -116,7 +121,8 @@ impl Writer {
             stats: WriteStats::default(),
             change: AttributeChange::default(),
             failed: false,
-        }))
+        });
+        Self { content, work }
     }
 
     async fn add(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
@@ -127,7 +133,7 @@ impl Writer {
     }
 
     fn work(&mut self) -> Result<&mut Work> {
-        self.0
+        self.work
             .as_mut()
             .ok_or_else(|| FsError::new(ErrorKind::Internal, "the writer has ended"))
     }
@@ -135,7 +141,7 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if let Some(work) = self.0.take() {
+        if let Some(work) = self.work.take() {
             let tasks = work.write.write_path.tasks.clone();
             tasks.owed(async move {
                 let path = work.write.path.clone();
@@ -157,8 +163,12 @@ impl FileWriter for Writer {
         self.add(bytes, false).await
     }
 
+    fn content_id(&self) -> ContentId {
+        self.content
+    }
+
     fn describe(&mut self, change: AttributeChange) {
-        if let Some(work) = &mut self.0 {
+        if let Some(work) = &mut self.work {
             work.change = change;
         }
     }
@@ -166,7 +176,7 @@ impl FileWriter for Writer {
     async fn commit(mut self: Box<Self>) -> Result<Committed> {
         // A caller that stops waiting before the last request takes the write back.
         let sent = self.work()?.send_rest().await;
-        let Some(work) = self.0.take() else {
+        let Some(work) = self.work.take() else {
             return Err(FsError::new(ErrorKind::Internal, "the writer has ended"));
         };
         let path = work.write.path.clone();
@@ -176,7 +186,7 @@ impl FileWriter for Writer {
     }
 
     async fn abort(mut self: Box<Self>) -> Result<()> {
-        let Some(work) = self.0.take() else {
+        let Some(work) = self.work.take() else {
             return Ok(());
         };
         let path = work.write.path.clone();
@@ -186,7 +196,10 @@ impl FileWriter for Writer {
     }
 
     fn stats(&self) -> WriteStats {
-        self.0.as_ref().map(|work| work.stats).unwrap_or_default()
+        self.work
+            .as_ref()
+            .map(|work| work.stats)
+            .unwrap_or_default()
     }
 }
 

@@ -410,3 +410,33 @@ async fn w5_writers_share_a_bound_on_what_is_on_its_way() {
     second.commit().await.unwrap();
     assert_eq!(cluster.keys(), ["b", "small"]);
 }
+
+#[tokio::test]
+async fn p2_busy_timeout_applies_only_to_writes_of_other_clients() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let fs = cluster
+        .client_with(|config| config.busy_timeout = Some(Duration::from_millis(1)))
+        .await;
+    let path = p("/data/f");
+    let writer = other.create(&path, overwrite()).await.unwrap();
+    let error = fails(fs.overwrite("/data/f", "x").await, ErrorKind::Conflict);
+    assert!(error.is_busy(), "{error}");
+    assert!(error.to_string().contains("after 0 s"), "{error}");
+    writer.abort().await.unwrap();
+
+    let writer = fs.create(&path, overwrite()).await.unwrap();
+    let content = writer.content_id();
+    let mut waiting = fs.overwrite("/data/f", "second");
+    let early = tokio::time::timeout(Duration::from_millis(300), &mut waiting).await;
+    assert!(early.is_err(), "{early:?}");
+    let committed = writer.commit().await.unwrap();
+    assert_eq!(committed.status.content_id(), Some(content));
+    waiting.await.unwrap();
+
+    let outdated = CreateOptions {
+        replaces: Some(content),
+        ..overwrite()
+    };
+    let error = fails(fs.create(&path, outdated).await, ErrorKind::Conflict);
+    assert!(!error.is_busy(), "{error}");
+}
