@@ -41,6 +41,7 @@ mod server;
 mod service;
 mod stats;
 mod store;
+mod throttle;
 mod upload;
 
 pub use self::backdoor::{Backdoor, ObjectInfo, UploadInfo};

@@ -7,6 +7,7 @@
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -45,6 +46,9 @@ struct Arguments {
     /// many requests are under way, they wait at the same time.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     delay_ms: u64,
+    /// Limit each connection to this many bytes per second in each direction.
+    #[arg(long, value_name = "BYTES")]
+    connection_bandwidth: Option<NonZeroU64>,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -106,6 +110,9 @@ async fn start(arguments: Arguments) -> Result<S3Server, arustio_testkit::s3::St
     }
     if let Some(address) = arguments.stats_listen {
         builder = builder.stats_listen(address);
+    }
+    if let Some(bytes_per_second) = arguments.connection_bandwidth {
+        builder = builder.connection_bandwidth(bytes_per_second);
     }
     let server = builder.start().await?;
     if arguments.delay_ms > 0 {

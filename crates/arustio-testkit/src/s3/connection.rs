@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::front::Front;
+use super::throttle::Throttled;
 
 /// More connections than this wait to be accepted.
 const MAX_CONNECTIONS: usize = 16_384;
@@ -50,6 +51,17 @@ async fn serve(stream: TcpStream, front: Front, _permit: OwnedSemaphorePermit) {
         stream,
         fate: Arc::clone(&fate),
     };
+    match front.bytes_per_second {
+        Some(rate) => serve_http(Throttled::new(io, rate), front, fate).await,
+        None => serve_http(io, front, fate).await,
+    }
+}
+
+async fn serve_http(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    front: Front,
+    fate: Arc<ConnectionFate>,
+) {
     let stopping = front.stopping.clone();
     let handle = service_fn(move |request| front.clone().handle(request, Arc::clone(&fate)));
     let connection = http1::Builder::new()

@@ -6,6 +6,7 @@
 //! that concern the connection or the answer's body are done here, because
 //! here alone both are in reach.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use http::header::{CONTENT_LENGTH, EXPECT};
@@ -33,6 +34,8 @@ pub(crate) struct Front {
     pub(crate) stats: Stats,
     pub(crate) tasks: TaskTracker,
     pub(crate) stopping: CancellationToken,
+    /// The bandwidth of each connection; `None` is unlimited.
+    pub(crate) bytes_per_second: Option<NonZeroU64>,
 }
 
 /// The request gets no answer; its connection ends.

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use s3s::path::check_bucket_name;
@@ -107,6 +108,7 @@ pub struct S3ServerBuilder {
     min_part_bytes: u64,
     page: usize,
     demands: Demands,
+    bytes_per_second: Option<NonZeroU64>,
 }
 
 impl fmt::Debug for S3ServerBuilder {
@@ -199,6 +201,14 @@ impl S3ServerBuilder {
         self
     }
 
+    /// Limits each connection to this many bytes per second in each direction. The default is
+    /// unlimited.
+    #[must_use]
+    pub fn connection_bandwidth(mut self, bytes_per_second: NonZeroU64) -> Self {
+        self.bytes_per_second = Some(bytes_per_second);
+        self
+    }
+
     /// Starts the server on the current tokio runtime.
     ///
     /// # Errors
@@ -224,6 +234,7 @@ impl S3ServerBuilder {
             stats: stats.clone(),
             tasks: TaskTracker::new(),
             stopping: CancellationToken::new(),
+            bytes_per_second: self.bytes_per_second,
         };
         let server = S3Server {
             address,
@@ -292,6 +303,7 @@ impl S3Server {
             min_part_bytes: 5 << 20,
             page: 1000,
             demands: Demands::default(),
+            bytes_per_second: None,
         }
     }
 
