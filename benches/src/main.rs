@@ -27,6 +27,7 @@ mod stage;
 mod through;
 mod tree;
 mod trio;
+mod workload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -36,7 +37,7 @@ use clap::{Parser, Subcommand};
 /// Measures rows of docs/performance.md.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Where `arustio`, `arustio-server` and `arustio-s3` lie
+    /// The directory that contains `arustio` and `arustio-server`
     #[arg(long)]
     bin_dir: Option<PathBuf>,
     /// Which row; all that can be measured when left out
@@ -48,6 +49,9 @@ struct Args {
     /// How long and how large
     #[command(flatten)]
     pace: rows::Pace,
+    /// Which parts to run
+    #[command(flatten)]
+    selection: rows::Selection,
     /// The limit's own program, run in a process of its own
     #[command(subcommand)]
     limit: Option<Limit>,
@@ -98,7 +102,16 @@ async fn main() -> ExitCode {
         Some(Limit::Tree(tree)) => tree::run(&tree),
         Some(Limit::Append(append)) => append::run(&append),
         Some(Limit::Engine(engine)) => engine::run(&engine),
-        None => rows::run(args.bin_dir, args.row.as_deref(), args.pace, args.json).await,
+        None => {
+            rows::run(
+                args.bin_dir,
+                args.row.as_deref(),
+                args.pace,
+                &args.selection,
+                args.json,
+            )
+            .await
+        }
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,

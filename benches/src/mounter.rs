@@ -28,6 +28,15 @@ pub(crate) enum Mounter {
     S3fs(PathBuf),
 }
 
+/// Where an Arustio mount appears to run. rclone and s3fs have no shared cache and ignore it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Host {
+    /// On the block node's host, with the UNIX socket and passed descriptors.
+    BlockNode,
+    /// On another host: all blocks travel over TCP.
+    Remote,
+}
+
 /// A bucket as a directory.
 #[derive(Debug)]
 pub(crate) struct Mounted {
@@ -48,7 +57,7 @@ impl Mounter {
         look("s3fs", Self::S3fs);
         ensure!(
             !others.is_empty(),
-            "nothing to compare with; install rclone or s3fs"
+            "nothing to compare with; install rclone or s3fs, or pass --no-peers"
         );
         Ok(others)
     }
@@ -68,7 +77,7 @@ impl Mounter {
     }
 
     /// Mounts the bucket of the stage. Nothing is in its cache.
-    pub(crate) async fn mount(&self, stage: &Stage) -> Result<Mounted> {
+    pub(crate) async fn mount(&self, stage: &Stage, host: Host) -> Result<Mounted> {
         let name = self.name();
         let (dir, home) = (
             stage.path(&format!("{name}-mount")),
@@ -81,6 +90,11 @@ impl Mounter {
             Self::Arustio => {
                 let mut command = stage.cli().command();
                 command.env("XDG_CACHE_HOME", &home);
+                if host == Host::Remote {
+                    let config = stage.path("remote-host.toml");
+                    std::fs::write(&config, "[local]\nenabled = false\n")?;
+                    command.arg("--config").arg(config);
+                }
                 command.args(["fuse", "mount", "--foreground"]);
                 command.arg(&dir).arg("/data");
                 command

@@ -1,7 +1,9 @@
 //! Ratios, their spread, and the line that a row prints.
 
+use std::fmt;
+
 use anyhow::{Context, Result};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// One line of a row.
@@ -37,8 +39,44 @@ pub(crate) struct Line {
     pub(crate) floor: Option<f64>,
     /// What we want.
     pub(crate) goal: Option<f64>,
-    /// The spread is too large to say anything.
+    /// The spread is above [`MAX_SPREAD`]. This is reported, but does not fail the line.
     pub(crate) unmeasurable: bool,
+    /// The store traffic of one run, if it was measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) store: Option<StoreTraffic>,
+}
+
+/// Requests and body bytes, as counted by the S3 server.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct StoreTraffic {
+    /// Requests of all operations.
+    pub(crate) requests: u64,
+    /// Bytes of `GetObject` responses.
+    pub(crate) bytes_read: u64,
+    /// Bytes of request bodies.
+    pub(crate) bytes_written: u64,
+}
+
+impl StoreTraffic {
+    /// Returns the traffic since an earlier snapshot.
+    pub(crate) fn since(self, earlier: Self) -> Self {
+        Self {
+            requests: self.requests.saturating_sub(earlier.requests),
+            bytes_read: self.bytes_read.saturating_sub(earlier.bytes_read),
+            bytes_written: self.bytes_written.saturating_sub(earlier.bytes_written),
+        }
+    }
+}
+
+impl fmt::Display for StoreTraffic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [read, written] = [self.bytes_read, self.bytes_written].map(|n| human(n as f64, "B"));
+        write!(
+            f,
+            "{} requests, {read} read, {written} written",
+            self.requests
+        )
+    }
 }
 
 /// Above it a ratio says nothing.
@@ -70,6 +108,7 @@ impl Line {
             floor: None,
             goal: None,
             unmeasurable: false,
+            store: None,
         }
     }
 
@@ -90,13 +129,12 @@ impl Line {
         self
     }
 
-    /// Whether the row failed: not measurable, or below its floor by more than noise.
+    /// Returns whether the ratio is below its threshold by more than the spread.
     pub(crate) fn failed(&self) -> bool {
-        let below = match (self.ratio, self.floor) {
+        match (self.ratio, self.floor) {
             (Some(ratio), Some(floor)) => ratio < floor * (1.0 - self.spread),
             _ => false,
-        };
-        below || (self.unmeasurable && self.floor.is_some())
+        }
     }
 
     /// For people.
@@ -118,10 +156,22 @@ impl Line {
             (None, None) => String::new(),
         };
         let verdict = if self.failed() { "  FAILED" } else { "" };
-        format!(
-            "row {:>2} {:<16} {rate}{ratio}{limit}{cpu}{verdict}  {}",
+        let noise = if self.unmeasurable { "  NOISY" } else { "" };
+        let mut text = format!(
+            "row {:>2} {:<16} {rate}{ratio}{limit}{cpu}{noise}{verdict}  {}",
             self.row, self.workload, self.params
-        )
+        );
+        if let Some(store) = self.store {
+            text += &format!("\n    store: {store}");
+        }
+        for peer in &self.peers {
+            if let (Some(name), Some(rate)) = (peer["name"].as_str(), peer["rate"].as_f64())
+                && let Ok(store) = StoreTraffic::deserialize(&peer["store"])
+            {
+                text += &format!("\n    {name}: {}; store: {store}", human(rate, self.unit));
+            }
+        }
+        text
     }
 }
 
@@ -129,7 +179,7 @@ fn human(value: f64, unit: &str) -> String {
     match unit {
         "B/s" => format!("{:.0} MB/s", value / 1e6),
         "B" => format!("{:.1} MiB", value / f64::from(1 << 20)),
-        "op/s" | "entries/s" => format!("{value:.0} {unit}"),
+        "op/s" | "entries/s" | "requests" => format!("{value:.0} {unit}"),
         unit => format!("{value:.3} {unit}"),
     }
 }
@@ -175,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_fails_below_its_floor_or_when_nothing_can_be_said() {
+    fn a_line_fails_below_its_threshold_and_noise_is_only_reported() {
         let line = |ratios: &[f64]| {
             Line::stated("7", "write", Value::Null, 1.0, "B/s")
                 .against("plain", &[1.0], ratios)
@@ -184,6 +234,9 @@ mod tests {
         };
         assert!(!line(&[0.95, 0.96, 0.97]).failed());
         assert!(line(&[0.50, 0.51, 0.52]).failed());
-        assert!(line(&[0.5, 1.0, 2.0]).failed());
+        let noisy = line(&[0.5, 1.0, 2.0]);
+        assert!(!noisy.failed());
+        assert!(noisy.text().contains("NOISY"));
+        assert!(line(&[0.1, 0.2, 0.4]).failed());
     }
 }

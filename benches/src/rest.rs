@@ -30,6 +30,18 @@ pub(crate) async fn at_rest() -> Result<Instant> {
     Ok(Instant::now())
 }
 
+/// Flushes dirty pages and pauses once, without checking that the machine is idle.
+pub(crate) async fn pause() {
+    rustix::fs::sync();
+    sleep(QUIET).await;
+}
+
+/// Drops the kernel's cached pages, directory entries and inodes. Requires root.
+pub(crate) fn drop_page_cache() -> Result<()> {
+    rustix::fs::sync();
+    std::fs::write("/proc/sys/vm/drop_caches", "3").context("cannot drop the page cache")
+}
+
 /// Ticks of users' programs and of the system since it was started.
 fn busy() -> Result<u64> {
     let text = std::fs::read_to_string("/proc/stat")?;

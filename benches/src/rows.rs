@@ -11,6 +11,7 @@ mod names;
 mod start;
 mod stop;
 mod trees;
+mod workloads;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -19,13 +20,34 @@ use anyhow::{Context, Result, bail};
 use arustio_testkit::processes::S3Choice;
 use clap::Args;
 
+use crate::mounter::Mounter;
 use crate::report::Line;
+use crate::rest;
 use crate::stage::Stage;
 
 /// Rows that can be measured, in the order of the table.
-const ROWS: [&str; 20] = [
-    "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15", "16", "stop",
-    "memory", "trees", "mount",
+const ROWS: [&str; 21] = [
+    "1",
+    "2",
+    "3",
+    "4",
+    "5",
+    "6",
+    "7",
+    "8",
+    "9",
+    "10",
+    "11",
+    "12",
+    "13",
+    "14",
+    "15",
+    "16",
+    "stop",
+    "memory",
+    "trees",
+    "mount",
+    "workloads",
 ];
 
 /// How long and how large.
@@ -37,17 +59,18 @@ pub(crate) struct Pace {
     /// Seconds of one measurement of rows 8 and 9
     #[arg(long, default_value_t = 2.0)]
     pub(crate) seconds: f64,
-    /// Files of row 14 (otherwise 10,000), of row trees (3,000) and of row mount (5,000)
+    /// Files of row 14 (otherwise 10,000), of trees (3,000), mount (5,000) and workloads (2,000)
     #[arg(long)]
     pub(crate) files: Option<u64>,
-    /// Milliseconds before each answer of the store in rows 4, 5, 14, trees and mount; without it
-    /// row trees is measured with 0 and with 30
+    /// Store latency in rows 4, 5, 14, trees, mount and workloads; by default trees is measured with
+    /// both 0 and 30, and workloads with 30
     #[arg(long, value_name = "MS")]
     pub(crate) store_delay: Option<u64>,
     /// The store of rows trees and mount; at a distance it is always the built-in one
     #[arg(long, value_enum, default_value = "minio")]
     pub(crate) s3: S3Choice,
-    /// MiB of the large file of row mount (otherwise 1,024); half as many are written
+    /// MiB of the large file of row mount (otherwise 1,024); half as many are written. In
+    /// workloads, MiB of the model (otherwise 512); the other files scale with it
     #[arg(long, value_name = "MIB")]
     pub(crate) size: Option<u64>,
     /// How many times as large rows 10 to 12 are
@@ -62,11 +85,72 @@ impl Pace {
     }
 }
 
+/// Options that shorten the `mount` and `workloads` benchmarks.
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// Run only these parts. mount: large, small, list, write, create. workloads: model, query,
+    /// epoch, records, checkpoint
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', requires = "row")]
+    only: Vec<String>,
+    /// Skip rclone and s3fs in mount and workloads
+    #[arg(long)]
+    no_peers: bool,
+    /// Generate the input of mount and workloads in this directory, and reuse it in later runs
+    #[arg(long, value_name = "DIR")]
+    input_dir: Option<PathBuf>,
+    /// In mount and workloads, pause briefly between runs instead of waiting for an idle machine
+    #[arg(long)]
+    no_idle_wait: bool,
+}
+
+impl Selection {
+    /// Fails if `--only` names a part that is not in `known`.
+    fn check(&self, known: &[&str]) -> Result<()> {
+        let mut names = self.only.iter();
+        match names.find(|name| !known.contains(&name.as_str())) {
+            Some(name) => bail!("unknown name {name:?} in --only; choose from {known:?}"),
+            None => Ok(()),
+        }
+    }
+
+    fn includes(&self, part: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|name| name == part)
+    }
+
+    /// Returns the third-party mounts to compare with.
+    fn peers(&self) -> Result<Vec<Mounter>> {
+        match self.no_peers {
+            true => Ok(Vec::new()),
+            false => Mounter::others(),
+        }
+    }
+
+    /// Creates the directory for generated input and returns its absolute path.
+    fn input_root(&self, stage: &Stage) -> Result<PathBuf> {
+        let root = match &self.input_dir {
+            Some(directory) => std::path::absolute(directory)?,
+            None => stage.path("input"),
+        };
+        std::fs::create_dir_all(&root)
+            .with_context(|| format!("cannot create {}", root.display()))?;
+        Ok(root)
+    }
+
+    async fn wait_until_idle(&self) -> Result<()> {
+        match self.no_idle_wait {
+            true => rest::pause().await,
+            false => drop(rest::at_rest().await?),
+        }
+        Ok(())
+    }
+}
+
 /// Measures one row or all, prints the lines, and fails when one of them failed.
 pub(crate) async fn run(
     bin_dir: Option<PathBuf>,
     row: Option<&str>,
     pace: Pace,
+    selection: &Selection,
     json: bool,
 ) -> Result<()> {
     let bin_dir = bin_dir.context("--bin-dir is missing")?;
@@ -80,11 +164,13 @@ pub(crate) async fn run(
     };
     let (mut failed, mut lines) = (Vec::new(), Vec::new());
     for row in rows {
-        let measured = measure(&bin_dir, row, pace).await.unwrap_or_else(|error| {
-            eprintln!("{error:#}");
-            failed.push(row);
-            Vec::new()
-        });
+        let measured = measure(&bin_dir, row, pace, selection)
+            .await
+            .unwrap_or_else(|error| {
+                eprintln!("{error:#}");
+                failed.push(row);
+                Vec::new()
+            });
         for line in measured {
             if line.failed() {
                 failed.push(line.row);
@@ -100,8 +186,9 @@ pub(crate) async fn run(
     if !lines.is_empty() {
         keep(&lines.concat())?;
     }
+    failed.dedup();
     if !failed.is_empty() {
-        bail!("below the floor or unmeasurable: rows {failed:?}");
+        bail!("these benchmarks missed a threshold or could not run: {failed:?}");
     }
     Ok(())
 }
@@ -115,7 +202,12 @@ fn keep(lines: &str) -> Result<()> {
     std::fs::write(&file, lines).with_context(|| format!("cannot write {}", file.display()))
 }
 
-async fn measure(bin_dir: &Path, row: &str, pace: Pace) -> Result<Vec<Line>> {
+async fn measure(
+    bin_dir: &Path,
+    row: &str,
+    pace: Pace,
+    selection: &Selection,
+) -> Result<Vec<Line>> {
     if row == "13" {
         return cache::engine(pace).context("row 13");
     }
@@ -132,7 +224,13 @@ async fn measure(bin_dir: &Path, row: &str, pace: Pace) -> Result<Vec<Line>> {
         return trees::measure(bin_dir, pace).await.context("row trees");
     }
     if row == "mount" {
-        return mount::measure(bin_dir, pace).await.context("row mount");
+        return mount::measure(bin_dir, pace, selection)
+            .await
+            .context("row mount");
+    }
+    if row == "workloads" {
+        let measured = workloads::measure(bin_dir, pace, selection).await;
+        return measured.context("row workloads");
     }
     let settings: &[(&str, &str)] = match row {
         "12" => &names::SMALL_MEMORY,

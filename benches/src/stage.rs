@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use arustio_testkit::processes::{
-    self, ACCESS_KEY, ArustioCommand, Counted, Process, S3Choice, SECRET_KEY,
+    self, ACCESS_KEY, ArustioCommand, Counted, Process, S3Choice, SECRET_KEY, StoreLink,
 };
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::Command;
 
 use crate::loader::Loader;
+use crate::report::StoreTraffic;
 use crate::service::Service;
 
 /// The bucket that is mounted at `/data`.
@@ -49,6 +50,16 @@ fn folder() -> std::io::Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("arustio-bench-").tempdir()
 }
 
+/// Returns the directory of this program, which also contains `arustio-s3`.
+///
+/// The S3 server is not taken from `--bin-dir`, so that different builds of Arustio are measured
+/// against the same store.
+pub(crate) fn tools_dir() -> Result<PathBuf> {
+    let mut path = std::env::current_exe()?;
+    path.pop();
+    Ok(path)
+}
+
 impl Stage {
     /// Starts everything, with a store whose answers come so much later, and mounts the bucket.
     pub(crate) async fn start(
@@ -56,8 +67,21 @@ impl Stage {
         settings: &[(&str, &str)],
         store_delay: Duration,
     ) -> Result<Self> {
+        let link = StoreLink {
+            delay: store_delay,
+            bytes_per_second: None,
+        };
+        Self::with_link(bin_dir, settings, link).await
+    }
+
+    /// Starts the servers, with the store behind a simulated network, and mounts the bucket.
+    pub(crate) async fn with_link(
+        bin_dir: &Path,
+        settings: &[(&str, &str)],
+        link: StoreLink,
+    ) -> Result<Self> {
         let (s3, Counted { endpoint, stats }) =
-            processes::start_counted_s3(bin_dir, BUCKET, store_delay).await?;
+            processes::start_counted_s3(&tools_dir()?, BUCKET, link).await?;
         Self::around((s3, endpoint, Some(stats)), folder()?, bin_dir, settings).await
     }
 
@@ -69,7 +93,7 @@ impl Stage {
         }
         let folder = folder()?;
         let objects = folder.path().join("store");
-        let (s3, endpoint) = processes::start_s3(s3, bin_dir, &objects, BUCKET).await?;
+        let (s3, endpoint) = processes::start_s3(s3, &tools_dir()?, &objects, BUCKET).await?;
         Self::around((s3, endpoint, None), folder, bin_dir, &[]).await
     }
 
@@ -211,6 +235,22 @@ impl Stage {
     pub(crate) async fn store_bytes(&self) -> Result<f64> {
         let stats = self.stats.as_ref().context("this store does not count")?;
         sent(&processes::stats(stats).await?)
+    }
+
+    /// Returns the traffic of the S3 server since it started.
+    pub(crate) async fn store_traffic(&self) -> Result<StoreTraffic> {
+        let stats = self.stats.as_ref().context("this store has no counters")?;
+        let stats = processes::stats(stats).await?;
+        let operations = stats["operations"].as_object().context("no operations")?;
+        let total = |counter: &str| {
+            let counts = operations.values().filter_map(|one| one[counter].as_u64());
+            counts.sum()
+        };
+        Ok(StoreTraffic {
+            requests: total("requests"),
+            bytes_read: sent(&stats)? as u64,
+            bytes_written: total("bytes_in"),
+        })
     }
 
     /// Runs a command and watches its output and memory.

@@ -170,7 +170,7 @@ impl MountSuite {
 /// Measure a row of docs/performance.md beside its limit.
 #[derive(Debug, Args)]
 pub(crate) struct Bench {
-    /// The number of the row, or `stop`, `memory`, `trees` or `mount`; without it, all of them
+    /// The number of the row, or `stop`, `memory`, `trees`, `mount` or `workloads`; without it, all of them
     #[arg(long)]
     row: Option<String>,
     /// One JSON object a line on stdout, and nothing else
@@ -185,24 +185,43 @@ pub(crate) struct Bench {
     /// How many times as large rows 10 to 12 are
     #[arg(long)]
     scale: Option<u64>,
-    /// MiB of the large file of row mount
+    /// MiB of the large file in mount, or of the model in workloads
     #[arg(long, value_name = "MIB")]
     size: Option<u64>,
-    /// Files of rows 14, trees and mount
+    /// Files of rows 14, trees, mount and workloads
     #[arg(long)]
     files: Option<u64>,
-    /// Milliseconds before each answer of the store in rows 4, 5, 14, trees and mount
+    /// Store latency in rows 4, 5, 14, trees, mount and workloads
     #[arg(long, value_name = "MS")]
     store_delay: Option<u64>,
     /// The store of rows trees and mount [default: minio]; at a distance it is the built-in one
     #[arg(long, value_enum)]
     s3: Option<S3>,
+    /// Measure the `arustio` and `arustio-server` in this directory instead of building them
+    #[arg(long, value_name = "DIR")]
+    bin_dir: Option<PathBuf>,
+    /// Run only these parts. mount: large, small, list, write, create. workloads: model, query,
+    /// epoch, records, checkpoint
+    #[arg(long, value_name = "NAME,...", requires = "row")]
+    only: Option<String>,
+    /// Skip rclone and s3fs in mount and workloads
+    #[arg(long)]
+    no_peers: bool,
+    /// Generate the input of mount and workloads in this directory, and reuse it in later runs
+    #[arg(long, value_name = "DIR")]
+    input_dir: Option<PathBuf>,
+    /// In mount and workloads, pause briefly between runs instead of waiting for an idle machine
+    #[arg(long)]
+    no_idle_wait: bool,
 }
 
 impl Bench {
     pub(crate) fn run(&self) -> Result<()> {
-        let folder = released(&[STORE, BENCH.1], RocksDb::System)?;
-        become_program(BENCH, &folder, self.flags())
+        let tools = [STORE, BENCH.1];
+        let Some(bin_dir) = &self.bin_dir else {
+            return become_program(BENCH, &released(&tools, RocksDb::System)?, self.flags());
+        };
+        exec_with_binaries(&optimised(&tools)?.join(BENCH.1), bin_dir, self.flags())
     }
 
     fn flags(&self) -> Vec<OsString> {
@@ -210,9 +229,19 @@ impl Bench {
         if let Some(row) = &self.row {
             flags.extend(["--row".into(), row.into()]);
         }
-        if self.json {
-            flags.push("--json".into());
+        if let Some(only) = &self.only {
+            flags.extend(["--only".into(), only.into()]);
         }
+        if let Some(directory) = &self.input_dir {
+            flags.extend(["--input-dir".into(), directory.into()]);
+        }
+        let switches = [
+            ("--json", self.json),
+            ("--no-peers", self.no_peers),
+            ("--no-idle-wait", self.no_idle_wait),
+        ];
+        let enabled = switches.iter().filter(|(_, enabled)| *enabled);
+        flags.extend(enabled.map(|(name, _)| OsString::from(name)));
         if let Some(s3) = self.s3 {
             flags.extend(["--s3".into(), s3.name().into()]);
         }
@@ -394,10 +423,12 @@ fn built(program: (&str, &str), profile: Profile) -> Result<Option<PathBuf>> {
 }
 
 fn become_program(program: (&str, &str), folder: &Path, flags: Vec<OsString>) -> Result<()> {
-    let run = Cmd::new(folder.join(program.1))
-        .arg("--bin-dir")
-        .arg(folder)
-        .args(flags);
+    exec_with_binaries(&folder.join(program.1), folder, flags)
+}
+
+/// Replaces this process with `program`, which runs the Arustio binaries in `bin_dir`.
+fn exec_with_binaries(program: &Path, bin_dir: &Path, flags: Vec<OsString>) -> Result<()> {
+    let run = Cmd::new(program).arg("--bin-dir").arg(bin_dir).args(flags);
     eprintln!("$ {run}");
     run.exec()
 }

@@ -7,7 +7,7 @@
 //! with each line.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -17,11 +17,11 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 
-use super::Pace;
+use super::{Pace, Selection};
 use crate::load;
-use crate::mounter::{Mounted, Mounter};
+use crate::mounter::{Host, Mounter};
 use crate::report::{Line, median};
-use crate::rest::at_rest;
+use crate::rest::drop_page_cache;
 use crate::stage::{BUCKET, Stage};
 use crate::tree;
 
@@ -60,6 +60,27 @@ enum Job {
     Create,
 }
 
+impl Job {
+    const ALL: [Self; 5] = [
+        Self::Read,
+        Self::Epoch,
+        Self::List,
+        Self::Write,
+        Self::Create,
+    ];
+
+    /// Returns the name that selects this job in `--only`.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Read => "large",
+            Self::Epoch => "small",
+            Self::List => "list",
+            Self::Write => "write",
+            Self::Create => "create",
+        }
+    }
+}
+
 const fn work(
     name: &'static str,
     job: Job,
@@ -85,18 +106,23 @@ const WORK: [Work; 9] = [
     work("small, pages", Job::Epoch, false, [Some(4.0), None], 5.3),
     work("list and stat", Job::List, true, [Some(2.8), None], 3.3),
     work("write", Job::Write, true, [Some(1.5), None], 2.0),
-    work("create", Job::Create, false, [Some(4.3), None], 5.0),
+    work("create", Job::Create, false, [Some(3.0), None], 5.0),
 ];
 
 /// Measures everything beside the store, or at the distance that is asked for.
-pub(crate) async fn measure(bin_dir: &Path, pace: Pace) -> Result<Vec<Line>> {
+pub(crate) async fn measure(
+    bin_dir: &Path,
+    pace: Pace,
+    selection: &Selection,
+) -> Result<Vec<Line>> {
     if !rustix::process::geteuid().is_root() {
         bail!("only root can empty the kernel's page cache, and unmount what has hung");
     }
-    let others = Mounter::others()?;
+    selection.check(&Job::ALL.map(Job::name))?;
+    let others = selection.peers()?;
     let delay = Duration::from_millis(pace.store_delay.unwrap_or(0));
     let stage = Stage::for_contest(bin_dir, pace.s3, delay).await?;
-    let measured = contest(&stage, &others, pace).await;
+    let measured = contest(&stage, &others, pace, selection).await;
     let stopped = stage.stop().await;
     let lines = measured?;
     stopped?;
@@ -110,27 +136,34 @@ struct Sizes {
     large: u64,
 }
 
-async fn contest(stage: &Stage, others: &[Mounter], pace: Pace) -> Result<Vec<Line>> {
+async fn contest(
+    stage: &Stage,
+    others: &[Mounter],
+    pace: Pace,
+    selection: &Selection,
+) -> Result<Vec<Line>> {
     let sizes = Sizes {
         files: pace.files.unwrap_or(FILES),
         large: pace.size.unwrap_or(LARGE),
     };
-    let (local, mut rng) = (stage.path("local"), SmallRng::seed_from_u64(26));
-    tree::make(&local.join("small"), sizes.files, SMALL..=SMALL, &mut rng)?;
-    let large = usize::try_from(sizes.large * MIB)?;
-    tree::make(&local.join("large"), 1, large..=large, &mut rng)?;
+    let selected = WORK
+        .iter()
+        .filter(|work| selection.includes(work.job.name()));
+    let selected: Vec<_> = selected.collect();
+    let local = prepare_input(stage, sizes, selection)?;
     let from = local.to_str().context("the folder's name")?;
     let copy = ["fs", "copy-from-local", "-r", from, "/data/all"];
     stage.cli().run(&copy).await?;
 
-    let mut rates: Vec<BTreeMap<&str, Vec<f64>>> = vec![BTreeMap::new(); WORK.len()];
+    let mut rates: Vec<BTreeMap<&str, Vec<f64>>> = vec![BTreeMap::new(); selected.len()];
     let mut memory = Vec::new();
     for round in 0..pace.rounds {
         for mounter in others.iter().chain([&Mounter::Arustio]) {
             stage.cli().run(&["fs", "free", "/data"]).await?;
-            let mounted = mounter.mount(stage).await?;
+            let mounted = mounter.mount(stage, Host::BlockNode).await?;
             let root = mounted.dir.join("all");
-            for (work, rates) in WORK.iter().zip(&mut rates) {
+            for (work, rates) in selected.iter().zip(&mut rates) {
+                selection.wait_until_idle().await?;
                 let rate = once(&root, work, sizes, round).await;
                 let rate = rate.with_context(|| format!("{}: {}", mounter.name(), work.name))?;
                 if mounter.uploads_at_close() || !matches!(work.job, Job::Write | Job::Create) {
@@ -139,19 +172,22 @@ async fn contest(stage: &Stage, others: &[Mounter], pace: Pace) -> Result<Vec<Li
             }
             if matches!(mounter, Mounter::Arustio) {
                 memory.push(mounted.peak_memory()? as f64);
-                is_whole(stage, sizes).await?;
+                if selection.includes(Job::Write.name()) {
+                    is_whole(stage, sizes).await?;
+                }
             }
-            clear(&mounted).await?;
+            clear(&root)?;
             mounted.end().await?;
         }
-        for (work, rates) in WORK.iter().zip(&mut rates) {
+        for (work, rates) in selected.iter().zip(&mut rates) {
+            selection.wait_until_idle().await?;
             let rate = once(&local, work, sizes, round).await?;
             rates.entry(LOCAL).or_default().push(rate);
         }
-        std::fs::remove_dir_all(local.join("new"))?;
+        clear(&local)?;
     }
     let delay = pace.store_delay.unwrap_or(0);
-    let lines = WORK.iter().zip(&rates);
+    let lines = selected.iter().zip(&rates);
     let lines = lines.map(|(work, rates)| line(work, rates, sizes, delay));
     let mut lines = lines.collect::<Result<Vec<_>>>()?;
     let peak = median(&memory)?;
@@ -162,12 +198,30 @@ async fn contest(stage: &Stage, others: &[Mounter], pace: Pace) -> Result<Vec<Li
     Ok(lines)
 }
 
+/// Generates the files that the selected jobs read, or reuses those of an earlier run. Returns their
+/// directory.
+fn prepare_input(stage: &Stage, sizes: Sizes, selection: &Selection) -> Result<PathBuf> {
+    let runs = |job: Job| selection.includes(job.name());
+    let small_files = u64::from(runs(Job::Epoch) || runs(Job::List)) * sizes.files;
+    let large_mib = u64::from(runs(Job::Read)) * sizes.large;
+    let root = selection.input_root(stage)?;
+    let input = root.join(format!("mount-{small_files}-{large_mib}"));
+    if !input.exists() {
+        // Renamed when complete, so an interrupted run leaves nothing that is reused.
+        let (partial, mut rng) = (input.with_extension("partial"), SmallRng::seed_from_u64(26));
+        tree::make(&partial.join("small"), small_files, SMALL..=SMALL, &mut rng)?;
+        let large = usize::try_from(large_mib * MIB)?;
+        tree::make(&partial.join("large"), 1, large..=large, &mut rng)?;
+        std::fs::rename(&partial, &input)?;
+    }
+    clear(&input)?;
+    Ok(input)
+}
+
 /// Does it once; bytes or files a second.
 async fn once(root: &Path, work: &Work, sizes: Sizes, round: usize) -> Result<f64> {
-    at_rest().await?;
     if work.cold {
-        rustix::fs::sync();
-        std::fs::write("/proc/sys/vm/drop_caches", "3")?;
+        drop_page_cache()?;
     }
     let at = |name: &str| root.join(name).to_string_lossy().into_owned();
     let (files, made) = (sizes.files, (sizes.files / MADE).max(1));
@@ -221,9 +275,12 @@ async fn is_whole(stage: &Stage, sizes: Sizes) -> Result<()> {
 }
 
 /// Removes what was made.
-async fn clear(mounted: &Mounted) -> Result<()> {
-    let new = mounted.dir.join("all/new");
-    let removed = tokio::fs::remove_dir_all(&new).await;
+fn clear(root: &Path) -> Result<()> {
+    let new = root.join("new");
+    if !new.try_exists()? {
+        return Ok(());
+    }
+    let removed = std::fs::remove_dir_all(&new);
     removed.with_context(|| format!("cannot remove {}", new.display()))
 }
 

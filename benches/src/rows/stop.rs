@@ -13,7 +13,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use arustio_testkit::cluster::{LocalCluster, Shape};
-use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, Process, SECRET_KEY};
+use arustio_testkit::processes::{
+    self, ACCESS_KEY, ArustioCommand, Process, SECRET_KEY, StoreLink,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -23,7 +25,7 @@ use super::Pace;
 use super::bytes::number;
 use crate::report::{Line, median};
 use crate::service::Service;
-use crate::stage::BUCKET;
+use crate::stage::{BUCKET, tools_dir};
 
 /// Block nodes, and copies of each block.
 const NODES: usize = 3;
@@ -102,7 +104,8 @@ impl Nodes {
         let folder = tempfile::Builder::new()
             .prefix("arustio-bench-stop-")
             .tempdir()?;
-        let (s3, counted) = processes::start_counted_s3(bin_dir, BUCKET, Duration::ZERO).await?;
+        let (s3, counted) =
+            processes::start_counted_s3(&tools_dir()?, BUCKET, StoreLink::default()).await?;
         let (dir, program) = (
             folder.path().join("cluster"),
             bin_dir.join("arustio-server"),

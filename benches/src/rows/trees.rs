@@ -112,7 +112,8 @@ async fn contest(stage: &Stage, others: &[Copier], pace: Pace, delay: u64) -> Re
         removed.finished.line("remove, objects", &small)?,
         bounded(count.line("first count", &many)?),
         bounded(file_up.line("up", &large)?),
-        bounded(file_down.line("down, cold", &large)?),
+        // This run also fills the cache (ADR 0039), so the threshold applies to `--no-cache` instead.
+        file_down.line("down, cold", &large)?,
         bounded(file_warm.line("down, cached", &large)?),
         bounded(file_past.line("down, --no-cache", &large)?),
     ])

@@ -6,6 +6,7 @@
 mod requests;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -183,7 +184,7 @@ pub async fn start_s3_in(
 ) -> Result<(Process, Store)> {
     match choice {
         S3Choice::Builtin => {
-            let (s3, counted) = start_builtin(place, bin_dir, bucket, Duration::ZERO).await?;
+            let (s3, counted) = start_builtin(place, bin_dir, bucket, StoreLink::default()).await?;
             let store = Store {
                 endpoint: counted.endpoint,
                 counter: Counter::Builtin(counted.stats),
@@ -211,26 +212,38 @@ pub struct Counted {
     pub stats: String,
 }
 
-/// Starts the built-in S3 server with the bucket; each of its answers comes so much later.
+/// The simulated network between the built-in S3 server and its clients. The default adds nothing.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct StoreLink {
+    /// The latency added to each response.
+    pub delay: Duration,
+    /// The bandwidth of each connection in each direction; `None` is unlimited.
+    pub bytes_per_second: Option<NonZeroU64>,
+}
+
+/// Starts the built-in S3 server with the bucket, behind a simulated network.
 pub async fn start_counted_s3(
     bin_dir: &Path,
     bucket: &str,
-    delay: Duration,
+    link: StoreLink,
 ) -> Result<(Process, Counted)> {
-    start_builtin(&ProcessHost::loopback(), bin_dir, bucket, delay).await
+    start_builtin(&ProcessHost::loopback(), bin_dir, bucket, link).await
 }
 
 async fn start_builtin(
     place: &ProcessHost,
     bin_dir: &Path,
     bucket: &str,
-    delay: Duration,
+    link: StoreLink,
 ) -> Result<(Process, Counted)> {
     let mut command = place.command(&bin_dir.join("arustio-s3"));
     let any_port = SocketAddr::new(place.address, 0).to_string();
     command.args(["--listen", &any_port, "--bucket", bucket]);
     command.args(["--stats-listen", &any_port]);
-    command.args(["--delay-ms", &delay.as_millis().to_string()]);
+    command.args(["--delay-ms", &link.delay.as_millis().to_string()]);
+    if let Some(rate) = link.bytes_per_second {
+        command.args(["--connection-bandwidth", &rate.to_string()]);
+    }
     command.args(["--access-key", ACCESS_KEY, "--secret-key", SECRET_KEY]);
     let mut process = Process::spawn("arustio-s3", &mut command)?;
     let line = process.first_line().await?;
