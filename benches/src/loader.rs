@@ -68,7 +68,10 @@ impl Loader {
     }
 
     async fn ask(&self, path: &FsPath) -> Result<Answer> {
-        let query = Query::Stat { path: path.clone() };
+        let query = Query::Stat {
+            path: path.clone(),
+            guards: Vec::new(),
+        };
         Ok(self
             .metadata
             .query(query, Consistency::Linearizable)
@@ -78,7 +81,10 @@ impl Loader {
     /// Bytes of a stat and of its answer, as they travel.
     pub(crate) async fn stat_sizes(&self) -> Result<Sizes> {
         let path = FsPath::new("/bench-00000000")?;
-        let query = Query::Stat { path };
+        let query = Query::Stat {
+            path,
+            guards: Vec::new(),
+        };
         let request = wire::QueryRequest {
             consistency: Some((&Consistency::Linearizable).into()),
             query: Some((&query).into()),
@@ -330,6 +336,7 @@ fn mkdir(path: &FsPath) -> Command {
         write_id: WriteId::new(u128::MAX),
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
+        guards: Vec::new(),
     }
 }
 
@@ -353,6 +360,7 @@ fn file(n: u64) -> MergeEntry {
             modified: Timestamp::from_millis(1_760_000_000_000 + rng.random_range(0..86_400_000)),
             write_id: None,
             target: None,
+            listed: false,
         },
     }
 }

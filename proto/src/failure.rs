@@ -162,6 +162,7 @@ pub fn code(kind: ErrorKind) -> Code {
         ErrorKind::Unauthenticated => Code::Unauthenticated,
         ErrorKind::Conflict => Code::Aborted,
         ErrorKind::Stale => Code::Aborted,
+        ErrorKind::Moved => Code::Aborted,
         ErrorKind::NoSpace => Code::ResourceExhausted,
         ErrorKind::Unavailable => Code::Unavailable,
         ErrorKind::Timeout => Code::DeadlineExceeded,

@@ -1,12 +1,15 @@
 //! Strategies that generate any command, outcome, query and answer, for property tests
 //! here and in other crates (feature `testing`).
 //!
-//! Durations are whole milliseconds, as they travel.
+//! Durations are whole milliseconds, as they travel. Large strategies are boxed, because their value
+//! trees would otherwise overflow the stack of a test thread.
+
+mod queries;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use arustio_types::cluster::{ClusterView, DataEndpoints, NodeChange, NodeEntry, NodeInfo};
+use arustio_types::cluster::{DataEndpoints, NodeChange, NodeEntry, NodeInfo};
 use arustio_types::content::Identity;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, Owed, PendingOn, Principal, Proof,
@@ -14,25 +17,22 @@ use arustio_types::meta::command::{
 };
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
-use arustio_types::meta::entries::{Entries, Shared};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeReport};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
-use arustio_types::meta::query::{Absent, DetachedFile, Page, UsagePart};
 use arustio_types::meta::setting::{Origin, PathConf, SyncInterval};
-use arustio_types::meta::status::{
-    Content, Derivation, FileKind, FileStatus, Freshness, Persistence,
-};
-use arustio_types::meta::sync::{SyncRequest, SyncTarget, SyncTurn};
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query, RequestContext};
+use arustio_types::meta::status::{Content, FileKind, FileStatus, Freshness, Persistence};
+use arustio_types::meta::{Command, Guard, Outcome, RequestContext};
 use arustio_types::{
-    BlockSize, ClusterId, ContentId, EffectId, ErrorKind, FsPath, Incarnation, InodeId, IntentId,
-    LogIndex, MountId, NodeId, ObjectVersion, RequestId, SessionId, Source, Timestamp, UfsKey,
-    WriteId,
+    BlockSize, ClusterId, ContentId, EffectId, ErrorKind, FileId, FsPath, Incarnation, InodeId,
+    IntentId, LogIndex, MountId, NodeId, ObjectVersion, RequestId, SessionId, Source, Timestamp,
+    UfsKey, WriteId,
 };
 use proptest::collection::{btree_map, vec};
 use proptest::option::of;
 use proptest::prelude::*;
+
+pub use queries::{answer, consistency, page, query, sync_request, sync_turn};
 
 const TEXT: &str = "[a-zA-Z0-9 äß☃.:-]{0,12}";
 const NAME: &str = "[a-zA-Z0-9äß☃-][a-zA-Z0-9 äß☃-]{0,8}";
@@ -128,6 +128,18 @@ fn proofs() -> impl Strategy<Value = Vec<Proof>> {
     )
 }
 
+fn file_id() -> impl Strategy<Value = FileId> {
+    prop_oneof![0..16_u64, FileId::MINTED, any::<u64>()]
+        .prop_map(FileId::new)
+        .boxed()
+}
+
+/// Mostly no guards, so that most generated commands get past the guard check.
+fn guards() -> impl Strategy<Value = Vec<Guard>> {
+    let guard = (path(), file_id()).prop_map(|(path, id)| Guard { path, id });
+    prop_oneof![3 => Just(Vec::new()), 1 => vec(guard, 1..3)].boxed()
+}
+
 fn texts() -> impl Strategy<Value = BTreeMap<String, String>> {
     btree_map(TEXT, TEXT, 0..4)
 }
@@ -198,13 +210,14 @@ fn path_conf() -> impl Strategy<Value = PathConf> {
         duration().prop_map(SyncInterval::Every),
         Just(SyncInterval::Never),
     ];
-    let cut = (of(block_size()), of(duration()));
+    let cut = (of(block_size()), of(duration()), of(duration()));
     (of(write_type()), of(interval), cut).prop_map(
-        |(write_type, sync_interval, (block_size, names_ttl))| PathConf {
+        |(write_type, sync_interval, (block_size, names_ttl, append_delay))| PathConf {
             write_type,
             sync_interval,
             block_size,
             names_ttl,
+            append_delay,
         },
     )
 }
@@ -241,8 +254,12 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
         ),
         (persistence, of(mount_id()), any::<bool>(), any::<bool>()),
         (index(), of(timestamp()), of(freshness())),
+        (of(file_id()), of(timestamp()), any::<bool>()),
     )
-        .prop_map(|(first, second, third, fourth)| FileStatus {
+        .prop_map(|(first, second, third, fourth, fifth)| FileStatus {
+            id: fifth.0.unwrap_or(first.1.into()),
+            changed: fifth.1.unwrap_or(first.4),
+            maybe_link: fifth.2,
             path: first.0,
             inode: first.1,
             kind: first.2,
@@ -263,6 +280,7 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
             checked_at: fourth.1,
             freshness: fourth.2,
         })
+        .boxed()
 }
 
 /// Any freshness of whole milliseconds, as they travel.
@@ -272,12 +290,16 @@ pub fn freshness() -> impl Strategy<Value = Freshness> {
         Just(SyncInterval::Never),
         millis().prop_map(SyncInterval::Every),
     ];
-    (interval, of(millis()), of(inode()), millis()).prop_map(|(interval, age, dir, names_ttl)| {
+    let settings = (millis(), millis(), any::<bool>());
+    (interval, of(millis()), of(inode()), settings).prop_map(|(interval, age, dir, settings)| {
+        let (names_ttl, append_delay, read_only) = settings;
         Freshness {
             interval,
             age,
             dir,
             names_ttl,
+            append_delay,
+            read_only,
         }
     })
 }
@@ -294,8 +316,11 @@ pub fn intent() -> impl Strategy<Value = Intent> {
             index(),
             any::<u64>(),
         ),
+        (of(file_id()), attribute_change()),
     )
-        .prop_map(|(first, second, third)| Intent {
+        .prop_map(|(first, second, third, (file_id, attributes))| Intent {
+            file_id,
+            attributes,
             id: first.0,
             mount: first.1,
             path: first.2,
@@ -311,6 +336,7 @@ pub fn intent() -> impl Strategy<Value = Intent> {
             begun_at: third.3,
             begun_time: third.4,
         })
+        .boxed()
 }
 
 fn effect_kind() -> impl Strategy<Value = EffectKind> {
@@ -377,16 +403,19 @@ fn effects() -> impl Strategy<Value = Vec<Effect>> {
 
 fn merge() -> impl Strategy<Value = Merge> {
     let told = (any::<u64>(), version(), timestamp());
-    let file = (told, of(write_id()), target()).prop_map(|(told, write_id, target)| {
-        let (size, version, modified) = told;
-        MergeKind::File {
-            size,
-            version,
-            modified,
-            write_id,
-            target,
-        }
-    });
+    let file = (told, of(write_id()), target(), any::<bool>()).prop_map(
+        |(told, write_id, target, listed)| {
+            let (size, version, modified) = told;
+            MergeKind::File {
+                size,
+                version,
+                modified,
+                write_id,
+                target,
+                listed,
+            }
+        },
+    );
     let directory = of(version()).prop_map(|marker| MergeKind::Directory { marker });
     let entry =
         (NAME, prop_oneof![file, directory]).prop_map(|(name, kind)| MergeEntry { name, kind });
@@ -524,21 +553,21 @@ fn endpoints() -> impl Strategy<Value = DataEndpoints> {
 /// A change of attributes, also one that no file can have.
 pub fn attribute_change() -> impl Strategy<Value = AttributeChange> {
     let name = || of(prop_oneof![9 => TEXT, 1 => "[a-z]{256}"]);
-    (of(any::<u32>()), name(), name(), of(timestamp())).prop_map(
-        |(mode, owner, group, modified)| AttributeChange {
+    (of(any::<u32>()), name(), name(), of(timestamp()))
+        .prop_map(|(mode, owner, group, modified)| AttributeChange {
             mode,
             owner,
             group,
             modified,
-        },
-    )
+        })
+        .boxed()
 }
 
 fn name_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         (
             (path(), any::<bool>(), any::<bool>()),
-            (write_id(), attribute_change(), proofs()),
+            (write_id(), attribute_change(), proofs(), guards()),
         )
             .prop_map(|((path, parents, exist_ok), last)| Command::Mkdir {
                 path,
@@ -547,6 +576,7 @@ fn name_command() -> impl Strategy<Value = Command> {
                 write_id: last.0,
                 attributes: last.1,
                 proofs: last.2,
+                guards: last.3,
             }),
         begin_write().prop_map(Command::BeginWrite),
         (intent_id(), TEXT)
@@ -571,31 +601,58 @@ fn name_command() -> impl Strategy<Value = Command> {
                 })
             }),
         intent_id().prop_map(|intent| Command::AbortWrite { intent }),
-        (path(), any::<bool>(), any::<bool>(), proofs()).prop_map(
-            |(path, recursive, arustio_only, proofs)| Command::Delete {
+        (
+            path(),
+            any::<bool>(),
+            any::<bool>(),
+            proofs(),
+            guards(),
+            of(write_id())
+        )
+            .prop_map(
+                |(path, recursive, arustio_only, proofs, guards, keep_parent)| Command::Delete {
+                    guards,
+                    keep_parent,
+                    path,
+                    recursive,
+                    arustio_only,
+                    proofs,
+                }
+            ),
+        (
+            path(),
+            path(),
+            any::<bool>(),
+            write_id(),
+            proofs(),
+            guards(),
+            of(write_id())
+        )
+            .prop_map(
+                |(from, to, replace, write_id, proofs, guards, keep_parent)| Command::Rename {
+                    guards,
+                    keep_parent,
+                    from,
+                    to,
+                    replace,
+                    write_id,
+                    proofs,
+                }
+            ),
+        (path(), attribute_change(), guards()).prop_map(|(path, change, guards)| {
+            Command::SetAttributes {
                 path,
-                recursive,
-                arustio_only,
-                proofs,
+                change,
+                guards,
             }
-        ),
-        (path(), path(), any::<bool>(), write_id(), proofs()).prop_map(
-            |(from, to, replace, write_id, proofs)| Command::Rename {
-                from,
-                to,
-                replace,
-                write_id,
-                proofs,
-            }
-        ),
-        (path(), attribute_change())
-            .prop_map(|(path, change)| Command::SetAttributes { path, change }),
+        }),
         (path(), path_conf(), vec(TEXT, 0..3)).prop_map(|(path, set, unset)| Command::SetConf {
             path,
             set,
             unset
         }),
     ]
+    .boxed()
 }
 
 fn begin_write() -> impl Strategy<Value = BeginWrite> {
@@ -603,17 +660,30 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
     (
         (path(), mode, any::<bool>(), write_id()),
         (content(), of(write_type()), of(block_size()), proofs()),
+        (
+            guards(),
+            of(file_id()),
+            of(content()),
+            prop_oneof![Just(AttributeChange::default()), attribute_change()],
+        ),
     )
-        .prop_map(|(first, second)| BeginWrite {
-            path: first.0,
-            mode: first.1,
-            parents: first.2,
-            write_id: first.3,
-            content: second.0,
-            write_type: second.1,
-            block_size: second.2,
-            proofs: second.3,
-        })
+        .prop_map(
+            |(first, second, (guards, id, replaces, attributes))| BeginWrite {
+                guards,
+                id,
+                replaces,
+                attributes,
+                path: first.0,
+                mode: first.1,
+                parents: first.2,
+                write_id: first.3,
+                content: second.0,
+                write_type: second.1,
+                block_size: second.2,
+                proofs: second.3,
+            },
+        )
+        .boxed()
 }
 
 fn owed_command() -> impl Strategy<Value = Command> {
@@ -651,6 +721,7 @@ fn done_outcome() -> impl Strategy<Value = Outcome> {
             .prop_map(|(mount, abandoned)| Outcome::Unmounted { mount, abandoned }),
         write_grant().prop_map(Outcome::WriteBegun),
         status().prop_map(Outcome::Committed),
+        status().prop_map(Outcome::AttributesSet),
         merge_report().prop_map(Outcome::Merged),
         any::<u64>().prop_map(|id| Outcome::NodeRegistered(NodeId::new(id))),
     ]
@@ -698,192 +769,5 @@ fn refused_outcome() -> impl Strategy<Value = Outcome> {
         }),
         Just(Outcome::Superseded),
         Just(Outcome::SessionExpired),
-    ]
-}
-
-/// Any consistency.
-pub fn consistency() -> impl Strategy<Value = Consistency> {
-    prop_oneof![
-        Just(Consistency::Linearizable),
-        index().prop_map(Consistency::AtLeast),
-        Just(Consistency::Stale),
-    ]
-}
-
-/// Any query.
-pub fn query() -> impl Strategy<Value = Query> {
-    let limit = || any::<u32>().prop_map(|limit| limit as usize);
-    prop_oneof![
-        path().prop_map(|path| Query::Stat { path }),
-        (path(), of(NAME), limit()).prop_map(|(path, after, limit)| Query::List {
-            path,
-            after,
-            limit
-        }),
-        Just(Query::Mounts),
-        mount_id().prop_map(|mount| Query::OpenMount { mount }),
-        path().prop_map(|path| Query::Conf { path }),
-        (of(owed()), limit()).prop_map(|(after, limit)| Query::Pending { after, limit }),
-        (inode(), of(inode()), limit()).prop_map(|(root, after, limit)| Query::Detached {
-            root,
-            after,
-            limit
-        }),
-        (path(), of(path())).prop_map(|(path, after)| Query::Usage { path, after }),
-        Just(Query::ClusterView),
-        Just(Query::Nodes),
-        Just(Query::Identity),
-    ]
-}
-
-/// Any answer.
-pub fn answer() -> impl Strategy<Value = Answer> {
-    prop_oneof![name_answer(), table_answer()]
-}
-
-/// Any page of a directory. Of its entries some share with it what entries usually share,
-/// others do not.
-pub fn page() -> impl Strategy<Value = Page> {
-    let derivation =
-        (any::<u64>(), any::<u32>()).prop_map(|(incarnation, generation)| Derivation {
-            incarnation: Incarnation::new(incarnation),
-            generation,
-        });
-    let entry = (status(), NAME, any::<bool>());
-    (
-        (status(), vec(entry, 0..5), of(NAME), index()),
-        (key(), of(derivation)),
-    )
-        .prop_map(|((dir, entries, next, position), (prefix, derivation))| {
-            let usual =
-                |(status, name, usual)| usual_entry(&dir, &prefix, derivation, status, name, usual);
-            let statuses: Vec<FileStatus> = entries.into_iter().map(usual).collect();
-            let shared = Shared::new(&dir, prefix.clone(), derivation);
-            Page {
-                entries: Entries::of(shared, &statuses).expect("the names break no rule"),
-                dir,
-                next,
-                position,
-            }
-        })
-}
-
-fn usual_entry(
-    dir: &FileStatus,
-    prefix: &UfsKey,
-    derivation: Option<Derivation>,
-    mut entry: FileStatus,
-    name: String,
-    usual: bool,
-) -> FileStatus {
-    entry.path = dir.path.join(&name).expect("the name breaks no rule");
-    if !usual {
-        return entry;
-    }
-    let slash = if entry.is_dir() { "/" } else { "" };
-    if let Some(source) = &mut entry.source {
-        source.key = UfsKey::new(&format!("{prefix}{name}{slash}"));
-    }
-    entry.content = derivation.map_or(Content::None, Content::Derived);
-    entry.mount = dir.mount;
-    entry.block_size = dir.block_size;
-    entry.checked_at = dir.checked_at;
-    entry
-}
-
-fn name_answer() -> impl Strategy<Value = Answer> {
-    let absent = (path(), inode(), of(mount_id()), NAME, index(), path_conf()).prop_map(
-        |(dir, dir_inode, mount, name, position, conf)| Absent {
-            interval: conf.sync_interval,
-            dir,
-            dir_inode,
-            mount,
-            name,
-            position,
-        },
-    );
-    prop_oneof![
-        status().prop_map(Answer::Status),
-        absent.prop_map(Answer::Absent),
-        page().prop_map(Answer::Page),
-        refusal().prop_map(Answer::Refused),
-    ]
-}
-
-fn table_answer() -> impl Strategy<Value = Answer> {
-    let cut = (any::<u64>(), of(content()), of(block_size()));
-    let file = (inode(), of(source()), cut).prop_map(|(inode, source, cut)| DetachedFile {
-        inode,
-        source,
-        size: cut.0,
-        content: cut.1,
-        block_size: cut.2,
-    });
-    prop_oneof![
-        vec(mount_entry(), 0..3).prop_map(Answer::Mounts),
-        (mount_entry(), secrets())
-            .prop_map(|(entry, secrets)| Answer::OpenedMount { entry, secrets }),
-        (path_conf(), path_conf(), vec(origin(), 0..3)).prop_map(|(own, effective, origins)| {
-            Answer::Conf {
-                own,
-                effective,
-                origins,
-            }
-        }),
-        (vec(intent(), 0..3), effects(), any::<u64>(), of(owed())).prop_map(
-            |(intents, effects, now, next)| Answer::Pending {
-                intents,
-                effects,
-                now,
-                next,
-            }
-        ),
-        (vec(file, 0..3), of(inode()), any::<u64>()).prop_map(|(files, next, incarnation)| {
-            Answer::Detached {
-                files,
-                next,
-                incarnation: Incarnation::new(incarnation),
-            }
-        }),
-        (any::<[u64; 3]>(), vec(path(), 0..3), of(path()), index()).prop_map(
-            |([files, directories, bytes], unloaded, next, position)| Answer::Usage(UsagePart {
-                files,
-                directories,
-                bytes,
-                unloaded,
-                next,
-                position,
-            })
-        ),
-        (any::<u64>(), vec(node_info(), 0..3))
-            .prop_map(|(epoch, nodes)| Answer::ClusterView(ClusterView { epoch, nodes })),
-        vec(node_entry(), 0..3).prop_map(Answer::Nodes),
-        (any::<u128>(), any::<u64>(), index()).prop_map(|(cluster, incarnation, applied)| {
-            Answer::Identity {
-                cluster: ClusterId::new(cluster),
-                incarnation: Incarnation::new(incarnation),
-                applied,
-            }
-        }),
-    ]
-}
-
-/// Any question about whose turn it is.
-pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
-    (inode(), of(NAME), of(duration()), of(any::<u64>())).prop_map(|(dir, name, max_age, keep)| {
-        SyncRequest {
-            keep,
-            target: SyncTarget { dir, name },
-            max_age,
-        }
-    })
-}
-
-/// Any answer to it.
-pub fn sync_turn() -> impl Strategy<Value = SyncTurn> {
-    prop_oneof![
-        timestamp().prop_map(|checked_at| SyncTurn::Fresh { checked_at }),
-        (any::<u64>(), index()).prop_map(|(ticket, seen)| SyncTurn::Yours { ticket, seen }),
-        duration().prop_map(|retry_in| SyncTurn::Busy { retry_in }),
     ]
 }

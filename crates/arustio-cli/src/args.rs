@@ -336,7 +336,7 @@ pub enum FsCommand {
     /// Copy files to the local disk; - is standard output
     #[command(alias = "copyToLocal")]
     CopyToLocal(CopyArgs),
-    /// Set settings of a path: write.type, sync.interval, block.size, names.ttl
+    /// Set settings of a path: write.type, sync.interval, block.size, names.ttl, append.delay
     #[command(alias = "setConf")]
     SetConf {
         /// Return these keys to what they inherit

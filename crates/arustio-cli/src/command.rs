@@ -88,6 +88,7 @@ pub(crate) async fn fs(
                     true => ObjectsMove::Awaited,
                     false => ObjectsMove::ByServer,
                 },
+                ..RenameOptions::default()
             };
             copy::mv(fs, global, &from, &to, options).await
         }
@@ -100,6 +101,7 @@ pub(crate) async fn fs(
             let options = DeleteOptions {
                 recursive,
                 arustio_only,
+                ..DeleteOptions::default()
             };
             names::rm(fs, &paths, options, force).await
         }

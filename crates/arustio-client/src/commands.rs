@@ -59,14 +59,21 @@ impl CommandRunner {
         let mut proofs = Proofs::default();
         let mut waiting = PendingWait::new();
         loop {
-            let (outcome, session) = self.sessions.propose(make(proofs.list())).await?;
+            let command = make(proofs.list());
+            let guards = command.guards().to_vec();
+            let unguarded = |error: FsError| error.unguarded(&guards);
+            let (outcome, session) = self.sessions.propose(command).await?;
             match outcome {
                 Outcome::NeedsSync { dir, name } => {
                     proofs.demanded(&dir, name.as_deref(), self.ufs_sync.config.max_rounds)?;
                     match name {
-                        Some(name) => proofs.extend(self.ufs_sync.prove_name(&dir, &name).await?),
+                        Some(name) => {
+                            let proof = self.ufs_sync.prove_name(&dir, &name).await;
+                            proofs.extend(proof.map_err(unguarded)?);
+                        }
                         None => {
-                            let loaded = self.ufs_sync.prove_dir(&dir, depth).await?;
+                            let loaded = self.ufs_sync.prove_dir(&dir, depth).await;
+                            let loaded = loaded.map_err(unguarded)?;
                             saw_unusable |= loaded.summary.unusable > 0;
                             proofs.extend(loaded.proof);
                         }

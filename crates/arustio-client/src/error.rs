@@ -9,7 +9,7 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use arustio_types::meta::Refusal;
+use arustio_types::meta::{Guard, Refusal};
 use arustio_types::{Classify, ErrorKind, FsPath, InvalidPath};
 
 /// Results of this crate.
@@ -101,6 +101,24 @@ impl FsError {
         self
     }
 
+    /// Converts the error of a sync step that ran by path, without `guards`, during a guarded
+    /// request.
+    ///
+    /// If the step found its directory missing or replaced, the guards may not have held at that
+    /// moment, so the error becomes `Moved`. Errors from the store are returned unchanged.
+    #[must_use]
+    pub(crate) fn unguarded(self, guards: &[Guard]) -> Self {
+        let is_about_path = matches!(
+            self.kind(),
+            ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::Conflict | ErrorKind::Stale
+        );
+        if guards.is_empty() || !is_about_path || self.0.source.is_some() {
+            return self;
+        }
+        let message = format!("a directory changed during the request; look it up again ({self})");
+        Self::new(ErrorKind::Moved, message)
+    }
+
     /// What the caller should do.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
@@ -185,7 +203,7 @@ impl From<FsError> for std::io::Error {
             ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => Io::PermissionDenied,
             ErrorKind::NoSpace => Io::StorageFull,
             ErrorKind::Timeout => Io::TimedOut,
-            ErrorKind::Stale => Io::StaleNetworkFileHandle,
+            ErrorKind::Stale | ErrorKind::Moved => Io::StaleNetworkFileHandle,
             ErrorKind::Corrupt => Io::InvalidData,
             ErrorKind::Conflict
             | ErrorKind::Unavailable

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::setting::PathConf;
-use arustio_types::{ErrorKind, FsPath};
+use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::{ErrorKind, FsPath, InodeId};
 use async_trait::async_trait;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -104,13 +104,23 @@ impl FileSystem for ArustioFileSystem {
     }
 
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {
-        let knowledge = if options.stale_ok {
+        let knowledge = if options.refresh {
+            Knowledge::Now
+        } else if options.stale_ok {
             Knowledge::Stale
         } else {
             Knowledge::Fresh
         };
-        let status = self.namespace.stat(path, knowledge).await;
+        let status = self
+            .namespace
+            .stat_guarded(path, knowledge, &options.guards)
+            .await;
         status.map_err(|error| error.at(path).during("stat"))
+    }
+
+    async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
+        let status = self.namespace.locate(directory).await;
+        status.map_err(|error| error.during("locate a directory"))
     }
 
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>> {
@@ -146,9 +156,14 @@ impl FileSystem for ArustioFileSystem {
         removed.map_err(|error| error.at(path).during("remove"))
     }
 
-    async fn set_attributes(&self, path: &FsPath, change: AttributeChange) -> Result<()> {
+    async fn update_attributes(
+        &self,
+        path: &FsPath,
+        change: AttributeChange,
+        guards: Vec<Guard>,
+    ) -> Result<FileStatus> {
         self.write.tasks.check_open()?;
-        let changed = self.namespace.set_attributes(path, change).await;
+        let changed = self.namespace.set_attributes(path, change, guards).await;
         changed.map_err(|error| error.at(path).during("change"))
     }
 

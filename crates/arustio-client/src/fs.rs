@@ -14,11 +14,11 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::setting::PathConf;
-use arustio_types::{ContentId, FsPath, ObjectVersion};
+use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::{ContentId, FsPath, InodeId, ObjectVersion};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -47,6 +47,11 @@ use crate::error::Result;
 /// *Errors.* [`FsError::kind`](crate::FsError::kind) says what to do.
 /// [`ErrorKind::Unknown`](arustio_types::ErrorKind::Unknown) means that the outcome
 /// could not be established: look at the path before repeating.
+///
+/// *Guards.* A request with [`Guard`]s returns only results, including errors, that were reached
+/// while all of them held. Otherwise it fails with
+/// [`ErrorKind::Moved`](arustio_types::ErrorKind::Moved) and changes nothing. The guards may hold
+/// again by then, so the caller resolves its paths again and retries even if they are unchanged.
 ///
 /// *Retries* of lost replies are inside, under the same request id: callers do not loop.
 ///
@@ -82,6 +87,12 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// What stands under a name.
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus>;
 
+    /// Returns the current status and path of a directory, as [`stat`](Self::stat) would.
+    ///
+    /// Fails with `NotFound` if the directory was deleted, including as part of a tree or by an
+    /// unmount, or if the inode is not a directory.
+    async fn locate(&self, directory: InodeId) -> Result<FileStatus>;
+
     /// The entries of a directory in name order, or of everything below it, parents
     /// first; of a file, itself. An error ends the stream.
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>>;
@@ -101,7 +112,20 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary>;
 
     /// Changes mode, owner, group or modification time.
-    async fn set_attributes(&self, path: &FsPath, change: AttributeChange) -> Result<()>;
+    async fn set_attributes(&self, path: &FsPath, change: AttributeChange) -> Result<()> {
+        self.update_attributes(path, change, Vec::new())
+            .await
+            .map(drop)
+    }
+
+    /// Changes mode, owner, group or modification time, and returns the resulting status. Fails with
+    /// `Moved` unless all `guards` hold.
+    async fn update_attributes(
+        &self,
+        path: &FsPath,
+        change: AttributeChange,
+        guards: Vec<Guard>,
+    ) -> Result<FileStatus>;
 
     /// Mounts an under file system after having tried it.
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome>;

@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use arustio_types::meta::command::{AttributeChange, PendingOn, Proof};
 use arustio_types::meta::setting::PathConf;
-use arustio_types::meta::{Answer, Command, Consistency, FileStatus, Outcome, Query};
-use arustio_types::{ErrorKind, FsPath, SessionId};
+use arustio_types::meta::{Answer, Command, Consistency, FileStatus, Guard, Outcome, Query};
+use arustio_types::{ErrorKind, FsPath, InodeId, SessionId};
 use futures::TryStreamExt as _;
 
 use crate::cache::BlockCache;
@@ -80,8 +80,22 @@ pub(crate) struct NamespaceOps {
 impl NamespaceOps {
     /// What stands under a name.
     pub(crate) async fn stat(&self, path: &FsPath, knowledge: Knowledge) -> Result<FileStatus> {
+        self.stat_guarded(path, knowledge, &[]).await
+    }
+
+    /// Returns the status of a path. Fails with `Moved` unless all `guards` hold.
+    pub(crate) async fn stat_guarded(
+        &self,
+        path: &FsPath,
+        knowledge: Knowledge,
+        guards: &[Guard],
+    ) -> Result<FileStatus> {
+        let unguarded = |error: FsError| error.unguarded(guards);
         if knowledge == Knowledge::Stale {
-            let query = Query::Stat { path: path.clone() };
+            let query = Query::Stat {
+                path: path.clone(),
+                guards: guards.to_vec(),
+            };
             return match self.metadata.ask(query, Consistency::Stale).await? {
                 Answer::Status(status) => Ok(status),
                 Answer::Absent(_) => Err(not_found(path)),
@@ -95,8 +109,8 @@ impl NamespaceOps {
         let mut in_the_way = false;
         for _ in 0..MOST_LOOKS * (path.depth() + 1) {
             let noted = self.ufs_sync.freshness.noted();
-            let answer = match self.metadata.ask_stat(path).await {
-                Err(error) if !in_the_way && self.gave_way(path, &error, force).await? => {
+            let answer = match self.metadata.ask_stat_guarded(path, guards).await {
+                Err(error) if !in_the_way && self.gave_way(path, &error, force, guards).await? => {
                     in_the_way = true;
                     continue;
                 }
@@ -104,26 +118,37 @@ impl NamespaceOps {
             };
             match answer {
                 Answer::Status(status) => {
-                    if refreshed
-                        || self.ufs_sync.refresh(&status, force).await? == SyncOutcome::Nothing
-                    {
+                    if refreshed {
+                        return Ok(status);
+                    }
+                    let outcome = self.ufs_sync.refresh(&status, force).await;
+                    if outcome.map_err(unguarded)? == SyncOutcome::Nothing {
                         return Ok(status);
                     }
                     refreshed = true;
                 }
                 Answer::Absent(absent) => {
                     let missing = absent.dir.join(&absent.name)?;
-                    match self
+                    let outcome = self
                         .ufs_sync
                         .discover(&absent, noted, force && !refreshed)
-                        .await?
-                    {
+                        .await;
+                    match outcome.map_err(unguarded)? {
                         SyncOutcome::Something => {}
                         SyncOutcome::ByOthers if found_by_others.as_ref() != Some(&missing) => {
                             found_by_others = Some(missing);
                             continue;
                         }
                         SyncOutcome::Nothing | SyncOutcome::ByOthers => {
+                            // If the store was checked, it was checked by path. The directory may
+                            // have moved away before that, together with the missing object.
+                            if !guards.is_empty()
+                                && self.ufs_sync.freshness.noted() != noted
+                                && let Answer::Status(status) =
+                                    self.metadata.ask_stat_guarded(path, guards).await?
+                            {
+                                return Ok(status);
+                            }
                             return Err(not_found(path));
                         }
                     }
@@ -136,9 +161,30 @@ impl NamespaceOps {
         Err(not_found(path))
     }
 
+    /// Returns the current status and path of a directory, revalidated as `sync.interval` requires.
+    pub(crate) async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
+        let status = self.metadata.locate(directory).await?;
+        let guard = [Guard {
+            path: status.path.clone(),
+            id: status.id,
+        }];
+        let outcome = self.ufs_sync.refresh(&status, false).await;
+        match outcome.map_err(|error| error.unguarded(&guard)) {
+            Ok(SyncOutcome::Nothing) => Ok(status),
+            Err(error) if error.kind() != ErrorKind::Moved => Err(error),
+            Ok(_) | Err(_) => self.metadata.locate(directory).await,
+        }
+    }
+
     /// After a refusal for what stands in the way of a name: whether the store has something else
     /// there by now. Unless that is forced, it is looked at as the path's sync interval says.
-    async fn gave_way(&self, path: &FsPath, error: &FsError, force: bool) -> Result<bool> {
+    async fn gave_way(
+        &self,
+        path: &FsPath,
+        error: &FsError,
+        force: bool,
+        guards: &[Guard],
+    ) -> Result<bool> {
         if !matches!(
             error.kind(),
             ErrorKind::AlreadyExists | ErrorKind::IsADirectory | ErrorKind::NotADirectory
@@ -148,7 +194,12 @@ impl NamespaceOps {
         let above = path.ancestors().into_iter().rev();
         for path in [path.clone()].into_iter().chain(above) {
             if let Ok(Answer::Status(status)) = self.metadata.ask_stat(&path).await {
-                return Ok(self.ufs_sync.refresh(&status, force).await? != SyncOutcome::Nothing);
+                let outcome = match force {
+                    true => self.ufs_sync.check_version(&status).await,
+                    false => self.ufs_sync.refresh(&status, false).await,
+                };
+                let outcome = outcome.map_err(|error| error.unguarded(guards))?;
+                return Ok(outcome != SyncOutcome::Nothing);
             }
         }
         Ok(false)
@@ -167,7 +218,13 @@ impl NamespaceOps {
                 .execute_unless(&is_final, Depth::Entries, &make)
         };
         let executed = match execute().await {
-            Err(error) if self.gave_way(path, &error, true).await? => execute().await?,
+            Err(error)
+                if self
+                    .gave_way(path, &error, true, make(Vec::new()).guards())
+                    .await? =>
+            {
+                execute().await?
+            }
             executed => executed?,
         };
         Ok((executed.outcome, executed.session))
@@ -188,6 +245,7 @@ impl NamespaceOps {
             exist_ok: options.exist_ok,
             write_id,
             attributes: options.attributes.clone(),
+            guards: options.guards.clone(),
             proofs,
         };
         match self.execute_at(path, |_| false, make).await? {
@@ -210,18 +268,20 @@ impl NamespaceOps {
         to: &FsPath,
         options: RenameOptions,
     ) -> Result<RenameSummary> {
-        let there = matches!(self.known_now(from).await?, Presence::Here(_));
+        let guards = &options.guards;
+        let there = matches!(self.known_now(from, guards, true).await?, Presence::Here(_));
         let mut replaced = None;
         if options.replace
-            && let Ok(Answer::Status(status)) = self.metadata.ask_stat(to).await
+            && let Ok(Answer::Status(status)) = self.metadata.ask_stat_guarded(to, guards).await
         {
             // What is replaced is the version that is there now, as when it is written anew.
-            self.ufs_sync.refresh(&status, true).await?;
+            let checked = self.ufs_sync.check_version(&status).await;
+            checked.map_err(|error| error.unguarded(guards))?;
             replaced = Some(status).filter(|_| from != to);
         }
         let mut moved = self.move_once(from, to, &options).await;
         if let Err(error) = &moved
-            && self.gave_way(to, error, true).await?
+            && self.gave_way(to, error, true, guards).await?
         {
             moved = self.move_once(from, to, &options).await;
         }
@@ -235,6 +295,7 @@ impl NamespaceOps {
             let quietly = MkdirOptions {
                 parents: true,
                 exist_ok: true,
+                guards: guards.clone(),
                 ..MkdirOptions::default()
             };
             self.mkdir(&parent, quietly).await?;
@@ -252,7 +313,10 @@ impl NamespaceOps {
         options: &RenameOptions,
     ) -> Result<RenameSummary> {
         let write_id = self.entropy.write_id();
+        let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
         let make = |proofs| Command::Rename {
+            guards: options.guards.clone(),
+            keep_parent,
             from: from.clone(),
             to: to.clone(),
             replace: options.replace,
@@ -292,8 +356,11 @@ impl NamespaceOps {
             Depth::Any
         };
         let mut file = None;
+        let guards = &options.guards;
         if !options.arustio_only {
-            match self.known_now(path).await? {
+            // With `keep_parent`, the command must remove the directory even if the store no longer
+            // has it. A sync would drop it without writing the parent's marker.
+            match self.known_now(path, guards, !options.keep_parent).await? {
                 Presence::WasDirectory => {
                     return Ok(DeleteSummary {
                         names: 1,
@@ -304,14 +371,20 @@ impl NamespaceOps {
                 Presence::Missing => {}
             }
         }
+        let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
         let make = |proofs| Command::Delete {
+            guards: guards.clone(),
+            keep_parent,
             path: path.clone(),
             recursive: options.recursive,
             arustio_only: options.arustio_only,
             proofs,
         };
         let removed = match self.commands.execute(depth, &make).await {
-            Err(error) if error.kind() == ErrorKind::NotEmpty && self.looked_into(path).await? => {
+            Err(error)
+                if error.kind() == ErrorKind::NotEmpty
+                    && self.looked_into(path, guards).await? =>
+            {
                 self.commands.execute(depth, make).await
             }
             removed => removed,
@@ -332,7 +405,7 @@ impl NamespaceOps {
         let settled = self.effects.settle(effects, removed.session).await;
         if settled.is_err() {
             // What the store has kept is there, and gets its name back at once.
-            let _ = self.known_now(path).await;
+            let _ = self.known_now(path, &[], true).await;
         }
         settled.and(named)?;
         file.iter().for_each(|file| self.cache.retire(file));
@@ -352,13 +425,14 @@ impl NamespaceOps {
 
     /// Looks whether a directory still has what the namespace knows of it; `false` where no store
     /// could say.
-    async fn looked_into(&self, path: &FsPath) -> Result<bool> {
+    async fn looked_into(&self, path: &FsPath, guards: &[Guard]) -> Result<bool> {
         match self.ufs_sync.look_dir(path).await {
             Ok(_) => self
                 .ufs_sync
                 .prove_dir(path, Depth::Any)
                 .await
-                .map(|_| true),
+                .map(|_| true)
+                .map_err(|error| error.unguarded(guards)),
             Err(_) => Ok(false),
         }
     }
@@ -368,25 +442,41 @@ impl NamespaceOps {
     /// last look would stay, and come back under the old name.
     ///
     /// What is missing the command refuses, unless something is owed there.
-    async fn known_now(&self, path: &FsPath) -> Result<Presence> {
-        let mut was_directory = false;
-        match self.metadata.ask_stat(path).await {
+    ///
+    /// A known directory is checked against the store only if `check_directory` is set.
+    async fn known_now(
+        &self,
+        path: &FsPath,
+        guards: &[Guard],
+        check_directory: bool,
+    ) -> Result<Presence> {
+        let mut directory = None;
+        match self.metadata.ask_stat_guarded(path, guards).await {
+            Ok(Answer::Status(status)) if status.is_dir() && !check_directory => {
+                return Ok(Presence::Here(Box::new(status)));
+            }
             Ok(Answer::Status(status)) => {
-                if self.ufs_sync.refresh(&status, true).await? == SyncOutcome::Nothing {
+                let outcome = self.ufs_sync.check_version(&status).await;
+                if outcome.map_err(|error| error.unguarded(guards))? == SyncOutcome::Nothing {
                     return Ok(Presence::Here(Box::new(status)));
                 }
-                was_directory = status.is_dir();
+                directory = status.is_dir().then_some(status.inode);
             }
             // Asking once more would double the wait for a server that is away.
             Err(error) if error.kind() != ErrorKind::NotADirectory => return Err(error),
             Ok(_) | Err(_) => {}
         }
-        match self.stat(path, Knowledge::Now).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(match was_directory {
-                true => Presence::WasDirectory,
-                false => Presence::Missing,
-            }),
-            looked => looked.map(|status| Presence::Here(Box::new(status))),
+        match self.stat_guarded(path, Knowledge::Now, guards).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            looked => return looked.map(|status| Presence::Here(Box::new(status))),
+        }
+        let Some(directory) = directory else {
+            return Ok(Presence::Missing);
+        };
+        // A directory that another client renamed still exists, so deleting it has not succeeded.
+        match self.metadata.locate(directory).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Presence::WasDirectory),
+            located => located.map(|_| Presence::Missing),
         }
     }
 
@@ -394,17 +484,19 @@ impl NamespaceOps {
         self: &Arc<Self>,
         path: &FsPath,
         change: AttributeChange,
-    ) -> Result<()> {
+        guards: Vec<Guard>,
+    ) -> Result<FileStatus> {
         // Names of the under file system may not have been looked at yet.
-        self.stat(path, Knowledge::Fresh).await?;
+        self.stat_guarded(path, Knowledge::Fresh, &guards).await?;
         let make = |_| Command::SetAttributes {
             path: path.clone(),
             change: change.clone(),
+            guards: guards.clone(),
         };
-        self.commands
-            .execute(Depth::Entries, make)
-            .await
-            .map(|_| ())
+        match self.commands.execute(Depth::Entries, make).await?.outcome {
+            Outcome::AttributesSet(status) => Ok(status),
+            other => Err(unexpected("changing attributes", &other)),
+        }
     }
 
     /// What was made with attributes has them by now, unless a member of the group is of a release
@@ -423,14 +515,18 @@ impl NamespaceOps {
         if missing == AttributeChange::default() {
             return Ok(status);
         }
-        self.set_attributes(&status.path, missing.clone()).await?;
-        Ok(FileStatus {
-            mode: missing.mode.unwrap_or(status.mode),
-            owner: missing.owner.unwrap_or(status.owner),
-            group: missing.group.unwrap_or(status.group),
-            modified: missing.modified.unwrap_or(status.modified),
-            ..status
-        })
+        let guard = Guard {
+            path: status.path.clone(),
+            id: status.id,
+        };
+        match self
+            .set_attributes(&status.path, missing, vec![guard])
+            .await
+        {
+            // Another client has moved or replaced the file, but it was created.
+            Err(error) if error.kind() == ErrorKind::Moved => Ok(status),
+            changed => changed,
+        }
     }
 
     pub(crate) async fn set_conf(

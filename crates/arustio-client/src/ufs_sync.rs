@@ -146,6 +146,17 @@ impl UfsSync {
             .await
     }
 
+    /// Checks now that the store still has the version in `status`, before it is replaced, moved or
+    /// deleted. Unlike [`refresh`](Self::refresh), this does not propose a merge only to clear
+    /// `maybe_link`.
+    pub(crate) async fn check_version(&self, status: &FileStatus) -> Result<SyncOutcome> {
+        let status = FileStatus {
+            maybe_link: false,
+            ..status.clone()
+        };
+        self.refresh(&status, true).await
+    }
+
     /// The directory that holds a name, at `parent`; `None` when it is there no more.
     async fn holder(&self, status: &FileStatus, parent: &FsPath) -> Result<Option<InodeId>> {
         if let Some(dir) = status.freshness.and_then(|known| known.dir) {

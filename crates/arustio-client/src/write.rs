@@ -16,7 +16,9 @@ pub(crate) mod writer;
 
 use std::sync::Arc;
 
-use arustio_types::meta::command::{BeginWrite, CreateMode, Owed, PendingOn, Proof, WriteGrant};
+use arustio_types::meta::command::{
+    AttributeChange, BeginWrite, CreateMode, Owed, PendingOn, Proof, WriteGrant,
+};
 use arustio_types::meta::{Answer, Command, FileStatus, Outcome};
 use arustio_types::path::check_target;
 use arustio_types::{ErrorKind, FsPath, SessionId, Timestamp, WallClock, WriteId};
@@ -55,8 +57,6 @@ pub(crate) struct PendingWrite {
     pub(crate) replaced: Option<FileStatus>,
     /// Its writer has named the content that it replaces, and so can know what is in it.
     pub(crate) is_edit: bool,
-    /// Permission bits of a new file.
-    pub(crate) mode: Option<u32>,
     /// When the content was last changed, where that is not now.
     pub(crate) modified: Option<Timestamp>,
     /// It is a symbolic link, and leads here.
@@ -181,6 +181,10 @@ impl WritePath {
         // Of a link they mean nothing.
         let options = CreateOptions {
             mode: None,
+            attributes: AttributeChange {
+                mode: None,
+                ..options.attributes
+            },
             ..options
         };
         let begun = self.begin(path, options, Some(target.to_owned())).await;
@@ -218,18 +222,23 @@ impl WritePath {
                            new to a file of its own";
             return Err(written_whole(path, instead).during("append to"));
         }
+        let guards = &options.guards;
+        let unguarded = |error: FsError| error.unguarded(guards);
         let mut replaced = None;
         if options.overwrite
-            && let Ok(Answer::Status(status)) = self.metadata.ask_stat(path).await
+            && let Ok(Answer::Status(status)) = self.metadata.ask_stat_guarded(path, guards).await
             && !status.is_dir()
         {
             // What is replaced is the version that is there now, not one of a minute ago.
-            self.ufs_sync.refresh(&status, true).await?;
+            self.ufs_sync
+                .check_version(&status)
+                .await
+                .map_err(unguarded)?;
             replaced = Some(status);
         }
         if let Some(wanted) = options.replaces {
             // The look may have found another version.
-            let there = self.metadata.ask_stat(path).await?;
+            let there = self.metadata.ask_stat_guarded(path, guards).await?;
             replaced = match there {
                 Answer::Status(status) if status.content_id() == Some(wanted) => Some(status),
                 _ => return Err(replaced_by_others(path)),
@@ -248,11 +257,18 @@ impl WritePath {
             write_type: options.write_type,
             block_size: options.block_size,
             proofs: Vec::new(),
+            guards: guards.clone(),
+            id: options.id,
+            replaces: options.replaces,
+            attributes: AttributeChange {
+                mode: options.mode.or(options.attributes.mode),
+                ..options.attributes.clone()
+            },
         };
         let begun = Instant::now();
         // Whoever replaces wants the version that is there now, and so it is looked for.
         let free = match begin.mode {
-            CreateMode::Exclusive => self.ufs_sync.prove_free(path).await?,
+            CreateMode::Exclusive => self.ufs_sync.prove_free(path).await.map_err(unguarded)?,
             CreateMode::Overwrite => Vec::new(),
         };
         let make = |mut proofs: Vec<Proof>| {
@@ -297,8 +313,7 @@ impl WritePath {
             length: options.length,
             replaced,
             is_edit: options.replaces.is_some(),
-            mode: options.mode,
-            modified: options.modified,
+            modified: options.modified.or(options.attributes.modified),
             target,
             _running: running,
         };

@@ -21,11 +21,11 @@ use arustio_client::{
     PendingReport, ReadStats, RenameOptions, RenameSummary, Result, StatOptions, SyncFinding,
     SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
 };
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::status::{Content, FileKind, Persistence};
+use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{BlockSize, ContentId, InodeId, LogIndex, ObjectVersion, Timestamp};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -65,6 +65,9 @@ fn status(path: &str, kind: FileKind) -> FileStatus {
         changed_at: LogIndex::new(1),
         checked_at: None,
         freshness: None,
+        id: InodeId::new(1).into(),
+        changed: Timestamp::from_millis(0),
+        maybe_link: false,
     }
 }
 
@@ -135,8 +138,16 @@ impl FileSystem for Endless {
     async fn delete(&self, _: &FsPath, _: DeleteOptions) -> Result<DeleteSummary> {
         Ok(DeleteSummary::default())
     }
-    async fn set_attributes(&self, _: &FsPath, _: AttributeChange) -> Result<()> {
-        Ok(())
+    async fn update_attributes(
+        &self,
+        path: &FsPath,
+        _: AttributeChange,
+        _: Vec<Guard>,
+    ) -> Result<FileStatus> {
+        Ok(status(path.as_str(), FileKind::File))
+    }
+    async fn locate(&self, _: InodeId) -> Result<FileStatus> {
+        never()
     }
     async fn mount(&self, _: MountRequest) -> Result<MountOutcome> {
         never()

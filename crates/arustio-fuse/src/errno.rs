@@ -18,7 +18,7 @@ pub(crate) fn of_kind(kind: ErrorKind) -> Errno {
         ErrorKind::Unsupported => Errno::OPNOTSUPP,
         ErrorKind::ReadOnly => Errno::ROFS,
         ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => Errno::ACCESS,
-        ErrorKind::Conflict | ErrorKind::Stale => Errno::STALE,
+        ErrorKind::Conflict | ErrorKind::Stale | ErrorKind::Moved => Errno::STALE,
         ErrorKind::NoSpace => Errno::NOSPC,
         ErrorKind::Unavailable
         | ErrorKind::Timeout
@@ -37,6 +37,7 @@ pub(crate) fn of(error: &FsError) -> Errno {
         | ErrorKind::NotADirectory
         | ErrorKind::IsADirectory
         | ErrorKind::NotEmpty
+        | ErrorKind::Moved
         | ErrorKind::Stale => tracing::debug!(%error, "refused"),
         ErrorKind::InvalidPath
         | ErrorKind::InvalidArgument

@@ -47,6 +47,7 @@ fn mkdir(text: &str) -> Command {
         write_id: WriteId::new(1),
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
+        guards: Vec::new(),
     }
 }
 
@@ -122,6 +123,8 @@ impl World {
             replace: false,
             write_id: WriteId::new(1),
             proofs: Vec::new(),
+            guards: Vec::new(),
+            keep_parent: None,
         };
         vec![self.encode(&rename)]
     }
@@ -178,6 +181,7 @@ fn questions(c: &mut Criterion, name: &str, world: &World) {
     let ask = |query: Query| world.namespace.query(query).expect("it answers");
     let stat = Query::Stat {
         path: path("/full/entry-004711"),
+        guards: Vec::new(),
     };
     group.bench_function("stat", |b| b.iter(|| ask(black_box(stat.clone()))));
     for limit in PAGES {
@@ -185,6 +189,7 @@ fn questions(c: &mut Criterion, name: &str, world: &World) {
             path: path("/full"),
             after: Some("entry-004711".to_owned()),
             limit,
+            guards: Vec::new(),
         };
         group.throughput(Throughput::Elements(limit as u64));
         group.bench_function(format!("list page of {limit}"), |b| {

@@ -27,6 +27,7 @@ mod dentry;
 mod detached;
 mod directory;
 mod effect;
+mod guard;
 mod inode;
 mod intent;
 pub mod limits;
@@ -35,6 +36,7 @@ mod merge;
 mod mount_table;
 mod nodes;
 mod owed;
+mod parents;
 pub mod permission;
 mod proof;
 mod query;
@@ -124,6 +126,7 @@ impl Namespace {
     }
 
     fn load(engine: Arc<dyn KvEngine>) -> Read<Self> {
+        parents::backfill(&*engine)?;
         let txn = Txn::new(&*engine);
         let missing = || StateMachineError::Corrupt {
             what: "the identity of the cluster",
@@ -259,6 +262,7 @@ fn found(engine: &dyn KvEngine, identity: IdentityRecord) -> Read<()> {
     let mut txn = Txn::new(engine);
     txn.put(Family::Meta, key::IDENTITY.to_vec(), &identity);
     txn.put_inode(InodeId::ROOT, &InodeRecord::Dir(root));
+    parents::set_complete(&mut txn);
     let (mut batch, hash) = StateHash::default().after(txn.into_changes()?);
     hash.store(&mut batch);
     engine.write(batch, Durability::Buffered)?;

@@ -91,7 +91,13 @@ impl Target {
 
 fn stat(namespace: &Namespace, path: &str) -> arustio_types::meta::FileStatus {
     let path = FsPath::new(path).unwrap();
-    match namespace.query(Query::Stat { path }).unwrap() {
+    match namespace
+        .query(Query::Stat {
+            path,
+            guards: Vec::new(),
+        })
+        .unwrap()
+    {
         Answer::Status(status) => status,
         other => panic!("{other:?}"),
     }
@@ -159,6 +165,7 @@ fn mkdir(path: &str) -> Command {
         write_id: WriteId::new(1),
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
+        guards: Vec::new(),
     }
 }
 

@@ -117,6 +117,7 @@ fn mkdir(text: &str) -> Command {
         write_id: WriteId::new(1),
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
+        guards: Vec::new(),
     }
 }
 
@@ -148,7 +149,13 @@ async fn names_are_made_and_found_over_grpc() {
 
     let made = client.propose(&mkdir("/a/b")).await;
     assert!(matches!(made, Outcome::DirectoryMade { .. }), "{made:?}");
-    let Answer::Status(status) = client.query(&Query::Stat { path: path("/a/b") }).await else {
+    let Answer::Status(status) = client
+        .query(&Query::Stat {
+            path: path("/a/b"),
+            guards: Vec::new(),
+        })
+        .await
+    else {
         panic!("not found");
     };
     assert!(status.is_dir());
@@ -176,6 +183,7 @@ async fn a_client_of_an_earlier_release_gets_its_listing_as_it_reads_it() {
     let mut pages = Vec::new();
     for packed in [0, convert::PACKED_FORMAT] {
         let list = meta::QueryList {
+            guards: Vec::new(),
             path: "/a".to_owned(),
             after: None,
             limit: 10,
@@ -210,7 +218,10 @@ async fn names_that_are_asked_about_together_are_answered_in_order() {
     let server = start(small(&folder), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     client.propose(&mkdir("/a/b")).await;
-    let stat = |name: &str| Query::Stat { path: path(name) };
+    let stat = |name: &str| Query::Stat {
+        path: path(name),
+        guards: Vec::new(),
+    };
     let first = stat("/a");
     let together = |more: &[Query]| meta::QueryRequest {
         query: Some((&first).into()),
@@ -543,6 +554,7 @@ async fn a_restart_keeps_everything_and_no_file_holds_a_secret() {
     let mut client = Client::connect(&server).await;
     let kept = client
         .query(&Query::Stat {
+            guards: Vec::new(),
             path: path("/kept"),
         })
         .await;

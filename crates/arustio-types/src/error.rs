@@ -84,6 +84,8 @@ kinds! {
     Unknown = 18, exit 10, Never;
     /// A defect of ours; report it.
     Internal = 19, exit 1, Never;
+    /// A path no longer resolves to the expected id, and nothing was changed; resolve it again.
+    Moved = 20, exit 6, Never;
 }
 
 /// Whether repeating the same call can succeed.

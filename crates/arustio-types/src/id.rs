@@ -46,6 +46,13 @@ number_id!(
     InodeId
 );
 number_id!(
+    /// Identifies a directory, or a file together with every version that only appends to it.
+    ///
+    /// Two statuses with the same id have the same bytes up to the smaller size. The id survives
+    /// a rename, a change of attributes and a restart. A directory's id is its inode number.
+    FileId
+);
+number_id!(
     /// One mounting of a UFS; mounting again at the same path is a new id (N8).
     MountId
 );
@@ -77,6 +84,22 @@ number_id!(
 impl InodeId {
     /// The inode of `/`.
     pub const ROOT: InodeId = InodeId(1);
+}
+
+impl FileId {
+    /// The ids that a writer may mint. The inode counter never reaches this range.
+    pub const MINTED: std::ops::Range<u64> = 1 << 62..1 << 63;
+
+    /// Returns `true` if the id is in [`Self::MINTED`].
+    pub fn is_minted(self) -> bool {
+        Self::MINTED.contains(&self.0)
+    }
+}
+
+impl From<InodeId> for FileId {
+    fn from(inode: InodeId) -> Self {
+        Self(inode.0)
+    }
 }
 
 macro_rules! bits_id {

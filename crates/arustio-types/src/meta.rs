@@ -9,6 +9,7 @@ pub mod command;
 pub mod credential;
 pub mod effect;
 pub mod entries;
+pub mod guard;
 pub mod intent;
 pub mod merge;
 pub mod mount;
@@ -18,5 +19,6 @@ pub mod status;
 pub mod sync;
 
 pub use command::{Command, Outcome, Refusal, RequestContext};
+pub use guard::Guard;
 pub use query::{Answer, Consistency, Query};
 pub use status::{FileKind, FileStatus, Freshness};

@@ -4,8 +4,9 @@ use arustio_types::meta::Command;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, MAX_PROOFS,
 };
+use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::merge::MAX_MERGE;
-use arustio_types::{EffectId, InodeId, IntentId};
+use arustio_types::{ContentId, EffectId, FileId, InodeId, IntentId, WriteId};
 
 use super::field::{
     MAX_TEXT, bits, bounded, content_id, list, message, messages, millis, of_code, optional,
@@ -61,7 +62,9 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             write_id,
             attributes,
             proofs,
+            guards,
         } => Kind::Mkdir(wire::Mkdir {
+            guards: messages(guards),
             path: path.as_str().to_owned(),
             parents: *parents,
             exist_ok: *exist_ok,
@@ -87,7 +90,11 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             recursive,
             arustio_only,
             proofs,
+            guards,
+            keep_parent,
         } => Kind::Delete(wire::Delete {
+            guards: messages(guards),
+            keep_parent: keep_parent.and_then(|id| bits(id.get())),
             path: path.as_str().to_owned(),
             recursive: *recursive,
             arustio_only: *arustio_only,
@@ -99,14 +106,23 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             replace,
             write_id,
             proofs,
+            guards,
+            keep_parent,
         } => Kind::Rename(wire::Rename {
+            guards: messages(guards),
+            keep_parent: keep_parent.and_then(|id| bits(id.get())),
             from: from.as_str().to_owned(),
             to: to.as_str().to_owned(),
             replace: *replace,
             write_id: bits(write_id.get()),
             proofs: messages(proofs),
         }),
-        Command::SetAttributes { path, change } => Kind::SetAttributes(wire::SetAttributes {
+        Command::SetAttributes {
+            path,
+            change,
+            guards,
+        } => Kind::SetAttributes(wire::SetAttributes {
+            guards: messages(guards),
             path: path.as_str().to_owned(),
             mode: change.mode,
             owner: change.owner.clone(),
@@ -187,6 +203,7 @@ impl TryFrom<wire::Command> for Command {
                 write_id: write_id(mkdir.write_id, "mkdir.write_id")?,
                 attributes: read_attribute_change(mkdir.attributes)?,
                 proofs: list(mkdir.proofs, MAX_PROOFS, "mkdir.proofs")?,
+                guards: list(mkdir.guards, MAX_GUARDS, "mkdir.guards")?,
             },
             Kind::BeginWrite(begin) => Self::BeginWrite(begin.try_into()?),
             Kind::RecordUpload(record) => Self::RecordUpload {
@@ -206,6 +223,8 @@ impl TryFrom<wire::Command> for Command {
                 recursive: delete.recursive,
                 arustio_only: delete.arustio_only,
                 proofs: list(delete.proofs, MAX_PROOFS, "delete.proofs")?,
+                guards: list(delete.guards, MAX_GUARDS, "delete.guards")?,
+                keep_parent: delete.keep_parent.map(|id| WriteId::new(id.into())),
             },
             Kind::Rename(rename) => Self::Rename {
                 from: path(&rename.from, "rename.from")?,
@@ -213,6 +232,8 @@ impl TryFrom<wire::Command> for Command {
                 replace: rename.replace,
                 write_id: write_id(rename.write_id, "rename.write_id")?,
                 proofs: list(rename.proofs, MAX_PROOFS, "rename.proofs")?,
+                guards: list(rename.guards, MAX_GUARDS, "rename.guards")?,
+                keep_parent: rename.keep_parent.map(|id| WriteId::new(id.into())),
             },
             Kind::SetAttributes(set) => set_attributes(set)?,
             Kind::SetConf(conf) => Self::SetConf {
@@ -264,7 +285,7 @@ impl TryFrom<wire::Command> for Command {
 }
 
 /// Nothing where nothing changes, as it was before there were any.
-fn attribute_change(change: &AttributeChange) -> Option<wire::AttributeChange> {
+pub(super) fn attribute_change(change: &AttributeChange) -> Option<wire::AttributeChange> {
     (*change != AttributeChange::default()).then(|| wire::AttributeChange {
         mode: change.mode,
         owner: change.owner.clone(),
@@ -273,7 +294,7 @@ fn attribute_change(change: &AttributeChange) -> Option<wire::AttributeChange> {
     })
 }
 
-fn read_attribute_change(
+pub(super) fn read_attribute_change(
     change: Option<wire::AttributeChange>,
 ) -> Result<AttributeChange, ConvertError> {
     let change = change.unwrap_or_default();
@@ -288,6 +309,7 @@ fn read_attribute_change(
 fn set_attributes(set: wire::SetAttributes) -> Result<Command, ConvertError> {
     Ok(Command::SetAttributes {
         path: path(&set.path, "set_attributes.path")?,
+        guards: list(set.guards, MAX_GUARDS, "set_attributes.guards")?,
         change: AttributeChange {
             mode: set.mode,
             owner: optional_text(set.owner, "set_attributes.owner")?,
@@ -308,6 +330,10 @@ impl From<&BeginWrite> for wire::BeginWrite {
             write_type: begin.write_type.map_or(0, write_type_code),
             block_size_log2: begin.block_size.map(|size| u32::from(size.log2())),
             proofs: messages(&begin.proofs),
+            guards: messages(&begin.guards),
+            id: begin.id.map(FileId::get),
+            replaces: begin.replaces.and_then(|content| bits(content.get())),
+            attributes: attribute_change(&begin.attributes),
         }
     }
 }
@@ -325,6 +351,10 @@ impl TryFrom<wire::BeginWrite> for BeginWrite {
             write_type: optional_write_type(begin.write_type, "begin_write.write_type")?,
             block_size: optional_block_size(begin.block_size_log2, "begin_write.block_size")?,
             proofs: list(begin.proofs, MAX_PROOFS, "begin_write.proofs")?,
+            guards: list(begin.guards, MAX_GUARDS, "begin_write.guards")?,
+            id: begin.id.map(FileId::new),
+            replaces: begin.replaces.map(|content| ContentId::new(content.into())),
+            attributes: read_attribute_change(begin.attributes)?,
         })
     }
 }

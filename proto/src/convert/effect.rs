@@ -3,9 +3,10 @@
 use arustio_types::meta::command::{Owed, Proof};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
-use arustio_types::{EffectId, InodeId, IntentId, LogIndex, MountId, SessionId};
+use arustio_types::{EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId};
 
 use super::ConvertError;
+use super::command::{attribute_change, read_attribute_change};
 use super::field::{
     bits, content_id, key, optional, optional_text, path, required, small, texts, version, write_id,
 };
@@ -71,6 +72,8 @@ impl From<&Intent> for wire::Intent {
             unanswered_until: intent.unanswered_until,
             published: intent.published,
             begun_at: intent.begun_at.get(),
+            file_id: intent.file_id.map(FileId::get),
+            attributes: attribute_change(&intent.attributes),
             begun_time: intent.begun_time,
         }
     }
@@ -93,6 +96,8 @@ impl TryFrom<wire::Intent> for Intent {
             unanswered_until: intent.unanswered_until,
             published: intent.published,
             begun_at: LogIndex::new(intent.begun_at),
+            file_id: intent.file_id.map(FileId::new),
+            attributes: read_attribute_change(intent.attributes)?,
             begun_time: intent.begun_time,
         })
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use arustio_types::block::BlockSize;
 use arustio_types::cluster::{DataEndpoints, NodeChange};
 use arustio_types::content::{ObjectVersion, UfsKey, WriteId};
+use arustio_types::meta::Guard;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, Owed, PendingOn, Principal, Proof,
     Refusal, WriteGrant,
@@ -23,8 +24,8 @@ use arustio_types::meta::query::Page;
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::status::{Content, Derivation, FileKind, FileStatus, Persistence};
 use arustio_types::{
-    ClusterId, ContentId, EffectId, FsPath, Incarnation, InodeId, IntentId, LogIndex, MountId,
-    NodeId, RequestId, SessionId, Source, Timestamp,
+    ClusterId, ContentId, EffectId, FileId, FsPath, Incarnation, InodeId, IntentId, LogIndex,
+    MountId, NodeId, RequestId, SessionId, Source, Timestamp,
 };
 
 use super::*;
@@ -92,7 +93,7 @@ fn unhex(text: &str) -> Vec<u8> {
 
 fn samples() -> Vec<(String, Vec<u8>)> {
     let mut found = Vec::new();
-    for (name, command) in commands() {
+    for (name, command) in commands().into_iter().chain(guarded_commands()) {
         found.push((format!("command.{name}"), encode_command(&command).unwrap()));
     }
     for (name, outcome) in outcomes() {
@@ -102,6 +103,22 @@ fn samples() -> Vec<(String, Vec<u8>)> {
         let packed = wire::PackedPage::from(&page).encode_to_vec();
         found.push((format!("packed_page.{name}"), packed));
     }
+    let file = FileStatus {
+        id: FileId::new(FileId::MINTED.start),
+        changed: Timestamp::from_millis(1_800_000_000_000),
+        maybe_link: true,
+        ..status()
+    };
+    let mut page = pages().remove(0).1;
+    page.entries = Entries::of(page.entries.shared().clone(), std::slice::from_ref(&file)).unwrap();
+    found.push((
+        "packed_page.with_ids".to_owned(),
+        wire::PackedPage::from(&page).encode_to_vec(),
+    ));
+    found.push((
+        "outcome.attributes_set".to_owned(),
+        encode_outcome(&Outcome::AttributesSet(file)),
+    ));
     let entry = encode_entry(&context(), &Command::KeepSession).unwrap();
     found.push(("entry.keep_session".to_owned(), entry));
     found
@@ -181,6 +198,7 @@ fn merge() -> Merge {
                     modified: Timestamp::from_millis(-1),
                     write_id: Some(WriteId::new(6)),
                     target: None,
+                    listed: false,
                 },
             },
             MergeEntry {
@@ -195,6 +213,48 @@ fn commands() -> Vec<(&'static str, Command)> {
     let mut all = name_commands();
     all.extend(owed_commands());
     all
+}
+
+/// Returns each command that can have guards, with guards and its other optional fields set.
+fn guarded_commands() -> Vec<(&'static str, Command)> {
+    let guard = Guard {
+        path: path("/data"),
+        id: FileId::new(2),
+    };
+    let mut samples = std::collections::BTreeMap::new();
+    for (_, mut command) in name_commands() {
+        let marker = Some(WriteId::new(9));
+        let (name, guards) = match &mut command {
+            Command::Mkdir { guards, .. } => ("guarded_mkdir", guards),
+            Command::SetAttributes { guards, .. } => ("guarded_set_attributes", guards),
+            Command::Delete {
+                guards,
+                keep_parent,
+                ..
+            } => {
+                *keep_parent = marker;
+                ("guarded_delete", guards)
+            }
+            Command::Rename {
+                guards,
+                keep_parent,
+                ..
+            } => {
+                *keep_parent = marker;
+                ("guarded_rename", guards)
+            }
+            Command::BeginWrite(begin) => {
+                begin.id = Some(FileId::new(FileId::MINTED.start));
+                begin.replaces = Some(ContentId::new(8));
+                begin.attributes = described();
+                ("guarded_begin_write", &mut begin.guards)
+            }
+            _ => continue,
+        };
+        guards.push(guard.clone());
+        samples.entry(name).or_insert(command);
+    }
+    samples.into_iter().collect()
 }
 
 fn described() -> AttributeChange {
@@ -235,6 +295,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 write_id: WriteId::new(8),
                 attributes: AttributeChange::default(),
                 proofs: proofs(),
+                guards: Vec::new(),
             },
         ),
         (
@@ -248,6 +309,10 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 write_type: Some(WriteType::Through),
                 block_size: Some(BlockSize::DEFAULT),
                 proofs: proofs(),
+                guards: Vec::new(),
+                id: None,
+                replaces: None,
+                attributes: AttributeChange::default(),
             }),
         ),
         (
@@ -290,6 +355,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 write_id: WriteId::new(8),
                 attributes: described(),
                 proofs: Vec::new(),
+                guards: Vec::new(),
             },
         ),
         (
@@ -317,6 +383,8 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 recursive: true,
                 arustio_only: false,
                 proofs: proofs(),
+                guards: Vec::new(),
+                keep_parent: None,
             },
         ),
         (
@@ -327,6 +395,8 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 replace: true,
                 write_id: WriteId::new(11),
                 proofs: proofs(),
+                guards: Vec::new(),
+                keep_parent: None,
             },
         ),
         (
@@ -339,6 +409,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                     group: None,
                     modified: Some(Timestamp::from_millis(5)),
                 },
+                guards: Vec::new(),
             },
         ),
         (
@@ -527,6 +598,9 @@ fn status() -> FileStatus {
         changed_at: LogIndex::new(44),
         checked_at: Some(Timestamp::from_millis(1_700_000_000_001)),
         freshness: None,
+        id: InodeId::new(30).into(),
+        changed: Timestamp::from_millis(1_700_000_000_000),
+        maybe_link: false,
     }
 }
 
@@ -695,6 +769,8 @@ fn other_outcomes() -> Vec<(&'static str, Outcome)> {
         published: true,
         begun_at: LogIndex::new(42),
         begun_time: 80,
+        file_id: None,
+        attributes: AttributeChange::default(),
     };
     vec![
         ("intent_claimed", Outcome::IntentClaimed(intent)),

@@ -52,12 +52,14 @@ impl From<&MergeEntry> for wire::MergeEntry {
                 modified,
                 write_id,
                 target,
+                listed,
             } => Kind::File(wire::MergeFile {
                 size: *size,
                 version: Some(version.into()),
                 modified: modified.millis(),
                 write_id: write_id.and_then(|id| bits(id.get())),
                 target: target.clone(),
+                listed: *listed,
             }),
             MergeKind::Directory { marker } => Kind::Directory(wire::MergeDirectory {
                 marker: marker.as_ref().map(Into::into),
@@ -81,6 +83,7 @@ impl TryFrom<wire::MergeEntry> for MergeEntry {
                 modified: timestamp(file.modified),
                 write_id: file.write_id.map(|bits| WriteId::new(bits.into())),
                 target: target(file.target, "merge.entry.target")?,
+                listed: file.listed,
             },
             Kind::Directory(directory) => MergeKind::Directory {
                 marker: optional(directory.marker)?,

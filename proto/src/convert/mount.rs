@@ -177,6 +177,7 @@ impl From<&PathConf> for wire::PathConf {
             sync_interval: conf.sync_interval.as_ref().map(Into::into),
             block_size_log2: conf.block_size.map(|size| u32::from(size.log2())),
             names_ttl: conf.names_ttl.and_then(millis),
+            append_delay: conf.append_delay.and_then(millis),
         }
     }
 }
@@ -189,6 +190,7 @@ impl TryFrom<wire::PathConf> for PathConf {
             sync_interval: optional(conf.sync_interval)?,
             block_size: optional_block_size(conf.block_size_log2, "conf.block_size")?,
             names_ttl: conf.names_ttl.map(Into::into),
+            append_delay: conf.append_delay.map(Into::into),
         })
     }
 }

@@ -35,6 +35,7 @@ impl From<&Outcome> for wire::Outcome {
                 })
             }
             Outcome::WriteBegun(grant) => Kind::WriteBegun(grant.into()),
+            Outcome::AttributesSet(status) => Kind::AttributesSet(status.into()),
             Outcome::Committed(status) => Kind::Committed(status.into()),
             Outcome::Deleted { effects, names } => Kind::Deleted(wire::Deleted {
                 effects: messages(effects),
@@ -89,6 +90,7 @@ impl TryFrom<wire::Outcome> for Outcome {
                 effects: list(made.effects, MAX_LIST, "directory_made.effects")?,
             },
             Kind::WriteBegun(grant) => Self::WriteBegun(grant.try_into()?),
+            Kind::AttributesSet(status) => Self::AttributesSet(status.try_into()?),
             Kind::Committed(status) => Self::Committed(status.try_into()?),
             Kind::Deleted(deleted) => Self::Deleted {
                 effects: list(deleted.effects, MAX_LIST, "deleted.effects")?,

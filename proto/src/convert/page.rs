@@ -1,6 +1,6 @@
 //! Pages of directories: packed, and as whole statuses for who does not read packed ones.
 //!
-//! # Packed entries, formats 1 and 2
+//! # Packed entries, formats 1 to 3
 //!
 //! One entry after the other, in name order. Numbers are protobuf's variable-length
 //! integers, signed ones in zigzag form, texts are UTF-8 with their length in front. An
@@ -9,9 +9,10 @@
 //! what its flags announce, in the order of the flags' values. What is not announced is
 //! usual: no size, the mode 0644 or 0755, the owner, the group and the age of knowledge of
 //! the entry before (at first none), the mount and block size of the directory, a key that
-//! follows from the name.
+//! follows from the name, a file id equal to the inode number, a ctime equal to the mtime.
 //!
-//! A page with a symbolic link is of format 2, every other one of format 1.
+//! A page uses the oldest format that can hold it. Format 2 added symbolic links; format 3 added
+//! file ids, ctimes and `maybe_link`.
 //!
 //! Nothing here is trusted: a length is compared with what is there before anything is
 //! allocated for it.
@@ -22,7 +23,7 @@ use arustio_types::meta::query::Page;
 use arustio_types::meta::status::{Content, Derivation, FileKind, Persistence};
 use arustio_types::path::{MAX_TARGET, check_target};
 use arustio_types::{
-    BlockSize, ContentId, Incarnation, InodeId, LogIndex, MountId, Timestamp, UfsKey,
+    BlockSize, ContentId, FileId, Incarnation, InodeId, LogIndex, MountId, Timestamp, UfsKey,
 };
 use prost::bytes::Buf;
 use prost::encoding::{decode_varint, encode_varint};
@@ -32,7 +33,9 @@ use super::{ConvertError, refuse_above};
 use crate::meta::v1 as wire;
 
 /// The newest format of packed entries that this release writes and reads.
-pub const PACKED_FORMAT: u32 = 2;
+pub const PACKED_FORMAT: u32 = 3;
+/// The format of pages that have symbolic links and no field of format 3.
+const WITH_LINKS: u32 = 2;
 /// That of pages without symbolic links.
 const WITHOUT_LINKS: u32 = 1;
 
@@ -80,8 +83,13 @@ mod flag {
     pub(super) const CHECKED: u64 = 1 << 18;
     /// A text: where a symbolic link leads.
     pub(super) const TARGET: u64 = 1 << 19;
+    pub(super) const MAYBE_LINK: u64 = 1 << 20;
+    /// A signed number: the ctime minus the mtime, in milliseconds.
+    pub(super) const CHANGED: u64 = 1 << 21;
+    /// A number: the file id.
+    pub(super) const ID: u64 = 1 << 22;
     /// The next one that is free.
-    pub(super) const END: u64 = 1 << 20;
+    pub(super) const END: u64 = 1 << 23;
 }
 
 impl From<&Page> for wire::PackedPage {
@@ -127,10 +135,16 @@ impl TryFrom<wire::PackedPage> for Page {
 /// The oldest format of packed entries that can hold a page; who does not read it gets a
 /// [`plain_page`].
 pub fn packed_format(page: &Page) -> u32 {
-    match page.entries.iter().any(|entry| entry.target.is_some()) {
-        true => PACKED_FORMAT,
-        false => WITHOUT_LINKS,
-    }
+    let format = |entry: Entry<'_>| match (format_3_flags(&entry), entry.target) {
+        (0, None) => WITHOUT_LINKS,
+        (0, Some(_)) => WITH_LINKS,
+        _ => PACKED_FORMAT,
+    };
+    page.entries
+        .iter()
+        .map(format)
+        .max()
+        .unwrap_or(WITHOUT_LINKS)
 }
 
 /// The page for a client that does not read packed ones: a whole status for each entry.
@@ -264,6 +278,15 @@ fn pack_rare(to: &mut Vec<u8>, entry: &Entry<'_>, flags: u64) {
     if let Some(target) = entry.target {
         put_text(to, target);
     }
+    if has(flag::CHANGED) {
+        put_signed(
+            to,
+            entry.changed.millis().wrapping_sub(entry.modified.millis()),
+        );
+    }
+    if has(flag::ID) {
+        put_number(to, entry.id.get());
+    }
 }
 
 fn flags(entry: &Entry<'_>, before: &Before<'_>, shared: &Shared) -> u64 {
@@ -296,6 +319,14 @@ fn flags(entry: &Entry<'_>, before: &Before<'_>, shared: &Shared) -> u64 {
         | when(other_check, flag::OTHER_CHECK)
         | when(other_check && entry.checked_at.is_some(), flag::CHECKED)
         | when(entry.target.is_some(), flag::TARGET)
+        | format_3_flags(entry)
+}
+
+fn format_3_flags(entry: &Entry<'_>) -> u64 {
+    let when = |holds, flag| if holds { flag } else { 0 };
+    when(entry.maybe_link, flag::MAYBE_LINK)
+        | when(entry.changed != entry.modified, flag::CHANGED)
+        | when(entry.id != entry.inode.into(), flag::ID)
 }
 
 /// Nearly every number here fits into one byte or two.
@@ -354,11 +385,18 @@ fn unpack_entry<'a>(from: &mut &'a [u8], before: &Before<'a>, shared: &Shared) -
         true => FileKind::Directory,
         false => FileKind::File,
     };
+    let name = take_text(from, MAX_TEXT)?;
+    let inode = InodeId::new(before.inode.wrapping_add(take_signed(from)? as u64));
+    let changed_at = LogIndex::new(before.changed_at.wrapping_add(take_signed(from)? as u64));
+    let modified = Timestamp::from_millis(before.modified.wrapping_add(take_signed(from)?));
     let mut entry = Entry {
-        name: take_text(from, MAX_TEXT)?,
-        inode: InodeId::new(before.inode.wrapping_add(take_signed(from)? as u64)),
-        changed_at: LogIndex::new(before.changed_at.wrapping_add(take_signed(from)? as u64)),
-        modified: Timestamp::from_millis(before.modified.wrapping_add(take_signed(from)?)),
+        name,
+        inode,
+        changed_at,
+        modified,
+        id: inode.into(),
+        changed: modified,
+        maybe_link: has(flag::MAYBE_LINK),
         kind,
         size: take_if(has(flag::SIZE), 0, || take_number(from))?,
         source: take_source(from, has(flag::SOURCE))?,
@@ -417,6 +455,13 @@ fn unpack_rare<'a>(from: &mut &'a [u8], entry: &mut Entry<'a>, flags: u64) -> To
         let target = take_text(from, MAX_TARGET)?;
         check_target(target).map_err(|_| "it is a link without a target")?;
         entry.target = Some(target);
+    }
+    if has(flag::CHANGED) {
+        let millis = entry.modified.millis().wrapping_add(take_signed(from)?);
+        entry.changed = Timestamp::from_millis(millis);
+    }
+    if has(flag::ID) {
+        entry.id = FileId::new(take_number(from)?);
     }
     Ok(())
 }

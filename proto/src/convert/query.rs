@@ -1,10 +1,13 @@
 //! Questions.
 
 use arustio_types::meta::Query;
+use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::{InodeId, MountId};
 
 use super::ConvertError;
-use super::field::{limit, optional, optional_path, optional_text, path, required, wire_limit};
+use super::field::{
+    limit, list, messages, optional, optional_path, optional_text, path, required, wire_limit,
+};
 use super::page::PACKED_FORMAT;
 use crate::meta::v1 as wire;
 
@@ -12,14 +15,24 @@ impl From<&Query> for wire::Query {
     fn from(query: &Query) -> Self {
         use wire::query::Kind;
         let kind = match query {
-            Query::Stat { path } => Kind::Stat(wire::QueryStat {
+            Query::Stat { path, guards } => Kind::Stat(wire::QueryStat {
+                guards: messages(guards),
                 path: path.as_str().to_owned(),
             }),
-            Query::List { path, after, limit } => Kind::List(wire::QueryList {
+            Query::List {
+                path,
+                after,
+                limit,
+                guards,
+            } => Kind::List(wire::QueryList {
+                guards: messages(guards),
                 path: path.as_str().to_owned(),
                 after: after.clone(),
                 limit: wire_limit(*limit),
                 packed: PACKED_FORMAT,
+            }),
+            Query::Locate { directory } => Kind::Locate(wire::QueryLocate {
+                directory: directory.get(),
             }),
             Query::Mounts => Kind::Mounts(wire::QueryMounts {}),
             Query::OpenMount { mount } => {
@@ -56,11 +69,16 @@ impl TryFrom<wire::Query> for Query {
         Ok(match required(query.kind, "query")? {
             Kind::Stat(stat) => Self::Stat {
                 path: path(&stat.path, "stat.path")?,
+                guards: list(stat.guards, MAX_GUARDS, "stat.guards")?,
             },
-            Kind::List(list) => Self::List {
-                path: path(&list.path, "list.path")?,
-                after: optional_text(list.after, "list.after")?,
-                limit: limit(list.limit),
+            Kind::List(page) => Self::List {
+                path: path(&page.path, "list.path")?,
+                after: optional_text(page.after, "list.after")?,
+                limit: limit(page.limit),
+                guards: list(page.guards, MAX_GUARDS, "list.guards")?,
+            },
+            Kind::Locate(locate) => Self::Locate {
+                directory: InodeId::new(locate.directory),
             },
             Kind::Mounts(_) => Self::Mounts,
             Kind::OpenMount(open) => Self::OpenMount {

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use arustio_types::content::{Identity, MAX_IDENTITY};
+use arustio_types::meta::Guard;
 use arustio_types::meta::command::Refusal;
 use arustio_types::meta::status::{Content, FileKind, FileStatus, Freshness, Persistence};
-use arustio_types::{ContentId, InodeId, LogIndex, MountId, ObjectVersion, Source};
+use arustio_types::{ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion, Source};
 
 use super::ConvertError;
 use super::field::{
@@ -85,6 +86,9 @@ impl From<&FileStatus> for wire::FileStatus {
             checked_at: status.checked_at.map(|at| at.millis()),
             freshness: status.freshness.as_ref().map(Into::into),
             target: status.target.clone(),
+            id: (status.id != status.inode.into()).then_some(status.id.get()),
+            changed: (status.changed != status.modified).then_some(status.changed.millis()),
+            maybe_link: status.maybe_link,
         }
     }
 }
@@ -120,6 +124,9 @@ impl TryFrom<wire::FileStatus> for FileStatus {
             checked_at: status.checked_at.map(timestamp),
             freshness: optional(status.freshness)?,
             target: target(status.target, "status.target")?,
+            id: FileId::new(status.id.unwrap_or(status.inode)),
+            changed: timestamp(status.changed.unwrap_or(status.modified)),
+            maybe_link: status.maybe_link,
         })
     }
 }
@@ -132,6 +139,8 @@ impl From<&Freshness> for wire::Freshness {
             age: freshness.age.map(whole_millis),
             dir: freshness.dir.map(InodeId::get),
             names_ttl: u64::try_from(freshness.names_ttl.as_millis()).unwrap_or(u64::MAX),
+            append_delay: u64::try_from(freshness.append_delay.as_millis()).unwrap_or(u64::MAX),
+            read_only: freshness.read_only,
         }
     }
 }
@@ -144,6 +153,27 @@ impl TryFrom<wire::Freshness> for Freshness {
             age: freshness.age.map(Duration::from_millis),
             dir: freshness.dir.map(InodeId::new),
             names_ttl: Duration::from_millis(freshness.names_ttl),
+            append_delay: Duration::from_millis(freshness.append_delay),
+            read_only: freshness.read_only,
+        })
+    }
+}
+
+impl From<&Guard> for wire::Guard {
+    fn from(guard: &Guard) -> Self {
+        Self {
+            path: guard.path.as_str().to_owned(),
+            id: guard.id.get(),
+        }
+    }
+}
+
+impl TryFrom<wire::Guard> for Guard {
+    type Error = ConvertError;
+    fn try_from(guard: wire::Guard) -> Result<Self, ConvertError> {
+        Ok(Self {
+            path: path(&guard.path, "guard.path")?,
+            id: FileId::new(guard.id),
         })
     }
 }

@@ -220,6 +220,7 @@ fn a_server_that_knows_no_packed_pages_is_asked_in_words_that_it_reads() {
         path: FsPath::new("/data").unwrap(),
         after: Some("a".to_owned()),
         limit: 4_096,
+        guards: Vec::new(),
     };
     let wire::Query {
         kind: Some(wire::query::Kind::List(list)),

@@ -48,6 +48,7 @@ pub(crate) async fn below(
     let options = ListOptions {
         recursive: true,
         stale_ok,
+        ..ListOptions::default()
     };
     let mut some = fs.list(path, options).ready_chunks(TOGETHER);
     let mut all = Cached {

@@ -75,6 +75,7 @@ pub(crate) async fn get(
         sync_interval: Some(view.effective.effective_sync_interval()),
         block_size: Some(view.effective.effective_block_size()),
         names_ttl: Some(view.effective.names_ttl.unwrap_or_default()),
+        append_delay: Some(view.effective.append_delay.unwrap_or_default()),
     };
     for (key, value) in defaults.entries() {
         if wanted.is_some_and(|wanted| wanted != key) {

@@ -227,7 +227,10 @@ pub(crate) async fn list(
 
 /// How old the knowledge of a mount's root is; asking does not make it younger.
 async fn looked_at(fs: &dyn FileSystem, entry: &MountEntry) -> String {
-    let as_known = StatOptions { stale_ok: true };
+    let as_known = StatOptions {
+        stale_ok: true,
+        ..StatOptions::default()
+    };
     let status = fs.stat(&entry.spec.path, as_known).await;
     match status.ok().and_then(|status| status.checked_at) {
         Some(at) => format!("{} ago", age(SystemClock.now().since(at))),

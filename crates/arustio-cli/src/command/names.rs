@@ -73,6 +73,7 @@ async fn ls_path(
     let options = ListOptions {
         recursive: look.recursive,
         stale_ok: look.stale_ok,
+        ..ListOptions::default()
     };
     let entries = fs.list(path, options);
     // They come by name.
@@ -215,7 +216,15 @@ pub(crate) async fn stat(
     stale_ok: bool,
 ) -> Result<u8, FsError> {
     let show = async |path| {
-        let status = fs.stat(&path, StatOptions { stale_ok }).await?;
+        let status = fs
+            .stat(
+                &path,
+                StatOptions {
+                    stale_ok,
+                    ..StatOptions::default()
+                },
+            )
+            .await?;
         let cached = fs.cached_bytes(std::slice::from_ref(&status)).await?;
         let value = output::entry_json(&status, cached.first().copied().flatten());
         if out.is_json() {

@@ -5,11 +5,11 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, WriteType};
 use arustio_types::meta::setting::{Origin, PathConf};
-use arustio_types::{BlockSize, ContentId, FsPath, Timestamp};
+use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::{BlockSize, ContentId, FileId, FsPath, Timestamp};
 
 use crate::error::FsError;
 
@@ -49,6 +49,17 @@ pub struct CreateOptions {
     pub mode: Option<u32>,
     /// When the content was last changed, where that is not now: a copy has the time of its source.
     pub modified: Option<Timestamp>,
+    /// The attributes that the file gets if the commit creates it; an existing file keeps its mode
+    /// and owner. They also apply if recovery publishes the file. `mode` and `modified` above take
+    /// precedence, and [`FileWriter::describe`](crate::FileWriter::describe) overrides both.
+    pub attributes: AttributeChange,
+    /// The id of the new version: a random one from [`FileId::MINTED`] or, together with `replaces`,
+    /// the id of the replaced version if the write only appends to it. The file gets a fresh id if
+    /// this is `None`, if it is any other id, or if the new version is shorter than the one whose id
+    /// it would keep.
+    pub id: Option<FileId>,
+    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    pub guards: Vec<Guard>,
 }
 
 /// How to look at a name.
@@ -56,6 +67,10 @@ pub struct CreateOptions {
 pub struct StatOptions {
     /// Accept what the nearest metadata server knows, however old.
     pub stale_ok: bool,
+    /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
+    pub refresh: bool,
+    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    pub guards: Vec<Guard>,
 }
 
 /// How to list.
@@ -66,6 +81,12 @@ pub struct ListOptions {
     /// Accept what the nearest metadata server knows, however old; the under file system
     /// is not asked, not even for a directory of which nothing is known yet.
     pub stale_ok: bool,
+    /// Returns only entries whose name sorts after this one. Fails with `InvalidArgument` in a
+    /// recursive listing.
+    pub start_after: Option<String>,
+    /// Preconditions for every page; the listing ends with `Moved` if one fails. With any guard,
+    /// the listed directory itself is guarded too.
+    pub guards: Vec<Guard>,
 }
 
 /// How to make a directory.
@@ -77,6 +98,8 @@ pub struct MkdirOptions {
     pub exist_ok: bool,
     /// What a directory that is made has instead of the usual; missing parents have that.
     pub attributes: AttributeChange,
+    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    pub guards: Vec<Guard>,
 }
 
 /// How to move.
@@ -88,6 +111,11 @@ pub struct RenameOptions {
     pub parents: bool,
     /// Who moves the objects, and when.
     pub objects: ObjectsMove,
+    /// Writes a marker for the source's parent directory if it is left empty and has none, so that
+    /// it survives a sync.
+    pub keep_parent: bool,
+    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    pub guards: Vec<Guard>,
 }
 
 /// When the objects of a moved name follow it.
@@ -130,6 +158,11 @@ pub struct DeleteOptions {
     pub recursive: bool,
     /// Forget the name here and leave the objects alone.
     pub arustio_only: bool,
+    /// Writes a marker for the parent directory if it is left empty and has none, so that
+    /// it survives a sync.
+    pub keep_parent: bool,
+    /// Preconditions; the request fails with `Moved` unless all of them hold.
+    pub guards: Vec<Guard>,
 }
 
 /// What was removed.

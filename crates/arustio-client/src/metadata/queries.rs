@@ -1,8 +1,9 @@
 //! Questions to the metadata service that more than one part of the client asks.
 
+use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::query::{MAX_LISTED, Page};
-use arustio_types::meta::{Answer, Consistency, Query};
-use arustio_types::{FsPath, LogIndex};
+use arustio_types::meta::{Answer, Consistency, FileStatus, Guard, Query};
+use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex};
 
 use super::{ArrivedPage, MetadataClient, PageAnswer, unexpected};
 use crate::error::{FsError, Result};
@@ -11,8 +12,32 @@ use crate::fs::PathConfView;
 impl dyn MetadataClient {
     /// Asks the namespace alone.
     pub(crate) async fn ask_stat(&self, path: &FsPath) -> Result<Answer> {
-        let query = Query::Stat { path: path.clone() };
+        self.ask_stat_guarded(path, &[]).await
+    }
+
+    /// Queries the namespace for one path. Fails with `Moved` unless all `guards` hold.
+    pub(crate) async fn ask_stat_guarded(&self, path: &FsPath, guards: &[Guard]) -> Result<Answer> {
+        // Stats are sent in batches, and the server rejects a batch if one query is malformed.
+        if guards.len() > MAX_GUARDS {
+            let message = format!("a request can have at most {MAX_GUARDS} guards");
+            return Err(FsError::on(ErrorKind::InvalidArgument, path, message));
+        }
+        let query = Query::Stat {
+            path: path.clone(),
+            guards: guards.to_vec(),
+        };
         self.ask(query, Consistency::Linearizable).await
+    }
+
+    /// Queries the namespace for the current status of a directory.
+    pub(crate) async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
+        match self
+            .ask(Query::Locate { directory }, Consistency::Linearizable)
+            .await?
+        {
+            Answer::Status(status) => Ok(status),
+            other => Err(unexpected("locating a directory", &other)),
+        }
     }
 
     pub(crate) async fn path_conf(&self, path: &FsPath) -> Result<PathConfView> {
@@ -39,7 +64,20 @@ impl dyn MetadataClient {
         limit: usize,
         consistency: Consistency,
     ) -> Result<Page> {
+        self.page_guarded(dir, after, limit, consistency, &[]).await
+    }
+
+    /// Reads one page of a directory. Fails with `Moved` unless all `guards` hold.
+    pub(crate) async fn page_guarded(
+        &self,
+        dir: &FsPath,
+        after: Option<String>,
+        limit: usize,
+        consistency: Consistency,
+        guards: &[Guard],
+    ) -> Result<Page> {
         let query = Query::List {
+            guards: guards.to_vec(),
             path: dir.clone(),
             after,
             limit,
@@ -56,11 +94,13 @@ impl dyn MetadataClient {
         dir: &FsPath,
         after: Option<String>,
         consistency: Consistency,
+        guards: Vec<Guard>,
     ) -> Result<ArrivedPage> {
         let query = Query::List {
             path: dir.clone(),
             after,
             limit: MAX_LISTED,
+            guards,
         };
         match self.query_page(query, consistency).await? {
             PageAnswer::Page(page) => Ok(page),

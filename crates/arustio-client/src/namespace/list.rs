@@ -19,10 +19,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::entries::Entries;
 use arustio_types::meta::query::MAX_LISTED;
 use arustio_types::meta::sync::SyncTarget;
+use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ErrorKind, FsPath};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -60,7 +60,9 @@ impl NamespaceOps {
         let (sender, mut receiver) = mpsc::channel(AHEAD);
         let namespace = Arc::clone(self);
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
-            let lister = Lister {
+            let mut lister = Lister {
+                start_after: options.start_after,
+                guards: options.guards,
                 namespace: &namespace,
                 began: Instant::now(),
                 sender,
@@ -98,16 +100,34 @@ struct Lister<'a> {
     sender: mpsc::Sender<Result<Part>>,
     recursive: bool,
     knowledge: Knowledge,
+    /// Only set if the listing is not recursive.
+    start_after: Option<String>,
+    /// Sent with the request for every page.
+    guards: Vec<Guard>,
 }
 
 impl Lister<'_> {
-    async fn run(&self, path: &FsPath) -> Result<()> {
-        let status = self.namespace.stat(path, self.knowledge).await?;
-        if status.is_dir() {
-            self.directory(status).await
-        } else {
-            self.hand_on_few(vec![status]).await
+    async fn run(&mut self, path: &FsPath) -> Result<()> {
+        if self.recursive && self.start_after.is_some() {
+            let message = "start_after cannot be used in a recursive listing";
+            return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
+        let status = self
+            .namespace
+            .stat_guarded(path, self.knowledge, &self.guards)
+            .await?;
+        if !status.is_dir() {
+            return self.hand_on_few(vec![status]).await;
+        }
+        let own = Guard {
+            path: path.clone(),
+            id: status.id,
+        };
+        if !self.guards.is_empty() && !self.guards.contains(&own) {
+            self.guards.push(own);
+        }
+        let listed = self.directory(status).await;
+        listed.map_err(|error| error.unguarded(&self.guards))
     }
 
     /// Shows a directory that is looked at by itself, if at all.
@@ -115,7 +135,10 @@ impl Lister<'_> {
         async move {
             match self.turn(&dir, false).await? {
                 Some((look, ticket)) => self.looking(look, ticket).await,
-                None => self.show_rest(&dir.path, None, None).await,
+                None => {
+                    self.show_rest(&dir.path, self.start_after.clone(), None)
+                        .await
+                }
             }
         }
         .boxed()
@@ -201,7 +224,7 @@ impl Lister<'_> {
     /// Hands on names of a directory as a walk settles them, until it has come to the end of the
     /// directory. Returns the last one.
     async fn show_along(&self, dir: &FsPath, walk: &mut DirWalk<'_>) -> Result<Option<String>> {
-        let mut shown = None;
+        let mut shown = self.start_after.clone();
         while let Some(below) = walk.settled(dir).map(str::to_owned) {
             if !below.is_empty() {
                 self.show_below(dir, &mut shown, &below, walk).await?;
@@ -247,10 +270,11 @@ impl Lister<'_> {
     fn ask(&self, dir: &FsPath, after: Option<String>) -> ComingPage {
         let (namespace, dir) = (Arc::clone(self.namespace), dir.clone());
         let consistency = self.knowledge.consistency();
+        let guards = self.guards.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             namespace
                 .metadata
-                .arrived_page(&dir, after, consistency)
+                .arrived_page(&dir, after, consistency, guards)
                 .await
         }))
     }
@@ -266,10 +290,13 @@ impl Lister<'_> {
     ) -> Result<()> {
         while shown.as_deref().is_none_or(|after| after < below) {
             let consistency = self.knowledge.consistency();
-            let page = self
-                .namespace
-                .metadata
-                .page(dir, shown.clone(), MAX_LISTED, consistency);
+            let page = self.namespace.metadata.page_guarded(
+                dir,
+                shown.clone(),
+                MAX_LISTED,
+                consistency,
+                &self.guards,
+            );
             let mut page = page.await?;
             let settled = page.entries.iter().take_while(|e| e.name < below).count();
             let last = settled < page.entries.len() || page.next.is_none();

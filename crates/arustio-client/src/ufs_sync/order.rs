@@ -230,6 +230,7 @@ pub(crate) fn file_entry(name: &str, entry: &ObjectEntry) -> MergeEntry {
             modified: entry.modified,
             write_id: entry.write_id,
             target: None,
+            listed: true,
         },
     }
 }
@@ -361,9 +362,11 @@ pub(crate) fn agrees(status: &FileStatus, entry: &MergeEntry) -> bool {
             version,
             size,
             target,
+            listed,
             ..
         } => {
             !status.is_dir()
+                && (*listed || !status.maybe_link)
                 && (target.is_none() || status.target == *target)
                 && status.size == *size
                 && status.source.as_ref().map(|source| &source.version) == Some(version)

@@ -113,7 +113,8 @@ pub(crate) fn tell(
         Found::Nothing => return known.map(|_| (as_file, Vec::new())),
         Found::File(object, leads_to) => {
             let mut entry = file_entry(name, object);
-            if let MergeKind::File { target, .. } = &mut entry.kind {
+            if let MergeKind::File { target, listed, .. } = &mut entry.kind {
+                *listed = false;
                 target.clone_from(leads_to);
             }
             (as_file, entry)
@@ -164,6 +165,9 @@ mod tests {
             changed_at: LogIndex::new(1),
             checked_at: None,
             freshness: None,
+            id: InodeId::new(2).into(),
+            changed: Timestamp::default(),
+            maybe_link: false,
         }
     }
 

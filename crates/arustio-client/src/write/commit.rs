@@ -109,11 +109,7 @@ impl PendingWrite {
         change: &AttributeChange,
     ) -> Result<FileStatus> {
         let modified = change.modified.or(self.modified);
-        // A new file gets the permission bits that its writer began with; one that is replaced keeps
-        // its own.
-        let of_new = self.mode.filter(|_| self.grant.expected.is_none());
         let attributes = AttributeChange {
-            mode: change.mode.or(of_new),
             modified: None,
             ..change.clone()
         };

@@ -123,6 +123,7 @@ impl Stepped {
             write_id: WriteId::new(u128::from(self.made)),
             attributes: AttributeChange::default(),
             proofs: Vec::new(),
+            guards: Vec::new(),
         };
         let id = RequestId {
             session: self.session,

@@ -42,9 +42,11 @@ pub const REMOVED: &[u8] = b"removed";
 pub const MEMBERS: &[u8] = b"members";
 /// `meta`: the inode of `/`.
 pub const ROOT: &[u8] = b"root";
+/// `meta`: present once every directory record has a parent pointer.
+pub const PARENTS: &[u8] = b"parents";
 /// `meta`: everything that can be there.
 pub const ALL_META: &[&[u8]] = &[
-    APPLIED, COUNTERS, STATE_HASH, IDENTITY, FORGOTTEN, REMOVED, MEMBERS, ROOT,
+    APPLIED, COUNTERS, STATE_HASH, IDENTITY, FORGOTTEN, REMOVED, MEMBERS, ROOT, PARENTS,
 ];
 
 fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {

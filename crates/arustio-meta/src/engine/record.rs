@@ -15,7 +15,7 @@ use crate::error::StateMachineError;
 
 pub use inode::{
     Attributes, AttributesView, DentryRecord, DirRecord, Direct, FileRecord, FileView, InodeRecord,
-    InodeView, Loaded, Marker, VersionView,
+    InodeView, Loaded, Marker, Parent, VersionView,
 };
 pub use mount::{Decided, NodeRecord};
 pub use session::{Counters, IdentityRecord, SessionRecord};

@@ -186,6 +186,7 @@ fn inode(at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
     object["owner"] = json!(attributes.owner);
     object["group"] = json!(attributes.group);
     object["modified"] = json!(attributes.modified.millis());
+    object["changed"] = json!(attributes.changed.millis());
     Ok(object)
 }
 
@@ -198,6 +199,8 @@ fn file(file: &FileRecord) -> Value {
         "block_size": file.block_size.map(|size| size.bytes()),
         "persistence": file.persistence.name(),
         "target": file.target,
+        "id": file.id.map(|id| id.get()),
+        "maybe_link": file.maybe_link,
     })
 }
 
@@ -222,6 +225,8 @@ fn directory(dir: &DirRecord) -> Value {
         "origin": dir.origin.as_ref().map(|origin| origin.as_str()),
         "marker": marker,
         "mount": dir.mount.map(|mount| mount.get()),
+        "parent": dir.parent.as_ref().map(|parent| parent.dir.get()),
+        "name": dir.parent.as_ref().map(|parent| &parent.name),
     })
 }
 
@@ -270,6 +275,10 @@ fn intent(intent: &Intent) -> Value {
         "published": intent.published,
         "begun_at": intent.begun_at.get(),
         "begun_time": intent.begun_time,
+        "file_id": intent.file_id.map(|id| id.get()),
+        "mode": intent.attributes.mode.map(|mode| format!("{mode:04o}")),
+        "owner": intent.attributes.owner,
+        "group": intent.attributes.group,
     })
 }
 

@@ -11,8 +11,8 @@ use super::rename::Rename;
 use super::session::Admission;
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{
-    delete, directory, effect, inode, intent, merge, mount_table, nodes, owed, removals, rename,
-    session, settings, tree,
+    delete, directory, effect, guard, inode, intent, merge, mount_table, nodes, owed, removals,
+    rename, session, settings, tree,
 };
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;
@@ -106,6 +106,9 @@ fn attempt(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Read<Outcome>
 }
 
 fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome> {
+    if let Some(refusal) = guard::first_failure(txn, command.guards())? {
+        return Err(refusal.into());
+    }
     match command {
         Command::OpenSession { nonce, ttl } => session::open(txn, ctx.time, *nonce, *ttl),
         Command::KeepSession => session::keep(txn, ctx.time, ctx.session),
@@ -120,6 +123,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             write_id,
             attributes,
             proofs,
+            guards: _,
         } => {
             let asked = Mkdir {
                 path,
@@ -145,8 +149,11 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             recursive,
             arustio_only,
             proofs,
+            guards: _,
+            keep_parent,
         } => {
             let asked = Delete {
+                keep_parent: *keep_parent,
                 path,
                 recursive: *recursive,
                 arustio_only: *arustio_only,
@@ -160,8 +167,11 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             replace,
             write_id,
             proofs,
+            guards: _,
+            keep_parent,
         } => {
             let asked = Rename {
+                keep_parent: *keep_parent,
                 from,
                 to,
                 replace: *replace,
@@ -170,7 +180,9 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             };
             rename::rename(txn, ctx, &asked)
         }
-        Command::SetAttributes { path, change } => inode::set_attributes(txn, path, change),
+        Command::SetAttributes { path, change, .. } => {
+            inode::set_attributes(txn, ctx, path, change)
+        }
         Command::SetConf { path, set, unset } => {
             settings::change(txn, path, set, unset, &ctx.limits)
         }

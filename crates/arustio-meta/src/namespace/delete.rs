@@ -9,13 +9,13 @@ use std::collections::BTreeSet;
 use arustio_types::meta::command::{Outcome, Proof, Refusal};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::{EffectId, ErrorKind, FsPath, InodeId};
+use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, WriteId};
 
 use super::detached::Detached;
 use super::proof::Proofs;
 use super::resolve::{self, Missing, MountContext, Place};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, inode, owed, permission, tree, vacate};
+use super::{dentry, directory, inode, owed, permission, tree, vacate};
 
 /// What a caller of `delete` asks for.
 #[derive(Debug)]
@@ -24,6 +24,7 @@ pub(crate) struct Delete<'c> {
     pub(crate) recursive: bool,
     pub(crate) arustio_only: bool,
     pub(crate) proofs: &'c [Proof],
+    pub(crate) keep_parent: Option<WriteId>,
 }
 
 /// Removes a name.
@@ -43,11 +44,20 @@ pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, asked: &Delete<'_>) -> St
             false => vacate::await_name(txn, ctx, under, asked.path)?,
         }
     }
-    match (&place.inode.kind(), asked.recursive) {
+    let mut outcome = match (&place.inode.kind(), asked.recursive) {
         (arustio_types::meta::FileKind::File, _) => delete_file(txn, ctx, asked, &place),
         (_, false) => delete_empty(txn, ctx, asked, &place),
         (_, true) => delete_tree(txn, ctx, asked, &place),
+    }?;
+    if let (Outcome::Deleted { effects, .. }, false) = (&mut outcome, asked.arustio_only) {
+        effects.extend(directory::keep_parent(
+            txn,
+            ctx,
+            asked.path,
+            asked.keep_parent,
+        )?);
     }
+    Ok(outcome)
 }
 
 /// A name that is not there, as far as the UFS has been asked.

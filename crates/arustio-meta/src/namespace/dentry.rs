@@ -11,12 +11,12 @@
 
 use arustio_types::{FsPath, InodeId, LogIndex, UfsKey};
 
-use super::removals;
 use super::resolve::{self, Found, MountContext, Place};
 use super::txn::{Context, Read, Txn};
+use super::{inode, removals};
 use crate::engine::Family;
 use crate::engine::key;
-use crate::engine::record::{DentryRecord, DirRecord, Direct, InodeRecord};
+use crate::engine::record::{DentryRecord, DirRecord, Direct, InodeRecord, Parent};
 use crate::error::StateMachineError;
 
 /// The record of a directory.
@@ -30,7 +30,8 @@ pub(crate) fn dir_record(txn: &Txn<'_>, id: InodeId) -> Read<DirRecord> {
     }
 }
 
-/// Gives an inode a name, new or instead of another, and stores the inode.
+/// Stores an inode and links it under `name`, replacing any existing entry. A directory gets its
+/// parent pointer here. The caller updates the parent's mtime with [`entries_changed`].
 pub(crate) fn link(
     txn: &mut Txn<'_>,
     parent: InodeId,
@@ -41,32 +42,22 @@ pub(crate) fn link(
 ) -> Read<()> {
     // What stands there may be the same inode as it was before.
     let before = share_of_name(txn, parent, name)?;
-    txn.put_inode(child, inode);
-    link_instead(txn, parent, name, child, inode, before, at)
-}
-
-/// Gives an inode a name; its record is as it should be.
-pub(crate) fn link_existing(
-    txn: &mut Txn<'_>,
-    parent: InodeId,
-    name: &str,
-    child: InodeId,
-    inode: &InodeRecord,
-    at: LogIndex,
-) -> Read<()> {
-    let before = share_of_name(txn, parent, name)?;
-    link_instead(txn, parent, name, child, inode, before, at)
-}
-
-fn link_instead(
-    txn: &mut Txn<'_>,
-    parent: InodeId,
-    name: &str,
-    child: InodeId,
-    inode: &InodeRecord,
-    before: Option<Direct>,
-    at: LogIndex,
-) -> Read<()> {
+    match inode {
+        InodeRecord::File(_) => txn.put_inode(child, inode),
+        InodeRecord::Dir(dir) => {
+            let parent = Some(Parent {
+                dir: parent,
+                name: name.to_owned(),
+            });
+            txn.put_inode(
+                child,
+                &InodeRecord::Dir(DirRecord {
+                    parent,
+                    ..dir.clone()
+                }),
+            );
+        }
+    }
     let share = Direct::of(inode);
     if before != Some(share) {
         let mut dir = dir_record(txn, parent)?;
@@ -79,6 +70,18 @@ fn link_instead(
         changed_at: at,
     };
     txn.put_dentry(parent, name, &entry);
+    Ok(())
+}
+
+/// Advances a directory's mtime and ctime after an entry was added, removed or replaced.
+///
+/// Each call adds at least a millisecond, so a command calls this once per directory, not once per
+/// entry. Otherwise a large merge would push the times into the future.
+pub(crate) fn entries_changed(txn: &mut Txn<'_>, ctx: &Context, directory: InodeId) -> Read<()> {
+    let mut record = dir_record(txn, directory)?;
+    record.attributes.modified = inode::next_time(record.attributes.modified, ctx.now);
+    inode::advance_ctime(&mut record.attributes, ctx.now);
+    txn.put_inode(directory, &InodeRecord::Dir(record));
     Ok(())
 }
 
@@ -119,10 +122,13 @@ pub(crate) fn unlink(txn: &mut Txn<'_>, ctx: &Context, parent: InodeId, name: &s
     Ok(())
 }
 
-/// Takes a place's name away.
+/// Removes a place's entry and advances its parent's mtime.
 pub(crate) fn unlink_place(txn: &mut Txn<'_>, ctx: &Context, place: &Place) -> Read<()> {
     match (place.parent, place.path.name()) {
-        (Some(parent), Some(name)) => unlink(txn, ctx, parent, name),
+        (Some(parent), Some(name)) => {
+            unlink(txn, ctx, parent, name)?;
+            entries_changed(txn, ctx, parent)
+        }
         _ => Ok(()),
     }
 }

@@ -2,11 +2,11 @@
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{AttributeChange, Outcome, Proof, Refusal};
-use arustio_types::meta::effect::EffectKind;
+use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::{ErrorKind, FsPath, WriteId};
 
 use super::proof::first_missing;
-use super::resolve::{self, Missing, MountContext, Place};
+use super::resolve::{self, Found, Missing, MountContext, Place};
 use super::txn::{Context, Read, Step, Txn};
 use super::{dentry, inode, owed, settings, vacate};
 use crate::engine::record::{InodeRecord, Loaded};
@@ -55,6 +55,8 @@ fn make(txn: &mut Txn<'_>, ctx: &Context, asked: &Mkdir<'_>, missing: &Missing) 
     let count = missing.names.len();
     let mut made_dirs = make_missing(txn, ctx, missing, count, &loaded)?;
     if let Some(dir) = made_dirs.last_mut().filter(|_| ctx.limits.described) {
+        // The stored record has the parent pointer.
+        dir.inode = txn.named_inode(dir.id)?;
         inode::change_attributes(dir.inode.attributes_mut(), asked.attributes, asked.path)?;
         txn.put_inode(dir.id, &dir.inode);
     }
@@ -78,7 +80,7 @@ pub(crate) fn owe_marker(
     under: &MountContext,
     dir: &Place,
     write_id: WriteId,
-) -> Read<arustio_types::meta::effect::Effect> {
+) -> Read<Effect> {
     let kind = EffectKind::PutMarker {
         key: under.dir_key(&dir.path),
         dir: dir.id,
@@ -87,12 +89,34 @@ pub(crate) fn owe_marker(
     owed::new_effect(txn, ctx, under.id(), kind)
 }
 
-fn made(
-    txn: &Txn<'_>,
+/// Records a marker for the parent of `removed` if the parent is now empty and has no marker.
+/// Without one, the store would have no trace of the directory and the next sync would drop it.
+pub(crate) fn keep_parent(
+    txn: &mut Txn<'_>,
     ctx: &Context,
-    place: &Place,
-    effects: Vec<arustio_types::meta::effect::Effect>,
-) -> Step<Outcome> {
+    removed: &FsPath,
+    write_id: Option<WriteId>,
+) -> Read<Option<Effect>> {
+    let (Some(write_id), Some(path)) = (write_id, removed.parent()) else {
+        return Ok(None);
+    };
+    let Found::Here(parent) = resolve::find(txn, &path)? else {
+        return Ok(None);
+    };
+    let (Some(under), Some(dir)) = (&parent.under, parent.dir()) else {
+        return Ok(None);
+    };
+    if dir.children > 0
+        || dir.marker.is_some()
+        || parent.is_mount_point()
+        || owed::has_effect(txn, under.id(), &under.dir_key(&path))?
+    {
+        return Ok(None);
+    }
+    owe_marker(txn, ctx, under, &parent, write_id).map(Some)
+}
+
+fn made(txn: &Txn<'_>, ctx: &Context, place: &Place, effects: Vec<Effect>) -> Step<Outcome> {
     let conf = settings::effective(txn, &place.path)?;
     Ok(Outcome::DirectoryMade {
         status: inode::status(place, &conf, ctx.incarnation),
@@ -136,6 +160,9 @@ pub(crate) fn make_missing(
         };
         made.push(place.clone());
         parent = place;
+    }
+    if !made.is_empty() {
+        dentry::entries_changed(txn, ctx, missing.dir.id)?;
     }
     Ok(made)
 }

@@ -172,7 +172,9 @@ fn return_file(txn: &mut Txn<'_>, ctx: &Context, moving: &Moving) -> Step<()> {
         txn.delete_inode(moving.inode);
         return Ok(());
     }
+    super::inode::advance_ctime(inode.attributes_mut(), ctx.now);
     dentry::link(txn, parent.id, name, moving.inode, &inode, ctx.at)?;
+    dentry::entries_changed(txn, ctx, parent.id)?;
     Ok(())
 }
 
@@ -188,7 +190,7 @@ fn return_marker(
         txn.put_inode(moving.inode, &InodeRecord::Dir(dir));
     }
     let old = directory::ensure(txn, ctx, &moving.old_path)?;
-    if let InodeRecord::Dir(mut dir) = old.inode {
+    if let InodeRecord::Dir(mut dir) = txn.named_inode(old.id)? {
         let derived = under.dir_key(&moving.old_path);
         dir.marker = Some(Marker {
             version: moving.version.clone(),

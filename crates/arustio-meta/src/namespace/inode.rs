@@ -1,5 +1,7 @@
 //! What a record means: sources, content ids, statuses.
 
+use std::time::Duration;
+
 use arustio_types::meta::command::{AttributeChange, Outcome, Refusal};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::status::{Content, Derivation, Persistence};
@@ -8,9 +10,9 @@ use arustio_types::{
     ContentId, ErrorKind, FsPath, Incarnation, LogIndex, ObjectVersion, Source, Timestamp,
 };
 
-use super::permission;
 use super::resolve::{self, MountContext, Place};
 use super::txn::{Context, Step, Txn};
+use super::{permission, settings};
 use crate::engine::record::{Attributes, DirRecord, Direct, FileRecord, InodeRecord, Loaded};
 
 /// Permission bits of a file of which nothing else is known.
@@ -28,6 +30,7 @@ pub(crate) fn made_by(ctx: &Context, mode: u32) -> Attributes {
         owner: ctx.user.clone(),
         group: ctx.group.clone(),
         modified: ctx.now,
+        changed: ctx.now,
     }
 }
 
@@ -38,7 +41,18 @@ pub(crate) fn found(modified: Timestamp, mode: u32) -> Attributes {
         owner: String::new(),
         group: String::new(),
         modified,
+        changed: modified,
     }
+}
+
+/// Returns `now`, or one millisecond after `previous` if the clock has not advanced past it.
+pub(crate) fn next_time(previous: Timestamp, now: Timestamp) -> Timestamp {
+    now.max(previous.plus(Duration::from_millis(1)))
+}
+
+/// Sets the ctime to `now`, but always to a later time than before.
+pub(crate) fn advance_ctime(attributes: &mut Attributes, now: Timestamp) {
+    attributes.changed = next_time(attributes.changed, now);
 }
 
 /// A directory that is born now: nothing can have been removed from it before.
@@ -52,6 +66,7 @@ pub(crate) fn new_dir(attributes: Attributes, at: LogIndex, loaded: Loaded) -> D
         marker: None,
         mount: None,
         direct: Some(Direct::default()),
+        parent: None,
     }
 }
 
@@ -66,6 +81,8 @@ pub(crate) fn persisted(attributes: Attributes, size: u64, version: ObjectVersio
         block_size: None,
         persistence: Persistence::Persisted,
         target: None,
+        id: None,
+        maybe_link: false,
     }
 }
 
@@ -138,6 +155,9 @@ pub(crate) fn status(place: &Place, conf: &PathConf, incarnation: Incarnation) -
         kind: place.inode.kind(),
         size: 0,
         modified: Timestamp::default(),
+        id: place.file_id(),
+        changed: place.inode.attributes().changed,
+        maybe_link: false,
         target: None,
         mode: 0,
         owner: String::new(),
@@ -156,6 +176,7 @@ pub(crate) fn status(place: &Place, conf: &PathConf, incarnation: Incarnation) -
     let attributes = match &place.inode {
         InodeRecord::File(file) => {
             status.size = file.size;
+            status.maybe_link = file.maybe_link;
             status.persistence = file.persistence;
             status.target.clone_from(&file.target);
             status.block_size = file.block_size.unwrap_or(status.block_size);
@@ -197,18 +218,24 @@ const MAX_PRINCIPAL: usize = 255;
 /// of the name (L2).
 pub(crate) fn set_attributes(
     txn: &mut Txn<'_>,
+    ctx: &Context,
     path: &FsPath,
     change: &AttributeChange,
 ) -> Step<Outcome> {
-    let place = resolve::lookup(txn, path)?
+    let mut place = resolve::lookup(txn, path)?
         .map_err(|_| Refusal::on(ErrorKind::NotFound, path, "no such file or directory"))?;
     if let Some(under) = &place.under {
         permission::writable(under, path)?;
     }
-    let mut inode = place.inode;
-    change_attributes(inode.attributes_mut(), change, path)?;
-    txn.put_inode(place.id, &inode);
-    Ok(Outcome::Done)
+    change_attributes(place.inode.attributes_mut(), change, path)?;
+    advance_ctime(place.inode.attributes_mut(), ctx.now);
+    txn.put_inode(place.id, &place.inode);
+    let conf = settings::effective(txn, path)?;
+    Ok(Outcome::AttributesSet(status(
+        &place,
+        &conf,
+        ctx.incarnation,
+    )))
 }
 
 /// Changes attributes. After a refusal some may have changed.

@@ -5,10 +5,10 @@
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{
-    BeginWrite, CommitWrite, CreateMode, Outcome, Owed, Refusal, WriteGrant,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, Owed, Refusal, WriteGrant,
 };
 use arustio_types::meta::intent::Intent;
-use arustio_types::{BlockSize, ErrorKind, FsPath, InodeId, IntentId, ObjectVersion};
+use arustio_types::{BlockSize, ErrorKind, FileId, FsPath, IntentId, ObjectVersion};
 
 use super::resolve::{self, Found, Missing, MountContext, Place};
 use super::txn::{Context, Step, Txn};
@@ -23,9 +23,17 @@ const MAX_UPLOAD_ID: usize = 4096;
 
 /// Records a writer's intent (W3).
 pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, asked: &BeginWrite) -> Step<Outcome> {
-    let (under, expected) = match resolve::lookup(txn, &asked.path)? {
-        Ok(place) => replaced(txn, ctx, asked, &place)?,
-        Err(missing) => (created(txn, ctx, asked, &missing)?, None),
+    // The commit supplies the mtime.
+    let attributes = AttributeChange {
+        modified: None,
+        ..asked.attributes.clone()
+    };
+    // Reject invalid attributes now: once the store has the object, the commit must not fail.
+    inode::change_attributes(&mut inode::made_by(ctx, 0), &attributes, &asked.path)?;
+    let current = resolve::lookup(txn, &asked.path)?;
+    let (under, expected) = match &current {
+        Ok(place) => replaced(txn, ctx, asked, place)?,
+        Err(missing) => (created(txn, ctx, asked, missing)?, None),
     };
     let conf = settings::effective(txn, &asked.path)?;
     let write_type = asked.write_type.unwrap_or(conf.effective_write_type());
@@ -46,6 +54,8 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, asked: &BeginWrite) -> Ste
         published: false,
         begun_at: ctx.at,
         begun_time: ctx.time,
+        file_id: granted_id(ctx, asked, current.as_ref().ok()),
+        attributes,
     };
     owed::put_intent(txn, &intent);
     Ok(Outcome::WriteBegun(WriteGrant {
@@ -57,6 +67,41 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, asked: &BeginWrite) -> Ste
         block_size,
         write_type,
     }))
+}
+
+/// Returns the id that the writer requested, if it may have it.
+///
+/// The current id stays only with a writer that has read the current content, because no other
+/// writer can know that it only appends. Any other id from the inode counter may belong to another
+/// file.
+fn granted_id(ctx: &Context, asked: &BeginWrite, current: Option<&Place>) -> Option<FileId> {
+    let id = asked.id?;
+    let Some(place) = current.filter(|place| place.file_id() == id) else {
+        return id.is_minted().then_some(id);
+    };
+    let under = place.under.as_ref()?;
+    let content = inode::content_of(place.file()?, &place.path, under, ctx.incarnation)?;
+    (asked.replaces == Some(content)).then_some(id)
+}
+
+/// Returns the id of the version that replaces `old`.
+fn id_of_new_version(
+    txn: &mut Txn<'_>,
+    asked: &CommitWrite,
+    intent: &Intent,
+    old: &Place,
+) -> Step<FileId> {
+    let can_append = old.file().is_some_and(|file| {
+        file.size <= asked.length && file.target.is_none() && asked.target.is_none()
+    });
+    let is_allowed = |id: &FileId| match *id == old.file_id() {
+        true => can_append,
+        false => id.is_minted(),
+    };
+    match intent.file_id.filter(is_allowed) {
+        Some(id) => Ok(id),
+        None => Ok(txn.next_inode()?.into()),
+    }
 }
 
 fn outside(path: &FsPath) -> Refusal {
@@ -179,14 +224,28 @@ fn publish(
     intent: &Intent,
     current: Found,
 ) -> Step<()> {
-    let (id, attributes) = match &current {
-        Found::Here(place) => {
-            let kept = place.file().map(|file| file.attributes.clone());
-            (Some(place.id), kept)
-        }
-        Found::Missing(_) | Found::Blocked(_) => (None, None),
+    let old = match &current {
+        Found::Here(place) => Some(place),
+        Found::Missing(_) | Found::Blocked(_) => None,
     };
-    let mut attributes = attributes.unwrap_or_else(|| inode::made_by(ctx, inode::FILE_MODE));
+    let (id, file_id, mut attributes) = match old {
+        Some(old) => {
+            let mut attributes = old.inode.attributes().clone();
+            inode::advance_ctime(&mut attributes, ctx.now);
+            (
+                old.id,
+                id_of_new_version(txn, asked, intent, old)?,
+                attributes,
+            )
+        }
+        None => {
+            let mut attributes = inode::made_by(ctx, inode::FILE_MODE);
+            inode::change_attributes(&mut attributes, &intent.attributes, &intent.path)?;
+            let id = txn.next_inode()?;
+            let minted = intent.file_id.filter(|id| id.is_minted());
+            (id, minted.unwrap_or(id.into()), attributes)
+        }
+    };
     attributes.modified = asked.modified;
     if ctx.limits.described {
         let mut described = attributes.clone();
@@ -198,18 +257,19 @@ fn publish(
     }
     let mut file = FileRecord {
         content: Some(intent.content),
+        id: (file_id != id.into()).then_some(file_id),
         block_size: BlockSize::from_log2(intent.block_size_log2),
         target: asked.target.clone().filter(|_| ctx.limits.links),
         ..inode::persisted(attributes, asked.length, asked.version.clone())
-    };
-    let id: InodeId = match id {
-        Some(id) => id,
-        None => txn.next_inode()?,
     };
     let parent = directory::ensure_parent(txn, ctx, &intent.path)?;
     file.key = parent.key_to_record(&intent.path, &intent.key);
     let name = intent.path.name().unwrap_or_default();
     dentry::link(txn, parent.id, name, id, &InodeRecord::File(file), ctx.at)?;
+    // An append changes the file but not the directory.
+    if old.is_none_or(|old| old.file_id() != file_id) {
+        dentry::entries_changed(txn, ctx, parent.id)?;
+    }
     Ok(())
 }
 

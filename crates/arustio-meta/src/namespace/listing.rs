@@ -187,6 +187,7 @@ impl<'v> Dir<'v> {
             owner,
             group,
             modified,
+            changed,
         } = attributes;
         let mut entry = Entry {
             name,
@@ -194,6 +195,9 @@ impl<'v> Dir<'v> {
             kind,
             size: 0,
             modified,
+            id: named.child.into(),
+            changed,
+            maybe_link: false,
             target: None,
             mode,
             owner,
@@ -217,6 +221,8 @@ impl<'v> Dir<'v> {
 
     fn tell_file<'a>(&self, entry: &mut Entry<'a>, file: &FileView<'a>) {
         entry.size = file.size;
+        entry.id = file.id.unwrap_or(entry.id);
+        entry.maybe_link = file.maybe_link;
         entry.persistence = file.persistence;
         entry.target = file.target;
         if file.target.is_some() {

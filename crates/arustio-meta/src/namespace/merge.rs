@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{Outcome, Refusal};
 use arustio_types::meta::merge::{KeyRange, MAX_MERGE, Merge, MergeEntry, MergeKind, MergeReport};
-use arustio_types::path::{MAX_NAME, name_fault};
+use arustio_types::path::{MAX_NAME, MAX_TARGET, name_fault};
 use arustio_types::{ErrorKind, FsPath, LogIndex, ObjectVersion, Timestamp, UfsKey};
 
 use super::inode::child_key;
@@ -44,12 +44,14 @@ struct ListedFile {
     version: ObjectVersion,
     modified: Timestamp,
     target: Option<String>,
+    maybe_link: bool,
 }
 
 impl ListedFile {
     fn record(self, attributes: Attributes) -> FileRecord {
         FileRecord {
             target: self.target,
+            maybe_link: self.maybe_link,
             ..inode::persisted(attributes, self.size, self.version)
         }
     }
@@ -65,6 +67,8 @@ struct Work<'m> {
     guarded: bool,
     removals: Removals,
     report: MergeReport,
+    /// The merge found that an entry was added, removed or replaced in the store.
+    entries_changed: bool,
     ctx: &'m Context,
 }
 
@@ -99,6 +103,7 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, asked: &Merge) -> Step<Out
         },
         range,
         ctx,
+        entries_changed: false,
     };
     for (name, entry) in known {
         let found = listed.remove(&name).unwrap_or_default();
@@ -108,6 +113,9 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, asked: &Merge) -> Step<Out
         work.unknown(txn, &name, found)?;
     }
     work.loaded(txn)?;
+    if work.entries_changed {
+        dentry::entries_changed(txn, ctx, work.dir.id)?;
+    }
     Ok(Outcome::Merged(work.report))
 }
 
@@ -201,12 +209,15 @@ fn listed(
                 modified,
                 write_id: _,
                 target,
+                listed,
             } => {
+                let fits_link = (1..=MAX_TARGET as u64).contains(size);
                 slot.file = Some(ListedFile {
                     size: *size,
                     version: version.clone(),
                     modified: *modified,
                     target: target.clone().filter(|_| links),
+                    maybe_link: links && *listed && fits_link && target.is_none(),
                 });
             }
             MergeKind::Directory { marker } => slot.dir = Some(marker.clone()),
@@ -268,8 +279,10 @@ impl Work<'_> {
             && file.version.as_ref() == Some(&listed.version)
             && self.is_at_home(name, entry.kind, file.key.as_ref())?
         {
-            if listed.target.is_some() && listed.target != file.target {
+            let new_target = listed.target.is_some() && listed.target != file.target;
+            if new_target || (file.maybe_link && !listed.maybe_link) {
                 file.target.clone_from(&listed.target);
+                file.maybe_link = false;
                 txn.put_inode(entry.child, &InodeRecord::File(file));
             }
             return Ok(());
@@ -278,11 +291,17 @@ impl Work<'_> {
             self.skip(name);
             return Ok(());
         }
+        self.entries_changed = true;
         let Some(listed) = listed else {
             return self.replace_or_remove(txn, name, entry, found.dir);
         };
         file.attributes.modified = listed.modified;
-        let inode = InodeRecord::File(listed.record(file.attributes));
+        inode::advance_ctime(&mut file.attributes, self.ctx.now);
+        let id = Some(txn.next_inode()?.into());
+        let inode = InodeRecord::File(FileRecord {
+            id,
+            ..listed.record(file.attributes)
+        });
         dentry::link(txn, self.dir.id, name, entry.child, &inode, self.ctx.at)?;
         self.report.changed += 1;
         Ok(())
@@ -395,6 +414,7 @@ impl Work<'_> {
         }
         dentry::unlink(txn, self.ctx, self.dir.id, name)?;
         tree::discard(txn, entry.child);
+        self.entries_changed = true;
         self.report.removed += 1;
         Ok(true)
     }
@@ -419,13 +439,29 @@ impl Work<'_> {
             self.skip(name);
             return Ok(());
         }
+        let kind = match found.dir {
+            Some(_) => FileKind::Directory,
+            None => FileKind::File,
+        };
         match (found.dir, found.file) {
             (Some(marker), _) => self.add_dir(txn, name, marker, self.born())?,
             (None, Some(file)) => self.add_file(txn, name, file)?,
             (None, None) => return Ok(()),
         }
         self.report.added += 1;
+        self.entries_changed |= self.was_loaded(&child_key(name, kind));
         Ok(())
+    }
+
+    /// Returns `true` if an earlier listing covered `child_key`, so that an entry found there is
+    /// new. Loading an entry for the first time must not change the directory's times: `tar` would
+    /// report that the directory changed while it was being read.
+    fn was_loaded(&self, child_key: &str) -> bool {
+        self.dir.dir().is_some_and(|dir| match &dir.loaded {
+            Loaded::None => false,
+            Loaded::Below(bound) => child_key < bound.as_str(),
+            Loaded::Complete => true,
+        })
     }
 
     /// Whether what makes a directory show may be on its way out of it.

@@ -44,8 +44,11 @@ pub(crate) fn mount(txn: &mut Txn<'_>, ctx: &Context, spec: &MountSpec) -> Step<
         spec: without_credential(spec),
     };
     txn.put(Family::Mounts, key::mount(id), &entry);
-    let attributes = place.inode.attributes().clone();
+    let DirRecord {
+        attributes, parent, ..
+    } = dentry::dir_record(txn, place.id)?;
     let record = DirRecord {
+        parent,
         mount: Some(id),
         ..inode::new_dir(attributes, ctx.at, Loaded::None)
     };
@@ -286,7 +289,10 @@ fn empty_mount_point(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<()
     let record = InodeRecord::Dir(inode::new_dir(attributes, ctx.at, Loaded::None));
     let id = txn.next_inode()?;
     match (parent, path.name()) {
-        (Some(parent), Some(name)) => dentry::link(txn, parent, name, id, &record, ctx.at)?,
+        (Some(parent), Some(name)) => {
+            dentry::link(txn, parent, name, id, &record, ctx.at)?;
+            dentry::entries_changed(txn, ctx, parent)?;
+        }
         _ => {
             txn.put_inode(id, &record);
             txn.set_root(id);

@@ -75,6 +75,7 @@ mod tests {
             owner: "ann".to_owned(),
             group: "staff".to_owned(),
             modified: Timestamp::default(),
+            changed: Timestamp::default(),
         };
         let who = |user: &str, group: &str| Principal {
             user: user.to_owned(),

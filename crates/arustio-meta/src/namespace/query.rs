@@ -14,7 +14,7 @@ use super::detached::Detached;
 use super::proof::first_missing;
 use super::resolve::{self, Found, Missing, MountContext};
 use super::txn::{Read, Txn};
-use super::{effect, inode, listing, mount_table, nodes, settings, tree, usage};
+use super::{effect, guard, inode, listing, mount_table, nodes, parents, settings, tree, usage};
 use crate::engine::record::{IdentityRecord, InodeRecord, Record};
 use crate::engine::{Family, key};
 use crate::state_machine::Applied;
@@ -29,9 +29,20 @@ pub(crate) struct View<'e> {
 
 /// Answers a question.
 pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<Answer> {
+    if let Query::Stat { guards, .. } | Query::List { guards, .. } = query
+        && let Some(refusal) = guard::first_failure(&view.txn, guards)?
+    {
+        return Ok(Answer::Refused(refusal));
+    }
     match query {
-        Query::Stat { path } => stat(view, path),
-        Query::List { path, after, limit } => listing::page(view, path, after.as_deref(), *limit),
+        Query::Stat { path, .. } => stat(view, path),
+        Query::List {
+            path, after, limit, ..
+        } => listing::page(view, path, after.as_deref(), *limit),
+        Query::Locate { directory } => match parents::path_of(&view.txn, *directory)? {
+            Ok(path) => stat(view, &path),
+            Err(refusal) => Ok(Answer::Refused(refusal)),
+        },
         Query::Mounts => Ok(Answer::Mounts(mount_table::list(&view.txn)?)),
         Query::OpenMount { mount } => open_mount(view, *mount),
         Query::Conf { path } => Ok(Answer::Conf {
@@ -62,6 +73,8 @@ fn stat(view: &View<'_>, path: &FsPath) -> Read<Answer> {
                 age: None,
                 dir: place.parent,
                 names_ttl: conf.names_ttl.unwrap_or_default(),
+                append_delay: conf.append_delay.unwrap_or_default(),
+                read_only: place.under.is_some_and(|under| under.entry.spec.readonly),
             });
             Answer::Status(status)
         }

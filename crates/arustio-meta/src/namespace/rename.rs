@@ -31,6 +31,7 @@ pub(crate) struct Rename<'c> {
     pub(crate) replace: bool,
     pub(crate) write_id: WriteId,
     pub(crate) proofs: &'c [Proof],
+    pub(crate) keep_parent: Option<WriteId>,
 }
 
 /// Where a name goes.
@@ -72,10 +73,19 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>) -> St
         owed::await_below(txn, ctx, under, asked.from)?;
         owed::await_below(txn, ctx, under, asked.to)?;
     }
-    let effects = match source.inode.clone() {
+    let mut effects = match source.inode.clone() {
         InodeRecord::File(_) => move_file(txn, ctx, asked, &source, &target)?,
         InodeRecord::Dir(_) => move_dir(txn, ctx, asked, &source, &target)?,
     };
+    if source.parent != Some(target.parent) {
+        dentry::entries_changed(txn, ctx, target.parent)?;
+    }
+    effects.extend(directory::keep_parent(
+        txn,
+        ctx,
+        asked.from,
+        asked.keep_parent,
+    )?);
     Ok(Outcome::Renamed { effects })
 }
 
@@ -190,6 +200,7 @@ fn move_file(
     }
     dentry::unlink_place(txn, ctx, source)?;
     let name = asked.to.name().unwrap_or_default();
+    inode::advance_ctime(inode.attributes_mut(), ctx.now);
     dentry::link(txn, target.parent, name, source.id, &inode, ctx.at)?;
     if let Some(place) = &target.replaced {
         txn.delete_inode(place.id);
@@ -230,8 +241,9 @@ fn move_dir(
     };
     dentry::unlink_place(txn, ctx, source)?;
     let name = asked.to.name().unwrap_or_default();
-    let inode = txn.named_inode(source.id)?;
-    dentry::link_existing(txn, target.parent, name, source.id, &inode, ctx.at)?;
+    let mut inode = txn.named_inode(source.id)?;
+    inode::advance_ctime(inode.attributes_mut(), ctx.now);
+    dentry::link(txn, target.parent, name, source.id, &inode, ctx.at)?;
     Ok(effects)
 }
 

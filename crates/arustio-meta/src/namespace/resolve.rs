@@ -9,7 +9,7 @@ use std::sync::Arc;
 use arustio_types::meta::command::Refusal;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::path::MAX_PATH;
-use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, MountId, UfsKey};
+use arustio_types::{ErrorKind, FileId, FsPath, InodeId, LogIndex, MountId, UfsKey};
 
 use super::txn::{Read, Step, Txn};
 use crate::engine::record::{DentryRecord, DirRecord, FileRecord, InodeRecord};
@@ -132,6 +132,10 @@ pub(crate) struct Place {
 }
 
 impl Place {
+    pub(crate) fn file_id(&self) -> FileId {
+        self.inode.file_id(self.id)
+    }
+
     pub(crate) fn dir(&self) -> Option<&DirRecord> {
         match &self.inode {
             InodeRecord::Dir(dir) => Some(dir),

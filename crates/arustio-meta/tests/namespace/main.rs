@@ -7,6 +7,7 @@
 )]
 
 mod costs;
+mod identity;
 mod moves;
 mod promises;
 mod toll;

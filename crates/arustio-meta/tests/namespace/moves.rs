@@ -243,6 +243,7 @@ impl House {
                 path,
                 after: None,
                 limit: 1_000,
+                guards: Vec::new(),
             };
             let Answer::Page(page) = self.world.namespace.query(query).unwrap() else {
                 panic!("no page");

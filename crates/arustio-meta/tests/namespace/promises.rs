@@ -126,6 +126,7 @@ fn payloads() -> Vec<Vec<u8>> {
             write_id: arustio_types::WriteId::new(1),
             attributes: AttributeChange::default(),
             proofs: Vec::new(),
+            guards: Vec::new(),
         };
         all.push(Namespace::encode(&context, &command));
     }
@@ -475,6 +476,7 @@ fn n5_a_listing_tells_of_each_name_what_the_name_tells() {
             path: path("/far"),
             after,
             limit: 7,
+            guards: Vec::new(),
         };
         let Answer::Page(page) = world.namespace.query(query).unwrap() else {
             panic!("no page");

@@ -31,7 +31,7 @@ use arustio_types::meta::credential::Credential;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::setting::PathConf;
-use arustio_types::meta::{Answer, Command, FileStatus, Outcome, Query, RequestContext};
+use arustio_types::meta::{Answer, Command, FileStatus, Guard, Outcome, Query, RequestContext};
 use arustio_types::{
     ClusterId, ContentId, EffectId, FsPath, Incarnation, InodeId, IntentId, LogIndex, NodeId,
     ObjectVersion, RequestId, SessionId, Timestamp, WriteId,
@@ -61,6 +61,8 @@ pub(crate) struct World {
     index: u64,
     now: u64,
     minted: u128,
+    /// The clients' wall clock, if it is stopped.
+    stopped_clock: Option<Timestamp>,
 }
 
 impl Default for World {
@@ -91,6 +93,7 @@ impl World {
             index: 0,
             now: 0,
             minted: 0,
+            stopped_clock: None,
         }
     }
 }
@@ -150,7 +153,10 @@ impl<'l> Words<'l> {
     }
 }
 
-const PAIRS: [&str; 24] = [
+const PAIRS: [&str; 27] = [
+    "guard",
+    "id",
+    "source",
     "mode",
     "owner",
     "group",
@@ -198,6 +204,10 @@ impl World {
                     .insert(words.at(1).to_owned(), LogIndex::new(self.index));
                 format!("{} = {}", words.at(1), self.index)
             }
+            "stop-clock" => {
+                self.stopped_clock = Some(Timestamp::from_millis(words.at(1).parse().unwrap()));
+                "stopped".to_owned()
+            }
             "restart" => self.restart(usize::MAX),
             "node" => self.outside(Command::RegisterNode {
                 instance: words.at(1).parse().unwrap(),
@@ -229,6 +239,7 @@ impl World {
                 path: dir,
                 after: None,
                 limit: 1_000,
+                guards: Vec::new(),
             };
             let Answer::Page(page) = self.namespace.query(query).unwrap() else {
                 panic!("after {line:?}: no page of a directory");
@@ -286,6 +297,7 @@ impl World {
     }
 
     fn context(&mut self, name: &str, sequence: u64) -> RequestContext {
+        let running = Timestamp::from_millis(1_000_000 + i64::try_from(self.index).unwrap());
         let client = self.clients.entry(name.to_owned()).or_default();
         RequestContext {
             id: RequestId {
@@ -297,7 +309,7 @@ impl World {
                 user: name.to_owned(),
                 groups: vec!["staff".to_owned()],
             },
-            now: Timestamp::from_millis(1_000_000 + i64::try_from(self.index).unwrap()),
+            now: self.stopped_clock.unwrap_or(running),
             ..RequestContext::default()
         }
     }
@@ -377,7 +389,8 @@ impl World {
     }
 
     fn parse(&mut self, words: &Words<'_>) -> Command {
-        let proofs = self.proofs(words);
+        let (proofs, guards) = (self.proofs(words), guards(words));
+        let keep_parent = words.flag("keep_parent").then(|| self.write_id(words));
         match words.at(1) {
             "keep" => Command::KeepSession,
             "close" => Command::CloseSession,
@@ -394,6 +407,7 @@ impl World {
                 write_id: self.write_id(words),
                 attributes: attributes(words),
                 proofs,
+                guards,
             },
             "begin" => Command::BeginWrite(BeginWrite {
                 path: path(words.at(2)),
@@ -407,12 +421,18 @@ impl World {
                 write_type: words.value("type").map(|text| text.parse().unwrap()),
                 block_size: None,
                 proofs,
+                guards,
+                id: words.value("id").map(|id| id.parse().unwrap()),
+                replaces: self.replaced_content(words),
+                attributes: attributes(words),
             }),
             "rm" => Command::Delete {
                 path: path(words.at(2)),
                 recursive: words.flag("r"),
                 arustio_only: words.flag("only"),
                 proofs,
+                guards,
+                keep_parent,
             },
             "mv" => Command::Rename {
                 from: path(words.at(2)),
@@ -420,6 +440,8 @@ impl World {
                 replace: words.flag("replace"),
                 write_id: self.write_id(words),
                 proofs,
+                guards,
+                keep_parent,
             },
             "merge" => Command::Merge(self.merge(words)),
             "conf" => conf(words),
@@ -429,9 +451,27 @@ impl World {
                     mode: Some(u32::from_str_radix(words.at(3), 8).unwrap()),
                     ..AttributeChange::default()
                 },
+                guards,
+            },
+            "utime" => Command::SetAttributes {
+                path: path(words.at(2)),
+                change: AttributeChange {
+                    modified: Some(Timestamp::from_millis(words.at(3).parse().unwrap())),
+                    ..AttributeChange::default()
+                },
+                guards,
             },
             _ => owed_command(words),
         }
+    }
+
+    /// The flag `replaces` stands for the file's current content, `replaces_other` for another one.
+    fn replaced_content(&self, words: &Words<'_>) -> Option<ContentId> {
+        if words.flag("replaces_other") {
+            return Some(ContentId::new(u128::MAX));
+        }
+        let current = self.status(&path(words.at(2)))?.content_id();
+        current.filter(|_| words.flag("replaces"))
     }
 
     fn merge(&self, words: &Words<'_>) -> Merge {
@@ -451,14 +491,17 @@ impl World {
             },
             entries: words.plain[3..]
                 .iter()
-                .map(|text| merge_entry(text))
+                .map(|text| merge_entry(text, words))
                 .collect(),
         }
     }
 
     /// What is known of a path.
     pub(crate) fn status(&self, of: &FsPath) -> Option<FileStatus> {
-        let query = Query::Stat { path: of.clone() };
+        let query = Query::Stat {
+            path: of.clone(),
+            guards: Vec::new(),
+        };
         match self.namespace.query(query).unwrap() {
             Answer::Status(status) => Some(status),
             _ => None,
@@ -469,6 +512,7 @@ impl World {
         let query = match words.at(0) {
             "stat" => Query::Stat {
                 path: path(words.at(1)),
+                guards: guards(words),
             },
             "ls" => Query::List {
                 path: path(words.at(1)),
@@ -476,6 +520,7 @@ impl World {
                 limit: words
                     .number("limit")
                     .map_or(1_000, |n| usize::try_from(n).unwrap()),
+                guards: guards(words),
             },
             "mounts" => Query::Mounts,
             "pending" => Query::Pending {
@@ -503,6 +548,19 @@ impl World {
         };
         tell_answer(&self.namespace.query(query).unwrap())
     }
+}
+
+/// Parses every `guard=/path@id`.
+fn guards(words: &Words<'_>) -> Vec<Guard> {
+    let given = words.pairs.iter().filter(|(key, _)| *key == "guard");
+    let guard = |text: &str| {
+        let (at, id) = text.split_once('@').unwrap();
+        Guard {
+            path: path(at),
+            id: id.parse().unwrap(),
+        }
+    };
+    given.map(|(_, text)| guard(text)).collect()
 }
 
 /// `mode=600 owner=ann group=staff`, or some of them.
@@ -634,7 +692,7 @@ fn owed_command(words: &Words<'_>) -> Command {
 
 /// `name=version` is a file, `name=version->target` a symbolic link, `name/` a directory,
 /// `name/=version` one with a marker.
-fn merge_entry(text: &str) -> MergeEntry {
+fn merge_entry(text: &str, words: &Words<'_>) -> MergeEntry {
     let mut halves = text.splitn(2, "->");
     let text = halves.next().unwrap_or_default();
     let (name, found) = match text.split_once('=') {
@@ -644,11 +702,12 @@ fn merge_entry(text: &str) -> MergeEntry {
     let kind = match (name.strip_suffix('/'), found) {
         (Some(_), marker) => MergeKind::Directory { marker },
         (None, Some(version)) => MergeKind::File {
-            size: 3,
+            size: words.number("len").unwrap_or(3),
             version,
             modified: Timestamp::from_millis(7),
             write_id: None,
             target: halves.next().map(str::to_owned),
+            listed: words.value("source") == Some("list"),
         },
         (None, None) => panic!("{text:?} has no version"),
     };

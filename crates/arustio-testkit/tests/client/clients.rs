@@ -158,11 +158,52 @@ impl Victim {
     }
 }
 
+/// A client that pauses before a chosen metadata RPC, so that a test can run another client there.
+pub(crate) struct PausingClient {
+    pub(crate) fs: ArustioFileSystem,
+    link: Link,
+}
+
+impl PausingClient {
+    pub(crate) async fn connect(cluster: &TestCluster) -> Self {
+        let link = Link::default();
+        let pause_at = Arc::clone(&link.pause_at);
+        let hook = move |command: &Command| {
+            // After its guarded command, a client may hold an intent or effect that blocks others.
+            if !command.guards().is_empty() {
+                pause_at.store(u64::MAX, Ordering::Relaxed);
+            }
+        };
+        let fs = connect(cluster.client_config(), link.clone(), Box::new(hook));
+        Self {
+            fs: fs.await.unwrap(),
+            link,
+        }
+    }
+
+    /// Pauses after `rpcs` more RPCs, unless one of them applies a guarded command.
+    pub(crate) fn pause_after(&self, rpcs: u64) {
+        let sent = self.link.sent.load(Ordering::Relaxed);
+        self.link.pause_at.store(sent + rpcs, Ordering::Relaxed);
+    }
+
+    /// Waits until the client has paused.
+    pub(crate) async fn paused(&self) {
+        self.link.up.subscribe().wait_for(|up| !up).await.unwrap();
+    }
+
+    pub(crate) fn resume(&self) {
+        self.link.up.send_replace(true);
+    }
+}
+
 /// Whether a victim reaches the metadata service.
 #[derive(Debug, Clone)]
 struct Link {
     up: watch::Sender<bool>,
     sent: Arc<AtomicU64>,
+    /// The link goes down before the RPC with this number.
+    pause_at: Arc<AtomicU64>,
 }
 
 impl Default for Link {
@@ -170,13 +211,16 @@ impl Default for Link {
         Self {
             up: watch::Sender::new(true),
             sent: Arc::default(),
+            pause_at: Arc::new(AtomicU64::new(u64::MAX)),
         }
     }
 }
 
 impl Link {
     async fn up(&self) {
-        self.sent.fetch_add(1, Ordering::Relaxed);
+        if self.sent.fetch_add(1, Ordering::Relaxed) == self.pause_at.load(Ordering::Relaxed) {
+            self.up.send_replace(false);
+        }
         let mut state = self.up.subscribe();
         // The sender lives in self.
         let _ = state.wait_for(|up| *up).await;

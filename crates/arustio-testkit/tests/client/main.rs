@@ -14,6 +14,7 @@ mod blocks;
 mod clients;
 mod errors;
 mod herd;
+mod identity;
 mod links;
 mod listing;
 mod load;

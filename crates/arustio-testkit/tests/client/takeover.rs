@@ -210,7 +210,15 @@ async fn die_at_every_request(profile: Profile, works: &[Work], most: u64) {
         if *work == Work::Link {
             // Before anybody looks at its object.
             let path = p(&format!("{}/a", scene.dir));
-            let link = fs.stat(&path, StatOptions { stale_ok: true }).await;
+            let link = fs
+                .stat(
+                    &path,
+                    StatOptions {
+                        stale_ok: true,
+                        ..StatOptions::default()
+                    },
+                )
+                .await;
             let target = link.map_or(Some("new".to_owned()), |link| link.target);
             assert_eq!(target.as_deref(), Some("new"), "{death:?} {at}");
         }

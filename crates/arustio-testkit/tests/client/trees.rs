@@ -26,6 +26,7 @@ async fn listed(fs: &ArustioFileSystem, stale: bool) -> Tree {
     let options = ListOptions {
         recursive: true,
         stale_ok: stale,
+        ..ListOptions::default()
     };
     let entries = fs.list(&p("/data"), options).map_ok(|entry| {
         let path = entry.path.relative_to(&p("/data")).unwrap().to_owned();

@@ -137,7 +137,10 @@ pub(crate) async fn query(
 }
 
 pub(crate) fn stat(path: &str) -> Query {
-    Query::Stat { path: p(path) }
+    Query::Stat {
+        path: p(path),
+        guards: Vec::new(),
+    }
 }
 
 pub(crate) fn mkdir(path: &str) -> Command {
@@ -148,6 +151,7 @@ pub(crate) fn mkdir(path: &str) -> Command {
         write_id: WriteId::new(1),
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
+        guards: Vec::new(),
     }
 }
 

@@ -112,7 +112,12 @@ async fn a_backup_under_load_holds_everything_that_was_acknowledged_before() {
         }
         let state = restored(&bytes);
         let path = FsPath::new(&format!("/before/{number}")).unwrap();
-        let found = state.query(Query::Stat { path }).unwrap();
+        let found = state
+            .query(Query::Stat {
+                path,
+                guards: Vec::new(),
+            })
+            .unwrap();
         assert!(matches!(found, Answer::Status(_)), "{found:?}");
     }
     stop.store(true, Ordering::Release);

@@ -12,10 +12,11 @@ use crate::cluster::{DataEndpoints, NodeChange};
 use crate::content::{ContentId, ObjectVersion, UfsKey, WriteId};
 use crate::error::ErrorKind;
 use crate::id::{
-    ClusterId, EffectId, Incarnation, InodeId, IntentId, LogIndex, MountId, NodeId, RequestId,
-    SessionId,
+    ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId, NodeId,
+    RequestId, SessionId,
 };
 use crate::meta::effect::Effect;
+use crate::meta::guard::Guard;
 use crate::meta::intent::Intent;
 use crate::meta::merge::{Merge, MergeReport};
 use crate::meta::mount::{MountEntry, MountSpec, WriteType};
@@ -117,6 +118,8 @@ pub enum Command {
         attributes: AttributeChange,
         /// What was proven absent.
         proofs: Vec<Proof>,
+        /// Preconditions of the request.
+        guards: Vec<Guard>,
     },
     /// Records a writer's intent before its first UFS request (W3).
     BeginWrite(BeginWrite),
@@ -154,6 +157,11 @@ pub enum Command {
         arustio_only: bool,
         /// What was proven empty.
         proofs: Vec<Proof>,
+        /// Preconditions of the request.
+        guards: Vec<Guard>,
+        /// If set, a marker with this write id is written for a parent directory that is left empty
+        /// and has no marker.
+        keep_parent: Option<WriteId>,
     },
     /// Moves a name inside one mount; owes the UFS copies and removals (U4).
     Rename {
@@ -167,6 +175,11 @@ pub enum Command {
         write_id: WriteId,
         /// What was proven absent or loaded.
         proofs: Vec<Proof>,
+        /// Preconditions of the request.
+        guards: Vec<Guard>,
+        /// If set, a marker with this write id is written for the source's parent if it is left empty
+        /// and has no marker.
+        keep_parent: Option<WriteId>,
     },
     /// Changes what is not derived from the UFS.
     SetAttributes {
@@ -174,6 +187,8 @@ pub enum Command {
         path: FsPath,
         /// What to change.
         change: AttributeChange,
+        /// Preconditions of the request.
+        guards: Vec<Guard>,
     },
     /// Changes settings of a path.
     SetConf {
@@ -260,6 +275,20 @@ pub enum Command {
     },
 }
 
+impl Command {
+    /// Returns the guards that must hold when the command is applied.
+    pub fn guards(&self) -> &[Guard] {
+        match self {
+            Self::Mkdir { guards, .. }
+            | Self::BeginWrite(BeginWrite { guards, .. })
+            | Self::Delete { guards, .. }
+            | Self::Rename { guards, .. }
+            | Self::SetAttributes { guards, .. } => guards,
+            _ => &[],
+        }
+    }
+}
+
 /// An intent or an effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Owed {
@@ -288,6 +317,16 @@ pub struct BeginWrite {
     pub block_size: Option<BlockSize>,
     /// What was proven absent.
     pub proofs: Vec<Proof>,
+    /// Preconditions of the request.
+    pub guards: Vec<Guard>,
+    /// The id that the writer requests for the new version: one from [`FileId::MINTED`], or the id
+    /// of the version that it appends to. Any other id is replaced by a fresh one.
+    pub id: Option<FileId>,
+    /// The content that the writer has read and expects to replace. The file keeps its current id
+    /// only if this is its current content.
+    pub replaces: Option<ContentId>,
+    /// The mode, owner and group that the file gets if the commit creates it.
+    pub attributes: AttributeChange,
 }
 
 /// Publishes what was written.
@@ -377,6 +416,8 @@ pub enum Outcome {
     WriteBegun(WriteGrant),
     /// The file is published.
     Committed(FileStatus),
+    /// The attributes were changed; this is the resulting status.
+    AttributesSet(FileStatus),
     /// The names are gone; effects remove the objects.
     Deleted {
         /// Owed removals, held by the caller.

@@ -11,7 +11,7 @@
 
 use crate::block::BlockSize;
 use crate::content::{Identity, ObjectVersion, Source, UfsKey};
-use crate::id::{InodeId, LogIndex, MountId};
+use crate::id::{FileId, InodeId, LogIndex, MountId};
 use crate::meta::status::{Content, Derivation, FileKind, FileStatus, Persistence};
 use crate::path::{FsPath, InvalidPath};
 use crate::time::Timestamp;
@@ -105,6 +105,12 @@ pub struct Entry<'a> {
     pub size: u64,
     /// Last change of the content.
     pub modified: Timestamp,
+    /// The stable identity; usually the inode number.
+    pub id: FileId,
+    /// The ctime; usually equal to `modified`.
+    pub changed: Timestamp,
+    /// The file may be a symbolic link.
+    pub maybe_link: bool,
     /// Where a symbolic link leads.
     pub target: Option<&'a str>,
     /// Permission bits.
@@ -149,6 +155,9 @@ impl<'a> Entry<'a> {
             kind: status.kind,
             size: status.size,
             modified: status.modified,
+            id: status.id,
+            changed: status.changed,
+            maybe_link: status.maybe_link,
             target: status.target.as_deref(),
             mode: status.mode,
             owner: &status.owner,
@@ -181,6 +190,9 @@ struct Row {
     inode: InodeId,
     size: u64,
     modified: Timestamp,
+    id: FileId,
+    changed: Timestamp,
+    maybe_link: bool,
     changed_at: LogIndex,
     checked_at: Option<Timestamp>,
     mount: Option<MountId>,
@@ -253,6 +265,9 @@ impl Entries {
             inode: entry.inode,
             size: entry.size,
             modified: entry.modified,
+            id: entry.id,
+            changed: entry.changed,
+            maybe_link: entry.maybe_link,
             changed_at: entry.changed_at,
             checked_at: entry.checked_at,
             mount: entry.mount,
@@ -389,6 +404,9 @@ impl Row {
             kind: self.kind,
             size: self.size,
             modified: self.modified,
+            id: self.id,
+            changed: self.changed,
+            maybe_link: self.maybe_link,
             mode: self.mode,
             content: self.content,
             block_size: self.block_size,
@@ -435,6 +453,9 @@ impl Maker {
             kind: entry.kind,
             size: entry.size,
             modified: entry.modified,
+            id: entry.id,
+            changed: entry.changed,
+            maybe_link: entry.maybe_link,
             target: entry.target.map(str::to_owned),
             mode: entry.mode,
             owner: entry.owner.to_owned(),
@@ -484,6 +505,9 @@ mod tests {
             kind,
             size: 5,
             modified: Timestamp::from_millis(-3),
+            id: FileId::new(8),
+            changed: Timestamp::from_millis(4),
+            maybe_link: true,
             target: None,
             mode: 0o600,
             owner: "ada".to_owned(),

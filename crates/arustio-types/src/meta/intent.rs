@@ -1,7 +1,8 @@
 //! A writer's durable announcement (W3).
 
 use crate::content::{ContentId, ObjectVersion, UfsKey, WriteId};
-use crate::id::{IntentId, LogIndex, MountId, SessionId};
+use crate::id::{FileId, IntentId, LogIndex, MountId, SessionId};
+use crate::meta::command::AttributeChange;
 use crate::path::FsPath;
 
 /// Recorded before a writer's first UFS request, cleared by publishing or by the
@@ -36,4 +37,8 @@ pub struct Intent {
     pub begun_at: LogIndex,
     /// When, in replicated milliseconds.
     pub begun_time: u64,
+    /// The id that the new version gets; `None` assigns one from the inode counter.
+    pub file_id: Option<FileId>,
+    /// The mode, owner and group that the file gets if the commit creates it.
+    pub attributes: AttributeChange,
 }

@@ -74,6 +74,8 @@ pub enum MergeKind {
         write_id: Option<WriteId>,
         /// Where a symbolic link leads; a LIST does not tell that either.
         target: Option<String>,
+        /// The entry comes from a LIST, so a missing `target` does not rule out a symbolic link.
+        listed: bool,
     },
     /// A common prefix.
     Directory {

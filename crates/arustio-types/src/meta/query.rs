@@ -8,6 +8,7 @@ use crate::meta::command::{Owed, Refusal};
 use crate::meta::credential::SecretOptions;
 use crate::meta::effect::Effect;
 use crate::meta::entries::Entries;
+use crate::meta::guard::Guard;
 use crate::meta::intent::Intent;
 use crate::meta::mount::MountEntry;
 use crate::meta::setting::{Origin, PathConf, SyncInterval};
@@ -39,6 +40,8 @@ pub enum Query {
     Stat {
         /// Which.
         path: FsPath,
+        /// Preconditions of the request.
+        guards: Vec<Guard>,
     },
     /// A page of a directory, in name order.
     List {
@@ -48,6 +51,13 @@ pub enum Query {
         after: Option<String>,
         /// At most so many, [`MAX_LISTED`] in any case.
         limit: usize,
+        /// Preconditions of the request.
+        guards: Vec<Guard>,
+    },
+    /// The current status and path of a directory. Fails with `NotFound` if it was deleted.
+    Locate {
+        /// The directory's inode.
+        directory: InodeId,
     },
     /// The mount table.
     Mounts,

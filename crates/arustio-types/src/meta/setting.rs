@@ -44,6 +44,8 @@ pub struct PathConf {
     /// `names.ttl`: how old names may be that a mounted directory shows, and what they lead to. For
     /// trees that rest (M7).
     pub names_ttl: Option<Duration>,
+    /// `append.delay`: how long a FUSE mount may buffer appended data after `close` has returned.
+    pub append_delay: Option<Duration>,
 }
 
 /// Which path a value comes from.
@@ -57,7 +59,13 @@ pub struct Origin {
 
 impl PathConf {
     /// The canonical keys.
-    pub const KEYS: [&'static str; 4] = ["block.size", "names.ttl", "sync.interval", "write.type"];
+    pub const KEYS: [&'static str; 5] = [
+        "append.delay",
+        "block.size",
+        "names.ttl",
+        "sync.interval",
+        "write.type",
+    ];
 
     /// The canonical form of a key that users type; `None` when there is none.
     pub fn canonical(key: &str) -> Option<&'static str> {
@@ -65,6 +73,7 @@ impl PathConf {
             "write.type" | "writetype" | "write_type" => Some("write.type"),
             "sync.interval" | "syncinterval" | "sync_interval" => Some("sync.interval"),
             "block.size" | "blocksize" | "block_size" => Some("block.size"),
+            "append.delay" | "appenddelay" | "append_delay" => Some("append.delay"),
             "names.ttl" | "namesttl" | "names_ttl" => Some("names.ttl"),
             _ => None,
         }
@@ -96,6 +105,11 @@ impl PathConf {
                 self.block_size =
                     Some(parsed.ok_or_else(|| refuse("a power of two from 64KiB to 256MiB"))?);
             }
+            Some("append.delay") => {
+                let parsed = parse_duration(value);
+                self.append_delay =
+                    Some(parsed.map_err(|_| refuse("a duration such as 5s, or 0"))?);
+            }
             Some("names.ttl") => {
                 let parsed = parse_duration(value);
                 self.names_ttl = Some(parsed.map_err(|_| refuse("a duration such as 1h, or 0"))?);
@@ -111,6 +125,7 @@ impl PathConf {
             Some("write.type") => self.write_type = None,
             Some("sync.interval") => self.sync_interval = None,
             Some("block.size") => self.block_size = None,
+            Some("append.delay") => self.append_delay = None,
             Some("names.ttl") => self.names_ttl = None,
             _ => return Err(SettingError::Key(key.to_owned())),
         }
@@ -120,6 +135,9 @@ impl PathConf {
     /// What is set, as text, by canonical key.
     pub fn entries(&self) -> Vec<(&'static str, String)> {
         let mut found = Vec::new();
+        if let Some(delay) = self.append_delay {
+            found.push(("append.delay", SyncInterval::Every(delay).to_string()));
+        }
         if let Some(size) = self.block_size {
             found.push(("block.size", ByteSize(size.bytes()).to_string()));
         }
@@ -147,6 +165,7 @@ impl PathConf {
             sync_interval: self.sync_interval.or(parent.sync_interval),
             block_size: self.block_size.or(parent.block_size),
             names_ttl: self.names_ttl.or(parent.names_ttl),
+            append_delay: self.append_delay.or(parent.append_delay),
         }
     }
 
@@ -177,7 +196,9 @@ fn parse_interval(text: &str) -> Result<SyncInterval, InvalidUnit> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
     /// No such key.
-    #[error("unknown setting {0:?}; known are block.size, names.ttl, sync.interval and write.type")]
+    #[error(
+        "unknown setting {0:?}; known are append.delay, block.size, names.ttl, sync.interval and write.type"
+    )]
     Key(String),
     /// Not a value of this key.
     #[error("cannot set {key} to {value:?}: expected {expected}")]

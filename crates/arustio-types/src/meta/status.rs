@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::setting::SyncInterval;
 use crate::block::BlockSize;
 use crate::content::{ContentId, Source};
-use crate::id::{Incarnation, InodeId, LogIndex, MountId};
+use crate::id::{FileId, Incarnation, InodeId, LogIndex, MountId};
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
@@ -71,14 +71,23 @@ pub struct FileStatus {
     pub path: FsPath,
     /// The inode.
     pub inode: InodeId,
+    /// The stable identity of the file or directory. It changes when the file is rewritten, but not
+    /// when it is renamed or appended to.
+    pub id: FileId,
     /// File or directory.
     pub kind: FileKind,
     /// Bytes; 0 for a directory.
     pub size: u64,
-    /// Last change of the content, as the UFS tells it.
+    /// The mtime: the last change of a file's content or of a directory's entries, unless it was
+    /// set explicitly since then.
     pub modified: Timestamp,
+    /// The ctime. It increases with every change of content or attributes, and with a rename.
+    pub changed: Timestamp,
     /// Of a symbolic link, where it leads: its bytes as text, told without reading them.
     pub target: Option<String>,
+    /// The file may be a symbolic link: it is known only from a LIST, which does not report that,
+    /// and has 1 to 4095 bytes. A HEAD request resolves this permanently.
+    pub maybe_link: bool,
     /// Permission bits.
     pub mode: u32,
     /// Owner's name; empty where unknown.
@@ -121,6 +130,10 @@ pub struct Freshness {
     pub dir: Option<InodeId>,
     /// How old the name may be where a mounted directory shows it (`names.ttl`).
     pub names_ttl: Duration,
+    /// How long a FUSE mount may buffer appended data after `close` (`append.delay`).
+    pub append_delay: Duration,
+    /// The path is in a read-only mount.
+    pub read_only: bool,
 }
 
 impl Freshness {
@@ -169,7 +182,8 @@ impl FileStatus {
         let rights = (self.mode, &self.owner, &self.group);
         let bytes = (self.block_size, &self.source, self.persistence);
         let place = (self.mount, self.mount_point, self.loaded);
-        (about, change, rights, bytes, place)
+        let identity = (self.id, self.changed, self.maybe_link);
+        (about, identity, change, rights, bytes, place)
     }
 }
 
@@ -194,6 +208,8 @@ mod tests {
                 age,
                 dir,
                 names_ttl,
+                append_delay: Duration::ZERO,
+                read_only: false,
             };
             freshness.holds()
         };

@@ -21,6 +21,7 @@ pub(super) async fn within<T>(
     let options = DeleteOptions {
         recursive: true,
         arustio_only: false,
+        ..DeleteOptions::default()
     };
     let removed = fs.delete(&scratch, options).await;
     let measured = measured?;

@@ -153,12 +153,15 @@ async fn a_leader_without_room_takes_only_what_makes_some() {
         write_id: WriteId::new(1),
         attributes: AttributeChange::default(),
         proofs: Vec::new(),
+        guards: Vec::new(),
     };
     let remove = Command::Delete {
         path,
         recursive: true,
         arustio_only: false,
         proofs: Vec::new(),
+        guards: Vec::new(),
+        keep_parent: None,
     };
     let opened = store.propose(RequestContext::default(), open).await;
     assert_eq!(

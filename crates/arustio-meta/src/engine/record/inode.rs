@@ -7,7 +7,7 @@
 use arustio_types::meta::FileKind;
 use arustio_types::meta::status::Persistence;
 use arustio_types::{
-    BlockSize, ContentId, InodeId, LogIndex, MountId, ObjectVersion, Timestamp, UfsKey,
+    BlockSize, ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion, Timestamp, UfsKey,
 };
 
 use super::{Reader, Record, RecordError, Writer};
@@ -61,6 +61,8 @@ pub struct Attributes {
     pub group: String,
     /// Last change of the content.
     pub modified: Timestamp,
+    /// The ctime. Stored only if it differs from `modified`.
+    pub changed: Timestamp,
 }
 
 /// A file.
@@ -82,6 +84,10 @@ pub struct FileRecord {
     pub persistence: Persistence,
     /// Where a symbolic link leads.
     pub target: Option<String>,
+    /// The file id, if it is not the inode number.
+    pub id: Option<FileId>,
+    /// The file is known only from a LIST and is small enough to be a symbolic link.
+    pub maybe_link: bool,
 }
 
 /// How much of a directory's listing is in the namespace, in key order (L1).
@@ -126,6 +132,18 @@ pub struct DirRecord {
     /// What the names in it add up to; `None` where a release that did not count wrote
     /// the record and names were in it.
     pub direct: Option<Direct>,
+    /// The entry that names this directory; `None` for the root. It is not cleared when the
+    /// directory is deleted as part of a tree, so a reader must check that the entry still exists.
+    pub parent: Option<Parent>,
+}
+
+/// A pointer from a directory to its entry in its parent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Parent {
+    /// The parent directory.
+    pub dir: InodeId,
+    /// The name of the entry.
+    pub name: String,
 }
 
 /// What the names of one directory add up to, nothing below them counted. Files are the
@@ -176,6 +194,14 @@ pub enum InodeRecord {
 }
 
 impl InodeRecord {
+    /// Returns the file id of this record, which is stored under `inode`.
+    pub fn file_id(&self, inode: InodeId) -> FileId {
+        match self {
+            Self::File(FileRecord { id: Some(id), .. }) => *id,
+            Self::File(_) | Self::Dir(_) => inode.into(),
+        }
+    }
+
     /// File or directory.
     pub fn kind(&self) -> FileKind {
         match self {
@@ -256,6 +282,10 @@ pub struct FileView<'a> {
     pub persistence: Persistence,
     /// Where a symbolic link leads.
     pub target: Option<&'a str>,
+    /// The file id, if it is not the inode number.
+    pub id: Option<FileId>,
+    /// The file is known only from a LIST and is small enough to be a symbolic link.
+    pub maybe_link: bool,
 }
 
 impl From<FileView<'_>> for FileRecord {
@@ -269,6 +299,8 @@ impl From<FileView<'_>> for FileRecord {
             block_size: view.block_size,
             persistence: view.persistence,
             target: view.target.map(str::to_owned),
+            id: view.id,
+            maybe_link: view.maybe_link,
         }
     }
 }
@@ -284,6 +316,8 @@ pub struct AttributesView<'a> {
     pub group: &'a str,
     /// Last change of the content.
     pub modified: Timestamp,
+    /// The ctime. Stored only if it differs from `modified`.
+    pub changed: Timestamp,
 }
 
 impl From<AttributesView<'_>> for Attributes {
@@ -293,6 +327,7 @@ impl From<AttributesView<'_>> for Attributes {
             owner: view.owner.to_owned(),
             group: view.group.to_owned(),
             modified: view.modified,
+            changed: view.changed,
         }
     }
 }
@@ -304,6 +339,7 @@ impl<'a> From<&'a Attributes> for AttributesView<'a> {
             owner: &attributes.owner,
             group: &attributes.group,
             modified: attributes.modified,
+            changed: attributes.changed,
         }
     }
 }
@@ -334,6 +370,7 @@ mod bit {
     pub(super) const MODE: u64 = 1 << 1;
     pub(super) const OWNER: u64 = 1 << 2;
     pub(super) const GROUP: u64 = 1 << 3;
+    pub(super) const CHANGED: u64 = 1 << 10;
     // Files.
     pub(super) const VERSION: u64 = 1 << 4;
     pub(super) const KEY: u64 = 1 << 5;
@@ -341,6 +378,8 @@ mod bit {
     pub(super) const BLOCK_SIZE: u64 = 1 << 7;
     pub(super) const UNPERSISTED: u64 = 1 << 8;
     pub(super) const TARGET: u64 = 1 << 9;
+    pub(super) const ID: u64 = 1 << 11;
+    pub(super) const MAYBE_LINK: u64 = 1 << 12;
     // Directories.
     pub(super) const LOADED: u64 = 1 << 4;
     pub(super) const BELOW: u64 = 1 << 5;
@@ -348,15 +387,20 @@ mod bit {
     pub(super) const MARKER: u64 = 1 << 7;
     pub(super) const MOUNT: u64 = 1 << 8;
     pub(super) const COUNTED: u64 = 1 << 9;
+    pub(super) const PARENT: u64 = 1 << 11;
 }
 
 impl Record for InodeRecord {
     const WHAT: &'static str = "an inode";
-    const VERSION: u8 = 3;
+    const VERSION: u8 = 4;
 
-    /// Counted directories came with format 2, symbolic links with format 3.
+    /// Counted directories came with format 2, symbolic links with format 3. Format 4 added the
+    /// ctime, file ids, `maybe_link` and parent pointers.
     fn version(&self) -> u8 {
         match self {
+            _ if self.attributes().changed != self.attributes().modified => 4,
+            Self::File(file) if file.id.is_some() || file.maybe_link => 4,
+            Self::Dir(dir) if dir.parent.is_some() => 4,
             Self::File(file) if file.target.is_some() => 3,
             Self::Dir(dir) if dir.direct.is_some() => 2,
             Self::Dir(_) | Self::File(_) => 1,
@@ -383,10 +427,15 @@ fn attribute_flags(attributes: &Attributes, usual_mode: u32) -> u64 {
     when(attributes.mode != usual_mode, bit::MODE)
         | when(!attributes.owner.is_empty(), bit::OWNER)
         | when(!attributes.group.is_empty(), bit::GROUP)
+        | when(attributes.changed != attributes.modified, bit::CHANGED)
 }
 
 fn write_attributes(attributes: &Attributes, flags: u64, to: &mut Writer) {
     to.signed(attributes.modified.millis());
+    if flags & bit::CHANGED != 0 {
+        let changed = attributes.changed.millis();
+        to.signed(changed.wrapping_sub(attributes.modified.millis()));
+    }
     if flags & bit::MODE != 0 {
         to.number(u64::from(attributes.mode));
     }
@@ -404,6 +453,10 @@ fn read_attributes<'a>(
     from: &mut Reader<'a>,
 ) -> Result<AttributesView<'a>, RecordError> {
     let modified = Timestamp::from_millis(from.signed()?);
+    let changed = match flags & bit::CHANGED {
+        0 => modified,
+        _ => Timestamp::from_millis(modified.millis().wrapping_add(from.signed()?)),
+    };
     let mode = match flags & bit::MODE {
         0 => usual_mode,
         _ => from.number32()?,
@@ -414,6 +467,7 @@ fn read_attributes<'a>(
     };
     Ok(AttributesView {
         modified,
+        changed,
         mode,
         owner: name(bit::OWNER, "an owner")?,
         group: name(bit::GROUP, "a group")?,
@@ -443,7 +497,9 @@ fn write_file(file: &FileRecord, to: &mut Writer) {
         | when(file.content.is_some(), bit::CONTENT)
         | when(file.block_size.is_some(), bit::BLOCK_SIZE)
         | when(file.persistence != Persistence::Persisted, bit::UNPERSISTED)
-        | when(file.target.is_some(), bit::TARGET);
+        | when(file.target.is_some(), bit::TARGET)
+        | when(file.id.is_some(), bit::ID)
+        | when(file.maybe_link, bit::MAYBE_LINK);
     to.number(flags);
     write_attributes(&file.attributes, flags, to);
     to.number(file.size);
@@ -467,6 +523,9 @@ fn write_file(file: &FileRecord, to: &mut Writer) {
     if let Some(target) = &file.target {
         to.text(target);
     }
+    if let Some(id) = file.id {
+        to.number(id.get());
+    }
 }
 
 fn read_file<'a>(flags: u64, from: &mut Reader<'a>) -> Result<FileView<'a>, RecordError> {
@@ -485,7 +544,10 @@ fn read_file<'a>(flags: u64, from: &mut Reader<'a>) -> Result<FileView<'a>, Reco
         Some(2) => Persistence::NotPersisted,
         Some(_) => return Err(RecordError::Range("a state of persistence")),
     };
-    let target = has(bit::TARGET).then(|| from.text("a target"));
+    let target = has(bit::TARGET)
+        .then(|| from.text("a target"))
+        .transpose()?;
+    let id = has(bit::ID).then(|| from.number()).transpose()?;
     Ok(FileView {
         attributes,
         size,
@@ -494,7 +556,9 @@ fn read_file<'a>(flags: u64, from: &mut Reader<'a>) -> Result<FileView<'a>, Reco
         content: content.map(ContentId::new),
         block_size,
         persistence,
-        target: target.transpose()?,
+        target,
+        id: id.map(FileId::new),
+        maybe_link: has(bit::MAYBE_LINK),
     })
 }
 
@@ -510,7 +574,8 @@ fn write_dir(dir: &DirRecord, to: &mut Writer) {
         | when(dir.origin.is_some(), bit::ORIGIN)
         | when(dir.marker.is_some(), bit::MARKER)
         | when(dir.mount.is_some(), bit::MOUNT)
-        | when(dir.direct.is_some(), bit::COUNTED);
+        | when(dir.direct.is_some(), bit::COUNTED)
+        | when(dir.parent.is_some(), bit::PARENT);
     to.number(flags);
     write_attributes(&dir.attributes, flags, to);
     to.number(dir.children);
@@ -532,6 +597,10 @@ fn write_dir(dir: &DirRecord, to: &mut Writer) {
         to.number(direct.directories);
         to.number(direct.bytes);
     }
+    if let Some(parent) = &dir.parent {
+        to.number(parent.dir.get());
+        to.text(&parent.name);
+    }
 }
 
 fn read_dir(flags: u64, from: &mut Reader<'_>) -> Result<DirRecord, RecordError> {
@@ -550,6 +619,7 @@ fn read_dir(flags: u64, from: &mut Reader<'_>) -> Result<DirRecord, RecordError>
     let marker = has(bit::MARKER).then(|| read_marker(from)).transpose()?;
     let mount = has(bit::MOUNT).then(|| from.number()).transpose()?;
     let direct = has(bit::COUNTED).then(|| read_direct(from)).transpose()?;
+    let parent = has(bit::PARENT).then(|| read_parent(from)).transpose()?;
     Ok(DirRecord {
         attributes: attributes.into(),
         children,
@@ -559,6 +629,14 @@ fn read_dir(flags: u64, from: &mut Reader<'_>) -> Result<DirRecord, RecordError>
         marker,
         mount: mount.map(MountId::new),
         direct,
+        parent,
+    })
+}
+
+fn read_parent(from: &mut Reader<'_>) -> Result<Parent, RecordError> {
+    Ok(Parent {
+        dir: InodeId::new(from.number()?),
+        name: from.text("a directory's name")?.to_owned(),
     })
 }
 

@@ -103,13 +103,14 @@ fn read_capabilities(from: &mut Reader<'_>) -> Result<MountCapabilities, RecordE
 
 impl Record for PathConf {
     const WHAT: &'static str = "settings of a path";
-    const VERSION: u8 = 2;
+    const VERSION: u8 = 3;
 
-    /// `names.ttl` came with format 2.
+    /// Format 2 added `names.ttl`, and format 3 added `append.delay`.
     fn version(&self) -> u8 {
-        match self.names_ttl {
-            Some(_) => 2,
-            None => 1,
+        match (self.append_delay, self.names_ttl) {
+            (Some(_), _) => 3,
+            (None, Some(_)) => 2,
+            (None, None) => 1,
         }
     }
 
@@ -130,8 +131,11 @@ impl Record for PathConf {
             }
         });
         to.option(self.block_size.as_ref(), |to, size| to.byte(size.log2()));
-        if let Some(ttl) = self.names_ttl {
-            to.number(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        if let Some(delay) = &self.append_delay {
+            to.option(self.names_ttl.as_ref(), write_duration);
+            write_duration(to, delay);
+        } else if let Some(ttl) = &self.names_ttl {
+            write_duration(to, ttl);
         }
     }
 
@@ -147,10 +151,20 @@ impl Record for PathConf {
             block_size: from.option(read_block_size)?,
             names_ttl: match version {
                 1 => None,
-                _ => Some(Duration::from_millis(from.number()?)),
+                2 => Some(read_duration(from)?),
+                _ => from.option(read_duration)?,
             },
+            append_delay: (version >= 3).then(|| read_duration(from)).transpose()?,
         })
     }
+}
+
+fn write_duration(to: &mut Writer, duration: &Duration) {
+    to.number(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
+}
+
+fn read_duration(from: &mut Reader<'_>) -> Result<Duration, RecordError> {
+    from.number().map(Duration::from_millis)
 }
 
 fn read_write_type(from: &mut Reader<'_>) -> Result<WriteType, RecordError> {

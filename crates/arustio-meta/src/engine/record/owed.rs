@@ -1,9 +1,11 @@
 //! Intents and effects as they are stored.
 
+use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::{
-    ContentId, EffectId, FsPath, InodeId, IntentId, LogIndex, MountId, SessionId, UfsKey, WriteId,
+    ContentId, EffectId, FileId, FsPath, InodeId, IntentId, LogIndex, MountId, SessionId,
+    Timestamp, UfsKey, WriteId,
 };
 
 use super::inode::{read_version, write_version};
@@ -19,6 +21,15 @@ pub(super) fn read_path(from: &mut Reader<'_>) -> Result<FsPath, RecordError> {
 
 impl Record for Intent {
     const WHAT: &'static str = "an intent";
+    const VERSION: u8 = 2;
+
+    /// Format 2 added the file id and the attributes.
+    fn version(&self) -> u8 {
+        match self.file_id.is_some() || self.attributes != AttributeChange::default() {
+            true => 2,
+            false => 1,
+        }
+    }
 
     fn write(&self, to: &mut Writer) {
         to.number(self.id.get());
@@ -35,9 +46,13 @@ impl Record for Intent {
         to.flag(self.published);
         to.number(self.begun_at.get());
         to.number(self.begun_time);
+        if self.version() >= 2 {
+            to.option(self.file_id.as_ref(), |to, id| to.number(id.get()));
+            write_change(to, &self.attributes);
+        }
     }
 
-    fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
+    fn read(from: &mut Reader<'_>, version: u8) -> Result<Self, RecordError> {
         Ok(Self {
             id: IntentId::new(from.number()?),
             mount: MountId::new(from.number()?),
@@ -53,8 +68,32 @@ impl Record for Intent {
             published: from.flag()?,
             begun_at: LogIndex::new(from.number()?),
             begun_time: from.number()?,
+            file_id: match version {
+                0 | 1 => None,
+                _ => from.option(|from| from.number().map(FileId::new))?,
+            },
+            attributes: match version {
+                0 | 1 => AttributeChange::default(),
+                _ => read_change(from)?,
+            },
         })
     }
+}
+
+fn write_change(to: &mut Writer, change: &AttributeChange) {
+    to.option(change.mode.as_ref(), |to, mode| to.number((*mode).into()));
+    to.option(change.owner.as_ref(), |to, owner| to.text(owner));
+    to.option(change.group.as_ref(), |to, group| to.text(group));
+    to.option(change.modified.as_ref(), |to, at| to.signed(at.millis()));
+}
+
+fn read_change(from: &mut Reader<'_>) -> Result<AttributeChange, RecordError> {
+    Ok(AttributeChange {
+        mode: from.option(Reader::number32)?,
+        owner: from.option(|from| from.text("an owner").map(str::to_owned))?,
+        group: from.option(|from| from.text("a group").map(str::to_owned))?,
+        modified: from.option(|from| from.signed().map(Timestamp::from_millis))?,
+    })
 }
 
 const DELETE: u8 = 1;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use arustio_types::cluster::DataEndpoints;
+use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
@@ -13,8 +14,8 @@ use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, Write
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::status::Persistence;
 use arustio_types::{
-    BlockSize, ClusterId, ContentId, EffectId, FsPath, Incarnation, InodeId, IntentId, LogIndex,
-    MountId, NodeId, ObjectVersion, SessionId, Timestamp, UfsKey, WriteId,
+    BlockSize, ClusterId, ContentId, EffectId, FileId, FsPath, Incarnation, InodeId, IntentId,
+    LogIndex, MountId, NodeId, ObjectVersion, SessionId, Timestamp, UfsKey, WriteId,
 };
 use proptest::prelude::*;
 
@@ -27,6 +28,7 @@ fn attributes(mode: u32, owner: &str) -> Attributes {
         owner: owner.to_owned(),
         group: String::new(),
         modified: Timestamp::from_millis(1_700_000_000_123),
+        changed: Timestamp::from_millis(1_700_000_000_123),
     }
 }
 
@@ -40,6 +42,8 @@ fn file() -> InodeRecord {
         block_size: None,
         persistence: Persistence::Persisted,
         target: None,
+        id: None,
+        maybe_link: false,
     })
 }
 
@@ -55,6 +59,8 @@ fn moved_file() -> InodeRecord {
         block_size: Some(BlockSize::DEFAULT),
         persistence: Persistence::ToBePersisted,
         target: None,
+        id: None,
+        maybe_link: false,
     })
 }
 
@@ -76,6 +82,7 @@ fn dir() -> InodeRecord {
         marker: None,
         mount: None,
         direct: None,
+        parent: None,
     })
 }
 
@@ -103,6 +110,7 @@ fn mounted_dir() -> InodeRecord {
         }),
         mount: Some(MountId::new(4)),
         direct: None,
+        parent: None,
     })
 }
 
@@ -122,6 +130,8 @@ fn intent() -> Intent {
         published: true,
         begun_at: LogIndex::new(5),
         begun_time: 100,
+        file_id: None,
+        attributes: AttributeChange::default(),
     }
 }
 
@@ -267,6 +277,7 @@ fn records_beside_the_tree_of_every_released_format_are_still_read() {
             sync_interval: Some(SyncInterval::Never),
             block_size: Some(BlockSize::MIN),
             names_ttl: None,
+            append_delay: None,
         },
     );
     golden(
@@ -348,14 +359,50 @@ fn records_beside_the_tree_of_every_released_format_are_still_read() {
 }
 
 #[test]
+fn records_with_ids_ctimes_and_parent_pointers_are_still_read() {
+    let (InodeRecord::File(mut file), InodeRecord::Dir(mut dir)) = (link(), counted_dir()) else {
+        unreachable!("the samples are a file and a directory");
+    };
+    let id = Some(FileId::new(FileId::MINTED.start));
+    (file.id, file.maybe_link) = (id, true);
+    file.attributes.changed = Timestamp::from_millis(1_700_000_000_000);
+    golden("file-with-id", &InodeRecord::File(file));
+    dir.parent = Some(Parent {
+        dir: InodeId::new(6),
+        name: "d".to_owned(),
+    });
+    golden("dir-with-parent", &InodeRecord::Dir(dir));
+    let attributes = AttributeChange {
+        mode: Some(0o600),
+        owner: Some("ann".to_owned()),
+        group: Some("staff".to_owned()),
+        modified: None,
+    };
+    golden(
+        "intent",
+        &Intent {
+            file_id: id,
+            attributes,
+            ..intent()
+        },
+    );
+    let conf = PathConf {
+        names_ttl: Some(Duration::from_secs(3600)),
+        append_delay: Some(Duration::from_secs(5)),
+        ..PathConf::default()
+    };
+    golden("conf", &conf);
+}
+
+#[test]
 fn a_usual_file_takes_few_bytes() {
     assert!(file().encode().len() <= 52, "{}", file().encode().len());
 }
 
 proptest! {
     #[test]
-    fn no_bytes_make_decoding_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let with_version = [&[1][..], &bytes].concat();
+    fn no_bytes_make_decoding_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), version in 1..=4_u8) {
+        let with_version = [&[version][..], &bytes].concat();
         let _ = InodeRecord::decode(&with_version);
         let _ = DentryRecord::decode(&with_version);
         let _ = Intent::decode(&with_version);

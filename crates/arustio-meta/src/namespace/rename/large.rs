@@ -182,6 +182,7 @@ fn await_emptied(txn: &Txn<'_>, ctx: &Context, under: &MountContext, one: &Effec
 /// here, and the next look at the old place finds it there.
 fn leave(txn: &mut Txn<'_>, ctx: &Context, node: &Node) -> Read<()> {
     dentry::unlink(txn, ctx, node.parent, &node.name)?;
+    dentry::entries_changed(txn, ctx, node.parent)?;
     txn.delete_inode(node.id);
     Ok(())
 }
@@ -210,7 +211,8 @@ fn end(
         parent: None,
         under: Some(under.clone()),
     };
-    if !marked && moving.moved == 0 {
+    // A delete that emptied the directory during the move may already have recorded its marker.
+    if !marked && moving.moved == 0 && !owed::has_effect(txn, under.id(), &moving.to)? {
         let dir = at(&moving.new_path);
         let marker = directory::owe_marker(txn, ctx, under, &dir, moving.write_id)?;
         return Ok(vec![marker]);

@@ -2,12 +2,13 @@
 
 use std::ops::ControlFlow;
 
-use arustio_types::InodeId;
 use arustio_types::meta::FileKind;
+use arustio_types::{FileId, InodeId};
 
 use super::{Check, MAX_SUSPECTS, each, odd_key};
 use crate::engine::record::{DentryRecord, DirRecord, Direct, InodeRecord, Record};
 use crate::engine::{Family, Scan, key};
+use crate::namespace::parents;
 use crate::namespace::txn::Read;
 
 /// Inodes whose names are counted in one scan of all names: 9 bytes each.
@@ -32,9 +33,9 @@ impl Check<'_> {
             self.inode(id, &record);
             match &record {
                 InodeRecord::Dir(dir) => self.directory(id, dir),
-                InodeRecord::File(_) => {
+                InodeRecord::File(file) => {
                     self.report.files += 1;
-                    Ok(())
+                    file.id.map_or(Ok(()), |file_id| self.file_id(id, file_id))
                 }
             }
         })?;
@@ -78,6 +79,19 @@ impl Check<'_> {
         }
     }
 
+    /// Checks that a stored id from the inode counter was issued and is not also an inode number.
+    fn file_id(&mut self, inode: InodeId, id: FileId) -> Read<()> {
+        if id.is_minted() {
+            return Ok(());
+        }
+        self.given("file id", id.get(), self.counters.inode);
+        if self.txn.inode(InodeId::new(id.get()))?.is_some() {
+            self.report
+                .wrong_inode(inode, format!("its file id {id} is also an inode number"));
+        }
+        Ok(())
+    }
+
     fn directory(&mut self, id: InodeId, dir: &DirRecord) -> Read<()> {
         let held = self.held(id)?;
         if dir.children != held.names {
@@ -115,6 +129,18 @@ impl Check<'_> {
             match self.txn.inode(entry.child)? {
                 Some(child) => {
                     held.direct.add(Direct::of(&child));
+                    if let InodeRecord::Dir(record) = &child {
+                        let is_correct = match &record.parent {
+                            Some(parent) => parent.dir == dir && parent.name == name,
+                            None => !parents::are_complete(&self.txn)?,
+                        };
+                        if !is_correct {
+                            let what = format!(
+                                "its parent pointer does not refer to {name:?} in inode {dir}"
+                            );
+                            self.report.wrong_inode(entry.child, what);
+                        }
+                    }
                     if child.kind() != entry.kind {
                         let what = format!("its name {name:?} is of another kind than the inode");
                         self.report.wrong_inode(dir, what);

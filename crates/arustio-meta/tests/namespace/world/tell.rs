@@ -89,7 +89,7 @@ fn tell_status(status: &FileStatus) -> String {
 /// An outcome as text.
 pub(super) fn tell(outcome: &Outcome) -> String {
     match outcome {
-        Outcome::Done => "done".to_owned(),
+        Outcome::Done | Outcome::AttributesSet(_) => "done".to_owned(),
         Outcome::SessionOpened { session } => format!("session s{session}"),
         Outcome::Mounted { entry, already } => format!(
             "mounted {} as m{}.{}{}",

@@ -119,6 +119,8 @@ impl Client {
                     recursive: false,
                     arustio_only: false,
                     proofs,
+                    guards: Vec::new(),
+                    keep_parent: None,
                 })
                 .await
             }
@@ -131,6 +133,8 @@ impl Client {
                     replace: matches!(call, Call::Replace(..)),
                     write_id,
                     proofs,
+                    guards: Vec::new(),
+                    keep_parent: None,
                 })
                 .await
             }
@@ -139,7 +143,13 @@ impl Client {
 
     async fn stat_file(&self, path: &FsPath) -> CallOutcome<Token> {
         let path = path.clone();
-        match self.query(Query::Stat { path }).await {
+        match self
+            .query(Query::Stat {
+                path,
+                guards: Vec::new(),
+            })
+            .await
+        {
             Answer::Status(status) => {
                 let content = status.content_id().unwrap_or(ContentId::new(0));
                 let landed = self.house.landed.borrow();
@@ -211,6 +221,10 @@ impl Client {
                 write_type: None,
                 block_size: None,
                 proofs,
+                guards: Vec::new(),
+                id: None,
+                replaces: None,
+                attributes: AttributeChange::default(),
             })
         };
         let (grant, session) = match self.insist(begin).await {
@@ -420,6 +434,7 @@ impl Client {
             path: dir.clone(),
             after: None,
             limit: 1,
+            guards: Vec::new(),
         };
         match self.query(query).await {
             Answer::Page(page) => Some((page.position, page.dir.inode, page.dir.mount?)),
@@ -510,6 +525,7 @@ fn entry(name: &str, object: Object) -> MergeEntry {
             modified: Timestamp::from_millis(0),
             write_id: object.write_id,
             target: None,
+            listed: false,
         },
     }
 }

@@ -70,6 +70,7 @@ impl Client {
                     write_id: WriteId::new(token),
                     attributes: AttributeChange::default(),
                     proofs: Vec::new(),
+                    guards: Vec::new(),
                 }
             }
             Call::Delete(at) => Command::Delete {
@@ -77,6 +78,8 @@ impl Client {
                 recursive: self.chance(50),
                 arustio_only: false,
                 proofs: Vec::new(),
+                guards: Vec::new(),
+                keep_parent: None,
             },
             Call::Rename(from, to) | Call::Replace(from, to) => Command::Rename {
                 from: name(history, from),
@@ -84,6 +87,8 @@ impl Client {
                 replace: false,
                 write_id: WriteId::new(self.house.mint()),
                 proofs: Vec::new(),
+                guards: Vec::new(),
+                keep_parent: None,
             },
             Call::Write(..) | Call::Stat(_) | Call::List => return CallOutcome::Nothing,
         };
@@ -98,7 +103,13 @@ impl Client {
 
     async fn stat_name(&self, history: usize, at: usize) -> CallOutcome<Token> {
         let path = name(history, at);
-        match self.query(Query::Stat { path }).await {
+        match self
+            .query(Query::Stat {
+                path,
+                guards: Vec::new(),
+            })
+            .await
+        {
             Answer::Status(status) => CallOutcome::Seen(status.owner.parse().unwrap_or_default()),
             _ => CallOutcome::NotFound,
         }
@@ -109,6 +120,7 @@ impl Client {
             path: dir(history),
             after: None,
             limit: 10,
+            guards: Vec::new(),
         };
         let Answer::Page(page) = self.query(query).await else {
             return CallOutcome::Listed(Vec::new());

@@ -24,7 +24,10 @@ pub(in crate::testing::sim) fn check<'p>(
     paths: impl IntoIterator<Item = &'p FsPath>,
 ) -> Checked<()> {
     for path in paths {
-        let Ok(Answer::Status(status)) = namespace.query(Query::Stat { path: path.clone() }) else {
+        let Ok(Answer::Status(status)) = namespace.query(Query::Stat {
+            path: path.clone(),
+            guards: Vec::new(),
+        }) else {
             continue;
         };
         let Some(source) = status.source.filter(|_| status.kind == FileKind::File) else {

@@ -350,10 +350,10 @@ impl World<'_> {
         for path in self.own_paths().into_iter().chain(shared) {
             let key = UfsKey::new(path.name().unwrap_or_default());
             let object = self.store.head(&key).map(|object| &object.version);
-            let stat = self
-                .truth
-                .namespace
-                .query(Query::Stat { path: path.clone() });
+            let stat = self.truth.namespace.query(Query::Stat {
+                path: path.clone(),
+                guards: Vec::new(),
+            });
             let source = match stat {
                 Ok(Answer::Status(status)) if status.kind == FileKind::File => status.source,
                 _ => None,

@@ -1,0 +1,483 @@
+//! Tests of guarded requests, file ids, `locate`, `keep_parent` and `start_after` in the client.
+
+use std::sync::atomic::Ordering;
+
+use arustio_client::{
+    ArustioFileSystem, CreateOptions, DeleteOptions, ErrorKind, FileSystem as _, ListOptions,
+    MkdirOptions, RenameOptions, Result, StatOptions,
+};
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, within};
+use arustio_types::FileId;
+use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::guard::MAX_GUARDS;
+use arustio_types::meta::query::MAX_LISTED;
+use arustio_types::meta::{FileStatus, Guard};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _};
+
+use crate::clients::{FileSystemExt as _, PausingClient, Victim, counted_client, fails};
+
+const MINTED: FileId = FileId::new(FileId::MINTED.start + 7);
+
+async fn stat(fs: &ArustioFileSystem, path: &str) -> FileStatus {
+    fs.stat(&p(path), StatOptions::default()).await.unwrap()
+}
+
+async fn guard(fs: &ArustioFileSystem, path: &str) -> Vec<Guard> {
+    let id = stat(fs, path).await.id;
+    vec![Guard { path: p(path), id }]
+}
+
+fn guarded(guards: &[Guard]) -> StatOptions {
+    StatOptions {
+        guards: guards.to_vec(),
+        ..StatOptions::default()
+    }
+}
+
+fn mode(mode: u32) -> AttributeChange {
+    AttributeChange {
+        mode: Some(mode),
+        ..AttributeChange::default()
+    }
+}
+
+async fn write(
+    fs: &ArustioFileSystem,
+    path: &str,
+    bytes: &str,
+    options: CreateOptions,
+) -> Result<FileStatus> {
+    let mut writer = fs.create(&p(path), options).await?;
+    writer.write(Bytes::from(bytes.to_owned())).await?;
+    Ok(writer.commit().await?.status)
+}
+
+async fn names(fs: &ArustioFileSystem, path: &str, options: ListOptions) -> Result<Vec<String>> {
+    let entries = fs.list(&p(path), options);
+    entries
+        .map_ok(|entry| entry.path.name().unwrap().to_owned())
+        .try_collect()
+        .await
+}
+
+/// A request on a directory that contains the file `f` and the empty directory `sub`.
+#[derive(Debug, Clone, Copy)]
+enum Request {
+    Stat,
+    List,
+    Create,
+    Replace,
+    Mkdir,
+    Chmod,
+    Rename,
+    Delete,
+    Rmdir,
+}
+
+impl Request {
+    /// Sends the request. Every one of them succeeds in the guarded directory.
+    async fn send(self, fs: &ArustioFileSystem, guards: Vec<Guard>) -> Result<()> {
+        let dir = guards[0].path.clone();
+        let [file, new, sub] = ["f", "new", "sub"].map(|name| dir.join(name).unwrap());
+        match self {
+            Self::Stat => {
+                let status = fs.stat(&file, guarded(&guards)).await?;
+                assert_eq!(status.size, "guarded".len() as u64);
+            }
+            Self::List => {
+                let options = ListOptions {
+                    guards,
+                    ..ListOptions::default()
+                };
+                assert_eq!(names(fs, dir.as_str(), options).await?, ["f", "sub"]);
+            }
+            Self::Create => {
+                let options = CreateOptions {
+                    guards,
+                    ..CreateOptions::default()
+                };
+                write(fs, new.as_str(), "new", options).await?;
+            }
+            Self::Replace => {
+                let replaces = fs.stat(&file, guarded(&guards)).await?.content_id();
+                let options = CreateOptions {
+                    overwrite: true,
+                    replaces,
+                    guards,
+                    ..CreateOptions::default()
+                };
+                write(fs, file.as_str(), "new", options).await?;
+            }
+            Self::Mkdir => {
+                let options = MkdirOptions {
+                    guards,
+                    ..MkdirOptions::default()
+                };
+                fs.mkdir(&new, options).await?;
+            }
+            Self::Chmod => {
+                let status = fs.update_attributes(&file, mode(0o600), guards).await?;
+                assert_eq!(status.mode, 0o600);
+            }
+            Self::Rename => {
+                let options = RenameOptions {
+                    guards,
+                    ..RenameOptions::default()
+                };
+                fs.rename(&file, &new, options).await?;
+            }
+            Self::Delete | Self::Rmdir => {
+                let path = if matches!(self, Self::Delete) {
+                    file
+                } else {
+                    sub
+                };
+                let options = DeleteOptions {
+                    guards,
+                    ..DeleteOptions::default()
+                };
+                fs.delete(&path, options).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Pauses `request` before each of its metadata RPCs in turn. During the pause, another client
+/// moves the guarded directory away and, if `replace` is set, puts another one in its place.
+async fn move_directory_at_every_step(
+    cluster: &TestCluster,
+    other: &ArustioFileSystem,
+    request: Request,
+    replace: bool,
+) {
+    let client = PausingClient::connect(cluster).await;
+    for step in 0..100 {
+        let key = format!("{request:?}-{replace}-{step}");
+        let (dir, away) = (format!("/data/{key}/d"), format!("/data/{key}/away"));
+        cluster.put(&format!("{key}/d/f"), "guarded");
+        cluster.put(&format!("{key}/d/sub/"), "");
+        let refresh = StatOptions {
+            refresh: true,
+            ..StatOptions::default()
+        };
+        let id = other.stat(&p(&dir), refresh).await.unwrap().id;
+        let guards = vec![Guard { path: p(&dir), id }];
+
+        client.pause_after(step);
+        let mut sending = Box::pin(request.send(&client.fs, guards));
+        let finished = within(async {
+            tokio::select! {
+                result = &mut sending => Some(result),
+                () = client.paused() => None,
+            }
+        });
+        if let Some(result) = finished.await {
+            assert!(step > 0, "{key} sent no RPC");
+            return result.unwrap();
+        }
+        other.mv(&dir, &away).await.unwrap();
+        if replace {
+            other.write(&format!("{dir}/f"), "other").await.unwrap();
+            other.write(&format!("{dir}/sub/g"), "other").await.unwrap();
+        }
+        let before = other.tree(&format!("/data/{key}")).await;
+        client.resume();
+        match within(sending).await {
+            Err(error) => assert_eq!(error.kind(), ErrorKind::Moved, "{key}: {error}"),
+            Ok(()) => assert!(matches!(request, Request::Stat | Request::List), "{key}"),
+        }
+        assert_eq!(other.tree(&format!("/data/{key}")).await, before, "{key}");
+    }
+    panic!("{request:?} never completes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn n12_a_request_fails_with_moved_whenever_its_directory_is_moved_or_replaced() {
+    use Request::{Chmod, Create, Delete, List, Mkdir, Rename, Replace, Rmdir, Stat};
+    let (cluster, other) = TestCluster::mounted().await;
+    let requests = [
+        Stat, List, Create, Replace, Mkdir, Chmod, Rename, Delete, Rmdir,
+    ];
+    let cases = requests
+        .into_iter()
+        .flat_map(|request| [(request, false), (request, true)]);
+    let runs = cases
+        .map(|(request, replace)| move_directory_at_every_step(&cluster, &other, request, replace));
+    futures::future::join_all(runs).await;
+}
+
+#[tokio::test]
+async fn n12_a_listing_never_continues_in_another_directory() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    // Unmounting replaces the directory without moving thousands of objects.
+    for n in 0..=MAX_LISTED {
+        cluster.put(&format!("f{n:05}"), "");
+    }
+    assert_eq!(fs.names("/data").await.len(), MAX_LISTED + 1);
+    // The guard is on the parent, so the listing has to guard the listed directory by itself.
+    let options = ListOptions {
+        guards: guard(&fs, "/").await,
+        stale_ok: true,
+        ..ListOptions::default()
+    };
+    let client = PausingClient::connect(&cluster).await;
+    // One RPC for the status, one for the first page.
+    client.pause_after(2);
+    let listing = client.fs.list(&p("/data"), options);
+    within(client.paused()).await;
+    fs.unmount(&p("/data"), false).await.unwrap();
+    fs.mkdirs("/data/z").await;
+    client.resume();
+    let mut results: Vec<_> = within(listing.collect()).await;
+    fails(results.pop().unwrap(), ErrorKind::Moved);
+    assert_eq!(results.len(), MAX_LISTED);
+}
+
+#[tokio::test]
+async fn n12_guards_that_hold_cost_no_extra_rpc() {
+    let (cluster, other) = TestCluster::mounted().await;
+    other.write("/data/d/f", "bytes").await.unwrap();
+    let (fs, sent) = counted_client(&cluster).await;
+    for (path, guard_path) in [
+        ("/", "/"),
+        ("/data", "/data"),
+        ("/data/d", "/data/d"),
+        ("/data/d/f", "/data/d"),
+        ("/data/d/missing", "/data/d"),
+    ] {
+        let guards = guard(&fs, guard_path).await;
+        let exists = fs.exists(path).await;
+        let before = sent.load(Ordering::Relaxed);
+        let found = fs.stat(&p(path), guarded(&guards)).await;
+        assert_eq!(sent.load(Ordering::Relaxed) - before, 1, "{path}");
+        assert_eq!(
+            found.err().map(|error| error.kind()),
+            (!exists).then_some(ErrorKind::NotFound)
+        );
+    }
+    let too_many = vec![guard(&fs, "/").await.remove(0); MAX_GUARDS + 1];
+    fails(
+        fs.stat(&p("/"), guarded(&too_many)).await,
+        ErrorKind::InvalidArgument,
+    );
+}
+
+#[tokio::test]
+async fn n12_attributes_are_not_applied_to_a_file_that_was_rewritten() {
+    let (_cluster, fs) = TestCluster::mounted().await;
+    let written = fs.write("/data/f", "old").await.unwrap().status;
+    let guards = guard(&fs, "/data/f").await;
+    let changed = fs
+        .update_attributes(&p("/data/f"), mode(0o600), guards.clone())
+        .await
+        .unwrap();
+    assert_eq!(
+        (changed.id, changed.modified),
+        (written.id, written.modified)
+    );
+    assert!(changed.changed > written.changed);
+    fs.overwrite("/data/f", "new").await.unwrap();
+    fails(
+        fs.update_attributes(&p("/data/f"), mode(0o666), guards)
+            .await,
+        ErrorKind::Moved,
+    );
+    assert_eq!(stat(&fs, "/data/f").await.mode, 0o600);
+}
+
+#[tokio::test]
+async fn n12_locate_follows_a_directory_until_it_is_deleted() {
+    let (_cluster, fs) = TestCluster::mounted().await;
+    fs.mkdirs("/data/a/b").await;
+    let inode = stat(&fs, "/data/a/b").await.inode;
+    fs.mv("/data/a", "/data/c").await.unwrap();
+    fs.mkdirs("/data/a/b").await;
+    let located = fs.locate(inode).await.unwrap();
+    assert_eq!(
+        (located.path.as_str(), located.id),
+        ("/data/c/b", inode.into())
+    );
+    assert!(located.freshness.is_some());
+    fs.rm_r("/data/c").await.unwrap();
+    fails(fs.locate(inode).await, ErrorKind::NotFound);
+}
+
+#[tokio::test]
+async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.mkdirs("/data/d").await;
+    let minted = CreateOptions {
+        id: Some(MINTED),
+        ..CreateOptions::default()
+    };
+    let first = write(&fs, "/data/d/log", "a", minted.clone())
+        .await
+        .unwrap();
+    let append = CreateOptions {
+        overwrite: true,
+        replaces: first.content_id(),
+        ..minted
+    };
+    let second = write(&fs, "/data/d/log", "ab", append).await.unwrap();
+    assert_eq!([first.id, second.id], [MINTED; 2]);
+
+    fs.mv("/data/d/log", "/data/d/old").await.unwrap();
+    fs.mv("/data/d", "/data/e").await.unwrap();
+    fs.sync_all("/data").await;
+    let listed: Vec<_> = fs
+        .list(&p("/data/e"), ListOptions::default())
+        .try_collect()
+        .await
+        .unwrap();
+    assert_eq!(listed[0].id, MINTED);
+    assert!(listed[0].changed > second.changed);
+
+    let directory = stat(&fs, "/data/e").await;
+    cluster.put("e/old", "abc");
+    assert_eq!(
+        stat(&fs, "/data/e/old").await.size,
+        2,
+        "sync.interval has not passed"
+    );
+    let refresh = StatOptions {
+        refresh: true,
+        ..StatOptions::default()
+    };
+    let rewritten = fs.stat(&p("/data/e/old"), refresh).await.unwrap();
+    assert!(rewritten.size == 3 && rewritten.id != MINTED);
+    assert!(stat(&fs, "/data/e").await.modified > directory.modified);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn w3_recovery_publishes_a_file_with_its_id_and_mode() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let victim = Victim::of(&cluster).await;
+    let options = CreateOptions {
+        id: Some(MINTED),
+        attributes: mode(0o600),
+        ..CreateOptions::default()
+    };
+    let client = victim.fs.clone();
+    let created = victim.start(async move { client.create(&p("/data/f"), options).await });
+    let mut writer = created.await.unwrap().unwrap();
+    // The store receives the object, but the commit never reaches the metadata service.
+    victim.cut_off();
+    victim.start(async move {
+        writer.write(Bytes::from("secret")).await?;
+        writer.commit().await
+    });
+    eventually(async || cluster.object("f").ok_or("the object is missing")).await;
+    victim.kill().await;
+    fs.take_over_all().await;
+    let status = stat(&fs, "/data/f").await;
+    assert_eq!((status.id, status.mode), (MINTED, 0o600));
+}
+
+#[tokio::test]
+async fn u2_a_directory_that_is_emptied_with_keep_parent_survives_a_sync() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    for key in ["deleted/f", "renamed/f", "dropped/f", "outer/inner/f"] {
+        cluster.put(key, "bytes");
+    }
+    fs.sync_all("/data").await;
+    let keep = DeleteOptions {
+        keep_parent: true,
+        ..DeleteOptions::default()
+    };
+    fs.delete(&p("/data/deleted/f"), keep.clone())
+        .await
+        .unwrap();
+    let options = RenameOptions {
+        keep_parent: true,
+        ..RenameOptions::default()
+    };
+    fs.rename(&p("/data/renamed/f"), &p("/data/f"), options)
+        .await
+        .unwrap();
+    fs.rm("/data/dropped/f").await.unwrap();
+    // The store has no trace of `inner` by the time that it is deleted.
+    fs.rm("/data/outer/inner/f").await.unwrap();
+    fs.delete(&p("/data/outer/inner"), keep).await.unwrap();
+    assert_eq!(cluster.keys(), ["deleted/", "f", "outer/", "renamed/"]);
+    fs.sync_all("/data").await;
+    assert_eq!(
+        fs.names("/data").await,
+        ["deleted", "f", "outer", "renamed"]
+    );
+}
+
+#[tokio::test]
+async fn u2_a_head_clears_maybe_link_for_all_clients() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put("file", "b");
+    let metadata = [("mode".to_owned(), "41471".to_owned())].into();
+    cluster
+        .bucket()
+        .put_with_metadata(BUCKET, "link", "b", metadata);
+    let other = cluster.client().await;
+    let listed = async || -> Vec<_> {
+        let entries = other.list(&p("/data"), ListOptions::default());
+        entries
+            .map_ok(|entry| (entry.maybe_link, entry.is_link()))
+            .try_collect()
+            .await
+            .unwrap()
+    };
+    assert_eq!(listed().await, [(true, false); 2]);
+    for path in ["/data/file", "/data/link"] {
+        let refresh = StatOptions {
+            refresh: true,
+            ..StatOptions::default()
+        };
+        assert!(!fs.stat(&p(path), refresh).await.unwrap().maybe_link);
+    }
+    fs.sync_all("/data").await;
+    assert_eq!(listed().await, [(false, false), (false, true)]);
+}
+
+#[tokio::test]
+async fn deleting_a_listed_file_sends_one_head() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    cluster.put("f", "bytes");
+    fs.names("/data").await;
+    let heads = FaultRule::new(FaultAction::Delay(std::time::Duration::ZERO));
+    let heads = cluster.fault(heads.on(S3Operation::HeadObject));
+    fs.rm("/data/f").await.unwrap();
+    assert_eq!(cluster.s3.faults().hits(heads), 1);
+}
+
+#[tokio::test]
+async fn n5_start_after_resumes_a_listing_whether_or_not_the_directory_is_loaded() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    // More than one page of the store, so that entries are returned while it is being listed.
+    let all: Vec<String> = (0..1_100).map(|n| format!("f{n:04}")).collect();
+    for name in &all {
+        cluster.put(&format!("d/{name}"), "");
+    }
+    let after = |name: &str| ListOptions {
+        start_after: Some(name.to_owned()),
+        ..ListOptions::default()
+    };
+    for (name, skipped) in [
+        ("f0499", 500),
+        ("f0499", 500),
+        ("f0499-deleted", 500),
+        ("z", 1_100),
+    ] {
+        assert_eq!(
+            names(&fs, "/data/d", after(name)).await.unwrap(),
+            all[skipped..]
+        );
+    }
+    let recursive = ListOptions {
+        recursive: true,
+        ..after("f")
+    };
+    fails(
+        names(&fs, "/data/d", recursive).await,
+        ErrorKind::InvalidArgument,
+    );
+}

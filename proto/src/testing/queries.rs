@@ -1,0 +1,210 @@
+//! Strategies that generate queries and their responses.
+
+use arustio_types::cluster::ClusterView;
+use arustio_types::meta::entries::{Entries, Shared};
+use arustio_types::meta::query::{Absent, DetachedFile, Page, UsagePart};
+use arustio_types::meta::status::{Content, Derivation, FileStatus};
+use arustio_types::meta::sync::{SyncRequest, SyncTarget, SyncTurn};
+use arustio_types::meta::{Answer, Consistency, Query};
+use arustio_types::{ClusterId, Incarnation, UfsKey};
+use proptest::collection::vec;
+use proptest::option::of;
+use proptest::prelude::*;
+
+use super::{
+    NAME, block_size, content, duration, effects, guards, index, inode, intent, key, mount_entry,
+    mount_id, node_entry, node_info, origin, owed, path, path_conf, refusal, secrets, source,
+    status, timestamp,
+};
+
+/// Any consistency.
+pub fn consistency() -> impl Strategy<Value = Consistency> {
+    prop_oneof![
+        Just(Consistency::Linearizable),
+        index().prop_map(Consistency::AtLeast),
+        Just(Consistency::Stale),
+    ]
+}
+
+/// Any query.
+pub fn query() -> impl Strategy<Value = Query> {
+    let limit = || any::<u32>().prop_map(|limit| limit as usize);
+    prop_oneof![
+        (path(), guards()).prop_map(|(path, guards)| Query::Stat { path, guards }),
+        (path(), of(NAME), limit(), guards()).prop_map(|(path, after, limit, guards)| {
+            Query::List {
+                path,
+                after,
+                limit,
+                guards,
+            }
+        }),
+        inode().prop_map(|directory| Query::Locate { directory }),
+        Just(Query::Mounts),
+        mount_id().prop_map(|mount| Query::OpenMount { mount }),
+        path().prop_map(|path| Query::Conf { path }),
+        (of(owed()), limit()).prop_map(|(after, limit)| Query::Pending { after, limit }),
+        (inode(), of(inode()), limit()).prop_map(|(root, after, limit)| Query::Detached {
+            root,
+            after,
+            limit
+        }),
+        (path(), of(path())).prop_map(|(path, after)| Query::Usage { path, after }),
+        Just(Query::ClusterView),
+        Just(Query::Nodes),
+        Just(Query::Identity),
+    ]
+}
+
+/// Any answer.
+pub fn answer() -> impl Strategy<Value = Answer> {
+    prop_oneof![name_answer(), table_answer()]
+}
+
+/// Any page of a directory. Of its entries some share with it what entries usually share,
+/// others do not.
+pub fn page() -> impl Strategy<Value = Page> {
+    let derivation =
+        (any::<u64>(), any::<u32>()).prop_map(|(incarnation, generation)| Derivation {
+            incarnation: Incarnation::new(incarnation),
+            generation,
+        });
+    let entry = (status(), NAME, any::<bool>());
+    (
+        (status(), vec(entry, 0..5), of(NAME), index()),
+        (key(), of(derivation)),
+    )
+        .prop_map(|((dir, entries, next, position), (prefix, derivation))| {
+            let usual =
+                |(status, name, usual)| usual_entry(&dir, &prefix, derivation, status, name, usual);
+            let statuses: Vec<FileStatus> = entries.into_iter().map(usual).collect();
+            let shared = Shared::new(&dir, prefix.clone(), derivation);
+            Page {
+                entries: Entries::of(shared, &statuses).expect("the names break no rule"),
+                dir,
+                next,
+                position,
+            }
+        })
+        .boxed()
+}
+
+fn usual_entry(
+    dir: &FileStatus,
+    prefix: &UfsKey,
+    derivation: Option<Derivation>,
+    mut entry: FileStatus,
+    name: String,
+    usual: bool,
+) -> FileStatus {
+    entry.path = dir.path.join(&name).expect("the name breaks no rule");
+    if !usual {
+        return entry;
+    }
+    let slash = if entry.is_dir() { "/" } else { "" };
+    if let Some(source) = &mut entry.source {
+        source.key = UfsKey::new(&format!("{prefix}{name}{slash}"));
+    }
+    entry.content = derivation.map_or(Content::None, Content::Derived);
+    entry.mount = dir.mount;
+    entry.block_size = dir.block_size;
+    entry.checked_at = dir.checked_at;
+    entry
+}
+
+fn name_answer() -> impl Strategy<Value = Answer> {
+    let absent = (path(), inode(), of(mount_id()), NAME, index(), path_conf()).prop_map(
+        |(dir, dir_inode, mount, name, position, conf)| Absent {
+            interval: conf.sync_interval,
+            dir,
+            dir_inode,
+            mount,
+            name,
+            position,
+        },
+    );
+    prop_oneof![
+        status().prop_map(Answer::Status),
+        absent.prop_map(Answer::Absent),
+        page().prop_map(Answer::Page),
+        refusal().prop_map(Answer::Refused),
+    ]
+}
+
+fn table_answer() -> impl Strategy<Value = Answer> {
+    let cut = (any::<u64>(), of(content()), of(block_size()));
+    let file = (inode(), of(source()), cut).prop_map(|(inode, source, cut)| DetachedFile {
+        inode,
+        source,
+        size: cut.0,
+        content: cut.1,
+        block_size: cut.2,
+    });
+    prop_oneof![
+        vec(mount_entry(), 0..3).prop_map(Answer::Mounts),
+        (mount_entry(), secrets())
+            .prop_map(|(entry, secrets)| Answer::OpenedMount { entry, secrets }),
+        (path_conf(), path_conf(), vec(origin(), 0..3)).prop_map(|(own, effective, origins)| {
+            Answer::Conf {
+                own,
+                effective,
+                origins,
+            }
+        }),
+        (vec(intent(), 0..3), effects(), any::<u64>(), of(owed())).prop_map(
+            |(intents, effects, now, next)| Answer::Pending {
+                intents,
+                effects,
+                now,
+                next,
+            }
+        ),
+        (vec(file, 0..3), of(inode()), any::<u64>()).prop_map(|(files, next, incarnation)| {
+            Answer::Detached {
+                files,
+                next,
+                incarnation: Incarnation::new(incarnation),
+            }
+        }),
+        (any::<[u64; 3]>(), vec(path(), 0..3), of(path()), index()).prop_map(
+            |([files, directories, bytes], unloaded, next, position)| Answer::Usage(UsagePart {
+                files,
+                directories,
+                bytes,
+                unloaded,
+                next,
+                position,
+            })
+        ),
+        (any::<u64>(), vec(node_info(), 0..3))
+            .prop_map(|(epoch, nodes)| Answer::ClusterView(ClusterView { epoch, nodes })),
+        vec(node_entry(), 0..3).prop_map(Answer::Nodes),
+        (any::<u128>(), any::<u64>(), index()).prop_map(|(cluster, incarnation, applied)| {
+            Answer::Identity {
+                cluster: ClusterId::new(cluster),
+                incarnation: Incarnation::new(incarnation),
+                applied,
+            }
+        }),
+    ]
+}
+
+/// Any question about whose turn it is.
+pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
+    (inode(), of(NAME), of(duration()), of(any::<u64>())).prop_map(|(dir, name, max_age, keep)| {
+        SyncRequest {
+            keep,
+            target: SyncTarget { dir, name },
+            max_age,
+        }
+    })
+}
+
+/// Any answer to it.
+pub fn sync_turn() -> impl Strategy<Value = SyncTurn> {
+    prop_oneof![
+        timestamp().prop_map(|checked_at| SyncTurn::Fresh { checked_at }),
+        (any::<u64>(), index()).prop_map(|(ticket, seen)| SyncTurn::Yours { ticket, seen }),
+        duration().prop_map(|retry_in| SyncTurn::Busy { retry_in }),
+    ]
+}
