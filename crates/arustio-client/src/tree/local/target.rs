@@ -4,7 +4,7 @@ use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::os::unix::fs::{PermissionsExt as _, fchown, symlink};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -195,9 +195,12 @@ pub struct LocalFile {
 }
 
 impl LocalFile {
-    /// Makes an empty one beside its target.
+    /// Creates an empty file with mode 0600 next to its target. A copy gets its final mode only when
+    /// it is complete, so that private data is never readable by other users.
     pub fn create(target: &Path) -> Result<Self> {
-        let (temporary, file) = under_temporary_name(target, |name| File::create_new(name))?;
+        let mut options = File::options();
+        options.write(true).create_new(true).mode(0o600);
+        let (temporary, file) = under_temporary_name(target, |name| options.open(name))?;
         Ok(Self {
             file: Arc::new(file),
             temporary,
@@ -370,6 +373,21 @@ mod tests {
         write(&link, 0o755).await;
         assert!(link.is_symlink(), "the link stays");
         assert_eq!(fs::metadata(&target).unwrap().mode() & 0o7777, 0o600);
+    }
+
+    #[tokio::test]
+    async fn a_temporary_file_is_private_until_it_is_published() {
+        let folder = tempfile::tempdir().unwrap();
+        let target = folder.path().join("f");
+        let mode = || {
+            let entry = fs::read_dir(folder.path()).unwrap().next().unwrap();
+            entry.unwrap().metadata().unwrap().mode() & 0o7777
+        };
+        let mut local = LocalTarget::create(&target, false, false).unwrap();
+        local.write(Bytes::from_static(b"secret")).await.unwrap();
+        assert_eq!(mode(), 0o600);
+        local.publish(&source(0o644)).unwrap();
+        assert_eq!(mode(), 0o644);
     }
 
     #[tokio::test]
