@@ -92,10 +92,7 @@ async fn put(
 }
 
 async fn begin_upload(ufs: &dyn UnderFileSystem, key: &str) -> Box<dyn Upload> {
-    let options = UploadOptions {
-        write_id: WriteId::new(6),
-        deadline: DEADLINE,
-    };
+    let options = UploadOptions::new(WriteId::new(6), DEADLINE);
     ufs.begin_upload(&UfsKey::new(key), options).await.unwrap()
 }
 

@@ -187,6 +187,15 @@ pub enum UfsError {
         /// The request may still take effect.
         unanswered: bool,
     },
+    /// The multipart upload no longer exists. The whole object has to be written again.
+    #[error(
+        "{at}: the upload is gone: another client or a lifecycle rule of the store aborted it; \
+         write the file again"
+    )]
+    UploadGone {
+        /// The object that was being uploaded.
+        at: KeyLocation,
+    },
     /// The store asks to slow down.
     #[error("{at}: the store is busy{}", Detail(.detail))]
     Busy {
@@ -292,6 +301,16 @@ impl UfsError {
         }
     }
 
+    /// Returns whether the same request can succeed later: the store was unreachable, overloaded or
+    /// did not respond.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Exhausted { last, .. } => last.is_transient(),
+            Self::UploadGone { .. } => false,
+            _ => matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::Timeout),
+        }
+    }
+
     /// What was asked for, where the error is about a place.
     pub fn place(&self) -> Option<&KeyLocation> {
         match self {
@@ -308,6 +327,7 @@ impl UfsError {
             | Self::Unreachable { at, .. }
             | Self::ProxyUnreachable { at, .. }
             | Self::Unavailable { at, .. }
+            | Self::UploadGone { at }
             | Self::Busy { at, .. }
             | Self::Timeout { at, .. }
             | Self::BadAnswer { at, .. }
@@ -335,6 +355,7 @@ impl Classify for UfsError {
             Self::Unreachable { .. }
             | Self::ProxyUnreachable { .. }
             | Self::Unavailable { .. }
+            | Self::UploadGone { .. }
             | Self::Busy { .. } => ErrorKind::Unavailable,
             Self::Timeout { .. } => ErrorKind::Timeout,
             Self::Exhausted { last, .. } => last.kind(),

@@ -15,6 +15,7 @@ mod s3_conditions;
 mod s3_copy;
 mod s3_delete;
 mod s3_digests;
+mod s3_headers;
 mod s3_keys;
 mod s3_list;
 mod s3_requests;

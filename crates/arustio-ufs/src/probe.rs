@@ -171,10 +171,10 @@ impl Probe<'_> {
 
     async fn complete_if(&self) -> Result<Support> {
         let before = self.version(&self.key).await?;
-        let begin = UploadOptions {
-            write_id: WriteId::new(self.write_id.get().wrapping_add(3)),
-            deadline: self.deadline,
-        };
+        let begin = UploadOptions::new(
+            WriteId::new(self.write_id.get().wrapping_add(3)),
+            self.deadline,
+        );
         let upload = self.ufs.begin_upload(&self.key, begin).await?;
         let sent = upload.put_part(1, "wrong".into(), self.deadline).await;
         let mut options = CompleteOptions::new(WriteMode::CreateOnly, self.deadline);

@@ -58,7 +58,8 @@ const DELETES_IN_FLIGHT: usize = 16;
 /// call; whatever is still open then is abandoned and its connection closed.
 /// [`UfsError::unanswered`] says whether a failed request may still take effect until
 /// then; [`Written::unanswered`] and [`Deleted::unanswered`] say the same of an earlier
-/// try of a request that then succeeded.
+/// try of a request that then succeeded. A call that returns before its deadline has closed the
+/// connections of all its attempts, so only the store can still be working on them.
 ///
 /// *Retries.* Callers do not loop: the layers of this crate do, within the deadline.
 ///
@@ -123,7 +124,7 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
 
     /// Copies inside the store. A source that is not `source_version` any more is
     /// [`UfsError::Stale`]; the copy carries `write_id`, never its source's, and is a symbolic
-    /// link where its source is one.
+    /// link where its source is one. It keeps the source's HTTP headers, user metadata and tags.
     async fn copy(
         &self,
         source: &UfsKey,
@@ -264,6 +265,10 @@ pub struct UfsWriteOptions {
     pub guard: Guard,
     /// The bytes are the target of a symbolic link, and the object says so.
     pub link: bool,
+    /// Keeps the HTTP headers, user metadata and tags of the version named by
+    /// [`WriteMode::ReplaceIf`]. Otherwise the object gets a content type from its extension. Stores
+    /// without headers ignore this.
+    pub keep_headers: bool,
 }
 
 impl UfsWriteOptions {
@@ -275,6 +280,7 @@ impl UfsWriteOptions {
             deadline,
             guard: Guard::Careful,
             link: false,
+            keep_headers: false,
         }
     }
 }

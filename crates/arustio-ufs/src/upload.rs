@@ -49,6 +49,21 @@ pub struct UploadOptions {
     pub write_id: WriteId,
     /// How long the request may live.
     pub deadline: Duration,
+    /// Keeps the HTTP headers, user metadata and tags of this version of the object. Starting the
+    /// upload may fail with [`Conflict`](crate::UfsError::Conflict) if the version is gone. Stores
+    /// without headers ignore this.
+    pub keep_headers_of: Option<ObjectVersion>,
+}
+
+impl UploadOptions {
+    /// Creates the options for an object that inherits no headers.
+    pub fn new(write_id: WriteId, deadline: Duration) -> Self {
+        Self {
+            write_id,
+            deadline,
+            keep_headers_of: None,
+        }
+    }
 }
 
 /// How to complete an upload.

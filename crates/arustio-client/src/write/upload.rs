@@ -127,6 +127,7 @@ impl PendingWrite {
             let sent = Sent::now(deadline);
             let options = UploadOptions {
                 write_id: self.write_id,
+                keep_headers_of: None,
                 deadline,
             };
             let key = &self.grant.key;

@@ -65,12 +65,23 @@ impl Backdoor {
         bytes: impl Into<Bytes>,
         metadata: HashMap<String, String>,
     ) -> String {
-        let blob = Blob::from_bytes(bytes.into());
-        let md5 = blob.md5_now();
         let attributes = Attributes {
             metadata,
             ..Attributes::default()
         };
+        self.put_with_attributes(bucket, key, bytes, attributes)
+    }
+
+    /// Puts an object like [`Backdoor::put`], with headers, metadata and tags.
+    pub fn put_with_attributes(
+        &self,
+        bucket: &str,
+        key: &str,
+        bytes: impl Into<Bytes>,
+        attributes: Attributes,
+    ) -> String {
+        let blob = Blob::from_bytes(bytes.into());
+        let md5 = blob.md5_now();
         let object = Arc::new(Object::new(blob, md5, attributes));
         let etag = object.etag.clone();
         self.store.create_bucket(bucket);
@@ -99,6 +110,12 @@ impl Backdoor {
             modified: object.modified,
             metadata: object.attributes.metadata.clone(),
         })
+    }
+
+    /// Returns the headers, metadata and tags of an object, if it exists.
+    #[must_use]
+    pub fn attributes(&self, bucket: &str, key: &str) -> Option<Attributes> {
+        Some(self.store.object(bucket, key).ok()?.attributes.clone())
     }
 
     /// Deletes an object; was it there?

@@ -83,6 +83,8 @@ operations! {
     ListMultipartUploads,
     /// Lists the parts of one upload.
     ListParts,
+    /// Reads the tags of an object.
+    GetObjectTagging,
 }
 
 impl S3Operation {

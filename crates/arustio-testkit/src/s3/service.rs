@@ -33,6 +33,13 @@ macro_rules! operations {
             $(async fn $name(&self, request: S3Request<$input>) -> S3Result<S3Response<$output>> {
                 $does(&self.store, request).await.map(S3Response::new)
             })*
+
+            async fn head_object(
+                &self,
+                request: S3Request<HeadObjectInput>,
+            ) -> S3Result<S3Response<HeadObjectOutput>> {
+                object::head(&self.store, request).await
+            }
         }
     };
 }
@@ -44,7 +51,7 @@ operations! {
     get_bucket_location(GetBucketLocationInput) -> GetBucketLocationOutput = bucket::location;
     delete_bucket(DeleteBucketInput) -> DeleteBucketOutput = bucket::delete;
     get_object(GetObjectInput) -> GetObjectOutput = object::get;
-    head_object(HeadObjectInput) -> HeadObjectOutput = object::head;
+    get_object_tagging(GetObjectTaggingInput) -> GetObjectTaggingOutput = object::tags;
     put_object(PutObjectInput) -> PutObjectOutput = object::put;
     delete_object(DeleteObjectInput) -> DeleteObjectOutput = object::delete;
     delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput = object::delete_many;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use parking_lot::RwLock;
+use percent_encoding::percent_decode_str;
 use s3s::{S3Result, s3_error};
 
 use super::blob::{Blob, Md5Sum};
@@ -48,15 +49,32 @@ impl Object {
 }
 
 /// What a writer says about an object and a reader gets back.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Attributes {
-    pub(crate) content_type: Option<String>,
-    pub(crate) content_encoding: Option<String>,
-    pub(crate) content_disposition: Option<String>,
-    pub(crate) content_language: Option<String>,
-    pub(crate) cache_control: Option<String>,
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Attributes {
+    /// `Content-Type`.
+    pub content_type: Option<String>,
+    /// `Content-Encoding`.
+    pub content_encoding: Option<String>,
+    /// `Content-Disposition`.
+    pub content_disposition: Option<String>,
+    /// `Content-Language`.
+    pub content_language: Option<String>,
+    /// `Cache-Control`.
+    pub cache_control: Option<String>,
     /// `x-amz-meta-*`, names without the prefix.
-    pub(crate) metadata: HashMap<String, String>,
+    pub metadata: HashMap<String, String>,
+    /// Object tags.
+    pub tags: BTreeMap<String, String>,
+}
+
+/// Decodes the value of an `x-amz-tagging` header.
+pub(crate) fn parse_tags(header: Option<&str>) -> BTreeMap<String, String> {
+    let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let pairs = header.unwrap_or_default().split_terminator('&');
+    pairs
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+        .map(|(key, value)| (decode(key), decode(value)))
+        .collect()
 }
 
 /// One bucket.

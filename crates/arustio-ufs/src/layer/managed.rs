@@ -192,15 +192,20 @@ fn is_lost_condition(error: &UfsError) -> bool {
     )
 }
 
-/// What is not found where an upload is completed is the upload, not an object.
+/// Maps `NotFound` from a request on an upload to `UploadGone`.
 fn upload_is_gone(error: UfsError) -> UfsError {
     match error {
-        UfsError::NotFound { at } => UfsError::Unavailable {
-            at,
-            cause: "the upload is gone: somebody has aborted it, or a rule of the store that ends \
-                    old uploads; write it again"
-                .to_owned(),
-            unanswered: false,
+        UfsError::NotFound { at } => UfsError::UploadGone { at },
+        UfsError::Exhausted {
+            attempts,
+            elapsed,
+            last,
+            unanswered,
+        } => UfsError::Exhausted {
+            attempts,
+            elapsed,
+            last: Box::new(upload_is_gone(*last)),
+            unanswered,
         },
         error => error,
     }
@@ -269,9 +274,11 @@ impl UnderFileSystem for ManagedUfs {
         let write_id = options.write_id;
         let mut tries = self.retry.begin(options.deadline);
         let begin = |deadline| {
-            let begun = self
-                .inner
-                .begin_upload(key, UploadOptions { write_id, deadline });
+            let options = UploadOptions {
+                deadline,
+                ..options.clone()
+            };
+            let begun = self.inner.begin_upload(key, options);
             self.metrics.count(Operation::Upload, begun)
         };
         loop {
@@ -491,7 +498,8 @@ impl Upload for ManagedUpload {
             metrics.count(Operation::Part, sent)
         };
         let mut tries = self.ufs.retry.begin(deadline);
-        self.ufs.change(&mut tries, &self.key, put).await
+        let sent = self.ufs.change(&mut tries, &self.key, put).await;
+        sent.map_err(upload_is_gone)
     }
 
     async fn keep_part(

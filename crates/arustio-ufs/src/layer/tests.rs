@@ -208,12 +208,9 @@ async fn every_mutation(
     let none = UploadId::new("none");
     ended.push(ufs.abort_upload(&key, &none, abort.clone()).await);
     hold().await;
-    let begin = UploadOptions { write_id, deadline };
+    let begin = UploadOptions::new(write_id, deadline);
     ended.push(ufs.begin_upload(&key, begin).await.map(drop));
-    let begin = UploadOptions {
-        write_id,
-        deadline: 10 * HELD,
-    };
+    let begin = UploadOptions::new(write_id, 10 * HELD);
     let upload = ufs.begin_upload(&key, begin).await.unwrap();
     hold().await;
     ended.push(upload.put_part(1, "x".into(), deadline).await);

@@ -120,10 +120,7 @@ async fn r1_a_file_that_is_changed_in_place_while_it_is_read_is_stale() {
 #[tokio::test]
 async fn w3_what_a_dead_writer_left_is_found_by_its_key_and_removed() {
     let (folder, ufs) = folder();
-    let begin = UploadOptions {
-        write_id: WriteId::new(0xdead),
-        deadline: DEADLINE,
-    };
+    let begin = UploadOptions::new(WriteId::new(0xdead), DEADLINE);
     let upload = ufs.begin_upload(&UfsKey::new("d/k"), begin).await.unwrap();
     upload.put_part(1, "half".into(), DEADLINE).await.unwrap();
     std::mem::forget(upload);
@@ -152,10 +149,7 @@ async fn parts_of_any_sizes_and_order_become_one_object() {
         vec![0, 3, 0, 2],
     ] {
         let key = UfsKey::new(&format!("{lengths:?}"));
-        let begin = UploadOptions {
-            write_id: WriteId::new(1),
-            deadline: DEADLINE,
-        };
+        let begin = UploadOptions::new(WriteId::new(1), DEADLINE);
         let upload = ufs.begin_upload(&key, begin).await.unwrap();
         for (index, length) in lengths.iter().enumerate().rev() {
             let bytes = Bytes::from(vec![b'a' + index as u8; *length]);
@@ -180,10 +174,7 @@ async fn parts_of_any_sizes_and_order_become_one_object() {
 async fn an_upload_that_could_not_be_completed_at_once_can_be_completed_again() {
     let (folder, ufs) = folder();
     let key = UfsKey::new("k");
-    let begin = UploadOptions {
-        write_id: WriteId::new(1),
-        deadline: DEADLINE,
-    };
+    let begin = UploadOptions::new(WriteId::new(1), DEADLINE);
     let upload = ufs.begin_upload(&key, begin).await.unwrap();
     // The last one comes first, so that all have to be put together.
     for (number, bytes) in [(3, "c"), (2, "bbbb"), (1, "aaaa")] {

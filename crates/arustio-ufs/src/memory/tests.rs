@@ -45,10 +45,7 @@ async fn a_long_listing_comes_in_pages_that_say_where_they_end() {
 async fn a_dropped_upload_leaves_nothing() {
     let store = store();
     let ufs = MemoryUfs::new("t", Arc::clone(&store));
-    let options = UploadOptions {
-        write_id: WriteId::new(1),
-        deadline: Duration::ZERO,
-    };
+    let options = UploadOptions::new(WriteId::new(1), Duration::ZERO);
     let upload = ufs.begin_upload(&UfsKey::new("k"), options).await.unwrap();
     drop(upload);
     let left: Vec<_> = ufs

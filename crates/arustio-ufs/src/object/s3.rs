@@ -28,6 +28,7 @@ use super::proxy::proxy_before;
 use super::s3_answers::header_time;
 use super::s3_conditions::Unheard;
 use super::s3_digests::{self, DigestSet, Digests};
+use super::s3_headers::{HeaderCache, ObjectHeaders};
 use super::s3_keys::Keyring;
 use super::s3_requests::{Ask, Requests, within};
 use super::s3_settings::S3Settings;
@@ -41,6 +42,7 @@ use crate::ufs::{
     ReadBody, UfsCopyOptions, UfsDeleteOptions, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, resolve_range,
 };
+use crate::until::Until;
 use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 
 /// The metadata that holds the write id (W2).
@@ -51,7 +53,7 @@ pub(super) const MODE_HEADER: &str = "x-amz-meta-mode";
 /// The mode of a symbolic link, 0o120777.
 pub(super) const LINK_MODE: &str = "41471";
 /// For a request that changes nothing to be answered; the body comes after that.
-const READ_DEADLINE: Duration = Duration::from_secs(30);
+pub(super) const READ_DEADLINE: Duration = Duration::from_secs(30);
 /// Largest object of one PUT.
 const MAX_WRITE: u64 = 5 << 30;
 /// Smallest part but the last.
@@ -95,6 +97,7 @@ pub(super) struct Shared {
     known: Capabilities,
     pub(super) unheard: Unheard,
     pub(super) digests: Digests,
+    pub(super) header_cache: HeaderCache,
     pub(super) description: Description,
     route: Arc<Route>,
 }
@@ -127,6 +130,7 @@ impl S3Ufs {
             known: capabilities,
             unheard,
             digests: Digests::new(&settings.endpoint, proxy.is_some()),
+            header_cache: HeaderCache::default(),
             description: Description {
                 scheme: "s3",
                 root: Arc::from(format!("s3://{}", settings.bucket)),
@@ -282,6 +286,7 @@ impl Shared {
     }
 
     fn entry_of(&self, key: &UfsKey, headers: &HeaderMap) -> Result<ObjectEntry> {
+        self.header_cache.validate(key, headers);
         let text = |name: &str| headers.get(name)?.to_str().ok();
         let size = total(headers).ok_or_else(|| self.bad_answer(key, "it has no length"))?;
         let tag = text("etag").ok_or_else(|| self.bad_answer(key, "it has no ETag"))?;
@@ -469,12 +474,28 @@ impl UnderFileSystem for S3Ufs {
         payload: Payload,
         options: UfsWriteOptions,
     ) -> Result<Written> {
-        s3_write::write(&self.shared, key, payload, &options, &HeaderMap::new()).await
+        let (shared, until) = (&self.shared, Until::new(options.deadline));
+        let keep_from = match &options.mode {
+            WriteMode::ReplaceIf(version) if options.keep_headers => Some(version),
+            _ => None,
+        };
+        let headers = match options.link {
+            true => ObjectHeaders::new(HeaderMap::new()),
+            false => ObjectHeaders::for_write(shared, key, keep_from).await?,
+        };
+        let options = UfsWriteOptions {
+            deadline: until.check(shared.place(key))?,
+            ..options
+        };
+        s3_write::write(shared, key, payload, &options, &headers).await
     }
 
     async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
-        let (write_id, deadline) = (options.write_id, options.deadline);
-        let begun = S3Upload::begin(&self.shared, key, write_id, HeaderMap::new(), deadline);
+        let (shared, until) = (&self.shared, Until::new(options.deadline));
+        let keep_from = options.keep_headers_of.as_ref();
+        let headers = ObjectHeaders::for_write(shared, key, keep_from).await?;
+        let deadline = until.check(shared.place(key))?;
+        let begun = S3Upload::begin(shared, key, options.write_id, headers, deadline);
         Ok(Box::new(begun.await?))
     }
 
@@ -552,7 +573,7 @@ pub(super) fn version_of(tag: &str, version_id: Option<&str>) -> ObjectVersion {
 }
 
 /// Whether a mode, as s3fs writes it, is that of a symbolic link.
-fn is_link(mode: &str) -> bool {
+pub(super) fn is_link(mode: &str) -> bool {
     const TYPE: u32 = 0o170_000;
     const LINK: u32 = 0o120_000;
     mode.parse::<u32>().is_ok_and(|mode| mode & TYPE == LINK)

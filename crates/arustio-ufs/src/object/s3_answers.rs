@@ -87,6 +87,28 @@ pub(super) struct UploadItem {
     pub(super) initiated: String,
 }
 
+/// The response to `GetObjectTagging`.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct TaggingAnswer {
+    pub(super) tag_set: TagSet,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct TagSet {
+    #[serde(default)]
+    pub(super) tag: Vec<ObjectTag>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ObjectTag {
+    pub(super) key: String,
+    #[serde(default)]
+    pub(super) value: String,
+}
+
 /// The answer to `CreateMultipartUpload`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]

@@ -6,8 +6,8 @@
 //! whose completion is conditional. Where parts cannot be copied either, as in Google's
 //! store, it is `CopyObject` after a look.
 //!
-//! Headers of the source that people see (type, encoding, their own metadata) go along;
-//! the write id never does.
+//! Headers of the source that people see (type, encoding, their own metadata) and its tags
+//! go along; the write id never does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +15,13 @@ use std::time::Duration;
 use arustio_types::{ObjectVersion, UfsKey};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
-use http::{HeaderMap, HeaderName, Method};
+use http::{HeaderMap, Method};
 
 use super::fault::Fault;
 use super::s3::{Shared, WRITE_ID_HEADER, quoted, version_of};
 use super::s3_answers::{TagAnswer, parse};
 use super::s3_conditions::Habit;
+use super::s3_headers::{ObjectHeaders, add_tags, kept_by_copy, tag_count};
 use super::s3_requests::{Ask, Header, within};
 use super::s3_upload::S3Upload;
 use super::s3_write::{condition, condition_on_absent, delete, lost, write};
@@ -42,21 +43,13 @@ const PARTS_IN_FLIGHT: usize = 4;
 const SMALL: u64 = 256 << 10;
 /// For giving up an upload after its copy failed.
 const ABORT_DEADLINE: Duration = Duration::from_secs(5);
-/// What goes along with the bytes, beside the user's own metadata.
-const CARRIED: [&str; 6] = [
-    "cache-control",
-    "content-disposition",
-    "content-encoding",
-    "content-language",
-    "content-type",
-    "expires",
-];
 
 /// The object that is copied.
 struct Source<'a> {
     key: &'a UfsKey,
     size: u64,
     headers: HeaderMap,
+    has_tags: bool,
 }
 
 /// Copies `source` to `target` as `options` say.
@@ -121,7 +114,8 @@ async fn look<'a>(
     Ok(Source {
         key,
         size: entry.size,
-        headers: carried(&headers),
+        headers: kept_by_copy(&headers),
+        has_tags: tag_count(&headers) > 0,
     })
 }
 
@@ -155,7 +149,8 @@ async fn fetch<'a>(
     let source = Source {
         key,
         size: read.entry.size,
-        headers: carried(&headers),
+        headers: kept_by_copy(&headers),
+        has_tags: tag_count(&headers) > 0,
     };
     let pieces: Vec<Bytes> = read.body.try_collect().await?;
     let content = Payload::from(pieces);
@@ -164,17 +159,6 @@ async fn fetch<'a>(
     }
     let whole = content.len() == source.size;
     Ok((source, whole.then_some(content)))
-}
-
-fn carried(headers: &HeaderMap) -> HeaderMap {
-    let goes = |name: &HeaderName| {
-        let name = name.as_str();
-        (CARRIED.contains(&name) || name.starts_with("x-amz-meta-")) && name != WRITE_ID_HEADER
-    };
-    let pairs = headers.iter().filter(|(name, _)| goes(name));
-    pairs
-        .map(|(name, value)| (name.clone(), value.clone()))
-        .collect()
 }
 
 struct Copy<'a> {
@@ -188,6 +172,15 @@ struct Copy<'a> {
 impl Copy<'_> {
     fn left(&self) -> Result<Duration> {
         self.until.check(self.shared.place(self.target))
+    }
+
+    /// Returns the source's headers and tags. `CopyObject` does not need this: it copies tags itself.
+    async fn headers_with_tags(&self) -> Result<ObjectHeaders> {
+        let mut headers = self.source.headers.clone();
+        if self.source.has_tags {
+            add_tags(self.shared, self.source.key, &mut headers).await?;
+        }
+        Ok(ObjectHeaders::new(headers))
     }
 
     /// Whether the source is still what is to be copied.
@@ -266,7 +259,7 @@ impl Copy<'_> {
     /// An upload of copied parts, completed under the condition on the target.
     async fn in_parts(&self) -> Result<Written> {
         let (target, write_id) = (self.target, self.options.write_id);
-        let headers = self.source.headers.clone();
+        let headers = self.headers_with_tags().await?;
         let upload = S3Upload::begin(self.shared, target, write_id, headers, self.left()?).await?;
         let done = self.fill_and_complete(&upload).await;
         if done.is_err() {
@@ -307,7 +300,7 @@ impl Copy<'_> {
     /// A new object, under the condition on the target alone: the source was read as the version
     /// that is meant.
     async fn anew(&self, content: Payload) -> Result<Written> {
-        let (shared, carried) = (self.shared, &self.source.headers);
+        let (shared, carried) = (self.shared, &self.headers_with_tags().await?);
         let mode = self.options.mode.clone();
         let options = UfsWriteOptions::new(mode, self.options.write_id, self.left()?);
         write(shared, self.target, content, &options, carried).await
@@ -335,17 +328,5 @@ mod tests {
         assert_eq!(ranges(PART), [(1, 0, PART - 1)]);
         assert_eq!(ranges(PART + 1), [(1, 0, PART - 1), (2, PART, PART)]);
         assert!(ranges(5 << 40).len() <= 10_000);
-    }
-
-    #[test]
-    fn a_copy_takes_what_people_see_and_not_the_write_id() {
-        let mut headers = HeaderMap::new();
-        for name in ["content-type", "x-amz-meta-colour", "etag", WRITE_ID_HEADER] {
-            headers.insert(HeaderName::from_static(name), "x".parse().unwrap());
-        }
-        let carried = carried(&headers);
-        let names: Vec<_> = carried.keys().map(HeaderName::as_str).collect();
-        assert_eq!(names.len(), 2, "{names:?}");
-        assert!(!carried.contains_key(WRITE_ID_HEADER));
     }
 }

@@ -26,7 +26,7 @@ use super::s3_settings::S3Settings;
 use crate::ufs::Payload;
 
 /// What stays as it is in a query.
-const QUERY: &AsciiSet = &NON_ALPHANUMERIC
+pub(super) const QUERY: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')

@@ -12,12 +12,16 @@ pub(super) fn right<T>(request: &Request<T>) -> &'static str {
     match *request.method() {
         Method::GET if asks("list-type") => "s3:ListBucket",
         Method::GET if asks("uploads") => "s3:ListBucketMultipartUploads",
+        Method::GET if asks("tagging") => "s3:GetObjectTagging",
         Method::GET | Method::HEAD => "s3:GetObject",
         Method::DELETE if asks("uploadId") => "s3:AbortMultipartUpload",
         Method::DELETE => "s3:DeleteObject",
         Method::POST if asks("delete") => "s3:DeleteObject",
         _ if request.headers().contains_key("x-amz-copy-source") => {
             "s3:PutObject, or s3:GetObject of what is copied"
+        }
+        _ if request.headers().contains_key("x-amz-tagging") => {
+            "s3:PutObject and s3:PutObjectTagging"
         }
         _ => "s3:PutObject",
     }

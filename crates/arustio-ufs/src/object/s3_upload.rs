@@ -9,7 +9,7 @@ use std::time::Duration;
 use arustio_types::{ObjectVersion, UfsKey, WriteId};
 use async_trait::async_trait;
 use bytes::Bytes;
-use http::{HeaderMap, Method};
+use http::Method;
 use parking_lot::Mutex;
 
 use super::fault::{Fault, Lost};
@@ -17,6 +17,7 @@ use super::http::answer;
 use super::s3::{Shared, WRITE_ID_HEADER, quoted, version_of};
 use super::s3_answers::{BegunAnswer, TagAnswer, complete_document, parse};
 use super::s3_conditions::Habit;
+use super::s3_headers::ObjectHeaders;
 use super::s3_requests::{Ask, Header, within};
 use super::s3_write::{condition, condition_on_absent, lost};
 use crate::capability::Support;
@@ -34,6 +35,7 @@ pub(super) struct S3Upload {
     shared: Arc<Shared>,
     key: UfsKey,
     id: UploadId,
+    headers: ObjectHeaders,
     /// Tags of the parts that were taken.
     tags: Mutex<BTreeMap<u32, String>>,
     /// Dropping it must abort it.
@@ -46,7 +48,7 @@ impl S3Upload {
         shared: &Arc<Shared>,
         key: &UfsKey,
         write_id: WriteId,
-        carried: HeaderMap,
+        carried: ObjectHeaders,
         deadline: Duration,
     ) -> Result<Self> {
         let ask = Ask {
@@ -54,7 +56,7 @@ impl S3Upload {
             key: Some(key),
             query: &[("uploads", "")],
             headers: vec![(WRITE_ID_HEADER, write_id.to_string())],
-            carried,
+            carried: carried.headers.clone(),
             encrypts: true,
             ..Ask::default()
         };
@@ -67,6 +69,7 @@ impl S3Upload {
             shared: Arc::clone(shared),
             key: key.clone(),
             id: UploadId::new(&begun.upload_id),
+            headers: carried,
             tags: Mutex::default(),
             open: AtomicBool::new(true),
         })
@@ -112,6 +115,10 @@ impl S3Upload {
                 copied => break copied,
             }
         };
+        if matches!(&copied, Err(Fault::Refused(no)) if no.code == "NoSuchUpload") {
+            let at = shared.place(&self.key);
+            return Err(UfsError::UploadGone { at });
+        }
         // A part is part of nothing yet: only the source can be refused.
         let context = shared.context(source, true, Lost::Stale);
         let copied = copied.map_err(|fault| match context.explain(fault) {
@@ -236,7 +243,11 @@ impl Upload for S3Upload {
             // Until the answer is there nobody may abort what may just become an object.
             self.open.store(false, Ordering::SeqCst);
             let fault = match self.finish(document.clone(), condition, left).await {
-                Ok(written) => return Ok(written),
+                Ok(written) => {
+                    let cache = &shared.header_cache;
+                    cache.insert(&self.key, &written.version, &self.headers);
+                    return Ok(written);
+                }
                 Err(fault) => fault,
             };
             if options.guard == Guard::Careful && shared.unheard.learns(stated, &fault) {

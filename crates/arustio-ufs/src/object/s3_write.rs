@@ -4,11 +4,12 @@
 //! immediately before where the store is not known to obey it.
 
 use arustio_types::UfsKey;
-use http::{HeaderMap, Method};
+use http::Method;
 
 use super::fault::Lost;
 use super::s3::{LINK_MODE, MODE_HEADER, Shared, WRITE_ID_HEADER, quoted};
 use super::s3_conditions::Habit;
+use super::s3_headers::ObjectHeaders;
 use super::s3_requests::{Ask, Header, within};
 use crate::capability::Support;
 use crate::error::{Result, UfsError};
@@ -21,7 +22,7 @@ pub(super) async fn write(
     key: &UfsKey,
     payload: Payload,
     options: &UfsWriteOptions,
-    carried: &HeaderMap,
+    carried: &ObjectHeaders,
 ) -> Result<Written> {
     let until = Until::new(options.deadline);
     let mode = &options.mode;
@@ -34,13 +35,16 @@ pub(super) async fn write(
         let ask = Ask {
             key: Some(key),
             headers,
-            carried: carried.clone(),
+            carried: carried.headers.clone(),
             encrypts: true,
             body: payload.clone(),
             ..Ask::default()
         };
         let fault = match shared.put(ask, until.check(shared.place(key))?).await {
-            Ok(version) => return Ok(Written::answered(version)),
+            Ok(version) => {
+                shared.header_cache.insert(key, &version, carried);
+                return Ok(Written::answered(version));
+            }
             Err(fault) => fault,
         };
         if options.guard == Guard::StoreOnly || !shared.unheard.learns(stated, &fault) {

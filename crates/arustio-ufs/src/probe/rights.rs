@@ -63,7 +63,7 @@ pub(super) async fn ask(
         Some(abort) => Some(abort),
         // Who may end an upload may begin one to see whether he may write.
         None => {
-            let options = UploadOptions { write_id, deadline };
+            let options = UploadOptions::new(write_id, deadline);
             match ufs.begin_upload(key, options).await {
                 Ok(upload) => denied(upload.abort(AbortOptions { deadline }).await),
                 begun => denied(begun),

@@ -314,10 +314,7 @@ pub async fn deletes_spare_other_versions(bench: &StoreUnderTest) {
 }
 
 async fn begin(bench: &StoreUnderTest, name: &str) -> Box<dyn Upload> {
-    let options = UploadOptions {
-        write_id: bench.write_id(),
-        deadline: DEADLINE,
-    };
+    let options = UploadOptions::new(bench.write_id(), DEADLINE);
     let begun = bench.ufs.begin_upload(&bench.key(name), options).await;
     begun.expect("an upload begins")
 }

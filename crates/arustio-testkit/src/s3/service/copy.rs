@@ -39,6 +39,8 @@ pub(super) async fn copy(
             content_language: input.content_language,
             cache_control: input.cache_control,
             metadata: input.metadata.unwrap_or_default(),
+            // The default tagging directive is `COPY`.
+            tags: source.attributes.tags.clone(),
         }
     } else {
         source.attributes.clone()

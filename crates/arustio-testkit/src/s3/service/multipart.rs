@@ -8,7 +8,7 @@ use s3s::{S3Request, S3Result, s3_error};
 use super::object::Received;
 use super::{Store, exchange};
 use crate::s3::condition::Conditions;
-use crate::s3::store::Attributes;
+use crate::s3::store::{Attributes, parse_tags};
 use crate::s3::upload::{MAX_PART_NUMBER, Part as StoredPart};
 
 pub(super) async fn create(
@@ -30,6 +30,7 @@ pub(super) async fn create(
         content_language: input.content_language,
         cache_control: input.cache_control,
         metadata: input.metadata.unwrap_or_default(),
+        tags: parse_tags(input.tagging.as_deref()),
     };
     exchange.before_apply().await?;
     let upload_id = store.write(&input.bucket, |bucket| {

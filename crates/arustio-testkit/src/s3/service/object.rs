@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use s3s::dto::*;
-use s3s::{S3Error, S3ErrorCode, S3Request, S3Result, StdError, s3_error};
+use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, StdError, s3_error};
 
 use super::{Store, check_version, exchange, signed};
 use crate::s3::blob::{Blob, BlobWriter, Md5Sum};
 use crate::s3::condition::Conditions;
-use crate::s3::store::{Attributes, Object as Stored};
+use crate::s3::store::{Attributes, Object as Stored, parse_tags};
 
 pub(super) async fn get(
     store: &Store,
@@ -39,6 +39,9 @@ pub(super) async fn get(
         content_language: attributes.content_language,
         cache_control: attributes.cache_control,
         metadata: Some(attributes.metadata),
+        tag_count: i32::try_from(attributes.tags.len())
+            .ok()
+            .filter(|count| *count > 0),
         ..Default::default()
     })
 }
@@ -46,7 +49,7 @@ pub(super) async fn get(
 pub(super) async fn head(
     store: &Store,
     request: S3Request<HeadObjectInput>,
-) -> S3Result<HeadObjectOutput> {
+) -> S3Result<S3Response<HeadObjectOutput>> {
     let input = request.input;
     check_version(input.version_id.as_deref())?;
     let object = store.object(&input.bucket, &input.key)?;
@@ -57,7 +60,7 @@ pub(super) async fn head(
     conditions.check_read(&object)?;
     let (range, content_range) = resolve(input.range, object.blob.len())?;
     let attributes = object.attributes.clone();
-    Ok(HeadObjectOutput {
+    let mut response = S3Response::new(HeadObjectOutput {
         accept_ranges: Some("bytes".to_owned()),
         content_length: Some(signed(range.end - range.start)),
         content_range,
@@ -69,6 +72,27 @@ pub(super) async fn head(
         content_language: attributes.content_language,
         cache_control: attributes.cache_control,
         metadata: Some(attributes.metadata),
+        ..Default::default()
+    });
+    // The typed output has no field for this header.
+    if !attributes.tags.is_empty() {
+        let count = attributes.tags.len().into();
+        response.headers.insert("x-amz-tagging-count", count);
+    }
+    Ok(response)
+}
+
+pub(super) async fn tags(
+    store: &Store,
+    request: S3Request<GetObjectTaggingInput>,
+) -> S3Result<GetObjectTaggingOutput> {
+    let object = store.object(&request.input.bucket, &request.input.key)?;
+    let tag = |(key, value): (&String, &String)| Tag {
+        key: Some(key.clone()),
+        value: Some(value.clone()),
+    };
+    Ok(GetObjectTaggingOutput {
+        tag_set: object.attributes.tags.iter().map(tag).collect(),
         ..Default::default()
     })
 }
@@ -106,6 +130,7 @@ pub(super) async fn put(
         content_language: input.content_language,
         cache_control: input.cache_control,
         metadata: input.metadata.unwrap_or_default(),
+        tags: parse_tags(input.tagging.as_deref()),
     };
     let conditions = store.profile().habits().write.of(Conditions {
         if_match: input.if_match,
