@@ -688,7 +688,13 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
 
 fn owed_command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        (owed(), duration()).prop_map(|(owed, at_most)| Command::NoteUnanswered { owed, at_most }),
+        (owed(), duration(), any::<bool>()).prop_map(|(owed, at_most, release)| {
+            Command::NoteUnanswered {
+                owed,
+                at_most,
+                release,
+            }
+        }),
         merge().prop_map(Command::Merge),
         owed().prop_map(|owed| Command::Claim { owed }),
         (effect_id(), version())

@@ -113,6 +113,13 @@ mod tests {
     }
 
     #[test]
+    fn optional_timeouts_are_read_as_durations() {
+        let config: ClientConfig = toml::from_str("store_timeout = \"1m\"").unwrap();
+        let seconds = config.store_timeout.map(|timeout| timeout.as_secs());
+        assert_eq!((seconds, config.busy_timeout), (Some(60), None));
+    }
+
+    #[test]
     fn endpoints_are_mapped_in_the_file_and_other_keys_beside_are_refused() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("config.toml");

@@ -12,6 +12,7 @@ use arustio_types::meta::command::Principal;
 use arustio_types::{SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, UfsRegistry};
 use arustio_ufs::uri::UfsUri;
+use tokio::sync::Semaphore;
 
 use crate::block::framed::hand_in;
 use crate::block::local::running_system;
@@ -19,6 +20,7 @@ use crate::block::{BlockClient, FramedBlocks, LocalBlocks};
 use crate::cache::BlockCache;
 use crate::commands::CommandRunner;
 use crate::config::{ClientConfig, Verify};
+use crate::effects::abandoned::{MAX_BACKGROUND_CLEANUPS, sweep_orphans};
 use crate::effects::pending::come_by;
 use crate::effects::{EffectRunner, InFlightEffects, Notice};
 use crate::entropy::Entropy;
@@ -33,6 +35,7 @@ use crate::read::ReadPath;
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 use crate::ufs_sync::freshness::FreshnessCache;
+use crate::ufs_sync::links::LinkChecks;
 use crate::usage_reporter::report_usage;
 use crate::write::WritePath;
 use crate::write::commit_group::CommitGroup;
@@ -231,6 +234,7 @@ impl Builder {
             mounts: Arc::clone(&mounts),
             cache: Arc::clone(&cache),
             freshness: FreshnessCache::default(),
+            link_checks: LinkChecks::default(),
             tasks: tasks.clone(),
             entropy: Arc::clone(&entropy),
             config: config.sync.clone(),
@@ -246,7 +250,11 @@ impl Builder {
             entropy: Arc::clone(&entropy),
             pending_wait: config.pending_wait,
             busy_timeout: config.busy_timeout.unwrap_or(config.pending_wait),
+            store_timeout: config.store_timeout,
+            cleanup_permits: Arc::new(Semaphore::new(MAX_BACKGROUND_CLEANUPS)),
         });
+        let failed_commands = sessions.failed_commands();
+        tasks.background(sweep_orphans(Arc::downgrade(&effects), failed_commands));
         tasks.background(come_by(Arc::downgrade(&effects)));
         let counters = Arc::downgrade(&mounts.tally);
         tasks.background(report_usage(counters, Arc::downgrade(&metadata)));

@@ -4,8 +4,9 @@
 //! finds and takes over what nobody does. A server that does such work is a client of
 //! its own; it only decides when. The steps are those of the model-checked rules: each
 //! is one request or one command, and dying between any two leaves a state from which
-//! the next executor goes on.
+//! the next executor goes on. [`abandoned`] releases and finishes this client's own failed work.
 
+pub(crate) mod abandoned;
 pub(crate) mod pending;
 pub(crate) mod recover;
 pub(crate) mod settle;
@@ -17,8 +18,9 @@ use std::time::Duration;
 use arustio_types::SessionId;
 use arustio_types::meta::command::Owed;
 use arustio_types::meta::{Command, Outcome};
+use arustio_ufs::Written;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::cache::BlockCache;
 use crate::entropy::Entropy;
@@ -27,6 +29,7 @@ use crate::metadata::MetadataClient;
 pub(crate) use crate::metadata::session::Sent;
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
+use crate::store_retry::StoreRetry;
 use crate::tasks::ClientTasks;
 
 /// How long a small mutating request to a store may live.
@@ -37,6 +40,14 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long a request may live that moves many bytes.
 pub(crate) const LARGE_REQUEST: Duration = Duration::from_secs(50);
+
+/// Returns whether any attempt of a write got no response, even if a later one succeeded.
+pub(crate) fn has_unanswered_attempt(result: &arustio_ufs::Result<Written>) -> bool {
+    match result {
+        Ok(written) => written.unanswered,
+        Err(error) => error.unanswered(),
+    }
+}
 
 /// Told in one line what an operation waits for, so that a command can say it.
 pub type Notice = Arc<dyn Fn(&str) + Send + Sync>;
@@ -55,6 +66,10 @@ pub(crate) struct EffectRunner {
     pub(crate) pending_wait: Duration,
     /// How long a command waits for another client's write intent.
     pub(crate) busy_timeout: Duration,
+    /// How long an operation retries while the store fails.
+    pub(crate) store_timeout: Option<Duration>,
+    /// One permit per abandoned intent or effect that is being retried in the background.
+    pub(crate) cleanup_permits: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for EffectRunner {
@@ -68,7 +83,15 @@ impl std::fmt::Debug for EffectRunner {
 /// What this client is carrying out now: its own tasks wait for each other here instead
 /// of taking work away from themselves.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct InFlightEffects(Arc<Mutex<HashMap<Owed, watch::Sender<()>>>>);
+pub(crate) struct InFlightEffects(Arc<Mutex<HashMap<Owed, InFlight>>>);
+
+#[derive(Debug)]
+struct InFlight {
+    /// Dropped when the work ends.
+    ended: watch::Sender<()>,
+    /// The work is a write that may still commit, as opposed to a cleanup or an effect.
+    is_writer: bool,
+}
 
 /// While it lives, this client is carrying something out.
 #[derive(Debug)]
@@ -84,7 +107,11 @@ impl InFlightEffects {
         if running.contains_key(&owed) {
             return None;
         }
-        running.insert(owed, watch::Sender::new(()));
+        let work = InFlight {
+            ended: watch::Sender::new(()),
+            is_writer: false,
+        };
+        running.insert(owed, work);
         Some(RunningGuard {
             running: self.clone(),
             owed,
@@ -96,14 +123,28 @@ impl InFlightEffects {
         self.0.lock().contains_key(&owed)
     }
 
+    /// Returns whether the task that works on `owed` is a writer, or `None` if there is no task.
+    pub(crate) fn is_writer(&self, owed: Owed) -> Option<bool> {
+        self.0.lock().get(&owed).map(|work| work.is_writer)
+    }
+
     /// Waits until no task of this client is at it, at most so long. False: none was.
     pub(crate) async fn wait(&self, owed: Owed, most: Duration) -> bool {
-        let Some(mut ended) = self.0.lock().get(&owed).map(watch::Sender::subscribe) else {
+        let subscribe = |work: &InFlight| work.ended.subscribe();
+        let Some(mut ended) = self.0.lock().get(&owed).map(subscribe) else {
             return false;
         };
         // The sender is dropped when the work ends; that is what is waited for.
         let _ = tokio::time::timeout(most, ended.changed()).await;
         true
+    }
+}
+
+impl RunningGuard {
+    fn set_writer(&self, is_writer: bool) {
+        if let Some(work) = self.running.0.lock().get_mut(&self.owed) {
+            work.is_writer = is_writer;
+        }
     }
 }
 
@@ -114,6 +155,11 @@ impl Drop for RunningGuard {
 }
 
 impl EffectRunner {
+    /// Returns the retry state for a new operation.
+    pub(crate) fn store_retry(&self) -> StoreRetry {
+        StoreRetry::new(self.store_timeout, Arc::clone(&self.entropy))
+    }
+
     /// Records that a request got no answer and may still be carried out.
     pub(crate) async fn note_unanswered(
         &self,
@@ -122,7 +168,11 @@ impl EffectRunner {
         sent: Sent,
     ) -> Result<()> {
         let at_most = self.sessions.still_open(sent);
-        let note = Command::NoteUnanswered { owed, at_most };
+        let note = Command::NoteUnanswered {
+            owed,
+            at_most,
+            release: false,
+        };
         // Superseded: whoever took over waits for the lease under which it was sent.
         self.sessions.propose_in(session, note).await.map(|_| ())
     }

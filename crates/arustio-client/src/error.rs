@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use arustio_types::meta::{Guard, Refusal};
 use arustio_types::{Classify, ErrorKind, FsPath, InvalidPath};
+use arustio_ufs::UfsError;
 
 /// Results of this crate.
 pub type Result<T, E = FsError> = std::result::Result<T, E>;
@@ -27,6 +28,8 @@ struct Inner {
     message: String,
     source: Option<Arc<dyn Error + Send + Sync>>,
     busy: bool,
+    /// The namespace change was applied before the operation failed.
+    applied: bool,
 }
 
 impl FsError {
@@ -39,6 +42,7 @@ impl FsError {
             message: message.into(),
             source: None,
             busy: false,
+            applied: false,
         }))
     }
 
@@ -128,6 +132,28 @@ impl FsError {
     /// store operation timed out. Returns `false` for a failed precondition.
     pub fn is_busy(&self) -> bool {
         self.0.busy
+    }
+
+    /// Marks an error that occurred after the namespace accepted the change, so that the operation
+    /// is not started again.
+    #[must_use]
+    pub(crate) fn after_change_applied(mut self) -> Self {
+        self.0.applied = true;
+        self
+    }
+
+    /// Returns whether the store failed temporarily and the failed step can be retried.
+    pub(crate) fn is_retryable_store_error(&self) -> bool {
+        let cause = self.source().and_then(|cause| cause.downcast_ref());
+        !self.0.applied && cause.is_some_and(UfsError::is_transient)
+    }
+
+    /// Returns whether the store or the metadata service was unreachable or did not respond.
+    pub(crate) fn is_outage(&self) -> bool {
+        matches!(
+            self.kind(),
+            ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Unknown
+        )
     }
 
     /// The verb, such as `open`; empty where none was named.

@@ -111,10 +111,11 @@ impl FileSystem for ArustioFileSystem {
         } else {
             Knowledge::Fresh
         };
-        let status = self
-            .namespace
-            .stat_guarded(path, knowledge, &options.guards)
-            .await;
+        let (namespace, guards) = (&self.namespace, &options.guards);
+        let status = match options.resolve_link {
+            true => namespace.stat_resolved(path, knowledge, guards).await,
+            false => namespace.stat_guarded(path, knowledge, guards).await,
+        };
         status.map_err(|error| error.at(path).during("stat"))
     }
 
@@ -130,7 +131,10 @@ impl FileSystem for ArustioFileSystem {
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
         self.write.tasks.check_open()?;
         let (namespace, dir) = (Arc::clone(&self.namespace), path.clone());
-        let making = async move { namespace.mkdir(&dir, options).await };
+        let making = async move {
+            let mkdir = || namespace.mkdir(&dir, options.clone());
+            namespace.effects.store_retry().run(mkdir).await
+        };
         let made = self.write.tasks.to_the_end(making).await;
         made.map_err(|error| error.at(path).during("make directory"))
     }
@@ -143,7 +147,10 @@ impl FileSystem for ArustioFileSystem {
     ) -> Result<RenameSummary> {
         self.write.tasks.check_open()?;
         let (namespace, old, new) = (Arc::clone(&self.namespace), from.clone(), to.clone());
-        let moving = async move { namespace.rename(&old, &new, options).await };
+        let moving = async move {
+            let rename = || namespace.rename(&old, &new, options.clone());
+            namespace.effects.store_retry().run(rename).await
+        };
         let moved = self.write.tasks.to_the_end(moving).await;
         moved.map_err(|error| error.at(from).during("move"))
     }
@@ -151,7 +158,10 @@ impl FileSystem for ArustioFileSystem {
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {
         self.write.tasks.check_open()?;
         let (namespace, name) = (Arc::clone(&self.namespace), path.clone());
-        let removing = async move { namespace.delete(&name, options).await };
+        let removing = async move {
+            let delete = || namespace.delete(&name, options.clone());
+            namespace.effects.store_retry().run(delete).await
+        };
         let removed = self.write.tasks.to_the_end(removing).await;
         removed.map_err(|error| error.at(path).during("remove"))
     }

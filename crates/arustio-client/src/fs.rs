@@ -230,6 +230,10 @@ pub trait FileReader: Send + Sync + fmt::Debug {
 /// Dropping the future of `commit` aborts too, as long as parts are being sent. Once the
 /// last request is on its way nothing can call it back; the commit then goes on by
 /// itself, and either the whole file appears or nothing does.
+///
+/// An error of any kind except `Unknown` means that the write did not and will not commit. After
+/// `AlreadyExists` or `Conflict` from the store, the namespace has been refreshed, so the next
+/// `stat` shows the version that won.
 #[async_trait]
 pub trait FileWriter: Send + fmt::Debug {
     /// Adds bytes at the end.

@@ -43,6 +43,7 @@ mod namespace;
 pub mod net;
 pub mod pace;
 pub mod read;
+mod store_retry;
 mod tasks;
 pub mod token;
 pub mod tree;

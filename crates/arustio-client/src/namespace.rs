@@ -31,6 +31,8 @@ use crate::ufs_sync::{SyncOutcome, UfsSync};
 
 /// Looks at one path before an operation gives up: every component may need some.
 const MOST_LOOKS: usize = 3;
+/// A link check is repeated if another task's check failed or the file was moved or replaced.
+const MAX_LINK_CHECKS: usize = 8;
 /// Keys that a removal names of those that stay.
 const MOST_NAMED: usize = 20;
 
@@ -159,6 +161,26 @@ impl NamespaceOps {
             }
         }
         Err(not_found(path))
+    }
+
+    /// Returns the status of a path after checking whether a `maybe_link` file is a symbolic link.
+    pub(crate) async fn stat_resolved(
+        &self,
+        path: &FsPath,
+        knowledge: Knowledge,
+        guards: &[Guard],
+    ) -> Result<FileStatus> {
+        let mut status = self.stat_guarded(path, knowledge, guards).await?;
+        self.ufs_sync.link_checks.count_lookup(path);
+        for _ in 0..MAX_LINK_CHECKS {
+            if !status.maybe_link {
+                break;
+            }
+            let resolved = self.ufs_sync.resolve_link(path).await;
+            resolved.map_err(|error| error.unguarded(guards))?;
+            status = self.stat_guarded(path, Knowledge::Fresh, guards).await?;
+        }
+        Ok(status)
     }
 
     /// Returns the current status and path of a directory, revalidated as `sync.interval` requires.
@@ -407,7 +429,7 @@ impl NamespaceOps {
             // What the store has kept is there, and gets its name back at once.
             let _ = self.known_now(path, &[], true).await;
         }
-        settled.and(named)?;
+        settled.and(named.map_err(FsError::after_change_applied))?;
         file.iter().for_each(|file| self.cache.retire(file));
         Ok(summary)
     }
@@ -525,7 +547,7 @@ impl NamespaceOps {
         {
             // Another client has moved or replaced the file, but it was created.
             Err(error) if error.kind() == ErrorKind::Moved => Ok(status),
-            changed => changed,
+            changed => changed.map_err(FsError::after_change_applied),
         }
     }
 

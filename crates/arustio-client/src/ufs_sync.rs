@@ -9,10 +9,11 @@
 //! page, of which [`open_dir`] tells each directory; [`tree`] loads everything below one, [`many`] a
 //! directory instead of name after name; [`free`] proves that a file can be made; [`order`] holds the
 //! arithmetic of keys and names, [`freshness`] what was looked at lately; [`report`] names keys that
-//! cannot be paths (U3).
+//! cannot be paths (U3). [`links`] finds the symbolic links among listed files.
 
 mod free;
 pub(crate) mod freshness;
+pub(crate) mod links;
 pub(crate) mod listing;
 mod many;
 mod open_dir;
@@ -44,6 +45,7 @@ use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, Mounted};
 use crate::tasks::ClientTasks;
 use freshness::FreshnessCache;
+use links::LinkChecks;
 use probe::Found;
 pub(crate) use ticket::Ticket;
 
@@ -60,6 +62,7 @@ pub(crate) struct UfsSync {
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) freshness: FreshnessCache,
+    pub(crate) link_checks: LinkChecks,
     pub(crate) tasks: ClientTasks,
     pub(crate) entropy: Arc<Entropy>,
     pub(crate) config: SyncConfig,

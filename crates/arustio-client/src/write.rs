@@ -22,13 +22,14 @@ use arustio_types::meta::command::{
 use arustio_types::meta::{Answer, Command, FileStatus, Outcome};
 use arustio_types::path::check_target;
 use arustio_types::{ErrorKind, FsPath, SessionId, Timestamp, WallClock, WriteId};
-use arustio_ufs::{UfsError, WriteMode};
+use arustio_ufs::{Support, UfsError, WriteMode};
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use crate::cache::BlockCache;
 use crate::config::ClientConfig;
-use crate::effects::{EffectRunner, RunningGuard, Sent};
+use crate::effects::abandoned::IntentGuard;
+use crate::effects::{EffectRunner, Sent};
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, FileWriter};
@@ -62,7 +63,7 @@ pub(crate) struct PendingWrite {
     /// It is a symbolic link, and leads here.
     pub(crate) target: Option<String>,
     /// Other tasks of this client wait for this instead of taking the intent over.
-    _running: Option<RunningGuard>,
+    pub(crate) intent: IntentGuard,
 }
 
 impl PendingWrite {
@@ -202,9 +203,27 @@ impl WritePath {
         target: Option<String>,
     ) -> Result<Writer> {
         let (write_path, path) = (Arc::clone(self), path.clone());
-        self.tasks
-            .to_the_end(async move { write_path.announce(&path, options, target).await })
-            .await
+        let announced = self.tasks.to_the_end(async move {
+            let announce = || write_path.announce(&path, options.clone(), target.clone());
+            write_path.effects.store_retry().run(announce).await
+        });
+        announced.await.map_err(commit::not_committed)
+    }
+
+    /// Returns whether the caller replaces exactly the version in `status` and the store enforces
+    /// that precondition itself, so that no `HEAD` is needed first.
+    async fn store_checks_version(
+        &self,
+        status: &FileStatus,
+        options: &CreateOptions,
+    ) -> Result<bool> {
+        let is_named = options.replaces.is_some() && options.replaces == status.content_id();
+        let Some(mount) = status.mount.filter(|_| is_named) else {
+            return Ok(false);
+        };
+        let capabilities = self.mounts.mounted(mount).await?.ufs.capabilities();
+        Ok(capabilities.replace_if == Support::Atomic
+            && capabilities.complete_if == Support::Atomic)
     }
 
     async fn announce(
@@ -230,10 +249,10 @@ impl WritePath {
             && !status.is_dir()
         {
             // What is replaced is the version that is there now, not one of a minute ago.
-            self.ufs_sync
-                .check_version(&status)
-                .await
-                .map_err(unguarded)?;
+            if !self.store_checks_version(&status, &options).await? {
+                let checked = self.ufs_sync.check_version(&status).await;
+                checked.map_err(unguarded)?;
+            }
             replaced = Some(status);
         }
         if let Some(wanted) = options.replaces {
@@ -280,7 +299,8 @@ impl WritePath {
         };
         // A writer whose lease is over is none: what he left is finished first.
         let is_taken = |on: &PendingOn| {
-            let is_written = !on.claimable_in.is_zero() || self.effects.running.contains(on.owed);
+            let own_writer = self.effects.running.is_writer(on.owed);
+            let is_written = own_writer.unwrap_or(!on.claimable_in.is_zero());
             options.no_wait
                 && matches!(on.owed, Owed::Intent(_))
                 && on.on == path.as_str()
@@ -296,7 +316,7 @@ impl WritePath {
             }
             (other, _) => return Err(unexpected("announcing a write", &other)),
         };
-        let running = self.effects.running.begin(Owed::Intent(grant.intent));
+        let intent = IntentGuard::new(&self.effects, grant.intent, session);
         let source = replaced.as_ref().and_then(|file| file.source.as_ref());
         let expected = grant.expected.clone();
         let changed =
@@ -315,7 +335,7 @@ impl WritePath {
             is_edit: options.replaces.is_some(),
             modified: options.modified.or(options.attributes.modified),
             target,
-            _running: running,
+            intent,
         };
         if changed {
             // A move of the file may have ended meanwhile: then the same bytes are another object.

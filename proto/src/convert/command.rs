@@ -81,9 +81,14 @@ fn to_wire(command: &Command) -> wire::command::Kind {
         Command::AbortWrite { intent } => Kind::AbortWrite(wire::AbortWrite {
             intent: intent.get(),
         }),
-        Command::NoteUnanswered { owed, at_most } => Kind::NoteUnanswered(wire::NoteUnanswered {
+        Command::NoteUnanswered {
+            owed,
+            at_most,
+            release,
+        } => Kind::NoteUnanswered(wire::NoteUnanswered {
             owed: Some(owed.into()),
             at_most: millis(*at_most),
+            release: *release,
         }),
         Command::Delete {
             path,
@@ -217,6 +222,7 @@ impl TryFrom<wire::Command> for Command {
             Kind::NoteUnanswered(note) => Self::NoteUnanswered {
                 owed: message(note.owed, "note_unanswered.owed")?,
                 at_most: required_duration(note.at_most, "note_unanswered.at_most")?,
+                release: note.release,
             },
             Kind::Delete(delete) => Self::Delete {
                 path: path(&delete.path, "delete.path")?,

@@ -435,6 +435,7 @@ fn owed_commands() -> Vec<(&'static str, Command)> {
             Command::NoteUnanswered {
                 owed: Owed::Effect(effect),
                 at_most: Duration::from_secs(60),
+                release: false,
             },
         ),
         ("merge", Command::Merge(merge())),

@@ -76,7 +76,7 @@ impl PendingRounds {
         if let Some(turn) = turn {
             self.tried.insert(work.owed, turn);
         }
-        (was_seen || work.is_free) && turn.is_none_or(|turn| turn.not_before <= round.now)
+        (was_seen || work.holder.get() == 0) && turn.is_none_or(|turn| turn.not_before <= round.now)
     }
 
     fn turn(&mut self, owed: Owed) -> &mut NextTry {
@@ -113,8 +113,8 @@ struct PendingRound {
 pub(crate) struct OwedItem {
     pub(crate) owed: Owed,
     pub(crate) mount: MountId,
-    /// Whoever had it gave it back.
-    is_free: bool,
+    /// The session that holds it; zero if it was released.
+    pub(super) holder: SessionId,
     depth: usize,
     pub(crate) item: PendingItem,
 }
@@ -201,9 +201,19 @@ fn busy(on: &PendingOn, waited: Duration) -> FsError {
 
 impl EffectRunner {
     /// Takes over what is owed and brings it to its end.
-    async fn take_over(self: &Arc<Self>, origin: Origin, owed: Owed) -> Result<ClaimResult> {
+    pub(super) async fn take_over(
+        self: &Arc<Self>,
+        origin: Origin,
+        owed: Owed,
+    ) -> Result<ClaimResult> {
         let (outcome, session) = self.sessions.propose(Command::Claim { owed }).await?;
         match outcome {
+            // Another task of this client is working on it, or has just released it.
+            Outcome::EffectClaimed(_) | Outcome::IntentClaimed(_)
+                if self.running.contains(owed) =>
+            {
+                Ok(ClaimResult::NotFor(Duration::ZERO))
+            }
             Outcome::EffectClaimed(effect) => {
                 self.settle_group(origin, vec![effect], session).await?;
                 Ok(ClaimResult::Ended)
@@ -364,7 +374,10 @@ impl EffectRunner {
     }
 
     /// Some of it, and after what there is more.
-    async fn pending_page(&self, after: Option<Owed>) -> Result<(Vec<OwedItem>, Option<Owed>)> {
+    pub(super) async fn pending_page(
+        &self,
+        after: Option<Owed>,
+    ) -> Result<(Vec<OwedItem>, Option<Owed>)> {
         let query = Query::Pending {
             after,
             limit: MAX_PAGE,
@@ -397,7 +410,7 @@ impl EffectRunner {
             items.push(OwedItem {
                 owed: Owed::Intent(intent.id),
                 mount: intent.mount,
-                is_free: false,
+                holder: intent.holder,
                 depth: usize::MAX,
                 item,
             });
@@ -415,7 +428,7 @@ impl EffectRunner {
             items.push(OwedItem {
                 owed: Owed::Effect(effect.id),
                 mount: effect.mount,
-                is_free: effect.executor.get() == 0,
+                holder: effect.executor,
                 depth: depth_of(&effect.kind),
                 item,
             });
@@ -475,7 +488,7 @@ mod tests {
         OwedItem {
             owed: Owed::Effect(EffectId::new(id)),
             mount: MountId::new(1),
-            is_free: false,
+            holder: SessionId::new(1),
             depth: 0,
             item: PendingItem {
                 kind: PendingKind::Effect,

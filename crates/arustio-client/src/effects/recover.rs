@@ -13,6 +13,7 @@ use arustio_types::{ErrorKind, SessionId, UfsKey};
 use arustio_ufs::{AbortOptions, UploadId};
 use futures::StreamExt as _;
 
+use super::abandoned::Abandoned;
 use super::{EffectRunner, SMALL_REQUEST};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
@@ -24,15 +25,35 @@ use crate::ufs_sync::probe::link_target;
 const UPLOAD_SLACK: Duration = Duration::from_secs(15 * 60);
 
 impl EffectRunner {
-    /// Ends an intent that `session` has taken over: the whole file, or nothing.
+    /// Ends an intent that `session` has taken over: the whole file, or nothing. Releases the
+    /// intent again if that fails.
     pub(crate) async fn recover(
         self: &Arc<Self>,
         intent: Intent,
         session: SessionId,
     ) -> Result<()> {
-        let Some(_running) = self.running.begin(Owed::Intent(intent.id)) else {
+        let owed = Owed::Intent(intent.id);
+        let Some(running) = self.running.begin(owed) else {
             return Ok(());
         };
+        let recovered = self.publish_or_clear(intent, session).await;
+        if recovered
+            .as_ref()
+            .is_err_and(|error| error.kind() != ErrorKind::Unknown)
+        {
+            let work = Abandoned {
+                owed,
+                session,
+                running: Some(running),
+                in_doubt: None,
+                reason: String::new(),
+            };
+            self.release(&work).await;
+        }
+        recovered
+    }
+
+    async fn publish_or_clear(&self, intent: Intent, session: SessionId) -> Result<()> {
         let mounted = self.mounts.mounted(intent.mount).await?;
         let younger = self.age(intent.begun_time).await?;
         self.abort_uploads(&mounted, &intent.key, &intent.upload_ids, younger, session)

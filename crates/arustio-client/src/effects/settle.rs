@@ -28,13 +28,18 @@ use arustio_ufs::{
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{EffectRunner, LARGE_REQUEST, RunningGuard, SMALL_REQUEST, Sent};
+use super::abandoned::Abandoned;
+use super::{
+    EffectRunner, LARGE_REQUEST, RunningGuard, SMALL_REQUEST, Sent, has_unanswered_attempt,
+};
 use crate::block::BlockExtent;
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::mounts::Mounted;
+use crate::store_retry::StoreRetry;
 
 /// Effects of one command that are carried out at the same time.
 const AT_ONCE: usize = 128;
@@ -51,6 +56,9 @@ const MOST_ROUNDS: usize = 8;
 enum Stop {
     /// Somebody else carries the effect out now, or it has ended.
     Superseded,
+    /// The store has the change, but the effect must outlast a request in doubt (P5). It ends in
+    /// the background.
+    Deferred,
     Failed(FsError),
 }
 
@@ -69,8 +77,8 @@ impl EffectRunner {
         effects: Vec<Effect>,
         session: SessionId,
     ) -> Result<()> {
-        self.settle_begun(Origin::NEW, self.begin(effects), session)
-            .await
+        let settled = self.settle_begun(Origin::NEW, self.begin(effects), session);
+        settled.await.map_err(FsError::after_change_applied)
     }
 
     /// Carries them out while the caller goes on, who has been told that his names have moved. What
@@ -106,9 +114,20 @@ impl EffectRunner {
         let Some((one, _)) = begun.first() else {
             return Ok(());
         };
-        let mounted = self.mounts.mounted(one.mount).await?;
+        let mounted = self.mounts.mounted(one.mount).await;
+        let (mounted, begun) = match mounted {
+            Ok(mounted) => (mounted, begun),
+            Err(error) => {
+                for (effect, running) in begun {
+                    let work = Abandoned::effect(effect.id, session, Some(running));
+                    self.effect_failed(work, origin, &error).await;
+                }
+                return Err(error);
+            }
+        };
+        let retry = self.store_retry();
         let carry_out = |group| {
-            let work = Arc::clone(self).carry_out(origin, group, session);
+            let work = Arc::clone(self).carry_out(origin, group, session, retry.clone());
             self.tasks.to_the_end(work)
         };
         let depth = |(effect, _): &(Effect, RunningGuard)| depth_of(&effect.kind);
@@ -133,8 +152,28 @@ impl EffectRunner {
         effects: Vec<Effect>,
         session: SessionId,
     ) -> Result<()> {
-        let work = Arc::clone(self).carry_out(origin, self.begin(effects), session);
+        // The caller retries. Until then the effects are released, so that others can claim them.
+        let no_retry = StoreRetry::new(None, Arc::clone(&self.entropy));
+        let work = Arc::clone(self).carry_out(origin, self.begin(effects), session, no_retry);
         self.tasks.to_the_end(work).await
+    }
+
+    /// Records the error of an effect and releases it. After an outage, this client keeps retrying
+    /// its own effects in the background.
+    async fn effect_failed(self: &Arc<Self>, mut work: Abandoned, origin: Origin, error: &FsError) {
+        error.message().clone_into(&mut work.reason);
+        let retry_later = error.is_outage() && !origin.taken_over;
+        if error.kind() == ErrorKind::Unknown {
+            // The metadata service did not respond, so the caller must not wait for it again.
+            if retry_later {
+                self.abandon(work);
+            }
+            return;
+        }
+        self.release(&work).await;
+        if retry_later {
+            self.finish_in_background(work);
+        }
     }
 
     /// First what each effect has to do by itself, then the removals that are left, together.
@@ -143,21 +182,31 @@ impl EffectRunner {
         origin: Origin,
         effects: Vec<(Effect, RunningGuard)>,
         session: SessionId,
+        retry: StoreRetry,
     ) -> Result<()> {
         let mut first = Ok(());
         let mut removals: HashMap<MountId, Vec<Removal>> = HashMap::new();
         let mut work = futures::stream::iter(effects)
             .map(|(effect, running)| {
-                let runner = Arc::clone(&self);
+                let (runner, retry) = (Arc::clone(&self), retry.clone());
                 async move {
+                    let mounted = match runner.mounts.mounted(effect.mount).await {
+                        Ok(mounted) => mounted,
+                        Err(error) => {
+                            let work = Abandoned::effect(effect.id, session, Some(running));
+                            runner.effect_failed(work, origin, &error).await;
+                            return Err(error);
+                        }
+                    };
                     let settler = Settler {
-                        mounted: runner.mounts.mounted(effect.mount).await?,
+                        mounted,
                         runner,
                         session,
                         origin,
                         effect: effect.id,
-                        travelling: AtomicBool::new(false),
-                        _running: running,
+                        retry,
+                        in_doubt: Mutex::new(None),
+                        running: Mutex::new(Some(running)),
                     };
                     let left = settler.run(&effect).await?;
                     Ok(left.map(|object| Removal { settler, object }))
@@ -203,7 +252,15 @@ async fn remove_together(removals: Vec<Removal>) -> Result<()> {
         return Ok(());
     };
     let mounted = Arc::clone(&one.settler.mounted);
-    let deadline = one.settler.deadline(SMALL_REQUEST).await?;
+    let deadline = match one.settler.deadline(SMALL_REQUEST).await {
+        Ok(deadline) => deadline,
+        Err(error) => {
+            for removal in &removals {
+                removal.settler.report(&error).await;
+            }
+            return Err(error);
+        }
+    };
     let requests = removals.iter().map(|removal| DeleteRequest {
         key: removal.object.key.clone(),
         required: Some(removal.object.version.clone()),
@@ -304,9 +361,12 @@ struct Settler {
     mounted: Arc<Mounted>,
     origin: Origin,
     effect: EffectId,
-    /// A request without an answer may still be carried out, and nobody was told how long.
-    travelling: AtomicBool,
-    _running: RunningGuard,
+    /// Cloned for each step.
+    retry: StoreRetry,
+    /// The last request that got no response, until it has expired.
+    in_doubt: Mutex<Option<Sent>>,
+    /// `None` once the effect is abandoned.
+    running: Mutex<Option<RunningGuard>>,
 }
 
 /// What is to be removed of a tree, until something failed for the moment.
@@ -320,7 +380,7 @@ fn removals(sources: Vec<Source>, failed: Arc<AtomicBool>) -> BoxStream<'static,
 }
 
 /// Objects that the store will never remove, as long as nobody changes their protection.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 struct Refused {
     count: u64,
     first: Option<FsError>,
@@ -437,6 +497,13 @@ impl Settler {
         match done {
             Ok(done) => Ok(done),
             Err(Stop::Superseded) => Ok(T::default()),
+            Err(Stop::Deferred) => {
+                self.runner.abandon(Abandoned {
+                    reason: "waiting for a request that got no response to expire".to_owned(),
+                    ..self.abandoned()
+                });
+                Ok(T::default())
+            }
             Err(Stop::Failed(error)) => {
                 self.report(&error).await;
                 Err(error)
@@ -450,17 +517,28 @@ impl Settler {
     async fn removed(
         &self,
         object: &Source,
-        result: Result<Deleted, UfsError>,
-        sent: Sent,
+        mut result: Result<Deleted, UfsError>,
+        mut sent: Sent,
     ) -> Step {
         let Source { key, version } = object;
-        let (unanswered, removed) = answer_to_removal(result);
-        if unanswered {
-            self.wait_for_lease_expiry(sent, key).await?;
-        }
+        let mut retry = self.retry.clone();
+        let removed = loop {
+            let (unanswered, removed) = answer_to_removal(result);
+            if unanswered {
+                self.set_in_doubt(sent);
+            }
+            match removed.map_err(|error| self.failed(error)) {
+                Err(error) if retry.backoff(&error).await => {}
+                removed => break removed,
+            }
+            sent = Sent::now(self.deadline(SMALL_REQUEST).await?);
+            let options = UfsDeleteOptions::new(Some(version.clone()), sent.deadline);
+            result = self.mounted.ufs.delete(key, options).await;
+        };
+        let was_in_doubt = self.await_expiry_or_defer(key, removed.is_ok()).await?;
         let removed = match removed {
-            Err(_) if unanswered => self.remove(key, version).await,
-            removed => removed.map_err(|error| self.failed(error).into()),
+            Err(_) if was_in_doubt => self.remove(key, version).await,
+            removed => removed.map_err(Stop::from),
         };
         // What the store refuses for good did not happen: the effect ends, and the next look finds
         // the object under its name.
@@ -506,7 +584,7 @@ impl Settler {
                 .collect();
             let stored = files.into_iter().filter_map(|file| file.source);
             for some in deepest_first(stored, |source| depth_of_directory(&source.key)) {
-                self.remove_all(some, &mut refused).await?;
+                self.remove_all_with_retry(&some, &mut refused).await?;
             }
             self.runner.cache.filler.retire(cached);
             self.remove_empty(folders).await?;
@@ -580,6 +658,18 @@ impl Settler {
         }
     }
 
+    async fn remove_all_with_retry(&self, sources: &[Source], refused: &mut Refused) -> Step {
+        let (mut retry, refused_before) = (self.retry.clone(), refused.clone());
+        loop {
+            match self.remove_all(sources.to_vec(), refused).await {
+                Err(Stop::Failed(error)) if retry.backoff(&error).await => {
+                    refused.clone_from(&refused_before);
+                }
+                removed => return removed,
+            }
+        }
+    }
+
     /// Removes many, and goes on past those that the store will never remove. Any other failure
     /// ends it, but only after every request that was sent has been answered or waited out: one
     /// that travels on could meet a newer object (P5).
@@ -626,27 +716,20 @@ impl Settler {
     // ---- markers ----
 
     async fn put_marker(&self, key: &UfsKey, write_id: WriteId) -> Step {
+        let mut retry = self.retry.clone();
         for _ in 0..MOST_ROUNDS {
-            let deadline = self.deadline(SMALL_REQUEST).await?;
-            let sent = Sent::now(deadline);
-            let options = UfsWriteOptions::new(WriteMode::CreateOnly, write_id, deadline);
-            let written = self
-                .mounted
-                .ufs
-                .write(key, Payload::default(), options)
-                .await;
-            match written {
-                Ok(Written {
-                    version,
-                    unanswered: false,
-                }) => return self.finish(Some(version)).await,
-                Ok(_) => self.wait_for_lease_expiry(sent, key).await?,
-                Err(error) if error.unanswered() => self.wait_for_lease_expiry(sent, key).await?,
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::Conflict) => {}
-                Err(error) => return Err(self.failed(error).into()),
+            let written = retry.run(|| self.send_marker(key, write_id)).await;
+            let exists = written.as_ref().err().is_none_or(|error| {
+                matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::Conflict)
+            });
+            if !self.await_expiry_or_defer(key, exists).await? {
+                match written {
+                    Ok(version) => return self.finish(Some(version)).await,
+                    Err(error) if !exists => return Err(error.into()),
+                    Err(_) => {}
+                }
             }
-            if let Some(found) = self.head(key).await? {
+            if let Some(found) = retry.run(|| self.head(key)).await? {
                 // A marker is a marker, whoever wrote it; bytes under it are not one.
                 let marker = (found.size == 0).then_some(found.version);
                 return self.finish(marker).await;
@@ -655,14 +738,41 @@ impl Settler {
         Err(self.gave_up(key, "the store did not answer").into())
     }
 
+    async fn send_marker(&self, key: &UfsKey, write_id: WriteId) -> Result<ObjectVersion> {
+        let sent = Sent::now(self.deadline(SMALL_REQUEST).await?);
+        let options = UfsWriteOptions::new(WriteMode::CreateOnly, write_id, sent.deadline);
+        let result = self.mounted.ufs.write(key, Payload::default(), options);
+        let result = result.await;
+        if has_unanswered_attempt(&result) {
+            self.set_in_doubt(sent);
+        }
+        Ok(result.map_err(|error| self.failed(error))?.version)
+    }
+
     // ---- moving ----
 
     /// Returns the old object, which is to go once the new one is recorded.
     async fn rename(&self, step: &Move<'_>) -> Step<Option<Source>> {
+        let (mut retry, mut resumed) = (self.retry.clone(), self.origin.taken_over);
+        loop {
+            match self.try_rename(step, resumed).await {
+                Err(Stop::Failed(error)) if retry.backoff(&error).await => resumed = true,
+                renamed => return renamed,
+            }
+        }
+    }
+
+    /// Copies the object. `resumed` means that an earlier attempt may have left a copy or an upload.
+    async fn try_rename(&self, step: &Move<'_>, resumed: bool) -> Step<Option<Source>> {
         // Where nobody can have begun, the condition on the destination is look enough.
-        let mut looks = self.origin.taken_over;
+        let mut looks = resumed;
         if looks {
-            self.abort_uploads(step).await?;
+            match self.abort_uploads(step).await {
+                // Listing uploads is an optional permission, and our own requests have expired.
+                Err(error)
+                    if error.kind() == ErrorKind::PermissionDenied && !self.origin.taken_over => {}
+                aborted => aborted?,
+            }
         }
         for _ in 0..MOST_ROUNDS {
             if looks {
@@ -728,9 +838,12 @@ impl Settler {
             let goes_on = effects.iter().any(|one| one.id == effect);
             let own = effects.into_iter().filter(|one| one.id != effect);
             let settled = self.settle_all(own.collect()).await;
+            // Every further batch would wait for the whole timeout again.
+            let timed_out =
+                self.retry.is_enabled() && settled.as_ref().is_err_and(FsError::is_outage);
             first = first.and(settled);
             // What would keep all others as well is not recorded for each of a million objects.
-            if !goes_on || (first.is_err() && !self.origin.awaited) {
+            if !goes_on || timed_out || (first.is_err() && !self.origin.awaited) {
                 return Ok(first?);
             }
         }
@@ -870,15 +983,34 @@ impl Settler {
         }
     }
 
+    /// Records a request that got no response, right after the call that sent it has returned.
+    fn set_in_doubt(&self, sent: Sent) {
+        *self.in_doubt.lock() = Some(sent.closed());
+    }
+
+    /// Waits until the request in doubt has expired, and returns whether there was one.
+    ///
+    /// If a retry has `succeeded`, the caller need not wait, and the effect is deferred instead. A
+    /// client without `store_timeout` always waits, because it may exit right after the operation.
+    async fn await_expiry_or_defer(&self, key: &UfsKey, succeeded: bool) -> Step<bool> {
+        let Some(sent) = *self.in_doubt.lock() else {
+            return Ok(false);
+        };
+        if succeeded && self.retry.is_enabled() {
+            return Err(Stop::Deferred);
+        }
+        self.wait_for_lease_expiry(sent, key).await?;
+        Ok(true)
+    }
+
     async fn wait_for_lease_expiry(&self, sent: Sent, key: &UfsKey) -> Result<()> {
         let owed = Owed::Effect(self.effect);
         let what = self.mounted.ufs.describe().place(key).to_string();
-        self.travelling.store(true, Ordering::Relaxed);
         let waited = self
             .runner
-            .wait_for_lease_expiry(self.session, owed, sent, &what)
+            .wait_for_lease_expiry(self.session, owed, sent.closed(), &what)
             .await;
-        self.travelling.store(waited.is_err(), Ordering::Relaxed);
+        *self.in_doubt.lock() = None;
         waited
     }
 
@@ -904,16 +1036,15 @@ impl Settler {
     /// Gives the effect back, so that others need not wait until this client has gone, and says
     /// in its record what went wrong.
     async fn report(&self, error: &FsError) {
-        if error.kind() == ErrorKind::Unknown || self.travelling.load(Ordering::Relaxed) {
-            return;
-        }
-        let effect = self.effect;
-        let failed = Command::EffectFailed {
-            effect,
-            error: error.message().to_owned(),
-        };
-        if let Err(error) = self.runner.sessions.propose_in(self.session, failed).await {
-            tracing::debug!(%effect, %error, "a failure could not be recorded");
+        let work = self.abandoned();
+        self.runner.effect_failed(work, self.origin, error).await;
+    }
+
+    fn abandoned(&self) -> Abandoned {
+        let running = self.running.lock().take();
+        Abandoned {
+            in_doubt: *self.in_doubt.lock(),
+            ..Abandoned::effect(self.effect, self.session, running)
         }
     }
 }

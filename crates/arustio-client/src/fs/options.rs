@@ -31,7 +31,8 @@ pub struct CreateOptions {
     /// Add to the file that is there. No store can do that: it is refused with
     /// `Unsupported` (W6).
     pub append: bool,
-    /// Replace only the file that has this content; a name with any other is a `Conflict`.
+    /// Replace only the file that has this content; a name with any other is a `Conflict`. The new
+    /// object keeps the HTTP headers, user metadata and tags of the old one.
     pub replaces: Option<ContentId>,
     /// A name that somebody else is writing is `AlreadyExists` at once, as a lock file wants it. Else
     /// the end of his write is waited for.
@@ -69,6 +70,10 @@ pub struct StatOptions {
     pub stale_ok: bool,
     /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
     pub refresh: bool,
+    /// Checks a file with [`FileStatus::maybe_link`] in the store, so that a symbolic link has its
+    /// target. This costs one `HEAD` per file and cluster, even with `stale_ok`. The flag stays set
+    /// only if the listed version has vanished from the store and a write to the path is pending.
+    pub resolve_link: bool,
     /// Preconditions; the request fails with `Moved` unless all of them hold.
     pub guards: Vec<Guard>,
 }

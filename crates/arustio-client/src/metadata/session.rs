@@ -18,6 +18,7 @@ use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Command, Outcome, RequestContext};
 use arustio_types::{ErrorKind, RequestId, SessionId, WallClock};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{ClusterIdentity, CommandReply, MetadataClient, clock_skew, unexpected};
@@ -27,6 +28,8 @@ use crate::tasks::ClientTasks;
 
 /// How long closing a session may take.
 const CLOSING: Duration = Duration::from_secs(2);
+/// How often [`Sessions::fence`] checks for requests that are still in flight.
+const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a session is made of.
 #[derive(Debug)]
@@ -52,6 +55,8 @@ struct Inner {
     /// Held while a session is being opened, so that only one is.
     opening: tokio::sync::Mutex<()>,
     current: Mutex<Option<Current>>,
+    /// Signaled whenever a command fails without an outcome.
+    failed_commands: watch::Sender<()>,
 }
 
 #[derive(Debug)]
@@ -74,6 +79,15 @@ impl Sent {
         Self {
             at: Instant::now(),
             deadline,
+        }
+    }
+
+    /// Shortens the deadline to now, after the call that sent the request has returned and closed
+    /// its connection. The store can then execute it for at most `late_request` more (P5).
+    pub(crate) fn closed(self) -> Self {
+        Self {
+            deadline: self.deadline.min(self.at.elapsed()),
+            ..self
         }
     }
 }
@@ -127,6 +141,7 @@ impl Sessions {
             parts,
             opening: tokio::sync::Mutex::new(()),
             current: Mutex::new(None),
+            failed_commands: watch::Sender::new(()),
         }))
     }
 
@@ -209,6 +224,30 @@ impl Sessions {
         )
     }
 
+    /// Returns a receiver that is notified whenever a command fails without an outcome.
+    pub(crate) fn failed_commands(&self) -> watch::Receiver<()> {
+        self.0.failed_commands.subscribe()
+    }
+
+    /// Waits until every command sent so far has been applied or never will be. Returns the current
+    /// session, or `None` if there is none.
+    pub(crate) async fn fence(&self) -> Result<Option<SessionId>> {
+        let progress = || {
+            let current = self.0.current.lock();
+            let Current { id, requests, .. } = current.as_ref()?;
+            Some((*id, requests.last, requests.first_unacked()))
+        };
+        let Some((session, last, _)) = progress() else {
+            return Ok(None);
+        };
+        while progress().is_some_and(|(id, _, first)| id == session && first <= last) {
+            tokio::time::sleep(FENCE_POLL_INTERVAL).await;
+        }
+        // This acknowledges the earlier requests, so the service rejects late copies of them.
+        self.renew(session).await?;
+        Ok(Some(session))
+    }
+
     /// Ends the session; later proposals open another.
     pub(crate) async fn close(&self) {
         let Some(session) = self.0.current.lock().as_ref().map(|current| current.id) else {
@@ -284,7 +323,8 @@ impl Sessions {
         };
         let _under = OpenRequest { sessions: self, id };
         let context = self.context(id);
-        self.0.parts.metadata.propose(&context, command).await
+        let reply = self.0.parts.metadata.propose(&context, command).await;
+        reply.inspect_err(|_| self.0.failed_commands.send_replace(()))
     }
 
     fn context(&self, id: RequestId) -> RequestContext {

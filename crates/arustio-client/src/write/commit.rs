@@ -3,53 +3,39 @@
 //! The object is recognised by its write id, never by equal bytes (W2). A refusal can be
 //! our own earlier try; no answer can be a write that is still to come. So a look decides,
 //! and where a request is open a look decides only after that request has expired.
+//!
+//! Only `Unknown` leaves the outcome open. Every other error means that the write did not and will
+//! not commit.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::meta::command::{AttributeChange, CommitWrite};
 use arustio_types::meta::{Command, FileStatus, Outcome};
-use arustio_types::{Classify, ErrorKind, ObjectVersion};
-use arustio_ufs::{UfsError, Written};
+use arustio_types::{ErrorKind, ObjectVersion};
+use arustio_ufs::Written;
 
 use super::PendingWrite;
-use crate::effects::Sent;
+use crate::effects::{LARGE_REQUEST, SMALL_REQUEST, Sent, has_unanswered_attempt};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
+use crate::store_retry::StoreRetry;
 
 /// An intent that is published and must not end with that waits at least so long.
 const SHORTEST: Duration = Duration::from_millis(1);
 
-/// What follows from an answer.
-#[derive(Debug)]
-pub(crate) enum Next {
-    /// The object is there; an earlier try may still be carried out when `open`.
-    Publish { version: ObjectVersion, open: bool },
-    /// Refused: somebody else's object, or our own earlier try.
-    Look { open: bool, error: UfsError },
-    /// No answer: it may be there, or come.
-    Unclear(UfsError),
-    /// Certainly not written.
-    GiveUp(UfsError),
-}
+/// The lowest upload rate, in bytes per second, that the deadline of a PUT allows for.
+const MIN_UPLOAD_RATE: u64 = 256 << 10;
 
-/// What an answer means, from it alone.
-pub(crate) fn next(answer: arustio_ufs::Result<Written>) -> Next {
-    let error = match answer {
-        Ok(written) => {
-            return Next::Publish {
-                version: written.version,
-                open: written.unanswered,
-            };
-        }
-        Err(error) => error,
-    };
-    let open = error.unanswered();
-    match error.kind() {
-        ErrorKind::AlreadyExists | ErrorKind::Conflict => Next::Look { open, error },
-        _ if open => Next::Unclear(error),
-        _ => Next::GiveUp(error),
-    }
+/// The object at the key of a write.
+#[derive(Debug)]
+enum StoredObject {
+    /// It has this write's id.
+    Ours(ObjectVersion),
+    /// The key is in the state that the write's precondition requires.
+    Expected,
+    /// Another writer has changed the key.
+    Foreign,
 }
 
 /// How a write ended at the store.
@@ -62,41 +48,78 @@ pub(crate) enum CommitOutcome {
 }
 
 impl PendingWrite {
-    /// Finds out whether the object is there. `open` is the request afterwards, as long as
-    /// it, or an earlier try of it, may still be carried out; also with an error.
-    pub(crate) async fn landed(
+    /// Sends the request that creates the object, retrying during an outage, and returns whether the
+    /// object was stored. `send` receives the deadline of one call. `payload_bytes` is `None` for the
+    /// completion of an upload. After an error the outcome is unknown.
+    ///
+    /// Resending a request in doubt is safe: it has the same precondition and the same write id.
+    pub(crate) async fn store_object<F>(
         &self,
-        answer: arustio_ufs::Result<Written>,
-        sent: Sent,
-        open: &mut Option<Sent>,
-    ) -> Result<CommitOutcome> {
-        let (unanswered, error) = match next(answer) {
-            Next::Publish {
-                version,
-                open: unanswered,
-            } => {
-                *open = unanswered.then_some(sent);
-                return Ok(CommitOutcome::There(version));
-            }
-            Next::GiveUp(error) => return Ok(CommitOutcome::Not(self.ufs_failed(error))),
-            Next::Look {
-                open: unanswered,
-                error,
-            } => (unanswered, error),
-            Next::Unclear(error) => (true, error),
+        payload_bytes: Option<u64>,
+        send: impl Fn(Duration) -> F,
+    ) -> Result<CommitOutcome>
+    where
+        F: Future<Output = arustio_ufs::Result<Written>>,
+    {
+        let mut retry = self.write_path.effects.store_retry();
+        // A short deadline detects a lost response sooner, which only helps if there is a retry.
+        let max_deadline = match payload_bytes.filter(|_| retry.is_enabled()) {
+            Some(bytes) => SMALL_REQUEST + Duration::from_secs(bytes / MIN_UPLOAD_RATE),
+            None => LARGE_REQUEST,
         };
-        *open = unanswered.then_some(sent);
-        if let Some(version) = self.own_object().await? {
-            return Ok(CommitOutcome::There(version));
-        }
-        if unanswered {
-            self.wait_until_expired(sent).await?;
-            *open = None;
-            if let Some(version) = self.own_object().await? {
-                return Ok(CommitOutcome::There(version));
+        let mut in_doubt = None;
+        loop {
+            let sessions = &self.write_path.sessions;
+            let deadline = sessions.deadline(self.session, max_deadline.min(LARGE_REQUEST));
+            let sent = match deadline.await {
+                Ok(deadline) => Sent::now(deadline),
+                Err(error) if in_doubt.is_none() => return Ok(CommitOutcome::Not(error)),
+                Err(error) => return Err(error),
+            };
+            let result = send(sent.deadline).await;
+            if has_unanswered_attempt(&result) {
+                self.intent.set_in_doubt(*in_doubt.insert(sent.closed()));
+            }
+            let error = match result {
+                Ok(written) => return Ok(CommitOutcome::There(written.version)),
+                Err(error) => self.ufs_failed(error),
+            };
+            if !retry.backoff(&error).await {
+                return self.resolve_failure(error, in_doubt, &mut retry).await;
             }
         }
-        Ok(CommitOutcome::Not(self.lost_condition(error)))
+    }
+
+    /// Determines the outcome of a write whose last attempt failed with `error`.
+    async fn resolve_failure(
+        &self,
+        error: FsError,
+        in_doubt: Option<Sent>,
+        retry: &mut StoreRetry,
+    ) -> Result<CommitOutcome> {
+        let rejected = is_failed_precondition(&error);
+        if !rejected && in_doubt.is_none() {
+            return Ok(CommitOutcome::Not(error));
+        }
+        let mut found = self.stored_object(retry).await?;
+        if let (StoredObject::Expected, Some(sent)) = (&found, in_doubt) {
+            self.wait_until_expired(sent).await?;
+            found = self.stored_object(retry).await?;
+        }
+        match found {
+            StoredObject::Ours(version) => Ok(CommitOutcome::There(version)),
+            _ if in_doubt.is_none() => Ok(CommitOutcome::Not(self.precondition_failed())),
+            StoredObject::Expected if !rejected => Ok(CommitOutcome::Not(error)),
+            // The attempt in doubt may have committed before the other writer replaced it.
+            StoredObject::Expected | StoredObject::Foreign => {
+                let message = format!(
+                    "the write got no response and another writer has changed {} since; the write \
+                     may have been stored and then replaced, so check the file before retrying",
+                    self.place()
+                );
+                Err(FsError::on(ErrorKind::Unknown, &self.path, message))
+            }
+        }
     }
 
     /// Publishes the file; `open` is the last request that got no answer. With one the
@@ -130,6 +153,9 @@ impl PendingWrite {
             .await?
         {
             Outcome::Committed(status) => {
+                if open.is_none() {
+                    self.intent.set_ended();
+                }
                 let replaced = self.replaced.iter();
                 replaced.for_each(|file| self.write_path.cache.retire(file));
                 let namespace = &self.write_path.namespace;
@@ -141,15 +167,15 @@ impl PendingWrite {
         }
     }
 
-    /// Tells the namespace of an object that was there before ours.
-    pub(super) async fn learn_what_is_there(&self) {
+    /// Updates the namespace from the store after a failed precondition. The intent must be cleared
+    /// first, because a merge skips a name that has one.
+    pub(super) async fn refresh_name(&self) -> Result<()> {
         let (Some(dir), Some(name)) = (self.path.parent(), self.path.name()) else {
-            return;
+            return Ok(());
         };
-        if let Err(error) = self.write_path.ufs_sync.prove_name(&dir, name).await {
-            // The next look finds it.
-            tracing::debug!(path = %self.path, %error, "an object could not be looked at");
-        }
+        let refresh = || self.write_path.ufs_sync.prove_name(&dir, name);
+        let mut retry = self.write_path.effects.store_retry();
+        retry.run(refresh).await.map(drop)
     }
 
     /// Clears the intent of a write that is not there and will not be.
@@ -164,7 +190,10 @@ impl PendingWrite {
             .await?
         {
             Outcome::Refused(refusal) => Err(FsError::refused(refusal)),
-            _ => Ok(()),
+            _ => {
+                self.intent.set_ended();
+                Ok(())
+            }
         }
     }
 
@@ -185,40 +214,25 @@ impl PendingWrite {
         });
     }
 
-    /// Leaves the write to recovery. Others wait for our lease; this client may begin at
-    /// once, but not before `open` has expired, which nobody else may know of.
-    pub(crate) fn leave(self: &Arc<Self>, open: Option<Sent>) {
-        let Some(open) = open else { return };
-        let write = Arc::clone(self);
-        self.write_path.tasks.background(async move {
-            tokio::time::sleep_until(write.write_path.sessions.expired_at(open)).await;
-            drop(write);
-        });
+    async fn stored_object(&self, retry: &mut StoreRetry) -> Result<StoredObject> {
+        let head = || async {
+            let found = self.mounted.ufs.head(&self.grant.key).await;
+            found.map_err(|error| self.ufs_failed(error))
+        };
+        let expected = self.grant.expected.as_ref();
+        Ok(match retry.run(head).await? {
+            Some(object) if object.write_id == Some(self.write_id) => {
+                StoredObject::Ours(object.version)
+            }
+            found if found.as_ref().map(|object| &object.version) == expected => {
+                StoredObject::Expected
+            }
+            _ => StoredObject::Foreign,
+        })
     }
 
-    async fn own_object(&self) -> Result<Option<ObjectVersion>> {
-        let found = self.mounted.ufs.head(&self.grant.key).await;
-        let found = found.map_err(|error| {
-            let cause = self.ufs_failed(error);
-            FsError::on(
-                ErrorKind::Unknown,
-                &self.path,
-                format!(
-                    "the write got no answer, and looking for it failed: look whether the file is \
-                     there before writing it again ({})",
-                    cause.message()
-                ),
-            )
-        })?;
-        let ours = found.filter(|object| object.write_id == Some(self.write_id));
-        Ok(ours.map(|object| object.version))
-    }
-
-    fn lost_condition(&self, error: UfsError) -> FsError {
-        match error.kind() {
-            ErrorKind::AlreadyExists | ErrorKind::Conflict => {}
-            _ => return self.ufs_failed(error),
-        }
+    /// Returns the error of a write whose key another writer has changed.
+    pub(super) fn precondition_failed(&self) -> FsError {
         let place = self.place();
         if self.grant.expected.is_none() {
             let message = format!("the store has {place} already; nothing was written");
@@ -232,45 +246,30 @@ impl PendingWrite {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use arustio_types::UfsKey;
-    use arustio_ufs::KeyLocation;
-    use std::time::Duration;
+/// Returns whether the store rejected a request because the key has changed.
+pub(super) fn is_failed_precondition(error: &FsError) -> bool {
+    matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::Conflict)
+}
 
-    fn at() -> KeyLocation {
-        KeyLocation::new(&"mem://x".into(), &UfsKey::new("k"))
+/// Converts the error of a write that certainly did not commit, so that it is not `Unknown`.
+pub(super) fn not_committed(error: FsError) -> FsError {
+    if error.kind() != ErrorKind::Unknown {
+        return error;
     }
+    let message = "this client lost contact with the metadata service; nothing was written, so the \
+                   write can be retried";
+    FsError::new(ErrorKind::Unavailable, message)
+}
 
-    #[test]
-    fn w2_a_refusal_is_looked_at_and_no_answer_is_never_taken_for_a_failure() {
-        let version = ObjectVersion::new("v");
-        let answered = next(Ok(Written::answered(version)));
-        assert!(matches!(answered, Next::Publish { open: false, .. }));
-        let taken = next(Err(UfsError::AlreadyExists { at: at() }));
-        assert!(matches!(taken, Next::Look { open: false, .. }));
-        let silent = UfsError::Timeout {
-            at: at(),
-            after: Duration::from_secs(1),
-            unanswered: true,
-        };
-        assert!(matches!(next(Err(silent)), Next::Unclear(_)));
-        let denied = UfsError::PermissionDenied {
-            at: at(),
-            right: "s3:PutObject",
-            detail: String::new(),
-        };
-        assert!(matches!(next(Err(denied)), Next::GiveUp(_)));
-        let late_conflict = UfsError::Exhausted {
-            attempts: 2,
-            elapsed: Duration::from_secs(1),
-            last: Box::new(UfsError::Conflict { at: at() }),
-            unanswered: true,
-        };
-        assert!(matches!(
-            next(Err(late_conflict)),
-            Next::Look { open: true, .. }
-        ));
+/// Converts the error of a write that may have committed to `Unknown`.
+pub(super) fn maybe_committed(error: FsError) -> FsError {
+    if error.kind() == ErrorKind::Unknown {
+        return error;
     }
+    let message = format!(
+        "the write may have been stored; check whether the file is there before writing it again \
+         ({})",
+        error.message()
+    );
+    FsError::new(ErrorKind::Unknown, message)
 }

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use super::PendingWrite;
+use super::commit::is_failed_precondition;
 use crate::budget::Budget;
 use crate::effects::{SMALL_REQUEST, Sent};
 use crate::error::{FsError, Result};
@@ -119,28 +120,33 @@ impl PendingWrite {
         Ok(sending)
     }
 
-    /// Asks once more when there was no answer.
+    /// Starts an upload. Retries once after a lost response, and for `store_timeout` during an outage.
     async fn ask_for_upload(&self, unheld: &mut Option<Sent>) -> Result<Box<dyn Upload>> {
+        let mut retry = self.write_path.effects.store_retry();
         loop {
             let sessions = &self.write_path.sessions;
             let deadline = sessions.deadline(self.session, SMALL_REQUEST).await?;
             let sent = Sent::now(deadline);
             let options = UploadOptions {
-                write_id: self.write_id,
-                keep_headers_of: None,
-                deadline,
+                keep_headers_of: self.grant.expected.clone().filter(|_| self.is_edit),
+                ..UploadOptions::new(self.write_id, deadline)
             };
             let key = &self.grant.key;
             let error = match self.mounted.ufs.begin_upload(key, options).await {
                 Ok(upload) => return Ok(upload),
                 Err(error) => error,
             };
-            let again = error.unanswered() && unheld.is_none();
-            if error.unanswered() {
-                *unheld = Some(sent);
+            let (unanswered, sent) = (error.unanswered(), sent.closed());
+            let is_first_loss = unanswered && unheld.replace(sent).is_none();
+            let error = self.ufs_failed(error);
+            if is_failed_precondition(&error) {
+                return Err(self.precondition_failed());
             }
-            if !again {
-                return Err(self.ufs_failed(error));
+            if !is_first_loss && !retry.backoff(&error).await {
+                return Err(error);
+            }
+            if !unanswered {
+                continue;
             }
             // An upload may stand there under an id that nobody knows, or come.
             let (write_path, owed) = (&self.write_path, self.owed());
@@ -148,7 +154,7 @@ impl PendingWrite {
                 .effects
                 .note_unanswered(self.session, owed, sent)
                 .await?;
-            self.abort_uploads(&[]).await?;
+            retry.run(|| self.abort_uploads(&[])).await?;
         }
     }
 
@@ -217,22 +223,26 @@ impl Sending {
             let _share = share;
             // A part makes nothing visible: it need not be there before the lease ends that it was
             // sent under, only before the last one does.
-            let sent = async {
-                if let Some((at, old)) = unchanged_at.zip(write.grant.expected.as_ref())
-                    && upload
-                        .keep_part(number, old, at..at + bytes, PART_REQUEST)
-                        .await?
-                {
-                    return Ok(());
+            let send = || async {
+                if let Some((at, old)) = unchanged_at.zip(write.grant.expected.as_ref()) {
+                    let kept = upload.keep_part(number, old, at..at + bytes, PART_REQUEST);
+                    match kept.await.map_err(|error| write.ufs_failed(error)) {
+                        Ok(true) => return Ok(()),
+                        Ok(false) => {}
+                        Err(error) if error.kind() == ErrorKind::Stale => {
+                            return Err(write.precondition_failed());
+                        }
+                        Err(error) => return Err(error),
+                    }
                 }
-                upload.put_part(number, payload, PART_REQUEST).await
+                let sent = upload.put_part(number, payload.clone(), PART_REQUEST).await;
+                sent.map_err(|error| write.ufs_failed(error))
             };
-            let sent = write
-                .write_path
-                .sessions
-                .while_held(write.session, sent)
-                .await?;
-            sent.map_err(|error| write.ufs_failed(error))?;
+            let mut retry = write.write_path.effects.store_retry();
+            let sessions = &write.write_path.sessions;
+            sessions
+                .while_held(write.session, retry.run(send))
+                .await??;
             Ok(bytes)
         });
         self.in_flight += bytes;

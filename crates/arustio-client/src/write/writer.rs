@@ -15,11 +15,11 @@ use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
 
-use super::commit::CommitOutcome;
+use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::tee::Tee;
 use super::upload::{Begun, Sending, Sizes};
 use super::{PendingWrite, take_front};
-use crate::effects::{LARGE_REQUEST, SMALL_REQUEST, Sent};
+use crate::effects::{SMALL_REQUEST, Sent};
 use crate::error::{FsError, Result};
 use crate::fs::{Committed, FileWriter, WriteStats};
 
@@ -47,8 +47,6 @@ struct Work {
     sending: Option<Sending>,
     /// The last request that left, or may still leave, an upload that nobody holds.
     unheld: Option<Sent>,
-    /// The request that makes the object, if it got no answer and may still be carried out.
-    open: Option<Sent>,
     tee: Option<Tee>,
     stats: WriteStats,
     /// Of the file, when it is published.
@@ -116,7 +114,6 @@ impl Writer {
             beginning: None,
             sending: None,
             unheld: None,
-            open: None,
             tee,
             stats: WriteStats::default(),
             change: AttributeChange::default(),
@@ -127,9 +124,12 @@ impl Writer {
 
     async fn add(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
         let work = self.work()?;
-        let written = work.write(bytes, is_new).await;
-        let path = &work.write.path;
-        written.map_err(|error| error.at(path).during("write"))
+        let error = match work.write(bytes, is_new).await {
+            Ok(()) => return Ok(()),
+            Err(error) if is_failed_precondition(&error) => work.fail(error).await,
+            Err(error) => not_committed(error),
+        };
+        Err(error.at(&work.write.path).during("write"))
     }
 
     fn work(&mut self) -> Result<&mut Work> {
@@ -273,6 +273,9 @@ impl Work {
         let begun = begun.await.unwrap_or_else(|_| Begun::untold());
         self.beginning = None;
         self.unheld = begun.unheld;
+        if let Some(sent) = begun.unheld {
+            self.write.intent.set_in_doubt(sent);
+        }
         self.stats.ufs_requests += 1;
         self.sending = Some(begun.sending?);
         Ok(())
@@ -296,8 +299,7 @@ impl Work {
     /// Ends the write, whose other bytes were `sent` or not.
     async fn commit(mut self, sent: Result<()>) -> Result<Committed> {
         if let Err(error) = sent {
-            self.give_up_quietly().await;
-            return Err(error);
+            return Err(self.fail(error).await);
         }
         // Nodes take the last block while the store is waited for.
         if let Some(tee) = &mut self.tee {
@@ -308,7 +310,10 @@ impl Work {
         match self.finish_object().await {
             Ok(CommitOutcome::There(version)) => {
                 at_store.gather().await;
-                let status = self.publish(version.clone()).await?;
+                let status = self
+                    .publish(version.clone())
+                    .await
+                    .map_err(maybe_committed)?;
                 if let Some(tee) = &mut self.tee {
                     let wait = self.write.write_path.config.read.node_timeout;
                     let finished = tokio::time::timeout(wait, tee.finish()).await;
@@ -321,41 +326,21 @@ impl Work {
                     stats: self.stats,
                 })
             }
-            Ok(CommitOutcome::Not(error)) => {
-                let write = Arc::clone(&self.write);
-                self.give_up_quietly().await;
-                if error.kind() == ErrorKind::AlreadyExists {
-                    write.learn_what_is_there().await;
-                }
-                Err(error)
-            }
-            Err(error) => {
-                // Whether the object is there is recovery's to find out.
-                if let Some(sending) = &mut self.sending {
-                    sending.stop().await;
-                }
-                self.write.leave(self.last_open());
-                Err(error)
-            }
+            Ok(CommitOutcome::Not(error)) => Err(self.fail(error).await),
+            // Dropping the intent's guard hands the write to recovery.
+            Err(error) => Err(maybe_committed(error)),
         }
     }
 
-    /// The last request that may still be carried out.
-    fn last_open(&self) -> Option<Sent> {
-        self.open.or(self.unheld)
-    }
-
     async fn publish(&self, version: ObjectVersion) -> Result<FileStatus> {
-        let open = self.last_open();
+        let open = self.write.intent.in_doubt();
         let length = self.stats.bytes;
         let published = self
             .write
             .publish(length, version, open, &self.change)
             .await;
-        match (&published, open) {
-            (Ok(_), Some(open)) => self.write.end_when_silent(open),
-            (Ok(_), None) => {}
-            (Err(_), open) => self.write.leave(open),
+        if let (Ok(_), Some(open)) = (&published, open) {
+            self.write.end_when_silent(open);
         }
         published
     }
@@ -364,33 +349,44 @@ impl Work {
     async fn finish_object(&mut self) -> Result<CommitOutcome> {
         self.stats.ufs_requests += 1;
         let write = &self.write;
-        let mode = write.mode();
-        let sessions = &write.write_path.sessions;
-        let deadline = sessions.deadline(write.session, LARGE_REQUEST).await?;
-        let sent = Sent::now(deadline);
-        let answer = match &self.sending {
-            None => {
-                let payload = self.held.take(u64::MAX);
+        let Some(sending) = &self.sending else {
+            let payload = self.held.take(u64::MAX);
+            let put = |deadline| {
                 let options = UfsWriteOptions {
                     link: write.target.is_some(),
-                    ..UfsWriteOptions::new(mode, write.write_id, deadline)
+                    keep_headers: write.is_edit,
+                    ..UfsWriteOptions::new(write.mode(), write.write_id, deadline)
                 };
                 let key = &write.grant.key;
-                write.mounted.ufs.write(key, payload, options).await
-            }
-            Some(sending) => {
-                let options = CompleteOptions::new(mode, deadline);
-                sending.upload.complete(options).await
-            }
+                write.mounted.ufs.write(key, payload.clone(), options)
+            };
+            return write.store_object(Some(payload.len()), put).await;
         };
-        write.landed(answer, sent, &mut self.open).await
+        let complete = |deadline| {
+            let options = CompleteOptions::new(write.mode(), deadline);
+            sending.upload.complete(options)
+        };
+        write.store_object(None, complete).await
     }
 
-    async fn give_up_quietly(mut self) {
-        if let Err(error) = self.give_up().await {
-            let path = &self.write.path;
-            tracing::debug!(%path, %error, "a failed write is left to recovery");
+    /// Cleans up a write that did not commit, and returns the error for the caller.
+    async fn fail(&mut self, error: FsError) -> FsError {
+        let mut cleanup = self.give_up().await;
+        if is_failed_precondition(&error) && cleanup.is_ok() {
+            cleanup = self.write.refresh_name().await;
         }
+        match cleanup {
+            // A conflict promises that the next `stat` shows the winner, which is not true yet.
+            Err(cause) if is_failed_precondition(&error) && cause.is_outage() => {
+                return not_committed(cause);
+            }
+            Err(cause) => {
+                let path = &self.write.path;
+                tracing::debug!(%path, %cause, "cannot clean up a failed write yet");
+            }
+            Ok(()) => {}
+        }
+        not_committed(error)
     }
 
     async fn abort(mut self) -> Result<()> {
@@ -400,6 +396,9 @@ impl Work {
     /// Leaves no upload and no intent. In this order: an upload that can still be
     /// completed keeps the intent.
     async fn give_up(&mut self) -> Result<()> {
+        if self.write.intent.has_ended() {
+            return Ok(());
+        }
         if let Some(tee) = &mut self.tee {
             tee.abandon();
         }

@@ -141,9 +141,11 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
         }
         Command::CommitWrite(asked) => intent::commit(txn, ctx, asked),
         Command::AbortWrite { intent } => intent::abort(txn, ctx, *intent),
-        Command::NoteUnanswered { owed, at_most } => {
-            owed::note_unanswered(txn, ctx, *owed, *at_most)
-        }
+        Command::NoteUnanswered {
+            owed,
+            at_most,
+            release,
+        } => owed::note_unanswered(txn, ctx, *owed, *at_most, *release),
         Command::Delete {
             path,
             recursive,

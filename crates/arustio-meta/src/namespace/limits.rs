@@ -46,6 +46,11 @@ pub struct Limits {
     pub names_rest: bool,
     /// Single names can be changed below both places of a tree that moves. Else they wait for the tree.
     pub moves_give_way: bool,
+    /// A writer can release its intent. Otherwise the intent is held until its session ends.
+    pub releases_intents: bool,
+    /// A merge with an empty range records which of its files are symbolic links. Otherwise it is
+    /// rejected if it has entries.
+    pub link_merges: bool,
 }
 
 impl Limits {
@@ -64,6 +69,8 @@ impl Limits {
         described: false,
         names_rest: false,
         moves_give_way: false,
+        releases_intents: false,
+        link_merges: false,
     };
 
     /// What they had by the second ones.
@@ -93,10 +100,17 @@ impl Limits {
         ..Self::FOURTH
     };
 
-    /// What servers have.
-    pub const SERVER: Self = Self {
+    /// The rules of level 6.
+    const SIXTH: Self = Self {
         moves_give_way: true,
         ..Self::FIFTH
+    };
+
+    /// What servers have.
+    pub const SERVER: Self = Self {
+        releases_intents: true,
+        link_merges: true,
+        ..Self::SIXTH
     };
 
     /// What servers have by the rules of each level, the first one's first. A row is never changed.
@@ -106,6 +120,7 @@ impl Limits {
         Self::THIRD,
         Self::FOURTH,
         Self::FIFTH,
+        Self::SIXTH,
         Self::SERVER,
     ];
 
@@ -127,6 +142,8 @@ impl Limits {
         described: true,
         names_rest: true,
         moves_give_way: true,
+        releases_intents: true,
+        link_merges: true,
     };
 }
 

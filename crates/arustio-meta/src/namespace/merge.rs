@@ -74,7 +74,8 @@ struct Work<'m> {
 
 /// Brings a listing into the namespace.
 pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, asked: &Merge) -> Step<Outcome> {
-    check(asked)?;
+    let links_only = ctx.limits.link_merges && asked.range == KeyRange::none();
+    check(asked, links_only)?;
     let Some((dir, under)) = still_there(txn, asked)? else {
         let moved_on = MergeReport {
             moved_on: true,
@@ -82,6 +83,10 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, asked: &Merge) -> Step<Out
         };
         return Ok(Outcome::Merged(moved_on));
     };
+    if links_only {
+        record_links(txn, &dir, &asked.entries)?;
+        return Ok(Outcome::Merged(MergeReport::default()));
+    }
     let (known, range) = known_in(txn, &dir, &asked.range, ctx.limits.merged)?;
     let mut listed = listed(&dir.path, &asked.entries, &range, ctx.limits.links);
     let seen = match ctx.rules.has(Mutation::MergeWithoutIndexes) {
@@ -119,14 +124,34 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, asked: &Merge) -> Step<Out
     Ok(Outcome::Merged(work.report))
 }
 
-fn check(asked: &Merge) -> Step<()> {
+/// Records the results of `HEAD` requests for files that may be symbolic links. A result applies only
+/// to the version that it describes, so a stale one changes nothing (L2).
+fn record_links(txn: &mut Txn<'_>, dir: &Place, entries: &[MergeEntry]) -> Read<()> {
+    for (name, found) in listed(&dir.path, entries, &KeyRange::all(), true) {
+        let (Some(found), Some(entry)) = (found.file, txn.dentry(dir.id, &name)?) else {
+            continue;
+        };
+        if let InodeRecord::File(mut file) = txn.named_inode(entry.child)?
+            && file.maybe_link
+            && !found.maybe_link
+            && file.version == Some(found.version)
+        {
+            file.target = found.target;
+            file.maybe_link = false;
+            txn.put_inode(entry.child, &InodeRecord::File(file));
+        }
+    }
+    Ok(())
+}
+
+fn check(asked: &Merge, links_only: bool) -> Step<()> {
     let refuse = |message: String| Refusal::on(ErrorKind::InvalidArgument, &asked.dir, message);
     if asked.entries.len() > MAX_MERGE {
         let message = format!("a merge has at most {MAX_MERGE} names; send pages");
         return Err(refuse(message).into());
     }
     for entry in &asked.entries {
-        if !asked.range.contains(&entry_key(entry)) {
+        if !links_only && !asked.range.contains(&entry_key(entry)) {
             let message = format!("{:?} lies outside the range of its merge", entry.name);
             return Err(refuse(message).into());
         }

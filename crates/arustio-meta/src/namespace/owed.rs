@@ -336,18 +336,22 @@ pub(crate) fn silent_at(ctx: &Context, at_most: Duration) -> u64 {
         .saturating_add(u64::try_from(millis).unwrap_or(u64::MAX))
 }
 
-/// Records that a request got no answer (P5).
+/// Records that a request got no answer (P5), and optionally releases an intent (P4).
 pub(crate) fn note_unanswered(
     txn: &mut Txn<'_>,
     ctx: &Context,
     owed: Owed,
     at_most: Duration,
+    release: bool,
 ) -> Step<Outcome> {
     let until = silent_at(ctx, at_most);
     match owed {
         Owed::Intent(id) => {
             let mut intent = own_intent(txn, ctx, id)?;
             intent.unanswered_until = intent.unanswered_until.max(until);
+            if release && ctx.limits.releases_intents {
+                intent.holder = SessionId::new(0);
+            }
             put_intent(txn, &intent);
         }
         Owed::Effect(id) => {

@@ -654,6 +654,7 @@ fn owed_command(words: &Words<'_>) -> Command {
         "unanswered" => Command::NoteUnanswered {
             owed: owed(words.at(2)),
             at_most: millis(words.at(3)),
+            release: words.flag("release"),
         },
         "claim" => Command::Claim {
             owed: owed(words.at(2)),

@@ -86,6 +86,27 @@ pub(crate) async fn client_of_older_group(
     builder.connect().await.unwrap()
 }
 
+/// A metadata command that fails once.
+pub(crate) struct CommandLoss {
+    pub(crate) matches: fn(&Command) -> bool,
+    /// The service applies the command and only the response is lost.
+    pub(crate) applied: bool,
+}
+
+/// Returns a client that loses one command or its response.
+pub(crate) async fn client_with_loss(
+    cluster: &TestCluster,
+    loss: CommandLoss,
+) -> ArustioFileSystem {
+    let config = cluster.client_config();
+    let seam = Seam {
+        loss: Mutex::new(Some(loss)),
+        ..Seam::new(&config, Link::default(), Box::new(|_| ()))
+    };
+    let builder = Builder::new().config(config).metadata(Arc::new(seam));
+    builder.connect().await.unwrap()
+}
+
 /// A client, and how many requests it has sent to the metadata service.
 pub(crate) async fn counted_client(cluster: &TestCluster) -> (ArustioFileSystem, Arc<AtomicU64>) {
     let link = Link::default();
@@ -239,6 +260,8 @@ struct Seam {
     /// Instead of what the metadata service says.
     view: Option<Arc<ClusterView>>,
     loses_attributes: bool,
+    /// Taken by the first command that it matches.
+    loss: Mutex<Option<CommandLoss>>,
 }
 
 /// A command as an earlier release reads it.
@@ -261,6 +284,7 @@ impl Seam {
             hook,
             view: None,
             loses_attributes: false,
+            loss: Mutex::new(None),
         }
     }
 }
@@ -281,6 +305,14 @@ impl MetadataClient for Seam {
 
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply> {
         self.link.up().await;
+        let loss = self.loss.lock().take_if(|loss| (loss.matches)(command));
+        if let Some(loss) = loss {
+            if !loss.applied {
+                return Err(FsError::new(ErrorKind::Unavailable, "the request was lost"));
+            }
+            self.inner.propose(context, command).await?;
+            return Err(FsError::new(ErrorKind::Unknown, "the response was lost"));
+        }
         let proposed = match self.loses_attributes {
             true => {
                 let command = without_attributes(command.clone());

@@ -1,14 +1,19 @@
 //! U2: a symbolic link is a small file that says where it leads, in the namespace and in its
 //! object.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use arustio_client::{
     ArustioFileSystem, CreateOptions, ErrorKind, FileSystem as _, ListOptions, Result, StatOptions,
 };
+use arustio_testkit::s3::S3Operation;
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
-use arustio_types::meta::FileStatus;
+use arustio_types::meta::setting::{PathConf, SyncInterval};
+use arustio_types::meta::{Command, FileStatus};
 use futures::TryStreamExt as _;
 
-use crate::clients::{FileSystemExt as _, fails};
+use crate::clients::{FileSystemExt as _, client_with_hook, fails};
 
 async fn link(fs: &ArustioFileSystem, target: &str, path: &str) -> Result<FileStatus> {
     fs.symlink(target, &p(path), CreateOptions::default()).await
@@ -88,4 +93,92 @@ async fn what_is_no_link_or_cannot_be_one_is_refused() {
     fs.symlink("b", &p("/data/l"), overwrite).await.unwrap();
     assert_eq!(fs.read_link(&p("/data/l")).await.unwrap(), "b");
     fails(fs.read_link(&p("/data")).await, ErrorKind::InvalidArgument);
+}
+
+const LISTED_FILES: usize = 600;
+
+/// Returns a cluster whose namespace has only listed `/data/000` and so on. Every 100th is a link.
+async fn listed_directory() -> TestCluster {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let never = PathConf {
+        sync_interval: Some(SyncInterval::Never),
+        ..PathConf::default()
+    };
+    fs.set_conf(&p("/data"), never, Vec::new()).await.unwrap();
+    for number in 0..LISTED_FILES {
+        let mode = if number % 100 == 0 { "41471" } else { "33188" };
+        let metadata = [("mode".to_owned(), mode.to_owned())].into();
+        let bucket = cluster.bucket();
+        bucket.put_with_metadata(BUCKET, &format!("{number:03}"), "target", metadata);
+    }
+    assert_eq!(fs.names("/data").await.len(), LISTED_FILES);
+    cluster.s3.stats().reset();
+    cluster
+}
+
+async fn resolved(fs: &ArustioFileSystem, number: usize) -> Result<FileStatus> {
+    let options = StatOptions {
+        resolve_link: true,
+        ..StatOptions::default()
+    };
+    fs.stat(&p(&format!("/data/{number:03}")), options).await
+}
+
+async fn scan(fs: &ArustioFileSystem, numbers: impl Iterator<Item = usize>) {
+    for number in numbers {
+        let status = resolved(fs, number).await.unwrap();
+        assert!(!status.maybe_link, "{number}");
+        assert_eq!(status.target.is_some(), number % 100 == 0, "{number}");
+    }
+}
+
+#[tokio::test]
+async fn u2_resolving_a_directory_costs_one_head_per_file_and_few_merges() {
+    for callers in [1, 8] {
+        let cluster = listed_directory().await;
+        let merges = Arc::new(AtomicUsize::new(0));
+        let counter = Arc::clone(&merges);
+        let fs = client_with_hook(&cluster, move |command| {
+            let is_merge = matches!(command, Command::Merge(_));
+            counter.fetch_add(usize::from(is_merge), Ordering::Relaxed);
+        })
+        .await;
+        let scans = (0..callers).map(|first| scan(&fs, (first..LISTED_FILES).step_by(callers)));
+        futures::future::join_all(scans).await;
+        scan(&cluster.client().await, 0..LISTED_FILES).await;
+        let requests = cluster.s3.stats().snapshot();
+        let heads = requests.requests(S3Operation::HeadObject);
+        assert_eq!(heads, LISTED_FILES as u64);
+        assert_eq!(requests.requests(S3Operation::ListObjectsV2), 0);
+        let merges = merges.load(Ordering::Relaxed);
+        assert!(merges <= 10 * callers, "{merges} merges");
+    }
+}
+
+#[tokio::test]
+async fn u2_scattered_lookups_resolve_few_other_files() {
+    let cluster = listed_directory().await;
+    let fs = cluster.client().await;
+    let heads = || {
+        cluster
+            .s3
+            .stats()
+            .snapshot()
+            .requests(S3Operation::HeadObject)
+    };
+    scan(&fs, [0, 1, 2].into_iter()).await;
+    assert_eq!(heads(), 3);
+    scan(&fs, [100, 200, 300, 400, 500].into_iter()).await;
+    assert!(heads() <= 8 * 9, "{}", heads());
+}
+
+#[tokio::test]
+async fn u2_resolving_notices_an_object_that_changed_after_the_listing() {
+    let cluster = listed_directory().await;
+    let fs = cluster.client().await;
+    cluster.put("000", "no longer a link");
+    cluster.bucket().delete(BUCKET, "100");
+    let replaced = resolved(&fs, 0).await.unwrap();
+    assert_eq!((replaced.size, replaced.target), (16, None));
+    fails(resolved(&fs, 100).await, ErrorKind::NotFound);
 }

@@ -13,6 +13,7 @@
 mod blocks;
 mod clients;
 mod errors;
+mod headers;
 mod herd;
 mod identity;
 mod links;
@@ -22,6 +23,7 @@ mod mounts;
 mod names;
 mod no_blocks;
 mod nodes;
+mod outages;
 mod owed;
 mod process;
 mod reads;

@@ -145,6 +145,9 @@ pub enum Command {
         owed: Owed,
         /// From now, how long it may still arrive.
         at_most: Duration,
+        /// Also releases an intent, so that any session can claim it once `at_most` has passed (P4).
+        /// An effect is released by [`Command::EffectFailed`] instead.
+        release: bool,
     },
 
     /// Removes a name; owes the UFS the removal of its objects.

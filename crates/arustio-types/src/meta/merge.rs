@@ -19,7 +19,8 @@ pub struct Merge {
     pub mount: MountId,
     /// Log index that was read before the UFS was asked.
     pub seen: LogIndex,
-    /// The range, complete.
+    /// The range, complete. With [`KeyRange::none`], the merge only records which of its files are
+    /// symbolic links, for the versions that the namespace already has.
     pub range: KeyRange,
     /// What the UFS has in it, in key order.
     pub entries: Vec<MergeEntry>,
@@ -41,6 +42,14 @@ impl KeyRange {
         Self {
             from: String::new(),
             to: None,
+        }
+    }
+
+    /// Returns the range that contains no key.
+    pub fn none() -> Self {
+        Self {
+            from: String::new(),
+            to: Some(String::new()),
         }
     }
 

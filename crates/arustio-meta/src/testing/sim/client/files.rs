@@ -303,7 +303,11 @@ impl Client {
     ) -> bool {
         let at_most = self.still_open(sent);
         let owed = Owed::Intent(grant.intent);
-        let note = Command::NoteUnanswered { owed, at_most };
+        let note = Command::NoteUnanswered {
+            owed,
+            at_most,
+            release: false,
+        };
         if self.propose_in(session, note).await != Ok(Outcome::Done) {
             return false;
         }
@@ -414,7 +418,11 @@ impl Client {
     /// more. False: the work is somebody else's.
     pub(super) async fn wait_out(&self, owed: Owed, session: SessionId, sent: Sent) -> bool {
         let at_most = self.still_open(sent);
-        let note = Command::NoteUnanswered { owed, at_most };
+        let note = Command::NoteUnanswered {
+            owed,
+            at_most,
+            release: false,
+        };
         if self.propose_in(session, note).await != Ok(Outcome::Done) {
             return false;
         }

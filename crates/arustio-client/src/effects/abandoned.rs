@@ -1,0 +1,261 @@
+//! Releases and finishes intents and effects that this client could not complete (P4).
+//!
+//! All work of a client shares the lease of its session, which stays alive as long as the client
+//! does. Work that failed is therefore released individually, so that any client or server can claim
+//! it. This client also retries it in the background, because it may be the only one with access to
+//! the store.
+//!
+//! Invariant (P5): no task claims abandoned work before its last request in doubt has expired. For
+//! other clients the metadata service enforces this, through the release or the lease. For tasks of
+//! this client the [`RunningGuard`] does, since a session may always claim what it already holds.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use arustio_types::meta::Command;
+use arustio_types::meta::command::Owed;
+use arustio_types::{Backoff, EffectId, IntentId, SessionId};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::pending::ClaimResult;
+use super::settle::Origin;
+use super::{EffectRunner, RunningGuard, Sent};
+use crate::error::Result;
+
+/// Bounds the background tasks during an outage. Work beyond this is only released, and is finished
+/// by a server or by the next client that uses the path.
+pub(crate) const MAX_BACKGROUND_CLEANUPS: usize = 1024;
+
+/// Each attempt costs two metadata commands. An operation that needs the path does not wait for the
+/// next attempt: it claims the work itself.
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(250),
+    longest: Duration::from_secs(5),
+};
+
+/// An intent or effect that its task has stopped working on.
+#[derive(Debug)]
+pub(super) struct Abandoned {
+    pub(super) owed: Owed,
+    /// The session that holds it, which may have expired.
+    pub(super) session: SessionId,
+    pub(super) running: Option<RunningGuard>,
+    /// The last request that got no response.
+    pub(super) in_doubt: Option<Sent>,
+    /// Shown as the last error of an effect.
+    pub(super) reason: String,
+}
+
+impl Abandoned {
+    /// Describes an effect that has no request in doubt.
+    pub(super) fn effect(id: EffectId, session: SessionId, running: Option<RunningGuard>) -> Self {
+        Self {
+            owed: Owed::Effect(id),
+            session,
+            running,
+            in_doubt: None,
+            reason: String::new(),
+        }
+    }
+}
+
+/// A writer's ownership of its intent. Dropping it before [`set_ended`](Self::set_ended) abandons
+/// the intent, so no failure path can leave the name blocked.
+#[derive(Debug)]
+pub(crate) struct IntentGuard {
+    runner: Arc<EffectRunner>,
+    owed: Owed,
+    session: SessionId,
+    running: Option<RunningGuard>,
+    in_doubt: Mutex<Option<Sent>>,
+    ended: AtomicBool,
+}
+
+impl IntentGuard {
+    /// Takes ownership of an intent that `session` has just recorded.
+    pub(crate) fn new(runner: &Arc<EffectRunner>, intent: IntentId, session: SessionId) -> Self {
+        let owed = Owed::Intent(intent);
+        let running = runner.running.begin(owed);
+        Self {
+            runner: Arc::clone(runner),
+            owed,
+            session,
+            running: running.inspect(|running| running.set_writer(true)),
+            in_doubt: Mutex::new(None),
+            ended: AtomicBool::new(false),
+        }
+    }
+
+    /// Records the latest request that got no response.
+    pub(crate) fn set_in_doubt(&self, sent: Sent) {
+        *self.in_doubt.lock() = Some(sent);
+    }
+
+    /// Returns the latest request that got no response.
+    pub(crate) fn in_doubt(&self) -> Option<Sent> {
+        *self.in_doubt.lock()
+    }
+
+    /// Records that the intent no longer exists or that another session holds it.
+    pub(crate) fn set_ended(&self) {
+        self.ended.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether [`set_ended`](Self::set_ended) was called.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.ended.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for IntentGuard {
+    fn drop(&mut self) {
+        if self.has_ended() {
+            return;
+        }
+        let running = self.running.take();
+        self.runner.abandon(Abandoned {
+            owed: self.owed,
+            session: self.session,
+            running: running.inspect(|running| running.set_writer(false)),
+            in_doubt: self.in_doubt(),
+            reason: String::new(),
+        });
+    }
+}
+
+impl EffectRunner {
+    /// Releases `work` and retries it, both in the background.
+    pub(super) fn abandon(self: &Arc<Self>, work: Abandoned) {
+        // Without a runtime the session is not renewed either, and its expiry releases the work.
+        if tokio::runtime::Handle::try_current().is_err() {
+            return;
+        }
+        let runner = Arc::clone(self);
+        self.tasks.lingering(async move {
+            runner.release(&work).await;
+            runner.finish_in_background(work);
+        });
+    }
+
+    /// Lets other sessions claim `work` once its request in doubt has expired. If this fails,
+    /// [`sweep_orphans`] or the expiry of the session releases the work later.
+    pub(super) async fn release(&self, work: &Abandoned) {
+        if let Err(error) = self.try_release(work).await {
+            tracing::debug!(owed = ?work.owed, %error, "cannot release abandoned work yet");
+        }
+    }
+
+    async fn try_release(&self, work: &Abandoned) -> Result<()> {
+        let (owed, session) = (work.owed, work.session);
+        let command = match owed {
+            Owed::Intent(_) => Command::NoteUnanswered {
+                owed,
+                at_most: work
+                    .in_doubt
+                    .map_or(Duration::ZERO, |sent| self.sessions.still_open(sent)),
+                release: true,
+            },
+            Owed::Effect(effect) => {
+                if let Some(sent) = work.in_doubt {
+                    self.note_unanswered(session, owed, sent).await?;
+                }
+                let error = work.reason.clone();
+                Command::EffectFailed { effect, error }
+            }
+        };
+        self.sessions.propose_in(session, command).await.map(drop)
+    }
+
+    /// Claims and completes `work` as soon as P5 allows and the services respond. Stops at an error
+    /// that a retry cannot fix, and leaves the work released.
+    pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
+        let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();
+        let expiry = work.in_doubt.map(|sent| self.sessions.expired_at(sent));
+        let (runner, owed, running) = (Arc::downgrade(self), work.owed, work.running);
+        // Dropped here unless it is needed, so that the caller's next operation does not wait.
+        let running = running.filter(|_| expiry.is_some());
+        self.tasks.background(async move {
+            if let Some(expiry) = expiry {
+                tokio::time::sleep_until(expiry).await;
+            }
+            drop(running);
+            if let Ok(_permit) = permit {
+                claim_until_ended(runner, owed).await;
+            }
+        });
+    }
+
+    /// Abandons all work that the current session holds and no task is working on.
+    async fn abandon_orphans(self: &Arc<Self>) -> Result<()> {
+        let Some(session) = self.sessions.fence().await? else {
+            return Ok(());
+        };
+        let mut held = Vec::new();
+        let mut after = None;
+        loop {
+            let (items, next) = self.pending_page(after).await?;
+            let items = items.into_iter().filter(|item| item.holder == session);
+            held.extend(items.map(|item| item.owed));
+            after = next;
+            if after.is_none() {
+                break;
+            }
+        }
+        // The listing can include work whose task is still waiting for its command's response.
+        self.sessions.fence().await?;
+        for owed in held {
+            if let Some(running) = self.running.begin(owed) {
+                self.abandon(Abandoned {
+                    owed,
+                    session,
+                    running: Some(running),
+                    in_doubt: None,
+                    reason: "the client lost contact with the metadata service".to_owned(),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn claim_until_ended(runner: Weak<EffectRunner>, owed: Owed) {
+    for attempt in 0..u32::MAX {
+        tokio::time::sleep(BACKOFF.pause(attempt)).await;
+        let Some(runner) = runner.upgrade() else {
+            return;
+        };
+        match runner.take_over(Origin::LEFT, owed).await {
+            Ok(ClaimResult::Ended | ClaimResult::Refused) => return,
+            Ok(ClaimResult::NotFor(_)) => {}
+            Err(error) if error.is_outage() => {
+                tracing::debug!(?owed, %error, "cannot finish abandoned work yet");
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot finish pending work; see `arustio fs pending`");
+                return;
+            }
+        }
+    }
+}
+
+/// Searches for orphaned work after every command that failed without an outcome. Such a command may
+/// have recorded or claimed an intent or effect whose id this client never received.
+pub(crate) async fn sweep_orphans(
+    runner: Weak<EffectRunner>,
+    mut failed_commands: watch::Receiver<()>,
+) {
+    while failed_commands.changed().await.is_ok() {
+        for attempt in 0..u32::MAX {
+            tokio::time::sleep(BACKOFF.pause(attempt)).await;
+            let Some(runner) = runner.upgrade() else {
+                return;
+            };
+            match runner.abandon_orphans().await {
+                Ok(()) => break,
+                Err(error) => tracing::debug!(%error, "cannot search for orphaned work yet"),
+            }
+        }
+    }
+}

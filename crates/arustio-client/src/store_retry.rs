@@ -1,0 +1,147 @@
+//! Retries during a store outage, bounded by `store_timeout`.
+//!
+//! The UFS layers retry a request three times within a second. This module retries for much
+//! longer. It lives in the client because every new mutating request needs a new deadline from the
+//! session's lease, and the caller must track requests that got no response (P5).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arustio_types::Backoff;
+use tokio::time::Instant;
+
+use crate::entropy::Entropy;
+use crate::error::{FsError, Result};
+
+/// The maximum is low so that an outage costs little more than its length.
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(100),
+    longest: Duration::from_secs(1),
+};
+
+/// The retry state of one step of an operation. The timeout starts at the step's first failure.
+///
+/// Clones have their own timeout, but all stop retrying once one has timed out. Otherwise an
+/// operation with many steps would wait for a dead store once per step.
+#[derive(Debug, Clone)]
+pub(crate) struct StoreRetry {
+    timeout: Option<Duration>,
+    entropy: Arc<Entropy>,
+    timed_out: Arc<AtomicBool>,
+    first_failure: Option<Instant>,
+    failures: u32,
+}
+
+impl StoreRetry {
+    /// Creates the state for a new operation. A `timeout` of `None` disables retries.
+    pub(crate) fn new(timeout: Option<Duration>, entropy: Arc<Entropy>) -> Self {
+        Self {
+            timeout,
+            entropy,
+            timed_out: Arc::default(),
+            first_failure: None,
+            failures: 0,
+        }
+    }
+
+    /// Returns whether a timeout is configured.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.timeout.is_some()
+    }
+
+    /// Sleeps and returns `true` if the step that failed with `error` should be retried.
+    pub(crate) async fn backoff(&mut self, error: &FsError) -> bool {
+        let Some(timeout) = self.timeout.filter(|_| error.is_retryable_store_error()) else {
+            return false;
+        };
+        let first_failure = *self.first_failure.get_or_insert_with(Instant::now);
+        let time_left = timeout.saturating_sub(first_failure.elapsed());
+        if time_left.is_zero() || self.timed_out.load(Ordering::Relaxed) {
+            self.timed_out.store(true, Ordering::Relaxed);
+            return false;
+        }
+        let delay = self.entropy.jitter(BACKOFF.pause(self.failures));
+        self.failures = self.failures.saturating_add(1);
+        tracing::debug!(%error, ?delay, "retrying after a store error");
+        tokio::time::sleep(delay.min(time_left)).await;
+        true
+    }
+
+    /// Runs `step` until it succeeds, fails permanently or times out, and returns its last result.
+    pub(crate) async fn run<T, F>(&mut self, step: impl Fn() -> F) -> Result<T>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        loop {
+            let error = match step().await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            if !self.backoff(&error).await {
+                return Err(error);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use arustio_types::{ErrorKind, UfsKey};
+    use arustio_ufs::{KeyLocation, UfsError};
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    fn retry() -> StoreRetry {
+        StoreRetry::new(Some(TIMEOUT), Arc::new(Entropy::from_os()))
+    }
+
+    fn at() -> KeyLocation {
+        KeyLocation::new(&"mem://x".into(), &UfsKey::new("k"))
+    }
+
+    fn busy() -> FsError {
+        let detail = String::new();
+        FsError::caused_by(UfsError::Busy { at: at(), detail })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn u6_an_outage_costs_little_more_than_its_length() {
+        let (started, outage) = (Instant::now(), Duration::from_secs(50));
+        let step = async || match started.elapsed() < outage {
+            true => Err(busy()),
+            false => Ok(()),
+        };
+        retry().run(step).await.unwrap();
+        assert!(started.elapsed() <= outage + 2 * BACKOFF.longest);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn steps_of_one_operation_time_out_once() {
+        let (started, retry) = (Instant::now(), retry());
+        for _ in 0..3 {
+            let failed = retry.clone().run(async || Err::<(), _>(busy())).await;
+            assert_eq!(failed.unwrap_err().kind(), ErrorKind::Unavailable);
+            assert_eq!(started.elapsed().as_secs(), TIMEOUT.as_secs());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_transient_store_errors_are_retried() {
+        let denied = UfsError::PermissionDenied {
+            at: at(),
+            right: "",
+            detail: String::new(),
+        };
+        for error in [
+            FsError::caused_by(denied),
+            FsError::caused_by(UfsError::UploadGone { at: at() }),
+            FsError::new(ErrorKind::Unavailable, "no metadata server responded"),
+            busy().after_change_applied(),
+        ] {
+            assert!(!retry().backoff(&error).await, "{error}");
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Determines whether small files that are known only from a listing are symbolic links (U2).
+//!
+//! That takes one `HEAD` per file, and the namespace stores the result for all clients. A caller
+//! that goes through a directory would wait for these requests one at a time, so the entries that
+//! follow the requested one are checked along with it. Each lookup in the directory earns a few such
+//! extra requests. Batches therefore grow quickly during a scan, while scattered lookups in a huge
+//! directory cause only a bounded number of wasted requests.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
+use arustio_types::meta::query::MAX_PAGE;
+use arustio_types::meta::{Answer, Consistency, FileStatus};
+use arustio_types::{ErrorKind, FsPath, LogIndex};
+use futures::StreamExt as _;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::probe::link_target;
+use super::{LookDir, UfsSync};
+use crate::error::Result;
+use crate::mounts::Mounted;
+
+/// Files of a directory that are checked one at a time before batching starts.
+const SINGLE_CHECKS: usize = 3;
+/// Extra `HEAD` requests that each lookup earns.
+const CREDITS_PER_LOOKUP: usize = 8;
+/// The caller waits for its whole batch: at most four round trips to the store.
+const MAX_BATCH: usize = 256;
+const MAX_CONCURRENT_HEADS: usize = 64;
+/// Idle directories are evicted beyond this many.
+const MAX_DIRECTORIES: usize = 1024;
+
+/// The state of link checks, by directory. Losing an entry only costs requests.
+#[derive(Debug, Default)]
+pub(crate) struct LinkChecks(Mutex<HashMap<FsPath, Arc<Directory>>>);
+
+#[derive(Debug, Default)]
+struct Directory {
+    /// Files that callers have had to wait for.
+    misses: AtomicUsize,
+    /// Extra requests that the next batch may send.
+    credits: AtomicUsize,
+    /// Held while a batch is chosen. Locked before `in_flight`.
+    choosing: tokio::sync::Mutex<()>,
+    /// The files being checked. Each channel closes when its batch has ended.
+    in_flight: Mutex<HashMap<FsPath, watch::Receiver<()>>>,
+}
+
+/// The files that one caller checks. Dropping it wakes the callers that wait for any of them.
+#[derive(Debug)]
+struct Batch {
+    directory: Arc<Directory>,
+    paths: Vec<FsPath>,
+    ended: watch::Sender<()>,
+}
+
+impl Batch {
+    fn add(&mut self, path: &FsPath) {
+        let mut in_flight = self.directory.in_flight.lock();
+        in_flight.insert(path.clone(), self.ended.subscribe());
+        self.paths.push(path.clone());
+    }
+}
+
+impl Drop for Batch {
+    fn drop(&mut self) {
+        let mut in_flight = self.directory.in_flight.lock();
+        for path in &self.paths {
+            in_flight.remove(path);
+        }
+    }
+}
+
+impl LinkChecks {
+    /// Counts a lookup of `path` toward the next batch of its directory.
+    pub(crate) fn count_lookup(&self, path: &FsPath) {
+        let directory = path
+            .parent()
+            .and_then(|dir| self.0.lock().get(&dir).cloned());
+        if let Some(directory) = directory {
+            let earn = |credits: usize| Some((credits + CREDITS_PER_LOOKUP).min(MAX_BATCH));
+            let credits = &directory.credits;
+            // The closure never returns `None`, so this cannot fail.
+            let _ = credits.fetch_update(Ordering::Relaxed, Ordering::Relaxed, earn);
+        }
+    }
+
+    fn directory(&self, path: &FsPath) -> Arc<Directory> {
+        let mut directories = self.0.lock();
+        if directories.len() >= MAX_DIRECTORIES && !directories.contains_key(path) {
+            directories.retain(|_, directory| Arc::strong_count(directory) > 1);
+        }
+        Arc::clone(directories.entry(path.clone()).or_default())
+    }
+}
+
+impl UfsSync {
+    /// Checks whether the file at `path` is a symbolic link and updates the namespace, or waits for
+    /// another task that is doing so. The caller has to query the namespace again afterward.
+    pub(crate) async fn resolve_link(&self, path: &FsPath) -> Result<()> {
+        let Some(parent) = path.parent() else {
+            return Ok(());
+        };
+        let directory = self.link_checks.directory(&parent);
+        let choosing = directory.choosing.lock().await;
+        let other_batch = directory.in_flight.lock().get(path).cloned();
+        if let Some(mut ended) = other_batch {
+            drop(choosing);
+            // Nothing is ever sent: this returns when the batch is dropped.
+            let _ = ended.changed().await;
+            return Ok(());
+        }
+        // Another batch may have ended since the caller's query.
+        let status = match self.metadata.ask_stat(path).await {
+            Ok(Answer::Status(status)) if status.maybe_link => status,
+            Err(error) if error.kind() != ErrorKind::NotADirectory => return Err(error),
+            Ok(_) | Err(_) => return Ok(()),
+        };
+        let mut batch = Batch {
+            directory: Arc::clone(&directory),
+            paths: Vec::new(),
+            ended: watch::Sender::new(()),
+        };
+        batch.add(path);
+        let following = self.choose_following(&parent, path, &mut batch).await;
+        drop(choosing);
+        self.check_links(&parent, &status, following).await
+    }
+
+    /// Adds the unchecked files after `path` to `batch`, as far as the credits allow, and returns them.
+    async fn choose_following(
+        &self,
+        parent: &FsPath,
+        path: &FsPath,
+        batch: &mut Batch,
+    ) -> Vec<FileStatus> {
+        let directory = Arc::clone(&batch.directory);
+        if directory.misses.fetch_add(1, Ordering::Relaxed) < SINGLE_CHECKS {
+            return Vec::new();
+        }
+        let credits = directory.credits.swap(0, Ordering::Relaxed);
+        if credits == 0 {
+            return Vec::new();
+        }
+        // Read before the page: a batch that ends in between still appears unchecked in the page.
+        let in_flight: HashSet<FsPath> = directory.in_flight.lock().keys().cloned().collect();
+        let after = path.name().map(str::to_owned);
+        let limit = (credits * CREDITS_PER_LOOKUP).min(MAX_PAGE);
+        let page = self
+            .metadata
+            .page(parent, after, limit, Consistency::Linearizable);
+        let Ok(page) = page.await else {
+            // The requested file does not depend on this.
+            return Vec::new();
+        };
+        let unchecked = |file: &FileStatus| file.maybe_link && !in_flight.contains(&file.path);
+        let files = page.entries.into_iter().filter(unchecked).take(credits);
+        files.inspect(|file| batch.add(&file.path)).collect()
+    }
+
+    /// Sends a `HEAD` for each file and records the results with one merge. Only errors that concern
+    /// `requested` are returned.
+    async fn check_links(
+        &self,
+        parent: &FsPath,
+        requested: &FileStatus,
+        following: Vec<FileStatus>,
+    ) -> Result<()> {
+        let (Some(mount), Some(inode)) = (requested.mount, self.holder(requested, parent).await?)
+        else {
+            return Ok(());
+        };
+        let mounted = self.mounts.mounted(mount).await?;
+        let mounted = &*mounted;
+        let others = futures::stream::iter(following)
+            .map(|file| async move { self.head_entry(mounted, &file).await.ok().flatten() })
+            .buffer_unordered(MAX_CONCURRENT_HEADS)
+            .filter_map(std::future::ready)
+            .collect::<Vec<_>>();
+        let own = self.head_entry(mounted, requested);
+        let (own, mut entries) = tokio::try_join!(own, async { Ok(others.await) })?;
+        let mut resolved = own.is_some();
+        entries.extend(own);
+        let dir = LookDir {
+            path: parent.clone(),
+            inode,
+            mount,
+            // This kind of merge compares versions instead of log positions.
+            seen: LogIndex::default(),
+            status: None,
+        };
+        if !entries.is_empty() {
+            match self.merge(&dir, KeyRange::none(), entries).await {
+                Ok(_) => {}
+                // Not all metadata servers support this kind of merge yet.
+                Err(error) if error.kind() == ErrorKind::InvalidArgument => resolved = false,
+                Err(error) => return Err(error),
+            }
+        }
+        if !resolved {
+            self.refresh(requested, true).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the merge entry for `file`, or `None` if the store no longer has its version.
+    async fn head_entry(&self, mounted: &Mounted, file: &FileStatus) -> Result<Option<MergeEntry>> {
+        let (Some(source), Some(name)) = (&file.source, file.path.name()) else {
+            return Ok(None);
+        };
+        let failed = |error| self.mounts.ufs_failed(mounted, &file.path, error);
+        let found = mounted.ufs.head(&source.key).await.map_err(failed)?;
+        let Some(object) = found.filter(|object| object.version == source.version) else {
+            return Ok(None);
+        };
+        let target = link_target(&*mounted.ufs, &object).await.map_err(failed)?;
+        Ok(Some(MergeEntry {
+            name: name.to_owned(),
+            kind: MergeKind::File {
+                size: object.size,
+                version: object.version,
+                modified: object.modified,
+                write_id: object.write_id,
+                target,
+                listed: false,
+            },
+        }))
+    }
+}

@@ -1,0 +1,131 @@
+//! U9: edits and renames keep an object's headers, user metadata and tags.
+
+use arustio_client::{
+    ArustioFileSystem, Committed, CreateOptions, ErrorKind, FileSystem, Result, StatOptions,
+};
+use arustio_testkit::s3::{Attributes, FaultAction, FaultRule, Profile, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
+
+use crate::clients::{FileSystemExt as _, fails, large};
+
+fn attributes() -> Attributes {
+    let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
+    Attributes {
+        content_type: Some("application/x-custom".to_owned()),
+        content_encoding: Some("identity".to_owned()),
+        content_disposition: Some("inline".to_owned()),
+        content_language: Some("en".to_owned()),
+        cache_control: Some("no-store".to_owned()),
+        metadata: [pair("origin", "lab")].into(),
+        tags: [pair("keep", "7 years & more=+"), pair("empty", "")].into(),
+    }
+}
+
+/// Returns the attributes of an object without its write id.
+fn stored(cluster: &TestCluster, key: &str) -> Attributes {
+    let mut attributes = cluster.bucket().attributes(BUCKET, key).unwrap();
+    attributes.metadata.remove("arustio-write-id");
+    attributes
+}
+
+/// Replaces the current version of a file the way the mount publishes an edit.
+async fn edit(fs: &ArustioFileSystem, path: &str, bytes: &str) -> Result<Committed> {
+    let status = fs.stat(&p(path), StatOptions::default()).await?;
+    let options = CreateOptions {
+        overwrite: true,
+        replaces: status.content_id(),
+        ..CreateOptions::default()
+    };
+    let mut writer = fs.create(&p(path), options).await?;
+    writer.write(bytes.to_owned().into()).await?;
+    writer.commit().await
+}
+
+#[tokio::test]
+async fn u9_edits_and_renames_keep_headers_metadata_and_tags() {
+    // Between them, these stores copy with `CopyObject`, with a GET and a PUT, and in parts.
+    for profile in [Profile::Aws, Profile::Minio, Profile::Gcs] {
+        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        for (name, bytes) in [("small", "x".to_owned()), ("large", large())] {
+            let (key, moved) = (format!("{name}.html"), format!("{name}.txt"));
+            let path = format!("/data/{key}");
+            let bucket = cluster.bucket();
+            bucket.put_with_attributes(BUCKET, &key, "old", attributes());
+            for suffix in ["from the store", "from the cache"] {
+                edit(&fs, &path, &(bytes.clone() + suffix)).await.unwrap();
+                assert_eq!(stored(&cluster, &key), attributes(), "{profile:?} {key}");
+            }
+            fs.mv(&path, &format!("/data/{moved}")).await.unwrap();
+            assert_eq!(stored(&cluster, &moved), attributes(), "{profile:?} {key}");
+
+            fs.overwrite(&format!("/data/{moved}"), &bytes)
+                .await
+                .unwrap();
+            let plain = Attributes {
+                content_type: Some("text/plain".to_owned()),
+                ..Attributes::default()
+            };
+            assert_eq!(stored(&cluster, &moved), plain, "{profile:?} {key}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn u9_another_append_to_a_small_file_costs_one_put() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let requests = || {
+        let counted = cluster
+            .s3
+            .stats()
+            .snapshot_and_reset()
+            .operations
+            .into_iter();
+        let counted = counted.map(|(operation, stats)| (operation, stats.requests));
+        counted.filter(|(_, count)| *count > 0).collect::<Vec<_>>()
+    };
+    let bucket = cluster.bucket();
+    bucket.put_with_attributes(BUCKET, "theirs.log", "1", attributes());
+    edit(&fs, "/data/theirs.log", "12").await.unwrap();
+    fs.write("/data/ours.log", "12").await.unwrap();
+    for path in ["/data/theirs.log", "/data/ours.log"] {
+        // This starts the file's sync interval, so that the `stat` of an edit is free.
+        fs.sync(&p(path), Default::default()).await.unwrap();
+        for bytes in ["123", "1234"] {
+            requests();
+            edit(&fs, path, bytes).await.unwrap();
+            assert_eq!(requests(), [(S3Operation::PutObject, 1)], "{path}");
+        }
+    }
+    assert_eq!(stored(&cluster, "theirs.log"), attributes());
+}
+
+#[tokio::test]
+async fn u9_a_sync_detects_headers_that_changed_under_the_same_etag() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write("/data/f", "same").await.unwrap();
+    let bucket = cluster.bucket();
+    bucket.put_with_attributes(BUCKET, "f", "same", attributes());
+    fs.sync(&p("/data/f"), Default::default()).await.unwrap();
+    edit(&fs, "/data/f", "same and more").await.unwrap();
+    assert_eq!(stored(&cluster, "f"), attributes());
+}
+
+#[tokio::test]
+async fn u9_tagging_permissions_are_needed_only_for_objects_with_tags() {
+    let (cluster, fs) = TestCluster::mounted_with(Profile::Minio, |_| ()).await;
+    cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::GetObjectTagging));
+    cluster.put("plain", "old");
+    edit(&fs, "/data/plain", "new").await.unwrap();
+    fs.mv("/data/plain", "/data/moved").await.unwrap();
+
+    let bucket = cluster.bucket();
+    bucket.put_with_attributes(BUCKET, "tagged", "old", attributes());
+    let edited = edit(&fs, "/data/tagged", "new").await.map(drop);
+    for result in [edited, fs.mv("/data/tagged", "/data/other").await] {
+        let error = fails(result, ErrorKind::PermissionDenied).to_string();
+        assert!(error.contains("s3:GetObjectTagging"), "{error}");
+    }
+    assert_eq!(fs.read("/data/tagged").await.unwrap(), "old");
+    assert_eq!(cluster.keys(), ["moved", "tagged"]);
+    assert_eq!(fs.owed().await, []);
+}

@@ -1,0 +1,300 @@
+//! Operations outlast a store outage, and work that fails anyway never keeps its name blocked.
+//!
+//! The server does not recover pending work here, so everything that finishes is the clients' doing.
+
+use std::time::Duration;
+
+use arustio_client::types::meta::Command;
+use arustio_client::{
+    ArustioFileSystem, CreateOptions, ErrorKind, FileSystem, MkdirOptions, ObjectsMove,
+    RenameOptions, Result,
+};
+use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, LIMIT, TestCluster, eventually, p, within};
+
+use crate::clients::{CommandLoss, FileSystemExt as _, Victim, client_with_loss, fails, large};
+
+/// More failures of one request than the UFS layers retry.
+const OUTAGE_REQUESTS: u64 = 7;
+
+async fn retrying_client(cluster: &TestCluster, late_request: Duration) -> ArustioFileSystem {
+    let client = cluster.client_with(|config| {
+        config.store_timeout = Some(LIMIT);
+        config.late_request = late_request;
+        // The allowance for clock skew grows with `late_request` and is taken from the lease.
+        config.session_ttl += late_request;
+    });
+    client.await
+}
+
+/// Runs `operation` while the first requests of one kind fail, and checks that it outlasts them.
+async fn outlasts<T: std::fmt::Debug>(
+    cluster: &TestCluster,
+    (action, request): (FaultAction, S3Operation),
+    operation: impl Future<Output = Result<T>>,
+) {
+    let rule = cluster.fault(FaultRule::new(action).on(request).times(OUTAGE_REQUESTS));
+    let result = within(operation).await;
+    assert!(result.is_ok(), "{action:?} on {request}: {result:?}");
+    let hits = cluster.s3.faults().remove(rule);
+    assert_eq!(hits, Some(OUTAGE_REQUESTS), "{action:?} on {request}");
+}
+
+#[tokio::test]
+async fn u6_writes_outlast_an_outage_at_every_request() {
+    use S3Operation::{
+        CompleteMultipartUpload, CreateMultipartUpload, HeadObject, PutObject, UploadPart,
+    };
+    let run = async |action| {
+        let (cluster, other) = TestCluster::mounted().await;
+        let fs = retrying_client(&cluster, Duration::ZERO).await;
+        for request in [PutObject, HeadObject] {
+            let bytes = request.name();
+            outlasts(&cluster, (action, request), fs.overwrite("/data/f", bytes)).await;
+            assert_eq!(other.read("/data/f").await.unwrap(), bytes);
+        }
+        for request in [CreateMultipartUpload, UploadPart, CompleteMultipartUpload] {
+            let bytes = large() + request.name();
+            outlasts(&cluster, (action, request), fs.overwrite("/data/f", &bytes)).await;
+            assert!(cluster.object("f").unwrap() == bytes);
+        }
+        other.nothing_owed().await;
+        assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    };
+    tokio::join!(run(FaultAction::SlowDown), run(FaultAction::Reset));
+}
+
+#[tokio::test]
+async fn u6_mkdir_rename_delete_and_symlink_outlast_an_outage() {
+    use S3Operation::{CopyObject, DeleteObject, DeleteObjects, HeadObject, PutObject};
+    let run = async |action| {
+        let (cluster, other) = TestCluster::mounted().await;
+        let fs = retrying_client(&cluster, Duration::ZERO).await;
+        for name in ["a", "b", "c", "t/1", "t/2"] {
+            other.write(&format!("/data/{name}"), name).await.unwrap();
+        }
+        let (dir, link) = (p("/data/d"), p("/data/l"));
+        let mkdir = fs.mkdir(&dir, MkdirOptions::default());
+        outlasts(&cluster, (action, PutObject), mkdir).await;
+        let symlink = fs.symlink("a", &link, CreateOptions::default());
+        outlasts(&cluster, (action, PutObject), symlink).await;
+        outlasts(&cluster, (action, HeadObject), fs.mv("/data/a", "/data/x")).await;
+        outlasts(&cluster, (action, CopyObject), fs.mv("/data/x", "/data/y")).await;
+        outlasts(&cluster, (action, HeadObject), fs.rm("/data/b")).await;
+        outlasts(&cluster, (action, DeleteObject), fs.rm("/data/c")).await;
+        cluster.fault(FaultRule::new(action).on(DeleteObjects));
+        let rule = cluster.fault(
+            FaultRule::new(action)
+                .on(DeleteObject)
+                .times(OUTAGE_REQUESTS),
+        );
+        fs.rm_r("/data/t").await.unwrap();
+        assert_eq!(cluster.s3.faults().hits(rule), OUTAGE_REQUESTS);
+        other.nothing_owed().await;
+        assert_eq!(cluster.keys(), ["d/", "l", "y"]);
+        assert_eq!(other.read("/data/y").await.unwrap(), "a");
+    };
+    tokio::join!(run(FaultAction::SlowDown), run(FaultAction::Reset));
+}
+
+#[tokio::test]
+async fn u6_a_permission_error_is_not_retried() {
+    let (cluster, _) = TestCluster::mounted().await;
+    let fs = retrying_client(&cluster, Duration::ZERO).await;
+    let rule = cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject));
+    fails(fs.write("/data/f", "x").await, ErrorKind::PermissionDenied);
+    // The UFS layer resends a denied PUT once with a signed body, which some policies require.
+    assert_eq!(cluster.s3.faults().hits(rule), 2);
+    assert_eq!(fs.owed().await, []);
+}
+
+#[tokio::test]
+async fn p5_a_successful_retry_returns_immediately_but_keeps_the_name_until_expiry() {
+    let (cluster, other) = TestCluster::mounted().await;
+    other.write("/data/old", "x").await.unwrap();
+    // Longer than the test may take, so an operation that waited for the expiry would fail it.
+    let fs = retrying_client(&cluster, 5 * LIMIT).await;
+    let (put, delete) = (S3Operation::PutObject, S3Operation::DeleteObject);
+    let (reset, dir) = (FaultAction::Reset, p("/data/d"));
+    outlasts(&cluster, (reset, put), fs.write("/data/f", "new")).await;
+    let mkdir = fs.mkdir(&dir, MkdirOptions::default());
+    outlasts(&cluster, (reset, put), mkdir).await;
+    outlasts(&cluster, (reset, delete), fs.rm("/data/old")).await;
+    assert_eq!(cluster.keys(), ["d/", "f"]);
+    for client in [&fs, &other] {
+        assert_eq!(client.settle_pending().await.unwrap().finished, 0);
+    }
+    assert_eq!(other.owed().await.len(), 3);
+}
+
+#[tokio::test]
+async fn w2_a_write_in_doubt_that_finds_a_foreign_object_is_unknown() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let fs = retrying_client(&cluster, Duration::ZERO).await;
+    let put = |action| FaultRule::new(action).on(S3Operation::PutObject);
+    cluster.fault(put(FaultAction::ApplyThenReset).times(1));
+    let outage = cluster.fault(put(FaultAction::SlowDown));
+    let overwrite = async {
+        cluster.struck(outage).await;
+        assert_eq!(cluster.object("f").unwrap(), "ours");
+        cluster.put("f", "theirs");
+        cluster.s3.faults().clear();
+    };
+    let (written, ()) = tokio::join!(fs.write("/data/f", "ours"), overwrite);
+    fails(written, ErrorKind::Unknown);
+    other.nothing_owed().await;
+    assert_eq!(cluster.object("f").unwrap(), "theirs");
+}
+
+#[tokio::test]
+async fn w2_the_namespace_shows_the_winner_after_a_conflict() {
+    for (profile, old) in [(Profile::Aws, "old".to_owned()), (Profile::Minio, large())] {
+        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        // The writer's own client has the headers cached; the other one has to request them.
+        for client in [fs.clone(), cluster.client().await] {
+            let options = CreateOptions {
+                overwrite: true,
+                replaces: Some(fs.overwrite("/data/f", &old).await.unwrap().content),
+                ..CreateOptions::default()
+            };
+            let mut writer = client.create(&p("/data/f"), options).await.unwrap();
+            cluster.put("f", "theirs");
+            let edit = async {
+                writer.write_unchanged(old.clone().into()).await?;
+                writer.write("more".into()).await?;
+                writer.commit().await
+            };
+            assert!(!fails(edit.await, ErrorKind::Conflict).is_busy());
+            let status = fs.stat(&p("/data/f"), Default::default()).await.unwrap();
+            assert_eq!(status.size, 6);
+            assert_eq!(fs.owed().await, []);
+        }
+    }
+}
+
+#[tokio::test]
+async fn p4_a_client_finishes_its_failed_writes_after_an_outage() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let fs = cluster.client().await;
+    let create = async |path| fs.create(&p(path), CreateOptions::default()).await.unwrap();
+    let (mut stored, mut upload) = (create("/data/stored").await, create("/data/upload").await);
+    stored.write("bytes".into()).await.unwrap();
+    upload.write(large().into()).await.unwrap();
+    cluster.fault(
+        FaultRule::new(FaultAction::ApplyThenReset)
+            .key_prefix("stored")
+            .times(1),
+    );
+    cluster.fault(FaultRule::new(FaultAction::SlowDown));
+    fails(stored.commit().await, ErrorKind::Unknown);
+    fails(upload.commit().await, ErrorKind::Unavailable);
+    assert_eq!(other.owed().await.len(), 2);
+    cluster.s3.faults().clear();
+    other.nothing_owed().await;
+    assert_eq!(other.names("/data").await, ["stored"]);
+    assert_eq!(cluster.bucket().uploads(BUCKET), []);
+}
+
+#[tokio::test]
+async fn p4_another_client_can_settle_an_intent_that_its_live_writer_cannot() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let fs = cluster.client().await;
+    let created = fs.create(&p("/data/f"), CreateOptions::default()).await;
+    let mut writer = created.unwrap();
+    writer.write(large().into()).await.unwrap();
+    let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::AbortMultipartUpload);
+    // The abort and the writer's own recovery fail, and a permission error is not retried.
+    let rule = cluster.fault(deny.times(2));
+    fails(writer.abort().await, ErrorKind::PermissionDenied);
+    eventually(async || match cluster.s3.faults().hits(rule) {
+        2 => Ok(()),
+        hits => Err(hits),
+    })
+    .await;
+    eventually(async || match other.settle_pending().await.unwrap() {
+        report if report.finished == 1 => Ok(()),
+        report => Err(format!("{report:?}")),
+    })
+    .await;
+    assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    fs.write("/data/f", "the writer is still alive")
+        .await
+        .unwrap();
+}
+
+#[tokio::test]
+async fn p4_a_background_move_finishes_after_an_outage() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write("/data/a", "bytes").await.unwrap();
+    let options = RenameOptions {
+        objects: ObjectsMove::ByClient,
+        ..RenameOptions::default()
+    };
+    let rename = async {
+        fs.rename(&p("/data/a"), &p("/data/b"), options).await?;
+        fs.nothing_owed().await;
+        Ok(())
+    };
+    let outage = (FaultAction::SlowDown, S3Operation::CopyObject);
+    outlasts(&cluster, outage, rename).await;
+    assert_eq!(cluster.keys(), ["b"]);
+}
+
+#[tokio::test]
+async fn p4_a_client_finishes_the_work_of_lost_metadata_commands() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let losing = |matches, applied| client_with_loss(&cluster, CommandLoss { matches, applied });
+
+    let fs = losing(|command| matches!(command, Command::BeginWrite(_)), true).await;
+    other.names("/data").await;
+    other.write("/data/f", "old").await.unwrap();
+    fails(fs.overwrite("/data/f", "new").await, ErrorKind::Unavailable);
+    other.nothing_owed().await;
+    assert_eq!(other.read("/data/f").await.unwrap(), "old");
+
+    let fs = losing(|command| matches!(command, Command::CommitWrite(_)), false).await;
+    fails(fs.overwrite("/data/f", "new").await, ErrorKind::Unknown);
+    other.nothing_owed().await;
+    assert_eq!(other.read("/data/f").await.unwrap(), "new");
+
+    let fs = losing(
+        |command| matches!(command, Command::AbortWrite { .. }),
+        false,
+    )
+    .await;
+    drop(
+        fs.create(&p("/data/g"), CreateOptions::default())
+            .await
+            .unwrap(),
+    );
+    other.nothing_owed().await;
+
+    let fs = losing(|command| matches!(command, Command::Delete { .. }), true).await;
+    fails(fs.rm("/data/f").await, ErrorKind::Unknown);
+    other.nothing_owed().await;
+    assert_eq!(cluster.keys(), Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn p4_a_client_clears_its_intent_under_a_new_session_after_its_lease_expired() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let victim = Victim::of(&cluster).await;
+    let created = victim
+        .fs
+        .create(&p("/data/f"), CreateOptions::default())
+        .await;
+    let writer = created.unwrap();
+    let second = victim
+        .fs
+        .create(&p("/data/g"), CreateOptions::default())
+        .await;
+    victim.cut_off();
+    // This waits until the lease has expired.
+    other.write("/data/f", "theirs").await.unwrap();
+    victim.connect_again();
+    fails(writer.commit().await, ErrorKind::Unavailable);
+    fails(second.unwrap().commit().await, ErrorKind::Unavailable);
+    other.nothing_owed().await;
+    assert_eq!(cluster.keys(), ["f"]);
+    assert_eq!(cluster.object("f").unwrap(), "theirs");
+}
