@@ -336,7 +336,7 @@ pub(crate) fn silent_at(ctx: &Context, at_most: Duration) -> u64 {
         .saturating_add(u64::try_from(millis).unwrap_or(u64::MAX))
 }
 
-/// Records that a request got no answer (P5), and optionally releases an intent (P4).
+/// Records that a request got no response (P5), and optionally releases an intent (P4).
 pub(crate) fn note_unanswered(
     txn: &mut Txn<'_>,
     ctx: &Context,
