@@ -49,4 +49,4 @@ pub use self::faults::{FaultAction, FaultRule, Faults, RuleId};
 pub use self::operation::S3Operation;
 pub use self::server::{Profile, S3Server, S3ServerBuilder, StartError};
 pub use self::stats::{OperationStats, Stats, StatsSnapshot};
-pub use self::store::Attributes;
+pub use self::store::ObjectAttributes;

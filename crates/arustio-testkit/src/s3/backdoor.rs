@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::blob::Blob;
 use super::condition::Conditions;
-use super::store::{Attributes, Object, Store};
+use super::store::{Object, ObjectAttributes, Store};
 
 /// Direct access to the objects of one server; clones share them.
 #[derive(Clone, Debug)]
@@ -65,9 +65,9 @@ impl Backdoor {
         bytes: impl Into<Bytes>,
         metadata: HashMap<String, String>,
     ) -> String {
-        let attributes = Attributes {
+        let attributes = ObjectAttributes {
             metadata,
-            ..Attributes::default()
+            ..ObjectAttributes::default()
         };
         self.put_with_attributes(bucket, key, bytes, attributes)
     }
@@ -78,7 +78,7 @@ impl Backdoor {
         bucket: &str,
         key: &str,
         bytes: impl Into<Bytes>,
-        attributes: Attributes,
+        attributes: ObjectAttributes,
     ) -> String {
         let blob = Blob::from_bytes(bytes.into());
         let md5 = blob.md5_now();
@@ -114,7 +114,7 @@ impl Backdoor {
 
     /// Returns the headers, metadata and tags of an object, if it exists.
     #[must_use]
-    pub fn attributes(&self, bucket: &str, key: &str) -> Option<Attributes> {
+    pub fn attributes(&self, bucket: &str, key: &str) -> Option<ObjectAttributes> {
         Some(self.store.object(bucket, key).ok()?.attributes.clone())
     }
 

@@ -28,17 +28,17 @@ pub(crate) struct Object {
     /// When it became visible.
     pub(crate) modified: SystemTime,
     /// What came with it.
-    pub(crate) attributes: Attributes,
+    pub(crate) attributes: ObjectAttributes,
 }
 
 impl Object {
     /// An object whose tag is the MD5 of its bytes.
-    pub(crate) fn new(blob: Blob, md5: Md5Sum, attributes: Attributes) -> Self {
+    pub(crate) fn new(blob: Blob, md5: Md5Sum, attributes: ObjectAttributes) -> Self {
         Self::with_etag(blob, hex::encode(md5), attributes)
     }
 
     /// An object with a tag of another form.
-    pub(crate) fn with_etag(blob: Blob, etag: String, attributes: Attributes) -> Self {
+    pub(crate) fn with_etag(blob: Blob, etag: String, attributes: ObjectAttributes) -> Self {
         Self {
             blob,
             etag,
@@ -50,7 +50,7 @@ impl Object {
 
 /// What a writer says about an object and a reader gets back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Attributes {
+pub struct ObjectAttributes {
     /// `Content-Type`.
     pub content_type: Option<String>,
     /// `Content-Encoding`.

@@ -9,7 +9,7 @@ use s3s::{S3Result, s3_error};
 
 use super::blob::{Blob, Md5Sum};
 use super::outside::{fresh_id, now};
-use super::store::{Attributes, Object};
+use super::store::{Object, ObjectAttributes};
 
 /// The greatest part number that S3 accepts.
 pub(crate) const MAX_PART_NUMBER: i32 = 10_000;
@@ -42,13 +42,13 @@ impl Part {
 #[derive(Debug)]
 pub(crate) struct Upload {
     pub(crate) initiated: SystemTime,
-    pub(crate) attributes: Attributes,
+    pub(crate) attributes: ObjectAttributes,
     pub(crate) parts: BTreeMap<i32, Part>,
 }
 
 impl Upload {
     /// An upload that begins now.
-    pub(crate) fn new(attributes: Attributes) -> Self {
+    pub(crate) fn new(attributes: ObjectAttributes) -> Self {
         Self {
             initiated: now(),
             attributes,
@@ -112,7 +112,7 @@ impl Uploads {
     }
 
     /// Begins one under an id that nobody else has.
-    pub(crate) fn begin(&mut self, key: String, attributes: Attributes) -> String {
+    pub(crate) fn begin(&mut self, key: String, attributes: ObjectAttributes) -> String {
         let id = fresh_id();
         self.0.insert((key, id.clone()), Upload::new(attributes));
         id

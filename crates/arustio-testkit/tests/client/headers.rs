@@ -3,14 +3,14 @@
 use arustio_client::{
     ArustioFileSystem, Committed, CreateOptions, ErrorKind, FileSystem, Result, StatOptions,
 };
-use arustio_testkit::s3::{Attributes, FaultAction, FaultRule, Profile, S3Operation};
+use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
 use crate::clients::{FileSystemExt as _, fails, large};
 
-fn attributes() -> Attributes {
+fn attributes() -> ObjectAttributes {
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
-    Attributes {
+    ObjectAttributes {
         content_type: Some("application/x-custom".to_owned()),
         content_encoding: Some("identity".to_owned()),
         content_disposition: Some("inline".to_owned()),
@@ -22,7 +22,7 @@ fn attributes() -> Attributes {
 }
 
 /// Returns the attributes of an object without its write id.
-fn stored(cluster: &TestCluster, key: &str) -> Attributes {
+fn stored(cluster: &TestCluster, key: &str) -> ObjectAttributes {
     let mut attributes = cluster.bucket().attributes(BUCKET, key).unwrap();
     attributes.metadata.remove("arustio-write-id");
     attributes
@@ -61,9 +61,9 @@ async fn u9_edits_and_renames_keep_headers_metadata_and_tags() {
             fs.overwrite(&format!("/data/{moved}"), &bytes)
                 .await
                 .unwrap();
-            let plain = Attributes {
+            let plain = ObjectAttributes {
                 content_type: Some("text/plain".to_owned()),
-                ..Attributes::default()
+                ..ObjectAttributes::default()
             };
             assert_eq!(stored(&cluster, &moved), plain, "{profile:?} {key}");
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::s3::blob::Blob;
-use crate::s3::store::Attributes;
+use crate::s3::store::ObjectAttributes;
 
 const KEYS: &[&str] = &[
     "",
@@ -28,7 +28,11 @@ const KEYS: &[&str] = &[
 ];
 
 fn objects() -> BTreeMap<String, Arc<Object>> {
-    let object = Arc::new(Object::new(Blob::default(), [0; 16], Attributes::default()));
+    let object = Arc::new(Object::new(
+        Blob::default(),
+        [0; 16],
+        ObjectAttributes::default(),
+    ));
     KEYS.iter()
         .map(|key| ((*key).to_owned(), Arc::clone(&object)))
         .collect()

@@ -9,7 +9,7 @@ use super::multipart::check_part_number;
 use super::{Store, check_version, exchange};
 use crate::s3::condition::Conditions;
 use crate::s3::outside::now;
-use crate::s3::store::{Attributes, Object as Stored};
+use crate::s3::store::{Object as Stored, ObjectAttributes};
 use crate::s3::upload::Part as StoredPart;
 
 pub(super) async fn copy(
@@ -32,7 +32,7 @@ pub(super) async fn copy(
         .metadata_directive
         .is_some_and(|directive| directive.as_str() == MetadataDirective::REPLACE);
     let attributes = if replaces {
-        Attributes {
+        ObjectAttributes {
             content_type: input.content_type,
             content_encoding: input.content_encoding,
             content_disposition: input.content_disposition,

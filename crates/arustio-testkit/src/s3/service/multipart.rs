@@ -8,7 +8,7 @@ use s3s::{S3Request, S3Result, s3_error};
 use super::object::Received;
 use super::{Store, exchange};
 use crate::s3::condition::Conditions;
-use crate::s3::store::{Attributes, parse_tags};
+use crate::s3::store::{ObjectAttributes, parse_tags};
 use crate::s3::upload::{MAX_PART_NUMBER, Part as StoredPart};
 
 pub(super) async fn create(
@@ -23,7 +23,7 @@ pub(super) async fn create(
             "this store begins no uploads under the keys of directories"
         ));
     }
-    let attributes = Attributes {
+    let attributes = ObjectAttributes {
         content_type: input.content_type,
         content_encoding: input.content_encoding,
         content_disposition: input.content_disposition,

@@ -10,7 +10,7 @@ use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, StdError, s3_er
 use super::{Store, check_version, exchange, signed};
 use crate::s3::blob::{Blob, BlobWriter, Md5Sum};
 use crate::s3::condition::Conditions;
-use crate::s3::store::{Attributes, Object as Stored, parse_tags};
+use crate::s3::store::{Object as Stored, ObjectAttributes, parse_tags};
 
 pub(super) async fn get(
     store: &Store,
@@ -123,7 +123,7 @@ pub(super) async fn put(
         content_md5: input.content_md5,
     };
     let (blob, md5) = body.collect().await?;
-    let attributes = Attributes {
+    let attributes = ObjectAttributes {
         content_type: input.content_type,
         content_encoding: input.content_encoding,
         content_disposition: input.content_disposition,
