@@ -12,11 +12,13 @@ use arustio_types::FileId;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::query::MAX_LISTED;
-use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::meta::{Command, FileStatus, Guard};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::clients::{FileSystemExt as _, PausingClient, Victim, counted_client, fails};
+use crate::clients::{
+    FileSystemExt as _, PausingClient, Victim, client_of_older_group, counted_client, fails,
+};
 
 const MINTED: FileId = FileId::new(FileId::MINTED.start + 7);
 
@@ -66,6 +68,7 @@ async fn names(fs: &ArustioFileSystem, path: &str, options: ListOptions) -> Resu
 #[derive(Debug, Clone, Copy)]
 enum Request {
     Stat,
+    Refresh,
     List,
     Create,
     Replace,
@@ -82,8 +85,17 @@ impl Request {
         let dir = guards[0].path.clone();
         let [file, new, sub] = ["f", "new", "sub"].map(|name| dir.join(name).unwrap());
         match self {
-            Self::Stat => {
-                let status = fs.stat(&file, guarded(&guards)).await?;
+            Self::Stat | Self::Refresh => {
+                let refresh = matches!(self, Self::Refresh);
+                let status = fs
+                    .stat(
+                        &file,
+                        StatOptions {
+                            refresh,
+                            ..guarded(&guards)
+                        },
+                    )
+                    .await?;
                 assert_eq!(status.size, "guarded".len() as u64);
             }
             Self::List => {
@@ -187,7 +199,10 @@ async fn move_directory_at_every_step(
         client.resume();
         match within(sending).await {
             Err(error) => assert_eq!(error.kind(), ErrorKind::Moved, "{key}: {error}"),
-            Ok(()) => assert!(matches!(request, Request::Stat | Request::List), "{key}"),
+            Ok(()) => assert!(
+                matches!(request, Request::Stat | Request::Refresh | Request::List),
+                "{key}"
+            ),
         }
         assert_eq!(other.tree(&format!("/data/{key}")).await, before, "{key}");
     }
@@ -196,10 +211,10 @@ async fn move_directory_at_every_step(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn n12_a_request_fails_with_moved_whenever_its_directory_is_moved_or_replaced() {
-    use Request::{Chmod, Create, Delete, List, Mkdir, Rename, Replace, Rmdir, Stat};
+    use Request::{Chmod, Create, Delete, List, Mkdir, Refresh, Rename, Replace, Rmdir, Stat};
     let (cluster, other) = TestCluster::mounted().await;
     let requests = [
-        Stat, List, Create, Replace, Mkdir, Chmod, Rename, Delete, Rmdir,
+        Stat, Refresh, List, Create, Replace, Mkdir, Chmod, Rename, Delete, Rmdir,
     ];
     let cases = requests
         .into_iter()
@@ -286,6 +301,47 @@ async fn n12_attributes_are_not_applied_to_a_file_that_was_rewritten() {
         ErrorKind::Moved,
     );
     assert_eq!(stat(&fs, "/data/f").await.mode, 0o600);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn n12_attributes_that_follow_a_commit_are_not_applied_to_the_next_version() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let rewriter = other.clone();
+    let rewrite_after_commit = move |command: &Command| {
+        if matches!(command, Command::CommitWrite(_)) {
+            let runtime = tokio::runtime::Handle::current();
+            let rewrite = || runtime.block_on(rewriter.overwrite("/data/f", "private"));
+            tokio::task::block_in_place(rewrite).unwrap();
+        }
+    };
+    // This client's commit loses its attributes, so it sends them in a second command.
+    let fs = client_of_older_group(&cluster, rewrite_after_commit).await;
+    let mut writer = fs
+        .create(&p("/data/f"), CreateOptions::default())
+        .await
+        .unwrap();
+    writer.describe(mode(0o666));
+    writer.commit().await.unwrap();
+    assert_eq!(stat(&other, "/data/f").await.mode, 0o644);
+}
+
+#[tokio::test]
+async fn n12_deleting_a_directory_that_was_just_renamed_is_not_a_success() {
+    let (cluster, other) = TestCluster::mounted().await;
+    other.mkdirs("/data/d").await;
+    let options = DeleteOptions {
+        guards: guard(&other, "/data").await,
+        ..DeleteOptions::default()
+    };
+    let client = PausingClient::connect(&cluster).await;
+    // The delete has seen the directory in the namespace, but has not checked the store yet.
+    client.pause_after(1);
+    let fs = client.fs.clone();
+    let deleting = tokio::spawn(async move { fs.delete(&p("/data/d"), options).await });
+    within(client.paused()).await;
+    other.mv("/data/d", "/data/e").await.unwrap();
+    client.resume();
+    fails(within(deleting).await.unwrap(), ErrorKind::NotFound);
 }
 
 #[tokio::test]
