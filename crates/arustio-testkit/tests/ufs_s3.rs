@@ -16,9 +16,9 @@ use arustio_ufs::secrets::Secrets;
 use arustio_ufs::testing::UfsExt as _;
 use arustio_ufs::testing::conformance::{self, StoreUnderTest};
 use arustio_ufs::{
-    CompleteOptions, DeleteRequest, Guard, Support, UfsCopyOptions, UfsDeleteOptions, UfsError,
-    UfsListOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem, Upload, UploadOptions,
-    WriteMode,
+    CompleteOptions, ConditionCheck, DeleteRequest, Support, UfsCopyOptions, UfsDeleteOptions,
+    UfsError, UfsListOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem, Upload,
+    UploadOptions, WriteMode,
 };
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt};
@@ -474,7 +474,7 @@ async fn p5_what_follows_a_look_has_what_is_left_of_the_deadline() {
         mode: WriteMode::CreateOnly,
         write_id: WriteId::new(2),
         deadline: brief,
-        guard: Guard::Careful,
+        guard: ConditionCheck::Careful,
     };
     let complete = CompleteOptions::new(WriteMode::CreateOnly, brief);
     let delete = UfsDeleteOptions::new(Some(version), brief);
@@ -626,7 +626,7 @@ async fn u7_a_delete_of_another_version_spares_it_where_the_store_ignores_condit
     assert_eq!(error.kind(), ErrorKind::Conflict);
     assert!(server.backdoor().get("bucket", "k").is_some());
     let mut raw = UfsDeleteOptions::new(Some(old), DEADLINE);
-    raw.guard = Guard::StoreOnly;
+    raw.guard = ConditionCheck::StoreOnly;
     ufs.delete(&UfsKey::new("k"), raw).await.unwrap();
     assert!(
         server.backdoor().get("bucket", "k").is_none(),
@@ -646,7 +646,7 @@ async fn a_copy_takes_along_what_people_see() {
         mode: WriteMode::CreateOnly,
         write_id: WriteId::new(77),
         deadline: DEADLINE,
-        guard: Guard::Careful,
+        guard: ConditionCheck::Careful,
     };
     ufs.copy(&UfsKey::new("a//b"), &UfsKey::new("c d+e"), options)
         .await
@@ -672,7 +672,7 @@ async fn u4_the_marker_of_a_directory_is_copied_where_no_upload_can_be() {
                 mode: WriteMode::CreateOnly,
                 write_id: WriteId::new(9),
                 deadline: DEADLINE,
-                guard: Guard::Careful,
+                guard: ConditionCheck::Careful,
             };
             ufs.copy(&UfsKey::new("old/"), &UfsKey::new("new/"), options)
                 .await

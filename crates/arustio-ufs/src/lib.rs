@@ -36,9 +36,9 @@ mod write;
 pub use capability::{Capabilities, IdentityKind, Support};
 pub use error::{KeyLocation, Result, UfsError};
 pub use ufs::{
-    DELETE_BATCH, DeleteRequest, DeleteResult, Deleted, Description, EntryKind, Guard, ListPage,
-    ObjectEntry, Payload, ReadBody, Skipped, UfsCopyOptions, UfsDeleteOptions, UfsListOptions,
-    UfsReadOptions, UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode,
-    Written, delete_many,
+    ConditionCheck, DELETE_BATCH, DeleteRequest, DeleteResult, Deleted, Description, EntryKind,
+    ListPage, ObjectEntry, Payload, ReadBody, Skipped, UfsCopyOptions, UfsDeleteOptions,
+    UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions, UnderFileSystem,
+    UploadEntry, WriteMode, Written, delete_many,
 };
 pub use upload::{AbortOptions, CompleteOptions, Upload, UploadId, UploadOptions};

@@ -1,7 +1,7 @@
 //! What a store can do is measured, not assumed (U7).
 //!
 //! On an object of its own, removed afterwards, each condition is tried with a wrong
-//! precondition and nothing but the store to keep it ([`Guard::StoreOnly`]); then the
+//! precondition and nothing but the store to keep it ([`ConditionCheck::StoreOnly`]); then the
 //! probe looks whether the store obeyed. A store that answers politely and does the
 //! deed all the same is found out that way.
 //!
@@ -20,8 +20,8 @@ pub use self::rights::reach;
 use crate::capability::{Capabilities, IdentityKind, Support};
 use crate::error::{Result, UfsError};
 use crate::ufs::{
-    Guard, UfsCopyOptions, UfsDeleteOptions, UfsReadOptions, UfsWriteOptions, UnderFileSystem,
-    WriteMode, Written,
+    ConditionCheck, UfsCopyOptions, UfsDeleteOptions, UfsReadOptions, UfsWriteOptions,
+    UnderFileSystem, WriteMode, Written,
 };
 use crate::upload::{AbortOptions, CompleteOptions, UploadOptions};
 
@@ -125,7 +125,7 @@ impl Probe<'_> {
 
     async fn write(&self, mode: WriteMode, text: &'static str) -> Result<Written> {
         let mut options = UfsWriteOptions::new(mode, self.write_id, self.deadline);
-        options.guard = Guard::StoreOnly;
+        options.guard = ConditionCheck::StoreOnly;
         self.ufs.write(&self.key, text.into(), options).await
     }
 
@@ -152,7 +152,7 @@ impl Probe<'_> {
         let before = self.version(&self.key).await?;
         let id = WriteId::new(self.write_id.get().wrapping_add(1));
         let mut options = UfsWriteOptions::new(WriteMode::CreateOnly, id, self.deadline);
-        options.guard = Guard::StoreOnly;
+        options.guard = ConditionCheck::StoreOnly;
         let result = self.ufs.write(&self.key, "wrong".into(), options).await;
         self.unless_changed(&self.key, before.as_ref(), result)
             .await
@@ -163,7 +163,7 @@ impl Probe<'_> {
         let id = WriteId::new(self.write_id.get().wrapping_add(2));
         let mode = WriteMode::ReplaceIf(wrong.clone());
         let mut options = UfsWriteOptions::new(mode, id, self.deadline);
-        options.guard = Guard::StoreOnly;
+        options.guard = ConditionCheck::StoreOnly;
         let result = self.ufs.write(&self.key, "wrong".into(), options).await;
         self.unless_changed(&self.key, before.as_ref(), result)
             .await
@@ -178,7 +178,7 @@ impl Probe<'_> {
         let upload = self.ufs.begin_upload(&self.key, begin).await?;
         let sent = upload.put_part(1, "wrong".into(), self.deadline).await;
         let mut options = CompleteOptions::new(WriteMode::CreateOnly, self.deadline);
-        options.guard = Guard::StoreOnly;
+        options.guard = ConditionCheck::StoreOnly;
         let result = match &sent {
             Ok(()) => upload.complete(options).await.map(drop),
             Err(_) => Ok(()),
@@ -213,7 +213,7 @@ impl Probe<'_> {
             mode,
             write_id: self.write_id,
             deadline: self.deadline,
-            guard: Guard::StoreOnly,
+            guard: ConditionCheck::StoreOnly,
         };
         self.ufs.copy(&self.key, &self.other, options).await
     }
@@ -263,7 +263,7 @@ impl Probe<'_> {
     async fn delete_if(&self, wrong: &ObjectVersion) -> Result<Support> {
         let before = self.version(&self.key).await?;
         let mut options = UfsDeleteOptions::new(Some(wrong.clone()), self.deadline);
-        options.guard = Guard::StoreOnly;
+        options.guard = ConditionCheck::StoreOnly;
         let result = self.ufs.delete(&self.key, options).await;
         self.unless_changed(&self.key, before.as_ref(), result)
             .await

@@ -27,7 +27,7 @@ use crate::capability::Capabilities;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 
-pub use crate::write::{Guard, Payload, WriteMode, Written};
+pub use crate::write::{ConditionCheck, Payload, WriteMode, Written};
 
 /// Objects of one [`UnderFileSystem::delete_batch`]: as many as S3 lists at once.
 pub const DELETE_BATCH: usize = 1000;
@@ -262,7 +262,7 @@ pub struct UfsWriteOptions {
     /// How long the request may live.
     pub deadline: Duration,
     /// Who sees to the condition.
-    pub guard: Guard,
+    pub guard: ConditionCheck,
     /// The bytes are the target of a symbolic link, and the object says so.
     pub link: bool,
     /// Keeps the HTTP headers, user metadata and tags of the version named by
@@ -278,7 +278,7 @@ impl UfsWriteOptions {
             mode,
             write_id,
             deadline,
-            guard: Guard::Careful,
+            guard: ConditionCheck::Careful,
             link: false,
             keep_headers: false,
         }
@@ -293,7 +293,7 @@ pub struct UfsDeleteOptions {
     /// How long the request may live.
     pub deadline: Duration,
     /// Who sees to the condition.
-    pub guard: Guard,
+    pub guard: ConditionCheck,
 }
 
 impl UfsDeleteOptions {
@@ -302,7 +302,7 @@ impl UfsDeleteOptions {
         Self {
             required,
             deadline,
-            guard: Guard::Careful,
+            guard: ConditionCheck::Careful,
         }
     }
 }
@@ -403,7 +403,7 @@ pub struct UfsCopyOptions {
     /// How long each of its requests may live, counted from the call.
     pub deadline: Duration,
     /// Who sees to the conditions.
-    pub guard: Guard,
+    pub guard: ConditionCheck,
 }
 
 /// How to rename.

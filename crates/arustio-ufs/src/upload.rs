@@ -12,7 +12,7 @@ use arustio_types::{ObjectVersion, WriteId};
 use async_trait::async_trait;
 
 use crate::error::Result;
-use crate::write::{Guard, Payload, WriteMode, Written};
+use crate::write::{ConditionCheck, Payload, WriteMode, Written};
 
 /// What a store knows an upload by. Opaque.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -74,7 +74,7 @@ pub struct CompleteOptions {
     /// How long the request may live.
     pub deadline: Duration,
     /// Who sees to the condition.
-    pub guard: Guard,
+    pub guard: ConditionCheck,
 }
 
 impl CompleteOptions {
@@ -83,7 +83,7 @@ impl CompleteOptions {
         Self {
             mode,
             deadline,
-            guard: Guard::Careful,
+            guard: ConditionCheck::Careful,
         }
     }
 }

@@ -75,7 +75,7 @@ pub enum WriteMode {
 
 /// Who sees to a condition that the store may not obey.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Guard {
+pub enum ConditionCheck {
     /// The store where it is known to obey, else a look immediately before as well.
     #[default]
     Careful,

@@ -13,7 +13,7 @@ use crate::capability::Capabilities;
 use crate::error::Result;
 use crate::memory::{MemoryStore, MemoryUfs};
 use crate::ufs::{
-    DeleteRequest, Deleted, Description, Guard, ListPage, ObjectEntry, Payload, ReadBody,
+    ConditionCheck, DeleteRequest, Deleted, Description, ListPage, ObjectEntry, Payload, ReadBody,
     UfsCopyOptions, UfsDeleteOptions, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
 };
@@ -192,7 +192,7 @@ async fn every_mutation(
         mode: WriteMode::Replace,
         write_id,
         deadline,
-        guard: Guard::Careful,
+        guard: ConditionCheck::Careful,
     };
     ended.push(ufs.copy(&key, &other, copy).await.map(drop));
     hold().await;

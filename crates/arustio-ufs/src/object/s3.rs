@@ -5,7 +5,7 @@
 //!
 //! Conditions are sent as long as the store does not refuse to hear of them. Where it is not
 //! known to obey one, that is compared by a `HEAD` immediately before as well, unless the
-//! caller wants to see what the store itself does ([`Guard::StoreOnly`]). The `HEAD` counts:
+//! caller wants to see what the store itself does ([`ConditionCheck::StoreOnly`]). The `HEAD` counts:
 //! what follows it has what is left of the deadline (P5).
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ use crate::capability::{Capabilities, IdentityKind, Support};
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::ufs::{
-    DeleteRequest, Deleted, Description, EntryKind, Guard, ListPage, ObjectEntry, Payload,
+    ConditionCheck, DeleteRequest, Deleted, Description, EntryKind, ListPage, ObjectEntry, Payload,
     ReadBody, UfsCopyOptions, UfsDeleteOptions, UfsListOptions, UfsReadOptions, UfsRenameOptions,
     UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, resolve_range,
 };
@@ -310,9 +310,12 @@ impl Shared {
         key: &UfsKey,
         mode: &WriteMode,
         support: Support,
-        guard: Guard,
+        guard: ConditionCheck,
     ) -> Result<()> {
-        if support == Support::Atomic || guard == Guard::StoreOnly || *mode == WriteMode::Replace {
+        if support == Support::Atomic
+            || guard == ConditionCheck::StoreOnly
+            || *mode == WriteMode::Replace
+        {
             return Ok(());
         }
         let found = self.head(key).await?;
@@ -333,7 +336,7 @@ impl Shared {
         &self,
         key: &UfsKey,
         mode: &WriteMode,
-        guard: Guard,
+        guard: ConditionCheck,
     ) -> Result<()> {
         let support = match mode {
             WriteMode::CreateOnly => self.capabilities().create_only,

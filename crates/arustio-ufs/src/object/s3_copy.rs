@@ -28,7 +28,8 @@ use super::s3_write::{condition, condition_on_absent, delete, lost, write};
 use crate::capability::Support;
 use crate::error::{Result, UfsError};
 use crate::ufs::{
-    Guard, Payload, UfsCopyOptions, UfsDeleteOptions, UfsReadOptions, UfsWriteOptions, Written,
+    ConditionCheck, Payload, UfsCopyOptions, UfsDeleteOptions, UfsReadOptions, UfsWriteOptions,
+    Written,
 };
 use crate::until::Until;
 use crate::upload::{AbortOptions, CompleteOptions, Upload};
@@ -61,7 +62,7 @@ pub(super) async fn copy(
 ) -> Result<Written> {
     let until = Until::new(options.deadline);
     // Whoever wants to know what the store does with a wrong version gets no help from us.
-    let careful = options.guard == Guard::Careful;
+    let careful = options.guard == ConditionCheck::Careful;
     let capabilities = shared.capabilities();
     let obeys = capabilities.copy_source_if == Support::Atomic
         && capabilities.copy_target_if == Support::Atomic;

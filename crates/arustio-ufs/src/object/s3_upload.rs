@@ -22,7 +22,7 @@ use super::s3_requests::{Ask, Header, within};
 use super::s3_write::{condition, condition_on_absent, lost};
 use crate::capability::Support;
 use crate::error::{Result, UfsError};
-use crate::ufs::{Guard, Payload, Written};
+use crate::ufs::{ConditionCheck, Payload, Written};
 use crate::until::Until;
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
@@ -250,7 +250,7 @@ impl Upload for S3Upload {
                 }
                 Err(fault) => fault,
             };
-            if options.guard == Guard::Careful && shared.unheard.learns(stated, &fault) {
+            if options.guard == ConditionCheck::Careful && shared.unheard.learns(stated, &fault) {
                 self.open.store(true, Ordering::SeqCst);
                 continue;
             }

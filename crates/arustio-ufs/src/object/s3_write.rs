@@ -13,7 +13,9 @@ use super::s3_headers::ObjectHeaders;
 use super::s3_requests::{Ask, Header, within};
 use crate::capability::Support;
 use crate::error::{Result, UfsError};
-use crate::ufs::{Deleted, Guard, Payload, UfsDeleteOptions, UfsWriteOptions, WriteMode, Written};
+use crate::ufs::{
+    ConditionCheck, Deleted, Payload, UfsDeleteOptions, UfsWriteOptions, WriteMode, Written,
+};
 use crate::until::Until;
 
 /// Writes a whole object, with headers of another one that are carried over.
@@ -47,7 +49,7 @@ pub(super) async fn write(
             }
             Err(fault) => fault,
         };
-        if options.guard == Guard::StoreOnly || !shared.unheard.learns(stated, &fault) {
+        if options.guard == ConditionCheck::StoreOnly || !shared.unheard.learns(stated, &fault) {
             let context = shared.context(key, true, lost(mode));
             return Err(condition_on_absent(context.explain(fault), mode));
         }
@@ -61,7 +63,7 @@ pub(super) async fn delete(
     options: &UfsDeleteOptions,
 ) -> Result<Deleted> {
     let until = Until::new(options.deadline);
-    let careful = options.guard == Guard::Careful;
+    let careful = options.guard == ConditionCheck::Careful;
     loop {
         if let Some(version) = &options.required
             && careful

@@ -450,7 +450,7 @@ pub async fn links_say_so_and_stay_links(bench: &StoreUnderTest) {
             mode: WriteMode::CreateOnly,
             write_id: bench.write_id(),
             deadline: DEADLINE,
-            guard: crate::Guard::Careful,
+            guard: crate::ConditionCheck::Careful,
         };
         let copied = bench.ufs.copy(&key, &copy, options).await;
         copied.expect("the copy succeeds");
@@ -475,7 +475,7 @@ pub async fn copies_obey_both_conditions(bench: &StoreUnderTest) {
             mode,
             write_id: id,
             deadline: DEADLINE,
-            guard: crate::Guard::Careful,
+            guard: crate::ConditionCheck::Careful,
         };
         let target = bench.key(target);
         async move {
@@ -542,7 +542,7 @@ pub async fn copies_obey_both_conditions(bench: &StoreUnderTest) {
         mode: WriteMode::CreateOnly,
         write_id: bench.write_id(),
         deadline: DEADLINE,
-        guard: crate::Guard::Careful,
+        guard: crate::ConditionCheck::Careful,
     };
     let (from, to) = (bench.key("copy/nothing"), bench.key("copy/nothing-too"));
     bench

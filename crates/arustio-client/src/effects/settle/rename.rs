@@ -10,7 +10,7 @@ use arustio_types::{
     Classify, ErrorKind, FsPath, ObjectVersion, RetryAdvice, Source, UfsKey, WriteId,
 };
 use arustio_ufs::{
-    EntryKind, Guard, UfsCopyOptions, UfsError, UfsRenameOptions, WriteMode, Written,
+    ConditionCheck, EntryKind, UfsCopyOptions, UfsError, UfsRenameOptions, WriteMode, Written,
 };
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -177,7 +177,7 @@ impl Settler {
             mode,
             write_id: step.write_id,
             deadline,
-            guard: Guard::Careful,
+            guard: ConditionCheck::Careful,
         };
         ufs.copy(step.from, step.to, options).await
     }
