@@ -50,8 +50,8 @@ pub struct CreateOptions {
     pub mode: Option<u32>,
     /// When the content was last changed, where that is not now: a copy has the time of its source.
     pub modified: Option<Timestamp>,
-    /// The attributes that the file gets if the commit creates it; an existing file keeps its mode
-    /// and owner. They also apply if recovery publishes the file. `mode` and `modified` above take
+    /// The attributes that the file gets at the commit; an existing file keeps those that are not
+    /// set. They also apply if recovery publishes the file. `mode` and `modified` above take
     /// precedence, and [`FileWriter::describe`](crate::FileWriter::describe) overrides both.
     pub attributes: AttributeChange,
     /// The id of the new version: a random one from [`FileId::MINTED`] or, together with `replaces`,

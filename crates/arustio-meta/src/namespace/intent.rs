@@ -231,6 +231,7 @@ fn publish(
     let (id, file_id, mut attributes) = match old {
         Some(old) => {
             let mut attributes = old.inode.attributes().clone();
+            inode::change_attributes(&mut attributes, &intent.attributes, &intent.path)?;
             inode::advance_ctime(&mut attributes, ctx.now);
             (
                 old.id,

@@ -205,7 +205,7 @@ fn w3_recovery_publishes_with_the_id_and_attributes_of_the_intent() {
         (new.id.get(), new.mode, &*new.owner),
         (MINTED, 0o600, "ann")
     );
-    assert_eq!((existing.mode, &*existing.owner), (0o644, ""));
+    assert_eq!((existing.mode, &*existing.owner), (0o600, "ann"));
 
     assert_eq!(
         write(&mut world, "/data/o", "mode=600", "mode=640").mode,

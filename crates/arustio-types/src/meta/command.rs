@@ -328,7 +328,7 @@ pub struct BeginWrite {
     /// The content that the writer has read and expects to replace. The file keeps its current id
     /// only if this is its current content.
     pub replaces: Option<ContentId>,
-    /// The mode, owner and group that the file gets if the commit creates it.
+    /// The mode, owner and group that the file gets at the commit, also by recovery.
     pub attributes: AttributeChange,
 }
 

@@ -39,6 +39,6 @@ pub struct Intent {
     pub begun_time: u64,
     /// The id that the new version gets; `None` assigns one from the inode counter.
     pub file_id: Option<FileId>,
-    /// The mode, owner and group that the file gets if the commit creates it.
+    /// The mode, owner and group that the file gets at the commit, also by recovery.
     pub attributes: AttributeChange,
 }
