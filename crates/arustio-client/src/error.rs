@@ -47,7 +47,7 @@ impl FsError {
     }
 
     /// Creates the `Conflict` of a wait for pending work that timed out.
-    pub(crate) fn busy(message: impl Into<String>) -> Self {
+    pub fn busy(message: impl Into<String>) -> Self {
         let mut error = Self::new(ErrorKind::Conflict, message);
         error.0.busy = true;
         error
@@ -146,6 +146,12 @@ impl FsError {
     pub(crate) fn is_retryable_store_error(&self) -> bool {
         let cause = self.source().and_then(|cause| cause.downcast_ref());
         !self.0.applied && cause.is_some_and(UfsError::is_transient)
+    }
+
+    /// Returns whether the store no longer has the multipart upload that the request referred to.
+    pub(crate) fn is_upload_gone(&self) -> bool {
+        let cause = self.source().and_then(|cause| cause.downcast_ref());
+        matches!(cause, Some(UfsError::UploadGone { .. }))
     }
 
     /// Returns whether the store or the metadata service was unreachable or did not respond.

@@ -218,7 +218,11 @@ impl WritePath {
         options: &CreateOptions,
     ) -> Result<bool> {
         let is_named = options.replaces.is_some() && options.replaces == status.content_id();
-        let Some(mount) = status.mount.filter(|_| is_named) else {
+        // A caller that streams may not be able to send the data again after a late conflict.
+        let Some(mount) = status
+            .mount
+            .filter(|_| is_named && options.length.is_some())
+        else {
             return Ok(false);
         };
         let capabilities = self.mounts.mounted(mount).await?.ufs.capabilities();

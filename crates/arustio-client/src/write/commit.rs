@@ -99,6 +99,12 @@ impl PendingWrite {
     ) -> Result<CommitOutcome> {
         let rejected = is_failed_precondition(&error);
         if !rejected && in_doubt.is_none() {
+            // An earlier attempt may have completed the upload although it got an error response.
+            if error.is_upload_gone()
+                && let StoredObject::Ours(version) = self.stored_object(retry).await?
+            {
+                return Ok(CommitOutcome::There(version));
+            }
             return Ok(CommitOutcome::Not(error));
         }
         let mut found = self.stored_object(retry).await?;
