@@ -7,12 +7,13 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::fchown;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use arustio_types::{Timestamp, UfsKey, WriteId};
 use parking_lot::MutexGuard;
-use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, RenameFlags};
+use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
 use super::tree::{Name, Tree, directory_flags};
@@ -115,6 +116,7 @@ impl Staged {
             .map_err(|error| here(error.into()))?;
         let alone = exclusively(&self.tree, &self.key)?;
         until.check(self.tree.place(&self.key))?;
+        keep_permissions(&folder, name, data);
         self.take_name(&folder, name, mode)?;
         drop(alone);
         rustix::fs::fsync(&folder).map_err(|error| here(error.into()))?;
@@ -305,4 +307,19 @@ pub(super) fn abort(tree: &Tree, key: &UfsKey, id: &UploadId) -> Result<()> {
         return Ok(());
     }
     remove_folder(tree, id.as_str()).map_err(|error| tree.failed(key, error.into()))
+}
+
+/// Gives `data` the owner and permission bits of the regular file that it replaces, if there is one.
+/// Failures are ignored, because not every file system has owners or modes.
+fn keep_permissions(folder: &OwnedFd, name: &str, data: &File) {
+    let old = rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).ok();
+    let Some(old) = old.filter(|old| FileType::from_raw_mode(old.st_mode).is_file()) else {
+        return;
+    };
+    let mut mode = Mode::from_raw_mode(old.st_mode) & (Mode::RWXU | Mode::RWXG | Mode::RWXO);
+    if fchown(data, None, Some(old.st_gid)).is_err() {
+        mode -= Mode::RWXG;
+    }
+    let _unsupported = rustix::fs::fchmod(data, mode);
+    let _needs_root = fchown(data, Some(old.st_uid), None);
 }

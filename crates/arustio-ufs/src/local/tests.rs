@@ -37,6 +37,16 @@ async fn put(ufs: &LocalUfs, key: &str) -> ObjectVersion {
 }
 
 #[tokio::test]
+async fn a_replaced_file_keeps_its_mode() {
+    let (folder, ufs) = folder();
+    let path = folder.path().join("script");
+    put(&ufs, "script").await;
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).unwrap();
+    put(&ufs, "script").await;
+    assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+}
+
+#[tokio::test]
 async fn a_directory_conforms() {
     let (_folder, ufs) = folder();
     conformance::all(&StoreUnderTest::new(Arc::new(ufs.clone()), "")).await;
