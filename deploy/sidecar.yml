@@ -21,8 +21,8 @@ services:
       XDG_CACHE_HOME: /var/cache
     volumes:
       - ${ARUSTIO_SHARED:-/mnt/arustio}:/mnt:rshared
-      # Files lie here while they are written, and for a week if they could not be stored.
-      - mount-drafts:/var/cache
+      # Holds the read cache and staging files. Files that could not be published stay for a week.
+      - mount-cache:/var/cache
     healthcheck:
       test: ["CMD", "arustio", "fuse", "status", "/mnt/data"]
       interval: 2s
@@ -43,4 +43,4 @@ services:
         condition: service_healthy
 
 volumes:
-  mount-drafts:
+  mount-cache:

@@ -37,7 +37,7 @@ spec:
         - name: shared
           mountPath: /mnt
           mountPropagation: Bidirectional
-        - name: drafts
+        - name: cache
           mountPath: /var/cache
   containers:
     - name: reader
@@ -54,5 +54,5 @@ spec:
     - name: shared
       emptyDir: {}
     # Files that could not be stored go with the pod; a persistent volume keeps them.
-    - name: drafts
+    - name: cache
       emptyDir: {}

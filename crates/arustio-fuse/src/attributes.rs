@@ -1,60 +1,130 @@
-//! What `stat(2)` shows of a file.
+//! The attributes that `stat(2)` returns.
 
 use arustio_types::Timestamp;
+use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileKind, FileStatus};
 
 use crate::owner::Owners;
 
-/// The permission bit by which a directory passes its group on.
-pub(crate) const SET_GROUP: u32 = 0o2000;
+const SETUID: u32 = 0o4000;
+const SETGID: u32 = 0o2000;
 
-/// What a node is.
+/// The type of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A sequence of bytes.
     File,
-    /// A set of names.
     Directory,
-    /// A symbolic link.
-    Link,
+    Symlink,
 }
 
-/// What `stat(2)` shows, but for the number of the node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Attributes {
-    pub(crate) kind: Kind,
-    pub(crate) size: u64,
-    /// Permission bits.
-    pub(crate) mode: u32,
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
-    pub(crate) modified: Timestamp,
-}
-
-impl Attributes {
-    /// Those of a name in the namespace.
-    pub(crate) fn of(status: &FileStatus, owners: &Owners) -> Self {
-        let (uid, gid) = owners.numbers(&status.owner, &status.group);
-        let kind = match status.kind {
-            FileKind::File if status.is_link() => Kind::Link,
-            FileKind::File => Kind::File,
-            FileKind::Directory => Kind::Directory,
-        };
-        Self {
-            kind,
-            size: status.size,
-            mode: status.mode & 0o7777,
-            uid,
-            gid,
-            modified: status.modified,
+impl Kind {
+    pub(crate) fn of(status: &FileStatus) -> Self {
+        match status.kind {
+            FileKind::File if status.is_link() => Self::Symlink,
+            FileKind::File => Self::File,
+            FileKind::Directory => Self::Directory,
         }
     }
 }
 
-/// Permission bits without those that lend the rights of owner or group; `None` where there are none.
-pub(crate) fn without_privileges(mode: u32) -> Option<u32> {
-    // Without the right to execute the second one means something else.
-    let group = if mode & 0o010 == 0 { 0 } else { SET_GROUP };
-    let left = mode & !(0o4000 | group);
-    (left != mode).then_some(left)
+/// The credentials of a request. The kernel does not send supplementary groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct User {
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+/// The mode bits and the owner of an inode.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Permissions {
+    pub(crate) mode: u32,
+    pub(crate) uid: u32,
+    pub(crate) gid: u32,
+}
+
+impl Permissions {
+    /// Applies the setgid bit of `parent` to a new inode of type `kind`.
+    pub(crate) fn inherit(mut self, parent: Self, kind: Kind) -> Self {
+        if parent.mode & SETGID != 0 {
+            self.gid = parent.gid;
+            if kind == Kind::Directory {
+                self.mode |= SETGID;
+            }
+        }
+        self
+    }
+
+    /// Returns whether `user` may certainly read and write the file.
+    pub(crate) fn allow_read_write(self, user: User) -> bool {
+        let bits = match user {
+            User { uid: 0, .. } => return true,
+            User { uid, .. } if uid == self.uid => self.mode >> 6,
+            User { gid, .. } if gid == self.gid => self.mode >> 3,
+            // The user may be in the group through a supplementary group.
+            _ => self.mode & self.mode >> 3,
+        };
+        bits & 0o6 == 0o6
+    }
+
+    /// Returns the attributes to store for a new inode.
+    pub(crate) fn to_change(self, owners: &Owners) -> AttributeChange {
+        AttributeChange {
+            mode: Some(self.mode),
+            owner: owners.user(self.uid),
+            group: owners.group(self.gid),
+            modified: None,
+        }
+    }
+
+    /// Returns the mode without its setuid and setgid bits, or `None` if it has neither.
+    pub(crate) fn mode_without_privileges(self) -> Option<u32> {
+        // Without group execute permission, the setgid bit grants no privilege.
+        let setgid = if self.mode & 0o010 == 0 { 0 } else { SETGID };
+        let mode = self.mode & !(SETUID | setgid);
+        (mode != self.mode).then_some(mode)
+    }
+}
+
+/// Everything that `stat(2)` returns except the inode number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Attributes {
+    pub(crate) kind: Kind,
+    pub(crate) size: u64,
+    pub(crate) permissions: Permissions,
+    pub(crate) modified: Timestamp,
+    pub(crate) changed: Timestamp,
+}
+
+impl Attributes {
+    pub(crate) fn of(status: &FileStatus, owners: &Owners) -> Self {
+        let (uid, gid) = owners.ids(&status.owner, &status.group);
+        let mode = status.mode & 0o7777;
+        Self {
+            kind: Kind::of(status),
+            size: status.size,
+            permissions: Permissions { mode, uid, gid },
+            modified: status.modified,
+            changed: status.changed,
+        }
+    }
+}
+
+/// Returns `newer`, with the fields that it does not set taken from `older`.
+pub(crate) fn overlay(newer: AttributeChange, older: AttributeChange) -> AttributeChange {
+    AttributeChange {
+        mode: newer.mode.or(older.mode),
+        owner: newer.owner.or(older.owner),
+        group: newer.group.or(older.group),
+        modified: newer.modified.or(older.modified),
+    }
+}
+
+/// Returns the change that gives a file the mode and owner of `status`.
+pub(crate) fn permissions_of(status: &FileStatus) -> AttributeChange {
+    AttributeChange {
+        mode: Some(status.mode),
+        owner: Some(status.owner.clone()),
+        group: Some(status.group.clone()),
+        modified: None,
+    }
 }

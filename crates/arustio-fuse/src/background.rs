@@ -1,8 +1,7 @@
-//! A mount that lives on when the command that made it has ended.
+//! Runs a mount as a background process.
 //!
-//! The command starts itself once more, as a process that belongs to no terminal, and returns when that
-//! says that the directory can be used. Whatever it complains about until then is the command's to
-//! show; afterwards it goes to a file.
+//! The CLI starts a copy of itself without a terminal, and returns when the copy reports that the mount
+//! is ready. Until then the copy's errors go to the CLI's stderr, and afterwards to a log file.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
@@ -10,28 +9,27 @@ use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
-/// Closes every descriptor that this process was started with, but for the first three and `kept`: the mount
-/// that it starts would keep them, and whoever waits for the end of a pipe would wait as long as the mount
-/// lives. Call it before anything is opened.
+/// Closes all inherited descriptors except stdin, stdout, stderr and `kept`. Otherwise the mount would
+/// hold them open, and a reader of an inherited pipe would never see EOF. Call it before opening files.
 ///
 /// # Errors
-/// Where the system does not say which there are.
+/// Fails if `/proc/self/fd` cannot be read.
 pub fn close_inherited(kept: Option<i32>) -> io::Result<()> {
     let open: Vec<i32> = fs::read_dir("/proc/self/fd")?
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .filter(|descriptor| *descriptor > 2 && Some(*descriptor) != kept)
         .collect();
     for descriptor in open {
-        // The one by which we have read the list is closed already.
+        // The descriptor that was used to read the list is already closed.
         let _closed = nix::unistd::close(descriptor);
     }
     Ok(())
 }
 
-/// Runs this program with other arguments, and returns when it says its first line, or has ended.
+/// Starts this binary with `arguments`. Returns its first line of output, or its status if it exits first.
 ///
 /// # Errors
-/// Where it cannot be started.
+/// Fails if the process cannot be started.
 pub fn start(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> io::Result<Result<String, ExitStatus>> {
@@ -50,23 +48,22 @@ pub fn start(
     Ok(Err(child.wait()?))
 }
 
-/// Leaves terminal and folder of whoever started this process. Called before the directory is mounted,
-/// so that ctrl-C in that terminal means others.
+/// Detaches this process from its terminal and working directory, so that Ctrl-C does not stop it.
 ///
 /// # Errors
-/// Where the system refuses.
+/// Fails if this process is already a process group leader.
 pub fn leave_terminal() -> io::Result<()> {
     rustix::process::setsid()?;
     std::env::set_current_dir("/")
 }
 
-/// From here on everything that this process says goes to a file.
+/// Redirects stderr to `file` and discards stdout.
 ///
 /// # Errors
-/// Where the file cannot be written.
+/// Fails if the file cannot be opened for appending.
 pub fn log_to(file: &Path) -> io::Result<()> {
-    if let Some(folder) = file.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(dir) = file.parent() {
+        fs::create_dir_all(dir)?;
     }
     let log = OpenOptions::new().create(true).append(true).open(file)?;
     rustix::stdio::dup2_stdout(File::open("/dev/null")?)?;

@@ -1,8 +1,8 @@
-//! A descriptor of `/dev/fuse` that somebody else has mounted, as drivers of Kubernetes do for a process
-//! without the right to mount.
+//! Adopts a `/dev/fuse` descriptor that the parent process has mounted, as a Kubernetes CSI driver does
+//! for an unprivileged process.
 #![expect(
     unsafe_code,
-    reason = "a number of the command line becomes a descriptor"
+    reason = "the descriptor number comes from the command line"
 )]
 
 use std::io;
@@ -12,10 +12,10 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 /// Major and minor number of `/dev/fuse`.
 const FUSE: (u32, u32) = (10, 229);
 
-/// A copy of a descriptor that this process was started with.
+/// Returns a duplicate of the inherited descriptor `number`.
 ///
 /// # Errors
-/// Where the number is no open `/dev/fuse`.
+/// Fails with `InvalidInput` if the descriptor is not open or is not `/dev/fuse`.
 pub fn inherited_device(number: RawFd) -> io::Result<OwnedFd> {
     let found = std::fs::metadata(format!("/proc/self/fd/{number}"));
     let is_fuse = found.is_ok_and(|found| {
@@ -23,10 +23,10 @@ pub fn inherited_device(number: RawFd) -> io::Result<OwnedFd> {
     });
     if !is_fuse {
         let message = format!(
-            "descriptor {number} is no open /dev/fuse; whoever mounts it has to let this process inherit it"
+            "descriptor {number} is not an open /dev/fuse; the process that mounts it must pass it to this one"
         );
         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
-    // SAFETY: it is open, and nothing in this process owns, and could close, what it has inherited.
+    // SAFETY: the descriptor is open, and no other code in this process owns or closes it.
     unsafe { BorrowedFd::borrow_raw(number) }.try_clone_to_owned()
 }

@@ -1,225 +1,418 @@
-//! An open directory: its entries in pages, as large as the kernel asks for.
+//! Open directories: merges the namespace's listing with the files that are not published yet.
 //!
-//! The entries of the last page are kept, since the kernel asks for some of them again when the
-//! program's buffer was smaller than its own. So a directory of any width takes the same memory.
+//! An offset is the hash of a name. It stays valid when entries are deleted, and it is the same for every
+//! handle, which matters because the kernel shares a cached listing between them. The listing is
+//! restarted after that name when an application seeks or has been idle.
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
-use arustio_client::{FsError, ListOptions};
-use arustio_types::FsPath;
-use arustio_types::meta::FileStatus;
-use futures::StreamExt as _;
+use arustio_client::{ErrorKind, FsError, ListOptions};
+use arustio_types::meta::{FileStatus, Guard};
 use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
+use rustix::io::Errno;
 use tokio::sync::Mutex;
+use tokio::task::coop::unconstrained;
+use tokio::time::Instant;
 
 use crate::attributes::Kind;
+use crate::budget::{Budget, Reservation};
+use crate::entries::Entries;
 use crate::errno::{self, Result};
-use crate::node::{Node, Seen};
-use crate::tree::Tree;
+use crate::inode::{Entry, Inode, Observed};
+use crate::retry::is_transient;
 
-/// An entry of a directory.
-#[derive(Debug, Clone)]
-pub(crate) struct Entry {
-    /// What the kernel names to go on after it.
-    pub(crate) offset: u64,
-    pub(crate) name: Arc<str>,
-    pub(crate) what: What,
+/// The smallest offset of a name. `.` and `..` come before it.
+const FIRST_OFFSET: u64 = 3;
+
+/// A listing of the store does not show symbolic links, and checking costs one `HEAD` per file. For the
+/// sake of `d_type`, files up to this size are checked, until too many in a row were regular files.
+const LIKELY_LINK_BYTES: u64 = 255;
+const MAX_LINK_MISSES: u32 = 8;
+
+/// Receives the entries of one `readdir` request.
+pub(crate) trait Sink: Send {
+    /// Whether entries include attributes and give the kernel a reference (`READDIRPLUS`).
+    const WITH_ATTRIBUTES: bool;
+
+    /// Adds an entry without giving the kernel a reference. Returns `false` if the reply is full.
+    fn add_number(&mut self, offset: u64, name: &str, number: u64, kind: Kind) -> bool;
+
+    /// Adds an entry with its attributes. Returns `false` if the reply is full.
+    fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool;
 }
 
-#[derive(Debug, Clone)]
-pub(crate) enum What {
-    /// `.` and `..`.
-    Known { number: u64 },
-    /// A file that is written here, and which the namespace does not have yet.
-    Here(Arc<Node>),
-    /// A name of the namespace.
-    Named(Arc<FileStatus>),
-}
-
-/// A directory that a program reads.
+/// A directory that an application has open.
 #[derive(Debug)]
-pub(crate) struct OpenDirectory {
-    pub(crate) node: Arc<Node>,
-    place: Mutex<Place>,
+pub(crate) struct DirectoryHandle {
+    inode: Arc<Inode>,
+    cursor: Mutex<Cursor>,
 }
 
-#[derive(Default)]
-struct Place {
-    /// Given out since the last request but one, and not yet asked for.
-    page: VecDeque<Entry>,
-    next: u64,
-    stream: Option<BoxStream<'static, Result<FileStatus, FsError>>>,
-    /// Files that are written here, until their turn comes.
-    here: VecDeque<(Arc<str>, Arc<Node>)>,
-    /// Their names: the namespace may have an older version of some.
-    hidden: Vec<Arc<str>>,
+#[derive(Debug)]
+struct Cursor {
+    names: NameLog,
+    listing: Option<Listing>,
+    /// The entries after `recent_from`, up to the position of `listing`. The kernel requests some of
+    /// them again if the application's buffer is smaller than its own.
+    recent: VecDeque<Item>,
+    recent_from: u64,
+    /// The last name that `listing` has produced.
+    after: Option<Arc<str>>,
+    link_misses: u32,
+    last_used: Instant,
 }
 
-impl fmt::Debug for Place {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Place")
-            .field("next", &self.next)
-            .finish_non_exhaustive()
-    }
+/// The names that were returned, in order, so that an offset can be resolved after its entry is deleted.
+#[derive(Debug)]
+struct NameLog {
+    text: String,
+    ends: Vec<usize>,
+    memory: Reservation,
 }
 
-impl OpenDirectory {
-    pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self {
-            node,
-            place: Mutex::default(),
-        }
-    }
+struct Listing {
+    stream: BoxStream<'static, Result<FileStatus, FsError>>,
+    peeked: Option<FileStatus>,
+    /// The unpublished files that have not been returned yet.
+    local: VecDeque<Arc<str>>,
+    observed: Observed,
+}
 
-    /// Gives out the entries after `offset` as long as `take` has room for them.
-    pub(crate) async fn read(
-        &self,
-        tree: &Tree,
-        offset: u64,
-        mut take: impl FnMut(&Entry) -> bool,
-    ) -> Result<()> {
-        let mut place = self.place.lock().await;
-        while place
-            .page
-            .front()
-            .is_some_and(|entry| entry.offset <= offset)
-        {
-            place.page.pop_front();
-        }
-        let goes_on = match place.page.front() {
-            // Who goes back to the beginning wants to see what is there now.
-            _ if offset == 0 => false,
-            Some(first) => first.offset == offset + 1,
-            None => place.next == offset,
+#[derive(Debug, Clone)]
+struct Item {
+    offset: u64,
+    name: Arc<str>,
+    /// `None` for a file that was unpublished when the listing started.
+    stored: Option<(Arc<FileStatus>, Observed)>,
+}
+
+enum Next {
+    Item(Item),
+    /// The next page has not arrived, and the caller does not want to wait.
+    Pending,
+    End,
+}
+
+impl DirectoryHandle {
+    pub(crate) fn new(inode: Arc<Inode>, memory: &Arc<Budget>) -> Self {
+        let names = NameLog {
+            text: String::new(),
+            ends: Vec::new(),
+            memory: memory.empty(),
         };
-        if !goes_on || place.stream.is_none() {
-            // From the beginning, or from a place that a program has noted.
-            let path = self.node.path(&tree.root)?;
-            *place = Place::begin(tree, &self.node, &path);
-            while place.next < offset && self.next(&mut place).await?.is_some() {}
+        let cursor = Mutex::new(Cursor {
+            names,
+            listing: None,
+            recent: VecDeque::new(),
+            recent_from: 0,
+            after: None,
+            link_misses: 0,
+            last_used: Instant::now(),
+        });
+        Self { inode, cursor }
+    }
+
+    /// Adds the entries after `offset` to `sink` until it is full.
+    pub(crate) async fn read<S: Sink>(
+        &self,
+        entries: &Entries,
+        offset: u64,
+        sink: &mut S,
+    ) -> Result<()> {
+        let cursor = &mut *self.cursor.lock().await;
+        cursor.seek(entries, &self.inode, offset).await?;
+        let parent = self.inode.entry().map(|entry| entry.parent.number);
+        let dots = [
+            (1, ".", self.inode.number),
+            (2, "..", parent.unwrap_or(self.inode.number)),
+        ];
+        for (at, name, number) in dots.into_iter().filter(|(at, ..)| *at > offset) {
+            sink.add_number(at, name, number, Kind::Directory);
         }
-        for entry in &place.page {
-            if !take(entry) {
-                return Ok(());
+        let (mut index, mut added) = (0, false);
+        let result = loop {
+            if index == cursor.recent.len() {
+                match cursor.next(entries, &self.inode, !added).await {
+                    Ok(Next::Item(item)) => cursor.recent.push_back(item),
+                    Ok(Next::Pending | Next::End) => break Ok(()),
+                    Err(errno) => break Err(errno),
+                }
+            }
+            match self
+                .add(
+                    entries,
+                    &cursor.recent[index],
+                    &mut cursor.link_misses,
+                    sink,
+                )
+                .await
+            {
+                Ok(true) => added = true,
+                Ok(false) => break Ok(()),
+                Err(Errno::NOENT) => {}
+                Err(errno) => break Err(errno),
+            }
+            index += 1;
+        };
+        cursor.last_used = Instant::now();
+        // The entries in the reply hold kernel references. The next request gets the error.
+        result.or_else(|errno| added.then_some(()).ok_or(errno))
+    }
+
+    /// Adds one entry to `sink`. Fails with `ENOENT` if it was deleted after it was listed.
+    async fn add<S: Sink>(
+        &self,
+        entries: &Entries,
+        item: &Item,
+        link_misses: &mut u32,
+        sink: &mut S,
+    ) -> Result<bool> {
+        let entry = Entry {
+            parent: Arc::clone(&self.inode),
+            name: Arc::clone(&item.name),
+        };
+        let is_unchanged = |(_, observed): &&(_, Observed)| {
+            !entries
+                .locks
+                .changed_since(&entry.lock_key(), observed.sent)
+        };
+        let is_likely_link = |(status, _): &(Arc<FileStatus>, _)| {
+            status.maybe_link && status.size <= LIKELY_LINK_BYTES
+        };
+        let checks_link =
+            *link_misses < MAX_LINK_MISSES && item.stored.as_ref().is_some_and(is_likely_link);
+        let mut inode = None;
+        if let Some((status, observed)) = item
+            .stored
+            .as_ref()
+            .filter(is_unchanged)
+            .filter(|_| !checks_link)
+        {
+            if !S::WITH_ATTRIBUTES {
+                let (number, kind) = entries.inodes.predict(&entry, status);
+                return Ok(sink.add_number(item.offset, &item.name, number, kind));
+            }
+            inode = entries
+                .inodes
+                .observe(&entry, Arc::clone(status), *observed);
+        }
+        let inode = match inode {
+            Some(inode) => inode,
+            None => entries.lookup(&entry).await?,
+        };
+        if checks_link {
+            *link_misses = if inode.kind == Kind::Symlink {
+                0
+            } else {
+                *link_misses + 1
+            };
+        }
+        let added = sink.add_inode(item.offset, &item.name, &inode);
+        if !added || !S::WITH_ATTRIBUTES {
+            entries.inodes.forget(inode.number, 1);
+        }
+        Ok(added)
+    }
+
+    /// Drops the listing if it has not been used since `instant`. It holds buffered pages, and it may
+    /// hold the directory's sync lock, which other clients wait for.
+    pub(crate) fn release_idle(&self, instant: Instant) {
+        if let Ok(mut cursor) = self.cursor.try_lock()
+            && cursor.last_used < instant
+        {
+            cursor.listing = None;
+        }
+    }
+}
+
+impl Cursor {
+    /// Positions the cursor after the entry at `offset`.
+    async fn seek(&mut self, entries: &Entries, directory: &Inode, offset: u64) -> Result<()> {
+        if let Some(index) = self.recent.iter().position(|item| item.offset == offset) {
+            self.recent.drain(..=index);
+        } else if offset == 0 || offset != self.recent_from {
+            (self.listing, self.after, self.recent_from) = (None, None, 0);
+            self.recent.clear();
+            if offset == 0 {
+                self.names.clear();
+            } else if offset >= FIRST_OFFSET {
+                let removed = || {
+                    entries
+                        .inodes
+                        .find_removed(directory, |n| offset_of(n) == offset)
+                };
+                self.after = self.names.find(offset).map(Arc::from).or_else(removed);
+                if self.after.is_none() {
+                    self.skip_to(entries, directory, offset).await?;
+                }
             }
         }
-        while let Some(entry) = self.next(&mut place).await? {
-            let taken = take(&entry);
-            place.page.push_back(entry);
-            if !taken {
-                break;
-            }
-        }
+        self.recent_from = offset;
         Ok(())
     }
 
-    async fn next(&self, place: &mut Place) -> Result<Option<Entry>> {
-        let (name, what) = match place.next {
-            0 => (
-                Arc::from("."),
-                What::Known {
-                    number: self.node.number,
-                },
-            ),
-            1 => (
-                Arc::from(".."),
-                What::Known {
-                    number: self.node.parent(),
-                },
-            ),
-            _ => match place.here.pop_front() {
-                Some((name, node)) => (name, What::Here(node)),
-                None => match place.next_named().await? {
-                    Some(status) => (
-                        Arc::from(status.path.name().unwrap_or_default()),
-                        What::Named(Arc::new(status)),
-                    ),
-                    None => return Ok(None),
-                },
-            },
-        };
-        place.next += 1;
-        let offset = place.next;
-        Ok(Some(Entry { offset, name, what }))
-    }
-}
-
-impl Place {
-    fn begin(tree: &Tree, node: &Arc<Node>, path: &FsPath) -> Self {
-        let here = tree.nodes.unpublished_in(node.number);
-        Self {
-            stream: Some(tree.fs.list(path, ListOptions::default()).fuse().boxed()),
-            hidden: here.iter().map(|(name, _)| Arc::clone(name)).collect(),
-            here: here.into(),
-            ..Self::default()
+    /// Lists up to an offset that another handle has returned. Fails with `ESTALE` if its entry no longer
+    /// exists, because any other position would repeat or omit entries.
+    async fn skip_to(&mut self, entries: &Entries, directory: &Inode, offset: u64) -> Result<()> {
+        while let Next::Item(item) = self.next(entries, directory, true).await? {
+            if item.offset == offset {
+                return Ok(());
+            }
         }
+        Err(Errno::STALE)
     }
 
-    async fn next_named(&mut self) -> Result<Option<FileStatus>> {
-        let Some(stream) = &mut self.stream else {
-            return Ok(None);
-        };
+    /// Returns the next entry, and starts the listing again if its directory has moved or it has failed.
+    async fn next(&mut self, entries: &Entries, directory: &Inode, wait: bool) -> Result<Next> {
+        let mut retry = None;
         loop {
-            let Some(status) = stream.next().await else {
-                return Ok(None);
+            let start = || Listing::start(entries, directory, self.after.as_deref());
+            let error = match self.listing.get_or_insert_with(start).next(wait).await {
+                Ok(Next::Item(item)) => {
+                    self.names.push(&item.name);
+                    self.after = Some(Arc::clone(&item.name));
+                    return Ok(Next::Item(item));
+                }
+                Ok(next) => return Ok(next),
+                Err(error) => error,
             };
-            let status = status.map_err(|error| errno::of(&error))?;
-            let name = status.path.name().unwrap_or_default();
-            // Both are in the order of names.
-            if self
-                .hidden
-                .binary_search_by(|hidden| (**hidden).cmp(name))
-                .is_err()
-            {
-                return Ok(Some(status));
+            self.listing = None;
+            let retry = retry.get_or_insert_with(|| entries.namespace.retry());
+            if error.kind() == ErrorKind::Moved && !retry.is_expired() {
+                let located = entries.namespace.locate(directory).await;
+                located.map_err(errno::log)?;
+            } else if !(is_transient(&error) && retry.backoff().await) {
+                return Err(errno::log(error));
             }
         }
     }
 }
 
-impl Tree {
-    /// The node of an entry that the kernel is told of, and its number alone where it is not.
-    pub(crate) fn node_of(&self, directory: &OpenDirectory, entry: &Entry) -> Option<Arc<Node>> {
-        match &entry.what {
-            What::Known { .. } => None,
-            What::Here(node) => {
-                self.nodes.again(node);
-                Some(Arc::clone(node))
-            }
-            What::Named(status) => {
-                let attributes = self.attributes(status);
-                let (parent, status) = (&directory.node, FileStatus::clone(status));
-                let seen = Seen::InListing;
-                Some(
-                    self.nodes
-                        .found(parent, &entry.name, status, attributes, seen),
-                )
-            }
+impl Listing {
+    fn start(entries: &Entries, directory: &Inode, after: Option<&str>) -> Self {
+        let observed = Observed::now();
+        // Take these first: a file that is published in between is then in one of the two.
+        let mut local = entries.inodes.unpublished_names(directory);
+        local.retain(|name| after.is_none_or(|after| **name > *after));
+        let (path, id) = directory.location();
+        let options = ListOptions {
+            start_after: after.map(str::to_owned),
+            guards: vec![Guard {
+                path: path.clone(),
+                id,
+            }],
+            ..ListOptions::default()
+        };
+        Self {
+            stream: entries.namespace.fs.list(&path, options).fuse().boxed(),
+            peeked: None,
+            local: local.into(),
+            observed,
         }
+    }
+
+    async fn next(&mut self, wait: bool) -> Result<Next, FsError> {
+        if self.peeked.is_none() {
+            let next = match unconstrained(self.stream.next()).now_or_never() {
+                Some(next) => next,
+                None if wait => {
+                    let next = self.stream.next().await;
+                    // Nothing was buffered, so this entry and the following ones are current.
+                    self.observed.current_at = Instant::now();
+                    next
+                }
+                None => return Ok(Next::Pending),
+            };
+            self.peeked = next.transpose()?;
+        }
+        let stored_name = self.peeked.as_ref().and_then(|status| status.path.name());
+        let is_first = |local: &mut Arc<str>| stored_name.is_none_or(|name| **local <= *name);
+        let (name, stored) = match self.local.front_mut().is_some_and(is_first) {
+            true => {
+                let name = self.local.pop_front().unwrap_or_default();
+                self.peeked
+                    .take_if(|status| status.path.name() == Some(&name));
+                (name, None)
+            }
+            false => {
+                let Some(status) = self.peeked.take() else {
+                    return Ok(Next::End);
+                };
+                let name = Arc::from(status.path.name().unwrap_or_default());
+                (name, Some((Arc::new(status), self.observed)))
+            }
+        };
+        let offset = offset_of(&name);
+        Ok(Next::Item(Item {
+            offset,
+            name,
+            stored,
+        }))
     }
 }
 
-impl Entry {
-    /// A number for listings that show no more. That of a name which the kernel does not know yet is
-    /// that of its inode.
-    pub(crate) fn number(&self) -> u64 {
-        match &self.what {
-            What::Known { number } => *number,
-            What::Here(node) => node.number,
-            What::Named(status) => status.inode.get(),
+impl fmt::Debug for Listing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Listing").finish_non_exhaustive()
+    }
+}
+
+/// Returns the offset of a name, which is positive as an `off_t`.
+fn offset_of(name: &str) -> u64 {
+    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(name);
+    (hash >> 1).max(FIRST_OFFSET)
+}
+
+impl NameLog {
+    fn newest_first(&self) -> impl Iterator<Item = &str> {
+        (0..self.ends.len()).rev().map(|index| {
+            let start = index
+                .checked_sub(1)
+                .map_or(0, |previous| self.ends[previous]);
+            &self.text[start..self.ends[index]]
+        })
+    }
+
+    /// Adds `name` unless the listing has passed it before.
+    fn push(&mut self, name: &str) {
+        if self.newest_first().next().is_none_or(|last| last < name) {
+            self.text.push_str(name);
+            self.ends.push(self.text.len());
+            let bytes = self.text.capacity() + self.ends.capacity() * size_of::<usize>();
+            self.memory.set(bytes as u64);
         }
     }
 
-    /// File or directory, for listings that show no more.
-    pub(crate) fn kind(&self) -> Kind {
-        match &self.what {
-            What::Known { .. } => Kind::Directory,
-            What::Here(node) => node.kind,
-            What::Named(status) if status.is_dir() => Kind::Directory,
-            What::Named(status) if status.is_link() => Kind::Link,
-            What::Named(_) => Kind::File,
-        }
+    fn find(&self, offset: u64) -> Option<&str> {
+        self.newest_first().find(|name| offset_of(name) == offset)
+    }
+
+    fn clear(&mut self) {
+        self.text.clear();
+        self.ends.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_offset_resolves_to_its_name_and_a_repeated_listing_adds_nothing() {
+        let mut names = NameLog {
+            text: String::new(),
+            ends: Vec::new(),
+            memory: Budget::new(0).empty(),
+        };
+        ["b", "dd", "b", "dd", "f"]
+            .into_iter()
+            .for_each(|name| names.push(name));
+        assert_eq!(names.text, "bddf");
+        assert_eq!(names.find(offset_of("dd")), Some("dd"));
+        assert_eq!(names.find(offset_of("d")), None);
     }
 }

@@ -1,20 +1,25 @@
-//! What a program is told of a failure: one number, and a line of the log for people.
+//! Conversion of errors to the error numbers that the kernel passes to applications.
 
 use arustio_client::{ErrorKind, FsError};
 use rustix::io::Errno;
 
-/// Results of this crate. The number is all that the kernel passes on.
+/// The result of a FUSE operation.
 pub(crate) type Result<T, E = Errno> = std::result::Result<T, E>;
 
-/// The number of a kind.
-pub(crate) fn of_kind(kind: ErrorKind) -> Errno {
-    match kind {
+/// Returns the error number for `error`.
+pub(crate) fn number(error: &FsError) -> Errno {
+    if error.is_busy() {
+        return Errno::BUSY;
+    }
+    match error.kind() {
         ErrorKind::NotFound => Errno::NOENT,
         ErrorKind::AlreadyExists => Errno::EXIST,
         ErrorKind::NotADirectory => Errno::NOTDIR,
         ErrorKind::IsADirectory => Errno::ISDIR,
         ErrorKind::NotEmpty => Errno::NOTEMPTY,
-        ErrorKind::InvalidPath | ErrorKind::InvalidArgument => Errno::INVAL,
+        // Names are validated when they arrive, which leaves the length of the whole path.
+        ErrorKind::InvalidPath => Errno::NAMETOOLONG,
+        ErrorKind::InvalidArgument => Errno::INVAL,
         ErrorKind::Unsupported => Errno::OPNOTSUPP,
         ErrorKind::ReadOnly => Errno::ROFS,
         ErrorKind::PermissionDenied | ErrorKind::Unauthenticated => Errno::ACCESS,
@@ -28,36 +33,38 @@ pub(crate) fn of_kind(kind: ErrorKind) -> Errno {
     }
 }
 
-/// The number of a failure. What a program cannot guess from it goes to the log, whole.
-pub(crate) fn of(error: &FsError) -> Errno {
-    let errno = of_kind(error.kind());
-    match error.kind() {
+/// Logs `error` and returns its number. Errors that are part of normal operation, such as a missing
+/// file, are logged at debug level.
+pub(crate) fn log(error: FsError) -> Errno {
+    let is_routine = matches!(
+        error.kind(),
         ErrorKind::NotFound
-        | ErrorKind::AlreadyExists
-        | ErrorKind::NotADirectory
-        | ErrorKind::IsADirectory
-        | ErrorKind::NotEmpty
-        | ErrorKind::Moved
-        | ErrorKind::Stale => tracing::debug!(%error, "refused"),
-        ErrorKind::InvalidPath
-        | ErrorKind::InvalidArgument
-        | ErrorKind::Unsupported
-        | ErrorKind::ReadOnly
-        | ErrorKind::PermissionDenied
-        | ErrorKind::Unauthenticated
-        | ErrorKind::Conflict
-        | ErrorKind::NoSpace
-        | ErrorKind::Unavailable
-        | ErrorKind::Timeout
-        | ErrorKind::Corrupt
-        | ErrorKind::Unknown
-        | ErrorKind::Internal => tracing::warn!("{error}"),
+            | ErrorKind::AlreadyExists
+            | ErrorKind::NotADirectory
+            | ErrorKind::IsADirectory
+            | ErrorKind::NotEmpty
+            | ErrorKind::Stale
+            | ErrorKind::Moved
+    );
+    match is_routine {
+        true => tracing::debug!(%error, "request rejected"),
+        false => tracing::warn!("{error}"),
     }
-    errno
+    number(&error)
 }
 
-/// The number of a failure of the local disk, where drafts lie.
-pub(crate) fn of_disk(error: &std::io::Error) -> Errno {
-    tracing::warn!(%error, "the folder for drafts");
-    Errno::from_io_error(error).unwrap_or(Errno::IO)
+/// Converts an error of the local disk.
+pub(crate) fn disk_error(error: std::io::Error) -> FsError {
+    let kind = match Errno::from_io_error(&error) {
+        Some(Errno::NOSPC | Errno::DQUOT | Errno::FBIG) => ErrorKind::NoSpace,
+        _ => ErrorKind::Internal,
+    };
+    let message = format!("I/O error in the cache directory: {error}; check `-o cache_dir`");
+    FsError::new(kind, message)
+}
+
+/// Returns the error for a cache directory that has no space left.
+pub(crate) fn disk_full() -> FsError {
+    let message = "the cache directory is full; free up disk space, or raise `-o cache_size`";
+    FsError::new(ErrorKind::NoSpace, message)
 }

@@ -1,564 +1,473 @@
-//! Opening, reading, writing and closing files.
+//! Operations on open files: open, create, read, write, flush and release.
 //!
-//! Who only reads gets the version that was there when he opened the file. Who writes gets a draft on
-//! the local disk, which everybody else who has the file open here sees at once.
+//! A reader sees the version that it opened, plus appends. The first write gives the inode a staging
+//! file, which every handle of the inode then reads.
 
-use std::fs::File;
 use std::sync::Arc;
+use std::time::Duration;
 
-use arustio_client::{CreateOptions, ErrorKind, FsError, OpenOptions};
+use arustio_client::FsError;
 use arustio_types::meta::FileStatus;
-use arustio_types::meta::command::AttributeChange;
 use bytes::Bytes;
-use futures::StreamExt as _;
+use parking_lot::Mutex;
+use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use crate::attributes::{Attributes, Kind, SET_GROUP, without_privileges};
-use crate::draft::{Basis, Draft, Written, read_part};
-use crate::errno::{self, Result};
-use crate::handles::OpenFile;
-use crate::holders::holds;
-use crate::node::Node;
-use crate::publish::{MOST_AHEAD, PIECE, Upload};
-use crate::read::{Reader, SMALL};
-use crate::tree::Tree;
+use crate::attributes::{Attributes, Kind, Permissions, User};
+use crate::contents::{Contents, is_gone};
+use crate::entries::Entries;
+use crate::errno::{self, Result, disk_error};
+use crate::handles::{FileHandle, HandleTable};
+use crate::inode::{Entry, Inode, InodeTable};
+use crate::kernel::{Backing, Kernel};
+use crate::reader::SMALL_FILE_BYTES;
+use crate::staging::state::{Scope, State, WriteMode};
+use crate::staging::{Change, Record, Staging};
+use crate::writes::{self, Writes};
 
-/// Files from here on are not kept in the page cache twice.
-const READ_ONCE: u64 = 64 << 20;
+/// How many milliseconds a writer waits for the `RELEASE` of a passthrough handle that was just closed.
+const RELEASE_WAIT_MILLIS: u32 = 20;
 
-/// What a program asks for when it opens a file.
+/// The arguments of `open` and `create`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Access {
-    pub(crate) writes: bool,
-    /// Wants none of the bytes that are there.
-    pub(crate) truncates: bool,
-    /// Writes at the end, whoever else writes.
-    pub(crate) appends: bool,
-    /// Wants to be the one who makes the name.
-    pub(crate) exclusive: bool,
-    /// The thread that asks; 0 where it cannot be told.
+pub(crate) struct OpenRequest {
+    pub(crate) flags: OFlags,
+    /// The calling thread, or 0 if it is outside this PID namespace.
     pub(crate) thread: u32,
+    pub(crate) user: User,
 }
 
-/// Who makes a file, and with which permission bits.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Maker {
-    pub(crate) uid: u32,
-    pub(crate) gid: u32,
-    pub(crate) mode: u32,
-}
+impl OpenRequest {
+    fn has(self, flag: OFlags) -> bool {
+        self.flags.contains(flag)
+    }
 
-impl Maker {
-    /// What is made in a directory that passes its group on belongs to that group.
-    pub(crate) fn in_directory(self, directory: &Attributes) -> Self {
-        match directory.mode & SET_GROUP {
-            0 => self,
-            _ => Self {
-                gid: directory.gid,
-                ..self
-            },
+    fn is_write_only(self) -> bool {
+        self.flags & OFlags::ACCMODE == OFlags::WRONLY
+    }
+
+    fn write_mode(self) -> Option<WriteMode> {
+        let is_writable = self.flags.intersects(OFlags::ACCMODE);
+        if is_writable && self.has(OFlags::APPEND) {
+            Some(WriteMode::Append)
+        } else if self.has(OFlags::TRUNC) {
+            Some(WriteMode::Replace)
+        } else {
+            is_writable.then_some(WriteMode::Edit)
         }
     }
 }
 
-impl Tree {
-    /// Opens a file that is there.
-    pub(crate) async fn open(self: &Arc<Self>, number: u64, access: Access) -> Result<u64> {
-        let node = self.nodes.get(number)?;
-        if node.kind == Kind::Directory {
+/// The operations on open files.
+#[derive(Debug)]
+pub(crate) struct Files {
+    pub(crate) inodes: Arc<InodeTable>,
+    pub(crate) handles: HandleTable<FileHandle>,
+    pub(crate) entries: Arc<Entries>,
+    pub(crate) contents: Arc<Contents>,
+    pub(crate) writes: Arc<Writes>,
+    pub(crate) kernel: Arc<Kernel>,
+    /// Files whose data was fetched by a lookup, and when.
+    pub(crate) prefetched: Mutex<Vec<(Instant, Arc<Inode>)>>,
+}
+
+impl Files {
+    /// Looks up a name. If an `open` of it has just failed with `ESTALE`, this is probably the kernel's
+    /// only retry, so the data is fetched now, while the lookup can still pick a newer version.
+    pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
+        let retry = self.contents.namespace.retry();
+        loop {
+            let inode = self.entries.lookup(entry).await?;
+            let version = version_to_fetch(&inode).filter(|_| self.inodes.is_contended(entry));
+            let Some(version) = version else {
+                return Ok(inode);
+            };
+            self.prefetched
+                .lock()
+                .push((Instant::now(), Arc::clone(&inode)));
+            let fetched = self.contents.fetch_head(&inode, &version).await;
+            if !fetched.is_err_and(|error| is_gone(&error)) || retry.is_expired() {
+                return Ok(inode);
+            }
+            self.inodes.outdated(&inode);
+            self.inodes.forget(inode.number, 1);
+        }
+    }
+
+    /// Opens an existing file. The caller must pass the handle to [`Self::release`].
+    pub(crate) async fn open(&self, inode: Arc<Inode>, request: OpenRequest) -> Result<FileHandle> {
+        if inode.kind != Kind::File {
             return Err(Errno::ISDIR);
         }
-        let _turn = node.turn.lock().await;
-        if access.writes && node.backing().is_some() {
-            return Err(self.leave_to_readers(&node));
-        }
-        let (mut reader, mut whole) = (None, None);
-        let mut draft = node.unpublished();
-        if draft.is_none() {
-            let status = self.current(&node, access.thread).await?;
-            draft = node.draft();
-            if draft.is_none() && access.writes {
-                let begun = self.draft_of(&node, &status, access.truncates).await?;
-                self.nodes.draft(&node, Arc::new(begun));
-            } else if draft.is_none() {
-                whole = self.whole_file(&node, &status);
-                if whole.is_none() {
-                    reader = Some(Arc::new(self.reader(&node, &status).await?).into());
-                }
+        let mode = request.write_mode();
+        self.entries.validate(&inode, mode.is_some()).await?;
+        if mode.is_some() {
+            inode.settings().writable.then_some(()).ok_or(Errno::ROFS)?;
+            // Without this wait, `cat f; echo >> f` could give the file a new inode.
+            for _ in (0..RELEASE_WAIT_MILLIS).take_while(|_| inode.io().backing.is_some()) {
+                sleep(Duration::from_millis(1)).await;
             }
         }
-        if let Some(draft) = draft.filter(|_| access.truncates) {
-            self.after_publishing(&draft, || draft.truncate(0, self.clock.now()))
-                .await?;
+        let _open = inode.open_lock.lock().await;
+        if inode.is_detached() && !inode.is_open() {
+            return Err(self.retry_with_new_inode(&inode));
         }
-        self.nodes.follow(&node);
-        Ok(self.handles.add_file(OpenFile {
-            reader,
-            whole,
-            writes: access.writes,
-            opener: access.thread,
-            _log: access.appends.then(|| self.tend(&node)),
-            node: Arc::clone(&node),
-        }))
-    }
-
-    /// Makes a file, and opens it for writing. Others see it when it is closed.
-    pub(crate) async fn create(
-        self: &Arc<Self>,
-        parent: u64,
-        name: &str,
-        access: Access,
-        maker: Maker,
-    ) -> Result<(Arc<Node>, u64)> {
-        let path = self.path_in(parent, name)?;
-        let parent = self.nodes.get(parent)?;
-        let maker = maker.in_directory(&parent.attributes());
-        let change = self.marks_of(maker);
-        let attributes = Attributes {
-            kind: Kind::File,
-            size: 0,
-            mode: maker.mode & 0o7777,
-            uid: maker.uid,
-            gid: maker.gid,
-            modified: self.clock.now(),
+        if mode.is_some() && inode.io().backing.is_some() {
+            // The staging file takes over the backing file only if it is complete.
+            let _readers_catch_up_later = self.contents.extend_backing(&inode).await;
+            self.contents.cache.disable_passthrough(inode.id());
+            self.inodes.hand_over(&inode);
+            return Err(self.retry_with_new_inode(&inode));
+        }
+        // Under the name lock, an unlink either sees this handle or has already finished.
+        let name = match inode.is_unpublished() {
+            true => None,
+            false => inode.lock_shared(&self.contents.locks).await,
         };
-        let basis = match access.exclusive {
-            true => Basis::Exclusive,
-            false => Basis::Free,
-        };
-        let begun = Draft::new(&self.drafts, path.as_str(), attributes, basis, change);
-        let draft = Arc::new(begun.map_err(|error| errno::of_disk(&error))?);
-        if access.exclusive {
-            // Announced now, so that nobody else can have made it when we say so.
-            let options = CreateOptions {
-                no_wait: true,
-                ..CreateOptions::default()
-            };
-            let announced = self.fs.create(&path, options).await;
-            let announced = announced.map_err(|error| errno::of(&error))?;
-            *draft.upload.lock().await = Some(Upload::new(announced));
+        if mode.is_none() {
+            self.attach_cached_copy(&inode);
         }
-        let node = self.nodes.begin(&parent, name, draft);
-        let file = OpenFile {
-            node: Arc::clone(&node),
-            reader: None,
-            whole: None,
-            writes: true,
-            opener: access.thread,
-            _log: access.appends.then(|| self.tend(&node)),
-        };
-        Ok((node, self.handles.add_file(file)))
+        let direct = self.should_bypass_page_cache(&inode, request);
+        let handle = FileHandle::open(
+            Arc::clone(&inode),
+            mode,
+            direct,
+            request.thread,
+            request.user,
+        );
+        if mode.is_some() {
+            self.inodes.add_written(&inode);
+        }
+        drop(name);
+        if let Err(errno) = self.prepare(&inode, request).await {
+            handle.release();
+            self.writes.finish(&inode).await;
+            return Err(errno);
+        }
+        Ok(handle)
     }
 
-    /// The marks that a new file gets from whoever makes it.
-    pub(crate) fn marks_of(&self, maker: Maker) -> AttributeChange {
-        AttributeChange {
-            mode: Some(maker.mode & 0o7777),
-            owner: self.owners.user(maker.uid),
-            group: self.owners.group(maker.gid),
-            modified: None,
-        }
-    }
-
-    /// The version that an `open` that has begun now has to see.
-    ///
-    /// The kernel looks a name up for every `open`, unless a listing has shown it a moment ago. Then
-    /// nobody has looked since the program asked: we do it here, and where another version is there,
-    /// `STALE` sends the kernel to look the name up. What it finds then is new enough.
-    async fn current(&self, node: &Arc<Node>, thread: u32) -> Result<Arc<FileStatus>> {
-        let told_to_look = self.told_to_look.lock().remove(&thread);
-        let seen = match told_to_look {
-            true => node.last_seen(),
-            false => node.looked_up(),
-        };
-        if let Some(status) = seen {
-            return Ok(status);
-        }
-        let path = node.path(&self.root).map_err(|_| Errno::STALE)?;
-        match self.stat(&path).await {
-            Ok(status) if node.is(&status) => Ok(Arc::new(status)),
-            Ok(_) | Err(Errno::NOENT) => {
-                self.told_to_look.lock().insert(thread);
-                Err(Errno::STALE)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// The whole file on the local disk with the bytes of a version. The kernel reads it by itself, if it
-    /// can.
-    fn whole_file(&self, node: &Node, status: &FileStatus) -> Option<Arc<File>> {
-        if let Some(backing) = node.backing() {
-            return Some(Arc::clone(&backing.file));
-        }
-        if status.size <= SMALL {
-            return None;
-        }
-        let (file, rests) = self.whole.open(status.content_id()?, status.size)?;
-        if rests && self.passthrough.is_on() {
-            node.back(&file);
-        }
-        Some(file)
-    }
-
-    /// Whether the kernel is to keep no pages of what is read through a handle. The first reader of a
-    /// large file most likely reads all of it; then it is in the page cache as a whole file, the next ones
-    /// read that, and a second copy costs as much again and serves nobody.
-    pub(crate) fn bypasses_page_cache(&self, open: &OpenFile) -> bool {
-        let size = open.node.attributes().size;
-        open.reader.is_some()
-            && size >= READ_ONCE
-            && !open.node.was_read()
-            && self.passthrough.is_on()
-            && self.whole.has_room_for(size)
-    }
-
-    /// Somebody wants to change a file that the kernel reads by itself for others, and cannot do so in the
-    /// same node. They keep it; `STALE` sends him to look the name up, which finds another node. That
-    /// goes on with the same file of the disk, so that all see what he writes.
-    fn leave_to_readers(&self, node: &Arc<Node>) -> Errno {
-        if let Some(content) = node.last_seen().and_then(|status| status.content_id()) {
-            self.whole.claim(content);
-        }
-        self.nodes.detach(node);
-        self.passthrough.forget_attributes(node.number);
+    /// Returns the error that makes the kernel look the name up again and open the inode that it finds.
+    fn retry_with_new_inode(&self, inode: &Arc<Inode>) -> Errno {
+        self.inodes.outdated(inode);
+        self.inodes.detach(inode);
         Errno::STALE
     }
 
-    async fn reader(
-        self: &Arc<Self>,
-        node: &Arc<Node>,
-        status: &Arc<FileStatus>,
-    ) -> Result<Reader> {
-        let options = || OpenOptions {
-            version: Some(Arc::clone(status)),
-            ..OpenOptions::default()
-        };
-        let source = self
-            .patiently(|| self.fs.open(&status.path, options()))
-            .await?;
-        // Once the kernel has read a file, it may have all of it.
-        if status.size > SMALL {
-            return Ok(Reader::new(source).kept_in(&self.whole));
-        }
-        if status.size == 0 || node.was_read() {
-            return Ok(Reader::new(source));
-        }
-        let length = u32::try_from(status.size).unwrap_or(u32::MAX);
-        match Arc::clone(&self.small).try_acquire_many_owned(length) {
-            Ok(share) => {
-                let began = Instant::now();
-                let reader = Reader::whole(source, share).await;
-                let reader = reader.map_err(|error| self.failures.note(&status.path, &error))?;
-                let fetched_in = reader.was_cold().then(|| began.elapsed());
-                self.has_read_small(node.parent(), status, fetched_in);
-                Ok(reader)
-            }
-            Err(_) => Ok(Reader::new(source)),
-        }
-    }
-
-    /// A draft that begins with the bytes of a version, or with none.
-    async fn draft_of(
-        &self,
-        node: &Arc<Node>,
-        status: &Arc<FileStatus>,
-        empty: bool,
-    ) -> Result<Draft> {
-        let mut attributes = node.attributes();
-        if empty {
-            attributes.modified = self.clock.now();
-        }
-        let basis = match status.content_id() {
-            Some(content) if !empty => Basis::Content(content),
-            _ => Basis::Emptied,
-        };
-        let path = status.path.as_str();
-        let whole = status
-            .content_id()
-            .and_then(|content| self.whole.take(content));
-        if let Some(taken) = whole {
-            let begun = Draft::of(&self.drafts, path, attributes, basis, &taken);
-            let draft = begun.map_err(|error| errno::of_disk(&error))?;
-            match empty {
-                true => self.written(draft.truncate(0, self.clock.now()))?,
-                false => draft.is_complete(attributes),
-            }
-            return Ok(draft);
-        }
-        let none = AttributeChange::default();
-        let begun = Draft::new(&self.drafts, path, attributes, basis, none);
-        let draft = begun.map_err(|error| errno::of_disk(&error))?;
-        if !empty {
-            self.fill(&draft, status).await?;
-            draft.is_complete(attributes);
-        }
-        Ok(draft)
-    }
-
-    async fn fill(&self, draft: &Draft, status: &Arc<FileStatus>) -> Result<()> {
-        let options = OpenOptions {
-            version: Some(Arc::clone(status)),
-            ..OpenOptions::default()
-        };
-        let source = self
-            .fs
-            .open(&status.path, options)
-            .await
-            .map_err(|e| errno::of(&e))?;
-        let mut bytes = source.stream(0..status.size);
-        let mut at = 0;
-        while let Some(piece) = bytes.next().await {
-            let piece = piece.map_err(|error| self.failures.note(&status.path, &error))?;
-            self.written(draft.write(at, &piece, status.modified))?;
-            at += piece.len() as u64;
-        }
-        Ok(())
-    }
-
-    /// Bytes of an open file.
-    pub(crate) async fn read(
-        self: &Arc<Self>,
-        file: u64,
-        offset: u64,
-        length: usize,
-    ) -> Result<Vec<Bytes>> {
-        let file = self.handles.file(file)?;
-        if let Some(draft) = file.node.draft() {
-            let bytes = draft
-                .read(offset, length)
-                .map_err(|error| errno::of_disk(&error))?;
-            return Ok(vec![bytes]);
-        }
-        if let Some(whole) = &file.whole {
-            let read = read_part(whole, offset, length);
-            return read
-                .map(|bytes| vec![bytes])
-                .map_err(|error| errno::of_disk(&error));
-        }
-        let current = file.reader.as_ref().ok_or(Errno::BADF)?;
-        loop {
-            let reader = Arc::clone(&current.read());
-            let error = match reader.read(offset, length).await {
-                Ok(bytes) => {
-                    file.node.is_read();
-                    return Ok(bytes);
-                }
-                Err(error) => error,
-            };
-            // A reader finds an object that has moved under the name by which it was opened. If that
-            // has moved since, only the node knows where to.
-            let opened_as = reader.path();
-            if is_gone(&error)
-                && let Ok(path) = file.node.path(&self.root)
-                && path != opened_as
-                && let Ok(status) = self.stat(&path).await
-                && file.node.is(&status)
-            {
-                let moved = self.reader(&file.node, &Arc::new(status)).await?;
-                *current.write() = Arc::new(moved);
-                continue;
-            }
-            return Err(self.failures.note(&opened_as, &error));
-        }
-    }
-
-    /// Writes at once where that can be done without waiting. `None`: it cannot.
-    pub(crate) fn write_now(
-        self: &Arc<Self>,
-        file: u64,
-        offset: u64,
-        data: &[u8],
-    ) -> Option<Result<()>> {
-        let (node, draft) = match self.written_file(file) {
-            Ok(found) => found,
-            Err(error) => return Some(Err(error)),
-        };
-        if draft.waiting() > MOST_AHEAD {
-            return None;
-        }
-        let written = draft.write(offset, data, self.clock.now());
-        if matches!(written, Written::Wait) {
-            return None;
-        }
-        let done = self.written(written);
-        self.send_ahead(node, draft);
-        Some(done)
-    }
-
-    /// Somebody writes a file who may not keep the privileges that its program has.
-    pub(crate) fn end_privileges(&self, file: u64) {
-        let Ok((_, draft)) = self.written_file(file) else {
+    fn attach_cached_copy(&self, inode: &Inode) {
+        let Some(version) = inode.version().filter(|v| v.size > SMALL_FILE_BYTES) else {
             return;
         };
-        let old = draft.attributes();
-        if let Some(mode) = without_privileges(old.mode) {
-            let change = AttributeChange {
-                mode: Some(mode),
-                ..AttributeChange::default()
-            };
-            draft.describe(&change, Attributes { mode, ..old });
-        }
-    }
-
-    /// Writes when the version that is being published has left, or the store has caught up.
-    pub(crate) async fn write(self: &Arc<Self>, file: u64, offset: u64, data: &[u8]) -> Result<()> {
-        let (node, draft) = self.written_file(file)?;
-        if draft.waiting() > MOST_AHEAD {
-            // Whoever sends holds this until little waits.
-            drop(draft.upload.lock().await);
-        }
-        self.after_publishing(&draft, || draft.write(offset, data, self.clock.now()))
-            .await?;
-        self.send_ahead(node, draft);
-        Ok(())
-    }
-
-    fn written_file(&self, file: u64) -> Result<(Arc<Node>, Arc<Draft>)> {
-        let file = self.handles.file(file)?;
-        let draft = file.node.draft().ok_or(Errno::BADF)?;
-        Ok((Arc::clone(&file.node), draft))
-    }
-
-    /// Changes a draft; again as soon as the version that is being published has left.
-    pub(crate) async fn after_publishing(
-        &self,
-        draft: &Draft,
-        change: impl Fn() -> Written + Send,
-    ) -> Result<()> {
-        loop {
-            match change() {
-                Written::Wait => drop(draft.upload.lock().await),
-                done => return self.written(done),
-            }
-        }
-    }
-
-    fn written(&self, written: Written) -> Result<()> {
-        match written {
-            Written::Done => Ok(()),
-            Written::Wait => Err(Errno::AGAIN),
-            Written::Failed(error) => Err(errno::of_disk(&error)),
-        }
-    }
-
-    /// Sends what was written so far, while the program goes on.
-    fn send_ahead(self: &Arc<Self>, node: Arc<Node>, draft: Arc<Draft>) {
-        if draft.waiting() < PIECE || draft.upload.try_lock().is_err() {
-            // Somebody sends already, and goes on as long as enough waits.
+        let mut io = inode.io();
+        if io.staging.is_some() || io.cached.is_some() {
             return;
         }
-        let tree = Arc::clone(self);
-        self.tasks
-            .spawn(async move { tree.follow(&node, &draft).await });
-    }
-
-    /// A program has closed one of its descriptors. The file is published with the last of them.
-    pub(crate) async fn closed(&self, file: u64, thread: u32) -> Result<()> {
-        let open = self.handles.file(file)?;
-        let node = open.node.number;
-        let is_opener = thread == open.opener;
-        if !open.writes || holds(thread, node) || !is_opener && holds(open.opener, node) {
-            return Ok(());
+        io.cached = self.contents.cache.open(version.id, version.size);
+        if io.handles == 0 && self.kernel.has_passthrough() {
+            let cached = io
+                .cached
+                .as_ref()
+                .filter(|cached| cached.passthrough && !cached.is_database());
+            io.backing = cached.map(|cached| Arc::new(Backing::new(Arc::clone(&cached.file))));
         }
-        self.flush(file).await
     }
 
-    /// A program wants the bytes of a file to be safe, whoever has written them.
-    pub(crate) async fn flush(&self, file: u64) -> Result<()> {
-        let file = self.handles.file(file)?;
-        match file.node.draft() {
-            Some(draft) => self.publish(&file.node, &draft).await,
+    fn should_bypass_page_cache(&self, inode: &Inode, request: OpenRequest) -> bool {
+        let size = inode.attributes().size;
+        let io = inode.io();
+        if !self.kernel.maps_direct_files() {
+            // Only a handle that cannot be mapped may bypass it, and it is needed only for appends.
+            return request.is_write_only() && request.has(OFlags::APPEND);
+        }
+        match request.write_mode() {
+            // The page cache splits a write at a page boundary, and a publish could come in between.
+            Some(WriteMode::Append) => true,
+            // Pages that are read during a direct write may stay in the cache, so do not mix the two.
+            _ if io.direct_writers > 0 => io.backing.is_none(),
+            // The staging file has the pages already. Direct writes also carry their lock owner.
+            Some(_) => request.is_write_only() && io.buffered == 0,
+            None => io.cached.is_none() && io.staging.is_none() && io.pattern.should_bypass(size),
+        }
+    }
+
+    /// Truncates the file, or makes sure that its version can be read.
+    async fn prepare(&self, inode: &Arc<Inode>, request: OpenRequest) -> Result<()> {
+        if request.has(OFlags::TRUNC) {
+            let truncate = Change::Resize(0);
+            return self
+                .writes
+                .apply(inode, truncate, WriteMode::Replace.into())
+                .await;
+        }
+        if inode.is_unlinked() {
+            let is_readable = request.is_write_only() || self.contents.preserve(inode).await;
+            return is_readable.then_some(()).ok_or(Errno::STALE);
+        }
+        let has_backing = inode.io().backing.is_some();
+        if has_backing && self.contents.extend_backing(inode).await.is_err() {
+            return Err(self.retry_with_new_inode(inode));
+        }
+        match version_to_fetch(inode).filter(|_| request.write_mode().is_none()) {
+            Some(version) => {
+                let fetched = self.contents.fetch_head(inode, &version).await;
+                fetched.map_err(|error| self.read_failed(inode, error))
+            }
             None => Ok(()),
         }
     }
 
-    /// Nobody uses a handle any more. What was written since the last `close`, through a mapping, is
-    /// published now; nobody can be told when that fails, so the bytes stay and the log says where.
-    pub(crate) async fn release(&self, file: u64) -> Result<()> {
-        let file = self.handles.end_file(file)?;
-        let node = &file.node;
-        let _turn = node.turn.lock().await;
-        if let Some(draft) = node.draft()
-            && file.writes
-            && !draft.was_tried()
-        {
-            // Reported below, with the place of the bytes.
-            let _told = self.publish(node, &draft).await;
+    /// Creates and opens a file. Other hosts see it when it is published. The inode has one kernel
+    /// reference.
+    pub(crate) async fn create(
+        &self,
+        entry: &Entry,
+        permissions: Permissions,
+        request: OpenRequest,
+    ) -> Result<FileHandle> {
+        self.entries.check_writable(&entry.parent).await?;
+        let path = entry.parent.location().0.join(&entry.name);
+        let path = path.map_err(|_| Errno::NAMETOOLONG)?;
+        let (publisher, now) = (&self.writes.publisher, self.writes.clock.now());
+        let permissions = permissions.inherit(entry.parent.attributes().permissions, Kind::File);
+        let (id, exclusive) = (publisher.new_id(), request.has(OFlags::EXCL));
+        let staging = self.writes.with_room(|| {
+            let state = State::created(exclusive, request.has(OFlags::TRUNC));
+            let mut record = Record::new(state, None, now);
+            record.new_id = Some(id);
+            record.is_exclusive = exclusive;
+            record.pending = permissions.to_change(&self.inodes.owners);
+            Staging::new(&self.writes.dir, path.as_str(), record)
+        });
+        let staging = Arc::new(staging.map_err(|error| errno::log(error.at(&path)))?);
+        let _name = self.contents.locks.exclusive(entry.lock_key()).await;
+        let reserved = match self.inodes.find(entry) {
+            // A writer of a file that another host deleted has just taken the name back.
+            Some(other) if other.is_unpublished() => Err(Errno::STALE),
+            _ if exclusive => publisher
+                .reserve_name(entry, &staging)
+                .await
+                .map_err(errno::log),
+            _ => Ok(()),
+        };
+        reserved.inspect_err(|_| staging.record().state.orphan())?;
+        let attributes = Attributes {
+            kind: Kind::File,
+            size: 0,
+            permissions,
+            modified: now,
+            changed: now,
+        };
+        let inode = self
+            .inodes
+            .create(entry, id, attributes, Arc::clone(&staging));
+        entry.parent.record_new_child(now);
+        // Closing must publish the new file even if it was opened read-only.
+        let mode = request.write_mode().unwrap_or(WriteMode::Edit);
+        let direct = self.should_bypass_page_cache(&inode, request);
+        let handle = FileHandle::open(inode, Some(mode), direct, request.thread, request.user);
+        if mode == WriteMode::Append {
+            staging.record().timer.record_append(Instant::now());
+            self.writes.start_timer(&handle.inode, &staging);
         }
-        if !node.closed() {
+        Ok(handle)
+    }
+
+    /// Reads up to `length` bytes at `offset`. Returns fewer only at the end of the file.
+    /// `for_page_cache` is whether the kernel caches the result.
+    pub(crate) async fn read(
+        &self,
+        inode: &Arc<Inode>,
+        offset: u64,
+        length: u64,
+        for_page_cache: bool,
+    ) -> Result<Vec<Bytes>> {
+        let range = offset..offset.saturating_add(length);
+        loop {
+            let staging = inode.staging();
+            let (stored, local) = match &staging {
+                Some(staging) => {
+                    let read = staging.read(range.clone()).map_err(disk_error);
+                    let read = read.and_then(|read| read.ok_or_else(writes::released));
+                    read.map_err(|error| self.read_failed(inode, error))?
+                }
+                None => (inode.version().map(|v| (v, range.clone())), Bytes::new()),
+            };
+            let Some((version, stored)) = stored else {
+                return Ok(vec![local]);
+            };
+            let read = self.contents.read(inode, &version, stored.clone()).await;
+            // A write through this mount may have changed the cached copy or replaced the version.
+            let has_changed = match (&staging, inode.staging()) {
+                (None, Some(_)) => true,
+                (_, Some(now)) => now
+                    .record()
+                    .base
+                    .as_ref()
+                    .is_none_or(|b| b.id != version.id),
+                (_, None) => inode.id() != version.id,
+            };
+            match read {
+                _ if has_changed => {}
+                Ok(mut buffers) => {
+                    let mut io = inode.io();
+                    io.was_read = true;
+                    io.pattern.record(
+                        stored.end.min(version.size).saturating_sub(stored.start),
+                        version.size,
+                        for_page_cache,
+                    );
+                    buffers.extend((!local.is_empty()).then_some(local));
+                    return Ok(buffers);
+                }
+                Err(error) => return Err(self.read_failed(inode, error)),
+            }
+        }
+    }
+
+    fn read_failed(&self, inode: &Arc<Inode>, error: FsError) -> Errno {
+        let path = inode.entry().map(|entry| entry.display());
+        let error = error.at_text(path.as_deref().unwrap_or("a deleted file"));
+        if let Some(path) = path {
+            self.writes
+                .publisher
+                .failures
+                .record(path, error.to_string());
+        }
+        if !is_gone(&error) {
+            return errno::log(error.during("read"));
+        }
+        tracing::info!("{error}");
+        self.inodes.outdated(inode);
+        Errno::STALE
+    }
+
+    /// Handles the `close` of one descriptor. Publishes unless another `FLUSH` is certain to follow.
+    pub(crate) async fn flush(&self, handle: &FileHandle, thread: u32, owner: u64) -> Result<()> {
+        let has_other_writer = handle.record_flush(owner);
+        let Some(mode) = handle.mode else {
+            return Ok(());
+        };
+        let inode = &handle.inode;
+        if !inode.is_unpublished() {
+            self.writes.publisher.invalidate_stale_pages(inode).await;
+            return inode.io().failed_write.map_or(Ok(()), Err);
+        }
+        let has_other_descriptor = |device| handle.has_other_descriptor(thread, device);
+        if has_other_writer || self.kernel.device().is_some_and(has_other_descriptor) {
             return Ok(());
         }
-        let draft = node.draft();
-        if let Some(draft) = &draft
-            && !draft.is_published()
-            && let Ok(path) = node.path(&self.root)
-        {
-            tracing::error!(
-                "{path} could not be published, and the namespace does not have what was written; \
-                 its bytes are in {}",
-                draft.keep().display()
-            );
+        self.writes.close(inode, mode).await
+    }
+
+    /// Publishes the file, whichever handle has written to it.
+    pub(crate) async fn fsync(&self, inode: &Arc<Inode>) -> Result<()> {
+        self.writes
+            .publisher
+            .publish(&inode.latest(), Scope::All)
+            .await?;
+        inode.io().failed_write.map_or(Ok(()), Err)
+    }
+
+    /// Closes a handle after its last descriptor and mapping are gone.
+    pub(crate) async fn release(&self, handle: &FileHandle) {
+        let _open = handle.inode.open_lock.lock().await;
+        handle.release();
+        self.writes.finish(&handle.inode).await;
+    }
+
+    /// Handles `ftruncate` with a handle, and `truncate`, which publishes immediately, without one.
+    pub(crate) async fn truncate(
+        &self,
+        inode: &Arc<Inode>,
+        handle: Option<&FileHandle>,
+        size: u64,
+        user: User,
+    ) -> Result<()> {
+        let change = Change::Resize(size);
+        if let Some(handle) = handle.filter(|handle| handle.mode.is_some()) {
+            return self
+                .writes
+                .apply(inode, change, handle.positional_mode())
+                .await;
         }
-        self.nodes.end_file(node);
-        if let Some(draft) = draft {
-            self.keep_whole(&draft);
+        let request = OpenRequest {
+            flags: OFlags::WRONLY,
+            thread: 0,
+            user,
+        };
+        let handle = self.open(Arc::clone(inode), request).await?;
+        let mut result = self
+            .writes
+            .apply(inode, change, handle.positional_mode())
+            .await;
+        if result.is_ok() {
+            result = self.writes.close(inode, WriteMode::Edit).await;
+        }
+        self.release(&handle).await;
+        result
+    }
+
+    /// Handles `fallocate`. A store needs no space to be reserved, so allocating only sets the size.
+    pub(crate) async fn allocate(
+        &self,
+        handle: &FileHandle,
+        (offset, length): (u64, u64),
+        flags: FallocateFlags,
+    ) -> Result<()> {
+        let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
+        if !(zeroing | FallocateFlags::KEEP_SIZE).contains(flags) {
+            return Err(Errno::OPNOTSUPP);
+        }
+        let (inode, end) = (&handle.inode, offset.saturating_add(length));
+        let mode = handle.positional_mode();
+        if flags.intersects(zeroing) {
+            self.writes
+                .apply(inode, Change::Zero(offset, end), mode)
+                .await?;
+        }
+        if !flags.contains(FallocateFlags::KEEP_SIZE) && end > inode.attributes().size {
+            self.writes.apply(inode, Change::Extend(end), mode).await?;
         }
         Ok(())
     }
 
-    /// Keeps what was written here, to be read at the speed of the local disk.
-    fn keep_whole(&self, draft: &Draft) {
-        if let Some((content, size, taken)) = draft.give_away(SMALL)
-            && let Err(error) = self.whole.adopt(content, size, &taken)
-        {
-            let file = taken.file.display();
-            tracing::warn!(%file, %error, "what was written could not be kept");
+    /// Refreshes the attributes of an inode, and lets its passthrough handles see appended data.
+    pub(crate) async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
+        let latest = inode.latest();
+        match self.entries.refresh(&latest).await {
+            // The readers of `inode` keep their file open even if it has been replaced.
+            Err(Errno::STALE) if !Arc::ptr_eq(&latest, inode) => {}
+            refreshed => refreshed?,
         }
+        if inode.io().backing.is_some() {
+            let _open = inode.open_lock.lock().await;
+            let extended = self.contents.extend_backing(inode).await;
+            extended.map_err(|error| errno::log(error.during("read")))?;
+        }
+        Ok(())
     }
 
-    /// Makes room in an open file, or takes bytes away.
-    pub(crate) async fn allocate(
-        &self,
-        file: u64,
-        offset: u64,
-        length: u64,
-        mode: u32,
-    ) -> Result<()> {
-        let (_, draft) = self.written_file(file)?;
-        let change = || draft.allocate(offset, length, mode, self.clock.now());
-        self.after_publishing(&draft, change).await
-    }
-
-    /// Cuts or extends a file, open or not.
-    pub(crate) async fn resize(self: &Arc<Self>, node: &Arc<Node>, size: u64) -> Result<()> {
-        if let Some(draft) = node.draft() {
-            return self
-                .after_publishing(&draft, || draft.truncate(size, self.clock.now()))
-                .await;
+    /// Frees the read buffers that have not been used since `instant`.
+    pub(crate) fn release_idle(&self, instant: Instant) {
+        self.prefetched.lock().retain(|(at, inode)| {
+            let mut io = inode.io();
+            if *at < instant && io.handles == 0 {
+                io.reader = None;
+            }
+            *at >= instant
+        });
+        for handle in self.handles.all() {
+            let reader = handle.inode.io().reader.clone();
+            reader.inspect(|reader| reader.release_idle(instant));
         }
-        let access = Access {
-            writes: true,
-            truncates: size == 0,
-            appends: false,
-            exclusive: false,
-            thread: 0,
-        };
-        let file = self.open(node.number, access).await?;
-        let resized = async {
-            let draft = node.draft().ok_or(Errno::BADF)?;
-            self.after_publishing(&draft, || draft.truncate(size, self.clock.now()))
-                .await?;
-            self.flush(file).await
-        };
-        let resized = resized.await;
-        self.release(file).await?;
-        resized
     }
 }
 
-/// Whether a failure says that a version is gone.
-pub(crate) fn is_gone(error: &FsError) -> bool {
-    matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound)
+/// Returns the stored version of a regular file, unless it is empty or this host already has its data.
+fn version_to_fetch(inode: &Inode) -> Option<Arc<FileStatus>> {
+    let version = inode.version().filter(|version| version.size > 0)?;
+    let io = inode.io();
+    let has_data = io.was_read || io.cached.is_some() || io.staging.is_some();
+    (inode.kind == Kind::File && !has_data).then_some(version)
 }

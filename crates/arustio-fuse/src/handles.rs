@@ -1,90 +1,162 @@
-//! What programs have open, by the number that the kernel was given.
+//! The handle table: open files and directories by the number that the kernel was given.
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::sync::Arc;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
-use tokio_util::sync::DropGuard;
 
-use crate::directory::OpenDirectory;
+use crate::attributes::User;
+use crate::descriptors;
 use crate::errno::Result;
-use crate::node::Node;
-use crate::read::Reader;
+use crate::inode::Inode;
+use crate::staging::state::WriteMode;
 
-/// An open file.
+/// Further lock owners are not tracked, which can only cause an earlier publish.
+const MAX_TRACKED_OWNERS: usize = 64;
+
+/// Open objects of one type.
 #[derive(Debug)]
-pub(crate) struct OpenFile {
-    pub(crate) node: Arc<Node>,
-    /// None where the bytes are in a file of the local disk: a whole one, or a draft, which lasts as long as somebody has the file open.
-    pub(crate) reader: Option<RwLock<Arc<Reader>>>,
-    /// The whole file on the local disk that the bytes come from, where there is one.
-    pub(crate) whole: Option<Arc<File>>,
-    pub(crate) writes: bool,
-    /// The thread that opened it; 0 where it cannot be told.
-    pub(crate) opener: u32,
-    /// Publishes a log while it is open.
-    pub(crate) _log: Option<DropGuard>,
-}
+pub(crate) struct HandleTable<T>(RwLock<(u64, HashMap<u64, Arc<T>>)>);
 
-/// Everything that is open.
-#[derive(Debug, Default)]
-pub(crate) struct Handles {
-    files: Table<OpenFile>,
-    directories: Table<OpenDirectory>,
-}
-
-#[derive(Debug)]
-struct Table<T>(RwLock<(u64, HashMap<u64, Arc<T>>)>);
-
-impl<T> Default for Table<T> {
+impl<T> Default for HandleTable<T> {
     fn default() -> Self {
         Self(RwLock::default())
     }
 }
 
-impl<T> Table<T> {
-    fn add(&self, item: T) -> u64 {
-        let mut table = self.0.write();
-        table.0 += 1;
-        let number = table.0;
-        table.1.insert(number, Arc::new(item));
-        number
+impl<T> HandleTable<T> {
+    pub(crate) fn insert(&self, handle: Arc<T>) -> u64 {
+        let (last_number, handles) = &mut *self.0.write();
+        *last_number += 1;
+        handles.insert(*last_number, handle);
+        *last_number
     }
 
-    fn get(&self, number: u64) -> Result<Arc<T>> {
+    pub(crate) fn get(&self, number: u64) -> Result<Arc<T>> {
         self.0.read().1.get(&number).cloned().ok_or(Errno::BADF)
     }
 
-    fn end(&self, number: u64) -> Result<Arc<T>> {
+    pub(crate) fn remove(&self, number: u64) -> Result<Arc<T>> {
         self.0.write().1.remove(&number).ok_or(Errno::BADF)
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<T>> {
+        self.0.read().1.values().cloned().collect()
     }
 }
 
-impl Handles {
-    pub(crate) fn add_file(&self, file: OpenFile) -> u64 {
-        file.node.opened();
-        self.files.add(file)
+/// How a modification is made.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Access {
+    pub(crate) mode: WriteMode,
+    /// The modification is a conflict unless the inode still has this count of remote appends.
+    pub(crate) remote_appends: Option<u64>,
+}
+
+impl From<WriteMode> for Access {
+    fn from(mode: WriteMode) -> Self {
+        Self {
+            mode,
+            remote_appends: None,
+        }
+    }
+}
+
+/// An open file description. It counts in its inode from [`Self::open`] to [`Self::release`].
+#[derive(Debug)]
+pub(crate) struct FileHandle {
+    pub(crate) inode: Arc<Inode>,
+    /// `None` for a handle that only reads.
+    pub(crate) mode: Option<WriteMode>,
+    /// Whether the handle bypasses the page cache.
+    pub(crate) direct: bool,
+    /// The inode's count of remote appends when this handle was opened.
+    remote_appends: u64,
+    /// The thread that opened the file, and its process.
+    opener: Option<(u32, u32)>,
+    /// The lock owners (descriptor tables) that have written and sent no `FLUSH` since.
+    unflushed_owners: Mutex<Vec<u64>>,
+}
+
+impl FileHandle {
+    pub(crate) fn open(
+        inode: Arc<Inode>,
+        mode: Option<WriteMode>,
+        direct: bool,
+        thread: u32,
+        user: User,
+    ) -> Self {
+        let remote_appends = {
+            let mut io = inode.io();
+            if !io.users.contains(&user) {
+                io.users.push(user);
+            }
+            io.remote_appends
+        };
+        let is_visible_writer = mode.is_some() && thread != 0;
+        let process = is_visible_writer.then(|| descriptors::process_of(thread));
+        let handle = Self {
+            inode,
+            mode,
+            direct,
+            opener: process.flatten().map(|process| (thread, process)),
+            unflushed_owners: Mutex::default(),
+            remote_appends,
+        };
+        handle.count(1);
+        handle
     }
 
-    pub(crate) fn file(&self, number: u64) -> Result<Arc<OpenFile>> {
-        self.files.get(number)
+    pub(crate) fn release(&self) {
+        self.count(-1);
     }
 
-    pub(crate) fn end_file(&self, number: u64) -> Result<Arc<OpenFile>> {
-        self.files.end(number)
+    fn count(&self, step: i32) {
+        let io = &mut *self.inode.io();
+        let writes = self.mode.is_some();
+        for (counter, applies) in [
+            (&mut io.handles, true),
+            (&mut io.writers, writes),
+            (&mut io.buffered, !self.direct),
+            (&mut io.direct_writers, writes && self.direct),
+        ] {
+            if applies {
+                *counter = counter.saturating_add_signed(step);
+            }
+        }
     }
 
-    pub(crate) fn add_directory(&self, directory: OpenDirectory) -> u64 {
-        self.directories.add(directory)
+    /// Returns the mode of a modification at a given offset, such as a write to a mapping.
+    pub(crate) fn positional_mode(&self) -> Access {
+        match self.mode {
+            Some(WriteMode::Replace) => WriteMode::Replace.into(),
+            _ => Access {
+                mode: WriteMode::Edit,
+                remote_appends: Some(self.remote_appends),
+            },
+        }
     }
 
-    pub(crate) fn directory(&self, number: u64) -> Result<Arc<OpenDirectory>> {
-        self.directories.get(number)
+    /// Records a write by `owner`. The kernel names it only for writes that bypass the page cache.
+    pub(crate) fn record_write(&self, owner: u64) {
+        let mut owners = self.unflushed_owners.lock();
+        if !owners.contains(&owner) && owners.len() < MAX_TRACKED_OWNERS {
+            owners.push(owner);
+        }
     }
 
-    pub(crate) fn end_directory(&self, number: u64) -> Result<()> {
-        self.directories.end(number).map(drop)
+    /// Records a `FLUSH` by `owner`. Returns `true` if another owner has written and must still close.
+    pub(crate) fn record_flush(&self, owner: u64) -> bool {
+        let mut owners = self.unflushed_owners.lock();
+        owners.retain(|other| *other != owner);
+        !owners.is_empty()
+    }
+
+    /// Returns whether the closing `thread` or the opening process can still write the file.
+    pub(crate) fn has_other_descriptor(&self, thread: u32, device: u64) -> bool {
+        let holds = |id| id != 0 && descriptors::has_writable(id, device, self.inode.number);
+        let opener = self.opener.filter(|(opener, _)| *opener != thread);
+        holds(thread) || opener.is_some_and(|(_, process)| holds(process))
     }
 }

@@ -1,96 +1,150 @@
-//! The namespace as a directory of Linux.
+//! Mounts an Arustio namespace as a Linux directory, using FUSE.
 //!
-//! [`Mount::start`] puts a directory of any [`FileSystem`] under a mount point, so that programs which
-//! know nothing of Arustio work on it. What they may rely on is in `docs/semantics.md` (M1 and
-//! following): an `open` sees what any earlier `close` anywhere has published, and a file that is
-//! written appears whole when it is closed.
+//! [`Mount::start`] serves a directory of any [`FileSystem`] at a mount point, so that unmodified
+//! applications can use it. The mount provides close-to-open consistency: a file is published when it is
+//! closed, and every later `open` on any host sees it. `docs/semantics.md` (M1 and following) has the
+//! exact guarantees, and ADR 0042 explains the design.
 //!
-//! Read in this order: `node` says what the kernel is told of and why its page cache is right for ever;
-//! `names` and `files` are the operations; `draft` and `publish` are how a file is written; `session`
-//! speaks to the kernel; `whole` and `backing` are how large files are read at the speed of the local disk,
-//! and `sets` how small ones are fetched ahead.
+//! # Modules
+//!
+//! From the top down. A module uses only those in its own row and below.
+//!
+//! | modules | responsibility |
+//! |---|---|
+//! | `session` | the FUSE protocol |
+//! | `files`, `directory`, `entries` | operations on open files, open directories and names |
+//! | `writes`, `publish`, `contents` | the write path and the read path |
+//! | `handles`, `namespace`, `inode` | the handle table, guarded requests and the inode table |
+//! | `staging`, `prefetch`, `reader`, `read_cache` | local data and read-ahead |
+//! | `cache_dir`, `budget`, `locks`, `retry`, `kernel` | disk, memory, ordering and deadlines |
+
 #![deny(unsafe_code)]
 
 mod attributes;
 pub mod background;
-mod backing;
+mod budget;
+mod cache_dir;
+mod contents;
+mod descriptors;
 mod device;
 mod directory;
-mod draft;
+mod entries;
 mod errno;
+mod failures;
 mod files;
 mod handles;
-mod holders;
-mod log;
-mod names;
-mod node;
+mod inode;
+mod kernel;
+mod locks;
+mod namespace;
 mod owner;
+mod prefetch;
 mod publish;
-mod read;
+mod read_cache;
+mod reader;
+mod retry;
 mod session;
-mod sets;
-mod tree;
+mod staging;
+mod tasks;
 mod unmount;
-mod whole;
+mod writes;
 mod xattr;
 
 use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use arustio_client::{FileSystem, FsError, StatOptions};
-use arustio_types::{FsPath, SystemClock, WallClock};
-use fuser::BackgroundSession;
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use arustio_client::entropy::Entropy;
+use arustio_client::{ClientConfig, ErrorKind, FileSystem, FsError, StatOptions};
+use arustio_types::meta::FileStatus;
+use arustio_types::{ByteSize, FsPath, SystemClock, WallClock};
+use fuser::{BackgroundSession, MountOption, SessionACL};
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
 
-use attributes::Attributes;
-use backing::Passthrough;
+use budget::Budget;
+use cache_dir::CacheDir;
+pub use cache_dir::UnpublishedFile;
+use contents::Contents;
 pub use device::inherited_device;
-use draft::folder::DraftFolder;
-use node::Nodes;
+use entries::Entries;
+use files::Files;
+use inode::InodeTable;
+use kernel::Kernel;
+use locks::{NameLocks, UploadGate};
+use namespace::Namespace;
 use owner::Owners;
-pub use session::MountPoint;
-use tree::Tree;
-pub use unmount::{has_died, is_mounted, unmount};
-use whole::WholeFiles;
+use prefetch::Prefetcher;
+use publish::Publisher;
+use read_cache::ReadCache;
+use session::Session;
+use tasks::Tasks;
+pub use unmount::{has_died, is_mounted, publish_delayed_appends, unmount};
+use writes::Writes;
 
-/// Bytes of small files that are held while programs have them open.
-const SMALL_FILES: usize = 64 << 20;
+/// The memory for read-ahead, small open files, open directories and the inode table.
+const MEMORY_BYTES: u64 = 256 << 20;
+/// A file that has not been read for this long frees its buffers.
+const FILE_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a directory. Restarting a listing can be expensive, so it gets longer.
+const DIRECTORY_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLEANUP_INTERVAL: Duration = Duration::from_millis(500);
+/// The kernel holds directory locks during rename, create and unlink, so these wait no longer than this
+/// for another client's write.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_SESSION_THREADS: usize = 8;
 
-/// How a directory is mounted.
+/// Where to mount.
+#[derive(Debug)]
+pub enum MountPoint {
+    /// An empty directory.
+    Directory(PathBuf),
+    /// A `/dev/fuse` descriptor that another process has mounted. That process's mount options decide
+    /// which users have access and whether the mount is read-only.
+    Device(OwnedFd),
+}
+
+/// The options of a mount.
 #[derive(Debug, Clone)]
 pub struct MountConfig {
-    /// The directory of the namespace that is shown.
+    /// The directory of the namespace to mount.
     pub path: FsPath,
-    /// Where files lie while they are written. It must not be below the mount point.
-    pub drafts: PathBuf,
-    /// Refuse every change.
+    /// The local directory for staging files and the read cache. Several mounts can share it. It must
+    /// not be under the mount point.
+    pub cache_dir: PathBuf,
+    /// The limit for everything that this mount stores in `cache_dir`. With `None`, the limit is 80% of
+    /// the free space at startup, and the read cache uses at most 25% of the free space.
+    pub cache_size: Option<ByteSize>,
+    /// Rejects all changes with `EROFS`.
     pub read_only: bool,
-    /// Users other than the one who mounts may use it, root among them.
+    /// Allows access by other users, including root.
     pub allow_other: bool,
-    /// Whoever owns files without an owner.
+    /// The owner of files that have none.
     pub uid: u32,
-    /// The group of files without a group.
+    /// The group of files that have none.
     pub gid: u32,
-    /// Permission bits that no file shows.
+    /// Permission bits that are hidden from every file.
     pub umask: u32,
-    /// Let the kernel read large files by itself that are whole on the local disk.
+    /// Lets the kernel read files in the read cache directly. Requires `CAP_SYS_ADMIN` and Linux 6.9.
     pub passthrough: bool,
-    /// Bring the other small files of a directory to the cache when many of them are read.
+    /// Prefetches the other small files of a directory after many of them were read.
     pub read_ahead: bool,
-    /// How long a program waits while no server answers, before it is told that.
+    /// How long an operation is retried while the metadata service or the store is unavailable, before
+    /// it fails with `EIO`.
     pub timeout: Duration,
 }
 
 impl MountConfig {
-    /// The whole namespace, for whoever calls.
-    pub fn new(drafts: impl Into<PathBuf>) -> Self {
+    /// Returns the options to mount the whole namespace for the current user.
+    pub fn new(cache_dir: impl Into<PathBuf>) -> Self {
         Self {
             path: FsPath::root(),
-            drafts: drafts.into(),
+            cache_dir: cache_dir.into(),
+            cache_size: None,
             read_only: false,
             allow_other: false,
             uid: rustix::process::geteuid().as_raw(),
@@ -101,33 +155,25 @@ impl MountConfig {
             timeout: Duration::from_secs(60),
         }
     }
+
+    /// Sets the timeouts of the client that this mount will use. Only the client can safely retry a
+    /// rename or a delete, because only it knows which steps were applied.
+    pub fn configure_client(&self, client: &mut ClientConfig) {
+        client.request_timeout = self.timeout;
+        client.pending_wait = self.timeout;
+        client.store_timeout = Some(self.timeout);
+        client.busy_timeout = Some(BUSY_TIMEOUT.min(self.timeout));
+    }
 }
 
-/// A mounted directory. Dropping it unmounts.
-#[derive(Debug)]
-pub struct Mount {
-    tree: Arc<Tree>,
-    session: BackgroundSession,
-    left: Vec<LeftFile>,
-}
-
-/// A file that an earlier mount has written and not published, since it died.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LeftFile {
-    /// Its path in the namespace.
-    pub path: String,
-    /// Where its bytes are.
-    pub file: PathBuf,
-}
-
-/// Why a directory could not be mounted.
+/// The error of [`Mount::start`].
 #[derive(Debug)]
 pub enum MountError {
-    /// The namespace refused.
+    /// The path is not a directory of the namespace, or the metadata service is unavailable.
     Namespace(FsError),
-    /// The folder for drafts.
-    Drafts(PathBuf, io::Error),
-    /// The kernel, or the program that mounts for ordinary users.
+    /// The cache directory cannot be used.
+    CacheDir(PathBuf, io::Error),
+    /// The kernel or `fusermount3` rejected the mount.
     Kernel(io::Error),
 }
 
@@ -135,9 +181,11 @@ impl std::fmt::Display for MountError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Namespace(error) => write!(f, "{error}"),
-            Self::Drafts(folder, error) => {
-                write!(f, "cannot keep drafts in {}: {error}", folder.display())
-            }
+            Self::CacheDir(dir, error) => write!(
+                f,
+                "cannot use the cache directory {}: {error}; choose another one with `-o cache_dir=`",
+                dir.display()
+            ),
             Self::Kernel(error) => write!(f, "{error}"),
         }
     }
@@ -145,105 +193,220 @@ impl std::fmt::Display for MountError {
 
 impl std::error::Error for MountError {}
 
+/// A running mount. Dropping it unmounts the directory.
+#[derive(Debug)]
+pub struct Mount {
+    session: BackgroundSession,
+    publisher: Arc<Publisher>,
+    unpublished: Vec<UnpublishedFile>,
+    cache_size: ByteSize,
+}
+
 impl Mount {
-    /// Mounts a directory of `fs`. It can be used when this returns.
+    /// Mounts a directory of `fs`, whose client was set up with [`MountConfig::configure_client`]. The
+    /// mount is ready when this returns.
     ///
-    /// Call it within a tokio runtime with several threads, which has to live as long as the mount.
+    /// Must be called in a multi-threaded tokio runtime that outlives the mount.
     ///
     /// # Errors
-    /// Where the path is no directory of the namespace, drafts have no place, or the kernel refuses.
+    /// See [`MountError`].
     pub async fn start(
         fs: Arc<dyn FileSystem>,
         at: MountPoint,
         config: MountConfig,
     ) -> Result<Self, MountError> {
-        let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
         let root = fs.stat(&config.path, StatOptions::default()).await;
         let root = root.map_err(MountError::Namespace)?;
         if !root.is_dir() {
-            let message = "it is a file; mount the directory that it lies in";
-            let kind = arustio_client::ErrorKind::NotADirectory;
-            return Err(MountError::Namespace(FsError::on(
-                kind,
-                &config.path,
-                message,
-            )));
+            let message = "not a directory; mount its parent directory instead";
+            let error = FsError::on(ErrorKind::NotADirectory, &config.path, message);
+            return Err(MountError::Namespace(error));
         }
-        let folder = DraftFolder::open(&config.drafts, clock.now());
-        let (drafts, left) =
-            folder.map_err(|error| MountError::Drafts(config.drafts.clone(), error))?;
-        let whole = WholeFiles::new(drafts.whole())
-            .map_err(|error| MountError::Drafts(config.drafts.clone(), error))?;
-        let owners = Owners::new(config.uid, config.gid);
-        let nodes = Nodes::new(&root, Attributes::of(&root, &owners));
-        let tree = Arc::new(Tree {
-            fs,
-            root: config.path.clone(),
-            nodes,
-            handles: handles::Handles::default(),
-            failures: xattr::Failures::default(),
-            owners,
-            drafts: Arc::new(drafts),
-            whole: Arc::new(whole),
-            passthrough: Passthrough::new(config.passthrough),
-            sets: config.read_ahead.then(|| Arc::new(sets::Sets::new())),
-            clock,
-            umask: config.umask,
-            timeout: config.timeout,
-            tasks: TaskTracker::new(),
-            ended: CancellationToken::new(),
-            small: Arc::new(Semaphore::new(SMALL_FILES)),
-            told_to_look: parking_lot::Mutex::default(),
-        });
-        let way = session::Way {
-            name: format!("{}{}", unmount::SOURCE, config.path),
-            read_only: config.read_only,
-            allow_other: config.allow_other,
-            passthrough: config.passthrough,
-        };
-        let served = Arc::clone(&tree);
-        // The kernel asks the first thing before this returns.
-        let runtime = tokio::runtime::Handle::current();
-        let mounting = tokio::task::spawn_blocking(move || {
-            let _runtime = runtime.enter();
-            session::mount(served, at, &way)
-        });
-        let session = mounting
-            .await
-            .unwrap_or_else(|error| Err(io::Error::other(error)));
-        let left = left.into_iter().map(|left| LeftFile {
-            path: left.path,
-            file: left.file,
-        });
+        let name = format!("{:016x}", Entropy::from_os().bits() as u64);
+        let size = config.cache_size.map(ByteSize::get);
+        let base = config.cache_dir.join("staging");
+        let (dir, unpublished) = CacheDir::open(&base, &name, size, SystemClock.now())
+            .map_err(|error| MountError::CacheDir(config.cache_dir.clone(), error))?;
+        let cache_size = ByteSize(dir.space.limit());
+        let session = compose(fs, root, Arc::new(dir), &config);
+        let publisher = Arc::clone(&session.publisher);
+        let cleanup = start_cleanup(&session);
+        // Mounting blocks until the kernel's first request is handled.
+        let mounted = tokio::task::spawn_blocking(move || serve(session, at, &config)).await;
+        let session = mounted.unwrap_or_else(|error| Err(io::Error::other(error)));
+        let session = session.map_err(MountError::Kernel)?;
+        publisher.tasks.spawn_cancellable(cleanup);
         Ok(Self {
-            tree,
-            session: session.map_err(MountError::Kernel)?,
-            left: left.collect(),
+            session,
+            publisher,
+            unpublished,
+            cache_size,
         })
     }
 
-    /// What earlier mounts have written and not published. The files are kept for a week.
-    pub fn left(&self) -> &[LeftFile] {
-        &self.left
+    /// Returns the files that earlier mounts wrote and did not publish. They are retained for a week.
+    pub fn unpublished_files(&self) -> &[UnpublishedFile] {
+        &self.unpublished
     }
 
-    /// Why the kernel does not read whole files by itself; `None` where it does.
-    pub fn without_passthrough(&self) -> Option<String> {
-        self.tree.passthrough.why_not()
+    /// Returns the size limit of the cache directory.
+    pub fn cache_size(&self) -> ByteSize {
+        self.cache_size
     }
 
-    /// Waits until it is unmounted, and nobody uses it any more. Blocks; [`unmount`] ends it.
+    /// Returns why passthrough is off, or `None` if it is on.
+    pub fn passthrough_disabled(&self) -> Option<String> {
+        self.publisher.kernel.passthrough_disabled()
+    }
+
+    /// Blocks until the directory is unmounted and its last file is closed. See [`unmount()`].
     ///
     /// # Errors
-    /// Where the connection to the kernel failed.
+    /// Fails if the connection to the kernel breaks.
     pub fn wait(self) -> io::Result<()> {
         self.session.join()
     }
 
-    /// Publishes what was written and not closed yet, for a program that ends while others still use
-    /// the mount. Call it before [`Mount::wait`], which takes the mount.
-    pub fn publisher(&self) -> impl Future<Output = ()> + Send + 'static {
-        let tree = Arc::clone(&self.tree);
-        async move { tree.publish_all().await }
+    /// Returns a future to await before the process exits while files are still open. It publishes
+    /// delayed appends, and logs the staging files that remain on disk.
+    pub fn shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
+        let publisher = Arc::clone(&self.publisher);
+        async move { publisher.shut_down().await }
     }
+}
+
+/// Creates the parts of a mount, from the bottom up.
+fn compose(
+    fs: Arc<dyn FileSystem>,
+    root: FileStatus,
+    dir: Arc<CacheDir>,
+    config: &MountConfig,
+) -> Session {
+    let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
+    let (tasks, memory) = (Tasks::default(), Budget::new(MEMORY_BYTES));
+    let (kernel, locks) = (Arc::new(Kernel::new()), Arc::new(NameLocks::new()));
+    let namespace = Arc::new(Namespace::new(fs, config.path.clone(), config.timeout));
+    let owners = Owners::new(config.uid, config.gid);
+    let inodes = InodeTable::new(Arc::new(root), owners, Arc::clone(&kernel), &memory);
+    let inodes = Arc::new(inodes);
+    let contents = Arc::new(Contents {
+        namespace: Arc::clone(&namespace),
+        locks: Arc::clone(&locks),
+        cache: Arc::new(ReadCache::new(
+            Arc::clone(&dir),
+            config.cache_size.is_some(),
+        )),
+        memory,
+        prefetcher: config.read_ahead.then(|| Arc::new(Prefetcher::new())),
+        tasks: tasks.clone(),
+    });
+    let publisher = Arc::new(Publisher {
+        namespace: Arc::clone(&namespace),
+        inodes: Arc::clone(&inodes),
+        locks: Arc::clone(&locks),
+        gate: UploadGate::new(),
+        kernel: Arc::clone(&kernel),
+        failures: Arc::default(),
+        entropy: Entropy::from_os(),
+        tasks: tasks.clone(),
+        streams: Arc::new(tokio::sync::Semaphore::new(publish::MAX_STREAMS)),
+        is_exiting: false.into(),
+    });
+    let backing_dir = config.passthrough.then(|| dir.path().to_owned());
+    let writes = Arc::new(Writes {
+        inodes: Arc::clone(&inodes),
+        contents: Arc::clone(&contents),
+        publisher: Arc::clone(&publisher),
+        dir,
+        clock: Arc::clone(&clock),
+        logged_append_hint: AtomicBool::new(false),
+    });
+    let entries = Arc::new(Entries {
+        namespace,
+        inodes: Arc::clone(&inodes),
+        locks,
+        contents: Arc::clone(&contents),
+        publisher: Arc::clone(&publisher),
+        clock,
+    });
+    let files = Arc::new(Files {
+        inodes,
+        handles: handles::HandleTable::default(),
+        entries: Arc::clone(&entries),
+        contents,
+        writes,
+        kernel,
+        prefetched: parking_lot::Mutex::default(),
+    });
+    Session {
+        entries,
+        files,
+        directories: Arc::default(),
+        publisher,
+        tasks,
+        runtime: Handle::current(),
+        backing_dir,
+        umask: config.umask,
+    }
+}
+
+/// Returns the task that frees the memory of idle handles and keeps the inode table within its limit.
+fn start_cleanup(session: &Session) -> impl Future<Output = ()> + Send + use<> {
+    let (files, directories) = (Arc::clone(&session.files), Arc::clone(&session.directories));
+    async move {
+        let mut eviction: Option<tokio::task::JoinHandle<()>> = None;
+        loop {
+            sleep(CLEANUP_INTERVAL).await;
+            let now = Instant::now();
+            files.release_idle(now.checked_sub(FILE_IDLE_TIMEOUT).unwrap_or(now));
+            for directory in directories.all() {
+                directory.release_idle(now.checked_sub(DIRECTORY_IDLE_TIMEOUT).unwrap_or(now));
+            }
+            let is_over_limit = files.inodes.trim();
+            if is_over_limit && eviction.as_ref().is_none_or(|task| task.is_finished()) {
+                let inodes = Arc::clone(&files.inodes);
+                eviction = Some(tokio::task::spawn_blocking(move || inodes.evict()));
+            }
+        }
+    }
+}
+
+/// Mounts `session` and starts its threads.
+fn serve(session: Session, at: MountPoint, config: &MountConfig) -> io::Result<BackgroundSession> {
+    let mut options = fuser::Config::default();
+    options.mount_options = vec![
+        MountOption::FSName(format!("{}{}", unmount::SOURCE, config.path)),
+        // The kernel checks owners and permission bits.
+        MountOption::DefaultPermissions,
+        MountOption::NoDev,
+        MountOption::NoSuid,
+        MountOption::NoAtime,
+    ];
+    options
+        .mount_options
+        .extend(config.read_only.then_some(MountOption::RO));
+    options.acl = match config.allow_other {
+        true => SessionACL::All,
+        false => SessionACL::Owner,
+    };
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    options.n_threads = Some(threads.min(MAX_SESSION_THREADS));
+    let kernel = Arc::clone(&session.files.kernel);
+    let (mounted, device) = match at {
+        MountPoint::Directory(dir) => {
+            let mounted = fuser::spawn_mount(session, &dir, &options)?;
+            let root = statx(CWD, &dir, AtFlags::STATX_DONT_SYNC, StatxFlags::empty()).ok();
+            (
+                mounted,
+                root.map(|root| makedev(root.stx_dev_major, root.stx_dev_minor)),
+            )
+        }
+        MountPoint::Device(descriptor) => {
+            let device = descriptors::fuse_device(descriptor.as_raw_fd());
+            let session = fuser::Session::from_fd(session, descriptor, SessionACL::All, options)?;
+            (session.spawn()?, device)
+        }
+    };
+    kernel.connect(mounted.notifier(), device);
+    Ok(mounted)
 }

@@ -1,7 +1,7 @@
-//! Names of users and groups, and their numbers on this host.
+//! Maps user and group names to ids on this host, and back.
 //!
-//! The namespace keeps names, since a number means somebody else on the next host. A name that this
-//! host does not know, and a file without an owner, belong to whoever the mount is set up for.
+//! The namespace stores names, because ids differ between hosts. A file with no owner, or with an owner
+//! that this host does not know, belongs to the mount's default owner (`--uid` and `--gid`).
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -9,10 +9,10 @@ use std::hash::Hash;
 use nix::unistd::{Gid, Group, Uid, User};
 use parking_lot::Mutex;
 
-/// Most names that are remembered of each kind; a namespace has no say in our memory.
-const REMEMBERED: usize = 10_000;
+/// The size limit of each cache, so that the contents of the namespace cannot exhaust memory.
+const MAX_CACHED_NAMES: usize = 10_000;
 
-/// The owners of a mount.
+/// The default owner of a mount and its caches of names.
 #[derive(Debug)]
 pub(crate) struct Owners {
     uid: u32,
@@ -28,7 +28,7 @@ struct Names {
 }
 
 impl Owners {
-    /// Whoever owns what nobody owns.
+    /// Creates a mapping with this default owner and group.
     pub(crate) fn new(uid: u32, gid: u32) -> Self {
         let (users, groups) = (Names::default(), Names::default());
         Self {
@@ -39,8 +39,8 @@ impl Owners {
         }
     }
 
-    /// The numbers of an owner and a group.
-    pub(crate) fn numbers(&self, owner: &str, group: &str) -> (u32, u32) {
+    /// Returns the uid and gid for an owner and a group.
+    pub(crate) fn ids(&self, owner: &str, group: &str) -> (u32, u32) {
         let user = |name: &str| {
             User::from_name(name)
                 .ok()
@@ -59,23 +59,23 @@ impl Owners {
         )
     }
 
-    /// The name of a user; none where he is the one whom the mount is set up for.
+    /// Returns the name of a user, or `None` for the default owner.
     pub(crate) fn user(&self, uid: u32) -> Option<String> {
         (uid != self.uid).then(|| self.user_name(uid))
     }
 
-    /// The name of a group; none where it is the one that the mount is set up for.
+    /// Returns the name of a group, or `None` for the default group.
     pub(crate) fn group(&self, gid: u32) -> Option<String> {
         (gid != self.gid).then(|| self.group_name(gid))
     }
 
-    /// The name of a user, whoever he is; his number where he has none.
+    /// Returns the name of a user, or the uid as text if there is no name.
     pub(crate) fn user_name(&self, uid: u32) -> String {
         let user = |uid| User::from_uid(Uid::from_raw(uid)).ok().flatten();
         self.users.name(uid, |uid| user(uid).map(|user| user.name))
     }
 
-    /// The name of a group, whichever it is; its number where it has none.
+    /// Returns the name of a group, or the gid as text if there is no name.
     pub(crate) fn group_name(&self, gid: u32) -> String {
         let group = |gid| Group::from_gid(Gid::from_raw(gid)).ok().flatten();
         self.groups
@@ -84,31 +84,31 @@ impl Owners {
 }
 
 impl Names {
-    fn number(&self, name: &str, ask: impl Fn(&str) -> Option<u32>) -> Option<u32> {
+    fn number(&self, name: &str, resolve: impl Fn(&str) -> Option<u32>) -> Option<u32> {
         if name.is_empty() {
             return None;
         }
         if let Some(number) = self.numbers.lock().get(name) {
             return *number;
         }
-        let number = ask(name).or_else(|| name.parse().ok());
-        remember(&self.numbers, name.to_owned(), number);
+        let number = resolve(name).or_else(|| name.parse().ok());
+        insert_bounded(&self.numbers, name.to_owned(), number);
         number
     }
 
-    fn name(&self, number: u32, ask: impl Fn(u32) -> Option<String>) -> String {
+    fn name(&self, number: u32, resolve: impl Fn(u32) -> Option<String>) -> String {
         if let Some(name) = self.names.lock().get(&number) {
             return name.clone();
         }
-        let name = ask(number).unwrap_or_else(|| number.to_string());
-        remember(&self.names, number, name.clone());
+        let name = resolve(number).unwrap_or_else(|| number.to_string());
+        insert_bounded(&self.names, number, name.clone());
         name
     }
 }
 
-fn remember<K: Eq + Hash, V>(map: &Mutex<HashMap<K, V>>, key: K, value: V) {
+fn insert_bounded<K: Eq + Hash, V>(map: &Mutex<HashMap<K, V>>, key: K, value: V) {
     let mut map = map.lock();
-    if map.len() >= REMEMBERED {
+    if map.len() >= MAX_CACHED_NAMES {
         map.clear();
     }
     map.insert(key, value);
@@ -119,11 +119,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_become_numbers_and_unknown_ones_whoever_mounted() {
+    fn unknown_names_map_to_the_default_owner() {
         let owners = Owners::new(4711, 4712);
-        assert_eq!(owners.numbers("root", "root"), (0, 0));
-        assert_eq!(owners.numbers("", ""), (4711, 4712));
-        assert_eq!(owners.numbers("nobody-has-this-name", "1234"), (4711, 1234));
+        assert_eq!(owners.ids("root", "root"), (0, 0));
+        assert_eq!(owners.ids("", ""), (4711, 4712));
+        assert_eq!(owners.ids("nobody-has-this-name", "1234"), (4711, 1234));
         assert_eq!(owners.user(0).as_deref(), Some("root"));
         assert_eq!(owners.user(4711), None, "the default needs no name");
         assert_eq!(owners.group(99_999).as_deref(), Some("99999"));

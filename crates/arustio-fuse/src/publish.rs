@@ -1,237 +1,445 @@
-//! From the local disk to the store.
+//! Publishes staging files: uploads them and commits the new version to the namespace.
 //!
-//! A file appears in the namespace when its program closes it, or asks for `fsync`, and whole. What has
-//! been written in order until then is sent while the program goes on, so that closing a large file
-//! does not begin to send it. A program that seeks back into what was sent costs a second upload.
-//! Pieces that the store has already, in the version that is replaced, are copied there.
+//! Every publish is conditional on the base version. [`conflict`] decides what happens when another
+//! host got there first. [`upload`] sends the bytes, and starts before `close` for a file that is
+//! written sequentially.
+//!
+//! Lock order: the name, then the staging file's `upload`, then the upload gate.
+
+mod conflict;
+mod upload;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use arustio_client::{CreateOptions, ErrorKind, FileWriter, FsError};
-use arustio_types::FsPath;
+use arustio_client::entropy::Entropy;
+use arustio_client::{ErrorKind, FsError};
 use arustio_types::meta::FileStatus;
+use arustio_types::meta::command::AttributeChange;
+use arustio_types::{FileId, FsPath};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::draft::{Basis, Draft, Edition};
+use crate::attributes::Attributes;
+use crate::contents::is_gone;
 use crate::errno::{self, Result};
-use crate::node::Node;
-use crate::tree::Tree;
+use crate::failures::Failures;
+use crate::inode::{Entry, Inode, InodeTable};
+use crate::kernel::Kernel;
+use crate::locks::{GateTicket, NameLocks, UploadGate};
+use crate::namespace::Namespace;
+use crate::retry::is_transient;
+use crate::staging::state::{Phase, Scope, WriteMode};
+use crate::staging::{Staging, Upload};
+use crate::tasks::Tasks;
+use conflict::Resolution;
+pub(crate) use upload::{MAX_STREAMS, MAX_UNSENT_BYTES, PART_BYTES};
 
-/// Bytes that are sent at a time; smaller files are one request.
-pub(crate) const PIECE: u64 = 8 << 20;
-/// Of these, how many are read from the draft at a time: an upload that waits for its turn holds them.
-const READ: u64 = 2 << 20;
-/// Bytes that a program may be ahead of the store before its writes wait.
-pub(crate) const MOST_AHEAD: u64 = 1 << 30;
+/// Ids chosen by a mount are in `[2^62, 2^63)`. The namespace assigns the ones below.
+const FIRST_RANDOM_ID: u64 = 1 << 62;
+/// How often a rename checks whether an upload that it waits for has become idle.
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A file on its way to the store.
+/// Who starts a publish.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trigger {
+    /// A call that returns the result.
+    Call,
+    Timer,
+}
+
+/// The write path from staging files to the store.
 #[derive(Debug)]
-pub(crate) struct Upload {
-    writer: Box<dyn FileWriter>,
-    sent: u64,
+pub(crate) struct Publisher {
+    pub(crate) namespace: Arc<Namespace>,
+    pub(crate) inodes: Arc<InodeTable>,
+    pub(crate) locks: Arc<NameLocks>,
+    pub(crate) gate: Arc<UploadGate<Staging>>,
+    pub(crate) kernel: Arc<Kernel>,
+    pub(crate) failures: Arc<Failures>,
+    pub(crate) entropy: Entropy,
+    pub(crate) tasks: Tasks,
+    /// One permit for each file that may be streamed before it is closed.
+    pub(crate) streams: Arc<Semaphore>,
+    /// The process is about to exit, so `close` must not leave appends for later.
+    pub(crate) is_exiting: AtomicBool,
 }
 
-impl Upload {
-    /// One that was announced and has sent nothing.
-    pub(crate) fn new(writer: Box<dyn FileWriter>) -> Self {
-        Self { writer, sent: 0 }
+impl Publisher {
+    /// Returns a new file id.
+    pub(crate) fn new_id(&self) -> FileId {
+        FileId::new(FIRST_RANDOM_ID | (self.entropy.bits() as u64 % FIRST_RANDOM_ID))
     }
 
-    async fn send(&mut self, draft: &Arc<Draft>, length: u64) -> Result<(), FsError> {
-        for done in (0..length).step_by(READ as usize) {
-            self.send_next(draft, READ.min(length - done)).await?;
+    /// Publishes the inode's staging file. Does nothing if it is clean or unlinked.
+    pub(crate) async fn publish(&self, inode: &Arc<Inode>, scope: Scope) -> Result<()> {
+        self.lock_and_publish(inode, scope, Trigger::Call).await
+    }
+
+    /// Publishes the delayed appends on behalf of a write. The kernel keeps the pages of that write
+    /// locked, so waiting for their invalidation would deadlock.
+    pub(crate) async fn publish_before_write(self: &Arc<Self>, inode: &Arc<Inode>) -> Result<()> {
+        let name = inode.lock_exclusive(&self.locks).await;
+        let result = self.run(inode, Scope::Acknowledged, Trigger::Call).await;
+        drop(name);
+        self.spawn_invalidation(inode);
+        result
+    }
+
+    /// Runs [`Self::invalidate_stale_pages`] in the background.
+    pub(crate) fn spawn_invalidation(self: &Arc<Self>, inode: &Arc<Inode>) {
+        let (this, inode) = (Arc::clone(self), Arc::clone(inode));
+        self.tasks
+            .spawn(async move { this.invalidate_stale_pages(&inode).await });
+    }
+
+    /// Like [`Self::publish`], for a caller that holds the exclusive name lock. It must call
+    /// [`Self::invalidate_stale_pages`] after releasing the lock.
+    pub(crate) async fn publish_locked(&self, inode: &Arc<Inode>) -> Result<()> {
+        self.run(inode, Scope::All, Trigger::Call).await
+    }
+
+    /// Publishes the appends of all files whose `close` was delayed. Returns the first error.
+    pub(crate) async fn publish_delayed(&self) -> Result<()> {
+        let written = self.inodes.written();
+        let publishes = written.iter().map(|i| self.publish(i, Scope::Acknowledged));
+        futures::future::join_all(publishes)
+            .await
+            .into_iter()
+            .collect()
+    }
+
+    /// Publishes the delayed appends, and logs the staging files that remain. Files that are still open
+    /// may be incomplete, so they are not published.
+    pub(crate) async fn shut_down(&self) {
+        self.is_exiting.store(true, Ordering::SeqCst);
+        let _logged = self.publish_delayed().await;
+        for inode in self.inodes.written() {
+            self.report_abandoned(&inode, "the file was still open when the mount stopped");
         }
-        Ok(())
     }
 
-    async fn send_next(&mut self, draft: &Arc<Draft>, length: u64) -> Result<(), FsError> {
-        let (file, at) = (Arc::clone(draft), self.sent);
-        let length = usize::try_from(length).unwrap_or(usize::MAX);
-        // A short piece comes from the page cache, and asking another thread would take longer.
-        let read = if length < 1 << 20 {
-            file.read(at, length)
-        } else {
-            let reading = tokio::task::spawn_blocking(move || file.read(at, length));
-            reading
-                .await
-                .unwrap_or_else(|error| Err(std::io::Error::other(error)))
+    async fn lock_and_publish(
+        &self,
+        inode: &Arc<Inode>,
+        scope: Scope,
+        trigger: Trigger,
+    ) -> Result<()> {
+        let has_work = |staging: Arc<Staging>| match scope {
+            Scope::All => staging.is_unpublished(),
+            Scope::Acknowledged => staging.record().state.has_acknowledged(),
         };
-        let bytes = read.map_err(|error| {
-            let message = format!("its draft on the local disk cannot be read: {error}");
-            FsError::new(ErrorKind::Internal, message)
-        })?;
-        self.sent += bytes.len() as u64;
-        match draft.is_unchanged(&(at..self.sent)) {
-            true => self.writer.write_unchanged(bytes).await,
-            false => self.writer.write(bytes).await,
+        let mut result = Ok(());
+        if inode.staging().is_some_and(has_work) {
+            let _name = inode.lock_exclusive(&self.locks).await;
+            result = self.run(inode, scope, trigger).await;
         }
+        self.invalidate_stale_pages(inode).await;
+        result
     }
 
-    async fn abort(self) {
-        if let Err(error) = self.writer.abort().await {
-            tracing::debug!(%error, "an upload that was given up");
-        }
-    }
-}
-
-impl Tree {
-    /// Sends what a program has written in order so far; ends when too little waits.
-    pub(crate) async fn follow(&self, node: &Arc<Node>, draft: &Arc<Draft>) {
-        let mut upload = draft.upload.lock().await;
-        while let Some((_, length)) = draft.take(PIECE) {
-            let sent = async {
-                let under_way = match upload.take() {
-                    Some(under_way) => under_way,
-                    None => {
-                        self.announce(&node.path(&self.root)?, draft.basis())
-                            .await?
-                    }
-                };
-                upload
-                    .insert(under_way)
-                    .send(draft, length as u64)
-                    .await
-                    .map_err(|e| errno::of(&e))
-            };
-            if sent.await.is_err() {
-                // Whoever closes the file tries once more, and is told.
-                draft.spoil();
-                break;
-            }
-        }
+    /// Drops the kernel's pages that a rebase or an append at another offset has made wrong.
+    pub(crate) async fn invalidate_stale_pages(&self, inode: &Inode) {
+        let Some(offset) = inode.io().stale_pages.take() else {
+            return;
+        };
+        let (kernel, number) = (Arc::clone(&self.kernel), inode.number);
+        let invalidate = move || kernel.invalidate_pages(number, offset);
+        let _only_fails_at_shutdown = tokio::task::spawn_blocking(invalidate).await;
     }
 
-    /// Gives everybody the state of a file that its program has written. Nothing is done where the
-    /// namespace has it, or where the file was removed meanwhile.
-    pub(crate) async fn publish(&self, node: &Arc<Node>, draft: &Arc<Draft>) -> Result<()> {
-        let mut upload = draft.upload.lock().await;
-        let Some(edition) = draft.close_edition() else {
+    async fn run(&self, inode: &Arc<Inode>, scope: Scope, trigger: Trigger) -> Result<()> {
+        let (Some(staging), Some(entry)) = (inode.staging(), inode.entry()) else {
             return Ok(());
         };
-        let under_way = upload.take();
-        let Ok(path) = node.path(&self.root) else {
-            if let Some(under_way) = under_way {
-                under_way.abort().await;
+        let mut slot = staging.upload.lock().await;
+        let started = staging.record_between_writes().state.start_publish(scope);
+        if started != Ok(true) {
+            if started.is_err() {
+                upload::abort(slot.take()).await;
             }
-            draft.reopen(Some((edition, None)));
-            return Ok(());
-        };
-        match self.send(&path, draft, &edition, under_way).await {
+            return started.map(drop);
+        }
+        let began = Instant::now();
+        let result = self.commit(inode, &entry, &staging, slot.take()).await;
+        staging.record().stream_permit = None;
+        let now = Instant::now();
+        let result = match result {
             Ok(status) => {
-                let attributes = self.attributes(&status);
-                self.failures.clear(&path);
-                let content = status.content_id();
-                // First the node stands for the new content, then its name is asked for elsewhere again.
-                self.nodes.published(node, status, attributes);
-                draft.reopen(Some((edition, content)));
-                if draft.is_published() {
-                    draft.show(attributes);
+                // Update the inode first. Lookups go to the namespace once the file is clean.
+                let status = Arc::new(status);
+                self.inodes.published(inode, &entry, Arc::clone(&status));
+                let mut record = staging.record();
+                record.state.publish_succeeded();
+                record.timer.reset(now - began, now);
+                if record.state.phase() == Phase::Dirty && record.state.poison().is_none() {
+                    record.timer.record_append(now);
                 }
+                (record.modified, record.changed) = (status.modified, status.changed);
+                (record.base, record.new_id) = (Some(status), None);
+                record.pending = AttributeChange::default();
+                record.in_doubt.clear();
+                drop(record);
+                staging.drop_partial_copy();
+                self.failures.clear(&entry.display());
+                entry.parent.expire();
+                self.kernel.invalidate_attributes(entry.parent.number);
+                self.kernel.invalidate_attributes(inode.number);
                 Ok(())
             }
             Err(error) => {
-                draft.reopen(None);
-                Err(self.failures.note(&path, &error))
+                let errno = errno::number(&error);
+                let mut record = staging.record();
+                record
+                    .state
+                    .publish_failed(errno, trigger == Trigger::Timer);
+                match is_transient(&error) {
+                    true => record.timer.postpone(now),
+                    false => record.timer.reset(Duration::ZERO, now),
+                }
+                drop(record);
+                self.report(&entry, &staging, &error);
+                Err(errno)
+            }
+        };
+        staging.timer_changed.notify_one();
+        result
+    }
+
+    /// Uploads and commits until it succeeds, the conflict cannot be resolved or the deadline passes.
+    async fn commit(
+        &self,
+        inode: &Arc<Inode>,
+        entry: &Entry,
+        staging: &Arc<Staging>,
+        mut streamed: Option<Upload>,
+    ) -> Result<FileStatus, FsError> {
+        let is_outdated = {
+            let record = staging.record();
+            record.is_outdated && record.state.mode() == WriteMode::Edit
+        };
+        if is_outdated {
+            upload::abort(streamed).await;
+            return Err(conflict::changed_elsewhere());
+        }
+        let mut retry = self.namespace.retry();
+        loop {
+            let attempt = self.attempt(inode, entry, staging, streamed.take(), &mut retry);
+            let error = match attempt.await {
+                Ok(status) => return Ok(status),
+                Err(error) => error,
+            };
+            let is_conflict = conflict::is_conflict(&error);
+            let (is_released, is_in_doubt) = {
+                let record = staging.record();
+                (record.state.is_released(), !record.in_doubt.is_empty())
+            };
+            let mut resolution = Resolution::Unchanged;
+            if is_conflict || is_released && is_in_doubt {
+                resolution = self.resolve(inode, entry, staging, &error).await?;
+            }
+            match resolution {
+                Resolution::Committed(status) => return self.adopt(entry, staging, &status).await,
+                Resolution::Adopted(status) => {
+                    // Open handles have not seen these contents, so they must not edit them.
+                    if status.size > 0 {
+                        inode.io().remote_appends += 1;
+                    }
+                    return self.adopt(entry, staging, &status).await;
+                }
+                _ if is_released => return Err(upload::released_error(&error)),
+                Resolution::Rebased => {
+                    let mut io = inode.io();
+                    io.stale_pages = Some(0);
+                    io.remote_appends += 1;
+                }
+                Resolution::Replacing => {}
+                Resolution::Unchanged if is_conflict || is_transient(&error) => {
+                    if retry.backoff().await {
+                        continue;
+                    }
+                    return Err(error);
+                }
+                Resolution::Unchanged => return Err(error),
+            }
+            if retry.is_expired() {
+                let message = "other clients keep changing the file; try again later";
+                return Err(FsError::new(ErrorKind::Timeout, message));
             }
         }
     }
 
-    /// Ends what is being sent of files in a directory, or of one file, since the namespace moves no name
-    /// that is being written. It is sent anew when it is published.
-    pub(crate) async fn halt(&self, node: &Node) {
-        for draft in self.nodes.written_in(node) {
-            draft.spoil();
-            if let Some(under_way) = draft.upload.lock().await.take() {
-                under_way.abort().await;
-            }
+    /// Fetches the current version after `error`, and updates `staging` for it.
+    async fn resolve(
+        &self,
+        inode: &Inode,
+        entry: &Entry,
+        staging: &Staging,
+        error: &FsError,
+    ) -> Result<Resolution, FsError> {
+        let newest = self.namespace.stat(entry, is_gone(error)).await?;
+        let may_access = newest
+            .as_ref()
+            .is_none_or(|newest| self.may_access(inode, newest));
+        conflict::resolve(staging, newest.map(Arc::new), may_access)
+    }
+
+    /// Returns whether the users of `inode` could have opened `other`. The kernel has only checked their
+    /// access to the file that they did open.
+    fn may_access(&self, inode: &Inode, other: &FileStatus) -> bool {
+        let permissions = Attributes::of(other, &self.inodes.owners).permissions;
+        permissions == inode.attributes().permissions
+            || inode
+                .io()
+                .users
+                .iter()
+                .all(|user| permissions.allow_read_write(*user))
+    }
+
+    /// Applies the pending attributes, such as the time from `touch`, to a version that is already stored.
+    async fn adopt(
+        &self,
+        entry: &Entry,
+        staging: &Staging,
+        status: &FileStatus,
+    ) -> Result<FileStatus, FsError> {
+        let pending = staging.record().pending.clone();
+        if pending == AttributeChange::default() {
+            return Ok(status.clone());
+        }
+        let updated = self.namespace.update_file(entry, status.id, &pending).await;
+        // The local contents have the size of `status`, whatever was appended since.
+        let same_size = |updated: &FileStatus| updated.size == status.size;
+        match updated {
+            Err(error) if error.kind() != ErrorKind::Moved => Err(error),
+            updated => Ok(updated
+                .ok()
+                .filter(same_size)
+                .unwrap_or_else(|| status.clone())),
         }
     }
 
-    /// Publishes every file that has something new, one after the other.
-    pub(crate) async fn publish_all(&self) {
-        for (node, draft) in self.nodes.written() {
-            if self.publish(&node, &draft).await.is_err() {
-                tracing::error!("what was written is in {}", draft.keep().display());
-            }
+    /// Logs that the file could not be written or published, and where its data is.
+    pub(crate) fn report(&self, entry: &Entry, staging: &Staging, error: &FsError) {
+        let path = entry.display();
+        let message = format!("cannot publish {path}: {}", error.message());
+        tracing::error!("{message}; {}", staging.describe_location());
+        self.failures.record(path, message);
+        let mut record = staging.record();
+        record.logged = Some(record.state.generation());
+    }
+
+    /// Logs a staging file that will not be published, unless its failure was already logged.
+    pub(crate) fn report_abandoned(&self, inode: &Inode, reason: &str) {
+        let (Some(staging), Some(entry)) = (inode.staging(), inode.entry()) else {
+            return;
+        };
+        let record = staging.record();
+        let is_logged = record.logged == Some(record.state.generation());
+        let is_unpublished = record.state.is_unpublished();
+        drop(record);
+        if is_unpublished && !is_logged {
+            self.report(&entry, &staging, &FsError::new(ErrorKind::Internal, reason));
         }
     }
 
-    async fn send(
+    /// Aborts the open upload of a file that has no writers left.
+    pub(crate) async fn abort_upload(&self, staging: &Staging) {
+        let mut slot = staging.upload.lock().await;
+        staging.record().state.stop_streaming();
+        upload::abort(slot.take()).await;
+    }
+
+    /// Starts the timer task of a staging file if it has a deadline. `finished` runs when the task has
+    /// published the file and has nothing left to do.
+    pub(crate) fn start_timer<F>(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        staging: &Arc<Staging>,
+        finished: impl FnOnce() -> F,
+    ) where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let mut record = staging.record();
+        if record.timer_running || record.deadline().is_none() {
+            return;
+        }
+        record.timer_running = true;
+        drop(record);
+        let (this, inode, staging) = (Arc::clone(self), Arc::clone(inode), Arc::clone(staging));
+        let finished = finished();
+        self.tasks.spawn(async move {
+            while let Some((due, scope)) = next_timer_event(&staging) {
+                tokio::select! {
+                    biased;
+                    () = this.tasks.stopping.cancelled() => return,
+                    () = staging.timer_changed.notified() => {}
+                    () = sleep_until(due) => {
+                        // An append may have moved the deadline.
+                        if staging.record().deadline().is_some_and(|due| due <= Instant::now()) {
+                            let publish = this.lock_and_publish(&inode, scope, Trigger::Timer);
+                            let _logged = publish.await;
+                        }
+                    }
+                }
+            }
+            drop(staging);
+            finished.await;
+        });
+    }
+
+    /// Keeps uploads away from `path` and everything under it until the ticket is dropped. Waits for
+    /// publishes in progress, and aborts early uploads, which start again afterwards.
+    ///
+    /// Fails with `EBUSY` if a file under `path` cannot be uploaded again because its bytes were released.
+    pub(crate) async fn pause_uploads(
         &self,
         path: &FsPath,
-        draft: &Arc<Draft>,
-        edition: &Edition,
-        under_way: Option<Upload>,
-    ) -> Result<FileStatus, FsError> {
-        let under_way = match under_way {
-            Some(spoiled) if edition.spoiled => {
-                spoiled.abort().await;
-                None
+    ) -> Result<GateTicket<Staging>, FsError> {
+        let (ticket, retry) = (self.gate.close(path), self.namespace.retry());
+        loop {
+            let changed = self.gate.changed();
+            let uploads = self.gate.uploads_under(path);
+            if uploads.is_empty() {
+                return Ok(ticket);
             }
-            other => other,
-        };
-        let first = match under_way {
-            Some(under_way) => self.finish(draft, edition, under_way).await,
-            None => match self.begin(path, edition.basis, Some(edition.size)).await {
-                Ok(begun) => self.finish(draft, edition, begun).await,
-                Err(error) => Err(error),
-            },
-        };
-        match first {
-            // The name was free when the program asked for it, and somebody has taken it since. He who
-            // closes last wins, as everywhere.
-            Err(error)
-                if error.kind() == ErrorKind::AlreadyExists && edition.basis == Basis::Free =>
-            {
-                let options = CreateOptions {
-                    overwrite: true,
-                    length: Some(edition.size),
-                    ..CreateOptions::default()
-                };
-                let writer = self.fs.create(path, options).await?;
-                self.finish(draft, edition, Upload::new(writer)).await
+            for (file, staging) in uploads {
+                {
+                    let state = &mut staging.record_between_writes().state;
+                    if state.phase() == Phase::Uploading {
+                        continue;
+                    }
+                    if state.is_released() && file != *path {
+                        let message = format!(
+                            "{file} is larger than the cache directory and is still being written; \
+                             try again after it is closed"
+                        );
+                        return Err(FsError::busy(message).at(path).during("rename"));
+                    }
+                    state.restart_open_upload();
+                }
+                if let Ok(mut slot) = staging.upload.try_lock() {
+                    upload::abort(slot.take()).await;
+                }
             }
-            other => other,
+            if retry.is_expired() {
+                return Err(FsError::busy("timed out waiting for an upload; try again").at(path));
+            }
+            let _poll_again = timeout(UPLOAD_POLL_INTERVAL, changed).await;
         }
     }
+}
 
-    /// Announces a write of a name.
-    async fn announce(&self, path: &FsPath, basis: Basis) -> Result<Upload> {
-        self.begin(path, basis, None)
-            .await
-            .map_err(|error| errno::of(&error))
+/// Returns when the timer fires next and what it publishes, or `None` after marking it as stopped.
+fn next_timer_event(staging: &Staging) -> Option<(Instant, Scope)> {
+    let mut record = staging.record();
+    let mut scope = Scope::All;
+    if record.state.poison().is_some() {
+        scope = Scope::Acknowledged;
+        record.timer.stop_log();
     }
-
-    pub(crate) async fn begin(
-        &self,
-        path: &FsPath,
-        basis: Basis,
-        length: Option<u64>,
-    ) -> Result<Upload, FsError> {
-        let options = CreateOptions {
-            // A new name costs one request; that it is taken after all is found out with that.
-            overwrite: !matches!(basis, Basis::Free | Basis::Exclusive),
-            replaces: match basis {
-                Basis::Content(content) => Some(content),
-                Basis::Free | Basis::Emptied | Basis::Exclusive => None,
-            },
-            length,
-            ..CreateOptions::default()
-        };
-        let begun = self.until_answered(|| self.fs.create(path, options.clone()));
-        begun.await.map(Upload::new)
-    }
-
-    async fn finish(
-        &self,
-        draft: &Arc<Draft>,
-        edition: &Edition,
-        mut upload: Upload,
-    ) -> Result<FileStatus, FsError> {
-        while upload.sent < edition.size {
-            let length = PIECE.min(edition.size - upload.sent);
-            upload.send(draft, length).await?;
-        }
-        upload.writer.describe(edition.change.clone());
-        Ok(upload.writer.commit().await?.status)
-    }
+    let due = record.deadline();
+    record.timer_running = due.is_some();
+    due.map(|due| (due, scope))
 }

@@ -1,327 +1,218 @@
-//! Between the kernel and the tree. Only this file and `backing` name `fuser`.
+//! Translates between the FUSE protocol and the operations of a mount.
 //!
-//! Requests come on the threads of the session. What can be answered without waiting is answered there,
-//! which saves a third of the time of a small read; what waits goes on as a task. So no number of slow
-//! requests keeps others from being taken.
+//! Requests arrive on the session's threads. One that needs no waiting is handled there, which saves a
+//! third of the time of a small read. Any other continues as a task, so slow requests never occupy those
+//! threads.
+
+mod convert;
 
 use std::ffi::OsStr;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
+use arustio_types::path::MAX_NAME;
 use fuser::{
-    BackgroundSession, Config, Errno as Number, FileAttr, FileHandle, FileType, Filesystem,
-    FopenFlags, Generation, INodeNo, InitFlags, IoctlFlags, KernelConfig, LockOwner, MountOption,
-    OpenAccMode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    FileHandle as HandleNo, Filesystem, FopenFlags, INodeNo, InitFlags, IoctlFlags, KernelConfig,
+    LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyOpen, ReplyStatfs, ReplyWrite,
-    ReplyXattr, Request, SessionACL, TimeOrNow, WriteFlags,
+    ReplyXattr, Request, TimeOrNow, WriteFlags,
 };
+use rustix::fs::{FallocateFlags, FileType, OFlags};
 use rustix::io::Errno;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
-use crate::attributes::{Attributes, Kind};
-use crate::directory::{OpenDirectory, What};
-use crate::errno::Result;
-use crate::files::{Access, Maker};
-use crate::names::{FRESH, Marks};
-use crate::node::Node;
-use crate::tree::Tree;
+use crate::attributes::Kind;
+use crate::directory::DirectoryHandle;
+use crate::entries::{Entries, SetAttributes};
+use crate::errno::{self, Result};
+use crate::files::{Files, OpenRequest};
+use crate::handles::{FileHandle, HandleTable};
+use crate::inode::{Entry, Inode, ROOT, Source};
+use crate::publish::Publisher;
+use crate::staging::Change;
+use crate::staging::state::WriteMode;
+use crate::tasks::Tasks;
 use crate::xattr;
+use convert::{
+    BLOCK_BYTES, GENERATION, PlainListing, PlusListing, code, file_attr, open_request, permissions,
+    reply_xattr, text,
+};
 
-/// Largest write of the kernel.
-const LARGEST_WRITE: u32 = 1 << 20;
-/// Requests of the kernel that nobody waits for, such as reading ahead and closing.
-const IN_BACKGROUND: u16 = 256;
-/// Threads that take requests.
-const MOST_THREADS: usize = 8;
-/// What programs should read and write at a time.
-const BLOCK: u32 = 128 << 10;
-/// Nobody knows how much a store takes.
-const ROOM: u64 = 1 << 50;
-/// Numbers of nodes are not used twice while the kernel knows them.
-const FIRST: Generation = Generation(0);
+const MAX_WRITE_BYTES: u32 = 1 << 20;
+/// The limit for asynchronous requests, such as read-ahead and `RELEASE`.
+const MAX_BACKGROUND_REQUESTS: u16 = 256;
+/// The capacity that `statfs` reports. The capacity of a store is unknown.
+const REPORTED_CAPACITY_BYTES: u64 = 1 << 50;
 
-/// Where a tree is shown.
+/// The FUSE request handlers.
 #[derive(Debug)]
-pub enum MountPoint {
-    /// An empty directory.
-    Directory(PathBuf),
-    /// Wherever somebody else has mounted this descriptor of `/dev/fuse`. His options say who may use it,
-    /// and whether it is read-only.
-    Device(OwnedFd),
-}
-
-/// How a directory is mounted.
-#[derive(Debug, Clone)]
-pub(crate) struct Way {
-    /// Shown by `df` and `mount`.
-    pub(crate) name: String,
-    pub(crate) read_only: bool,
-    pub(crate) allow_other: bool,
-    pub(crate) passthrough: bool,
-}
-
-/// Mounts the tree and serves it.
-pub(crate) fn mount(tree: Arc<Tree>, at: MountPoint, way: &Way) -> io::Result<BackgroundSession> {
-    let mut options = vec![
-        MountOption::FSName(way.name.clone()),
-        // The kernel alone compares owners and permission bits.
-        MountOption::DefaultPermissions,
-        MountOption::NoDev,
-        MountOption::NoSuid,
-        MountOption::NoAtime,
-    ];
-    if way.read_only {
-        options.push(MountOption::RO);
-    }
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut config = Config::default();
-    config.mount_options = options;
-    config.acl = match way.allow_other {
-        true => SessionACL::All,
-        false => SessionACL::Owner,
-    };
-    config.n_threads = Some(threads.min(MOST_THREADS));
-    let session = Session {
-        tree,
-        passthrough: way.passthrough,
-        direct_writes: direct_writes_are_seen(),
-        runtime: Handle::current(),
-    };
-    let served = Arc::clone(&session.tree);
-    let mounted = match at {
-        MountPoint::Directory(dir) => fuser::spawn_mount(session, dir, &config)?,
-        MountPoint::Device(device) => {
-            fuser::Session::from_fd(session, device, SessionACL::All, config)?.spawn()?
-        }
-    };
-    served.passthrough.connect(mounted.notifier());
-    Ok(mounted)
-}
-
-struct Session {
-    tree: Arc<Tree>,
-    /// Whether it is wanted.
-    passthrough: bool,
-    direct_writes: bool,
-    runtime: Handle,
-}
-
-/// Whether those who read through the page cache see what is written past it (M3). Kernels before 7 may
-/// drop their pages only before such a write, and keep what is read during it.
-fn direct_writes_are_seen() -> bool {
-    let kernel = rustix::system::uname();
-    let release = kernel.release().to_string_lossy();
-    let major = release.split('.').next().and_then(|it| it.parse().ok());
-    major.is_some_and(|major: u32| major >= 7)
+pub(crate) struct Session {
+    pub(crate) entries: Arc<Entries>,
+    pub(crate) files: Arc<Files>,
+    pub(crate) directories: Arc<HandleTable<DirectoryHandle>>,
+    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) tasks: Tasks,
+    pub(crate) runtime: Handle,
+    /// The directory of the backing files, or `None` to disable passthrough.
+    pub(crate) backing_dir: Option<PathBuf>,
+    pub(crate) umask: u32,
 }
 
 impl Session {
-    /// Answers at once where nothing has to be waited for, else from a task.
-    fn answer<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = T> + Send + 'static,
-        reply: impl FnOnce(T) + Send + 'static,
-    ) {
+    /// Runs `work` on this thread until it has to wait, and as a task from then on.
+    fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
         let mut work = Box::pin(work);
         let _runtime = self.runtime.enter();
-        match work.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(done) => reply(done),
-            Poll::Pending => {
-                self.tree.tasks.spawn(async move { reply(work.await) });
-            }
+        if work.as_mut().poll(&mut Context::from_waker(Waker::noop())) == Poll::Pending {
+            self.tasks.spawn(work);
         }
     }
 
-    fn entry(
+    fn inode(&self, number: INodeNo) -> Result<Arc<Inode>> {
+        self.entries.inodes.get(number.0)
+    }
+
+    fn entry(&self, parent: INodeNo, name: &OsStr) -> Result<Entry> {
+        if name.len() > MAX_NAME {
+            return Err(Errno::NAMETOOLONG);
+        }
+        Ok(Entry {
+            parent: self.inode(parent)?,
+            name: text(name)?.into(),
+        })
+    }
+
+    fn reply_entry(
         &self,
-        work: impl Future<Output = Result<Arc<Node>>> + Send + 'static,
-        to: ReplyEntry,
+        reply: ReplyEntry,
+        work: impl Future<Output = Result<Arc<Inode>>> + Send + 'static,
     ) {
-        self.answer(work, move |found| match found {
-            Ok(node) => {
-                let attributes = node.attributes();
-                let (of_attributes, of_name) = known_for(&node);
-                let shown = shown(node.number, &attributes);
-                to.entry_with_ttls(&of_attributes, &of_name, &shown, FIRST);
+        let (inodes, umask) = (Arc::clone(&self.entries.inodes), self.umask);
+        let source = Source::Lookup(Instant::now());
+        self.run(async move {
+            match work.await {
+                Ok(inode) => {
+                    let (lease, attr) = (inodes.lease(&inode, source), file_attr(&inode, umask));
+                    reply.entry_with_ttls(&lease.attributes, &lease.entry, &attr, GENERATION);
+                }
+                Err(errno) => reply.error(code(errno)),
             }
-            Err(error) => to.error(number(error)),
         });
     }
 
-    fn done(&self, work: impl Future<Output = Result<()>> + Send + 'static, to: ReplyEmpty) {
-        self.answer(work, move |done| match done {
-            Ok(()) => to.ok(),
-            Err(error) => to.error(number(error)),
-        });
-    }
-
-    fn attributes(
+    fn reply_attr(
         &self,
-        work: impl Future<Output = Result<(Arc<Node>, Attributes)>> + Send + 'static,
-        to: ReplyAttr,
+        reply: ReplyAttr,
+        work: impl Future<Output = Result<Arc<Inode>>> + Send + 'static,
     ) {
-        self.answer(work, move |found| match found {
-            Ok((node, attributes)) => {
-                let mut shown = shown(node.number, &attributes);
-                // Programs that lock a file look whether it still has its name.
-                shown.nlink = u32::from(!node.is_removed());
-                // What others write into a detached node passes the kernel elsewhere.
-                let known_for = match node.is_detached() {
-                    true => Duration::ZERO,
-                    false => known_for(&node).0,
-                };
-                to.attr(&known_for, &shown);
+        let umask = self.umask;
+        self.run(async move {
+            match work.await {
+                Ok(inode) => reply.attr(&inode.attribute_ttl(), &file_attr(&inode, umask)),
+                Err(errno) => reply.error(code(errno)),
             }
-            Err(error) => to.error(number(error)),
+        });
+    }
+
+    fn reply_empty(
+        &self,
+        reply: ReplyEmpty,
+        work: impl Future<Output = Result<()>> + Send + 'static,
+    ) {
+        self.run(async move {
+            match work.await {
+                Ok(()) => reply.ok(),
+                Err(errno) => reply.error(code(errno)),
+            }
         });
     }
 }
 
-fn number(error: Errno) -> Number {
-    Number::from_i32(error.raw_os_error())
+/// Clears the setuid and setgid bits, as a write by an unprivileged process must.
+async fn drop_privileges(entries: &Entries, inode: &Arc<Inode>) -> Result<()> {
+    let Some(mode) = inode.attributes().permissions.mode_without_privileges() else {
+        return Ok(());
+    };
+    let set = SetAttributes {
+        mode: Some(mode),
+        ..SetAttributes::default()
+    };
+    entries.set_attributes(inode, set).await?;
+    entries.publisher.kernel.invalidate_attributes(inode.number);
+    Ok(())
 }
 
-/// Names are text here (N6).
-fn text(name: &OsStr) -> Result<String> {
-    name.to_str().map(str::to_owned).ok_or(Errno::ILSEQ)
-}
-
-/// How long the kernel may take attributes and a name for granted. That of a file is looked up for every
-/// `open`, unless it lies in a tree that rests.
-fn known_for(node: &Node) -> (Duration, Duration) {
-    let attributes = FRESH.max(node.rests());
-    match node.kind {
-        Kind::Directory => (attributes, attributes),
-        Kind::File | Kind::Link => (attributes, node.rests()),
-    }
-}
-
-fn shown(node: u64, attributes: &Attributes) -> FileAttr {
-    let modified = SystemTime::from(attributes.modified);
-    FileAttr {
-        ino: INodeNo(node),
-        size: attributes.size,
-        blocks: attributes.size.div_ceil(512),
-        atime: modified,
-        mtime: modified,
-        ctime: modified,
-        crtime: modified,
-        kind: file_type(attributes.kind),
-        perm: attributes.mode as u16,
-        // Of a directory it means that nobody has counted those in it; two would mean that there are none.
-        nlink: 1,
-        uid: attributes.uid,
-        gid: attributes.gid,
-        rdev: 0,
-        blksize: BLOCK,
-        flags: 0,
-    }
-}
-
-fn file_type(kind: Kind) -> FileType {
-    match kind {
-        Kind::File => FileType::RegularFile,
-        Kind::Directory => FileType::Directory,
-        Kind::Link => FileType::Symlink,
-    }
-}
-
-fn maker(owner: Owner, mode: u32, umask: u32) -> Maker {
-    Maker {
-        uid: owner.uid,
-        gid: owner.gid,
-        mode: mode & !umask & 0o7777,
-    }
-}
-
-fn access(request: &Request, flags: i32) -> Access {
-    let flags = OpenFlags(flags);
-    let has = |flag: rustix::fs::OFlags| flags.0 as u32 & flag.bits() != 0;
-    let truncates = has(rustix::fs::OFlags::TRUNC);
-    let writes = truncates || flags.acc_mode() != OpenAccMode::O_RDONLY;
-    Access {
-        writes,
-        truncates,
-        appends: writes && has(rustix::fs::OFlags::APPEND),
-        exclusive: has(rustix::fs::OFlags::EXCL),
-        thread: request.pid(),
-    }
+fn open_flags(handle: &FileHandle) -> FopenFlags {
+    // The pages of an inode stay valid: other contents get another inode.
+    let mut flags = FopenFlags::FOPEN_KEEP_CACHE;
+    flags.set(FopenFlags::FOPEN_DIRECT_IO, handle.direct);
+    flags.set(FopenFlags::FOPEN_NOFLUSH, handle.mode.is_none());
+    flags
 }
 
 impl Filesystem for Session {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
         let wanted = [
-            // `open` with O_TRUNC is one request, and none that publishes an empty file.
+            // Otherwise `O_TRUNC` is a separate request, which would publish an empty file.
             InitFlags::FUSE_ATOMIC_O_TRUNC,
             InitFlags::FUSE_DO_READDIRPLUS,
             InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_PARALLEL_DIROPS,
-            // Every kernel with passthrough has it, and only there are files read past the page cache.
-            InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
-            // Else the kernel asks for an extended attribute before every write.
+            // Otherwise the kernel requests an extended attribute before every write.
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
         ];
         for flag in wanted {
             if config.add_capabilities(flag).is_err() {
-                tracing::debug!(?flag, "this kernel does without");
+                tracing::debug!(?flag, "not supported by this kernel");
             }
         }
-        if self.passthrough {
-            self.tree
-                .passthrough
-                .begin(config, &self.tree.drafts.whole());
-        }
-        // Smaller limits of the kernel win.
-        let _old = config.set_max_write(LARGEST_WRITE);
-        let _old = config.set_max_background(IN_BACKGROUND);
+        self.files
+            .kernel
+            .negotiate(config, self.backing_dir.as_deref());
+        // The kernel lowers these to its own limits.
+        let _previous = config.set_max_write(MAX_WRITE_BYTES);
+        let _previous = config.set_max_background(MAX_BACKGROUND_REQUESTS);
         Ok(())
     }
 
     fn destroy(&self) {
-        // Whoever unmounts waits for this: what was closed is published then.
-        self.tree.ended.cancel();
-        self.tree.tasks.close();
-        self.runtime.block_on(self.tree.tasks.wait());
+        self.runtime.block_on(async {
+            self.tasks.shut_down().await;
+            self.publisher.shut_down().await;
+        });
     }
 
-    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let (tree, name) = (Arc::clone(&self.tree), text(name));
-        let thread = request.pid();
-        let found = async move {
-            let found = tree.lookup(parent.0, &name?).await;
-            if found.is_err() {
-                // The `open` that was told to look ends here, and this says nothing of its next one (M1).
-                tree.told_to_look.lock().remove(&thread);
-            }
-            found
-        };
-        self.entry(found, reply);
+    fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let (files, entry) = (Arc::clone(&self.files), self.entry(parent, name));
+        self.reply_entry(reply, async move { files.lookup(&entry?).await });
     }
 
-    fn forget(&self, _request: &Request, node: INodeNo, times: u64) {
-        self.tree.nodes.forget(node.0, times);
+    fn forget(&self, _request: &Request, inode: INodeNo, count: u64) {
+        self.entries.inodes.forget(inode.0, count);
     }
 
     fn getattr(
         &self,
         _request: &Request,
-        node: INodeNo,
-        _file: Option<FileHandle>,
+        inode: INodeNo,
+        _handle: Option<HandleNo>,
         reply: ReplyAttr,
     ) {
-        let tree = Arc::clone(&self.tree);
-        let asked = async move { tree.attributes_of(node.0).await };
-        self.attributes(asked, reply);
+        let (files, inode) = (Arc::clone(&self.files), self.inode(inode));
+        self.reply_attr(reply, async move {
+            let inode = inode?;
+            files.refresh(&inode).await.map(|()| inode)
+        });
     }
 
     fn setattr(
         &self,
-        _request: &Request,
-        node: INodeNo,
+        request: &Request,
+        inode: INodeNo,
         mode: Option<u32>,
         uid: Option<u32>,
         gid: Option<u32>,
@@ -329,42 +220,57 @@ impl Filesystem for Session {
         _accessed: Option<TimeOrNow>,
         modified: Option<TimeOrNow>,
         _changed: Option<SystemTime>,
-        _file: Option<FileHandle>,
+        handle: Option<HandleNo>,
         _created: Option<SystemTime>,
         _checked: Option<SystemTime>,
-        _saved: Option<SystemTime>,
+        _backed_up: Option<SystemTime>,
         _flags: Option<fuser::BsdFileFlags>,
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
-        let tree = Arc::clone(&self.tree);
-        let marks = Marks {
-            mode,
-            uid,
-            gid,
-            size,
-            modified: modified.map(|time| match time {
-                TimeOrNow::SpecificTime(time) => time.into(),
-                TimeOrNow::Now => tree.clock.now(),
-            }),
-            written_by_others: kill_suid_gid,
+        let (files, inode) = (Arc::clone(&self.files), self.inode(inode));
+        let handle = handle.and_then(|handle| files.handles.get(handle.0).ok());
+        let user = convert::user(request);
+        let modified = match modified {
+            Some(TimeOrNow::SpecificTime(time)) => Some(time.into()),
+            // Truncating sets the time by itself.
+            Some(TimeOrNow::Now) if size.is_none() => Some(self.entries.clock.now()),
+            _ => None,
         };
-        let marked = async move {
-            let attributes = tree.mark(node.0, marks).await?;
-            Ok((tree.nodes.get(node.0)?, attributes))
-        };
-        self.attributes(marked, reply);
+        self.reply_attr(reply, async move {
+            let requested = inode?;
+            let inode = requested.latest();
+            if let Some(size) = size {
+                files
+                    .truncate(&inode, handle.as_deref(), size, user)
+                    .await?;
+            }
+            let mut mode = mode.map(|mode| mode & 0o7777);
+            if inode.kind == Kind::File && (kill_suid_gid || uid.is_some() || gid.is_some()) {
+                mode = mode.or(inode.attributes().permissions.mode_without_privileges());
+            }
+            let set = SetAttributes {
+                mode,
+                uid,
+                gid,
+                modified,
+            };
+            if set != SetAttributes::default() {
+                files.entries.set_attributes(&inode, set).await?;
+            }
+            Ok(requested)
+        });
     }
 
-    fn readlink(&self, _request: &Request, node: INodeNo, reply: ReplyData) {
-        let tree = Arc::clone(&self.tree);
-        self.answer(
-            async move { tree.target(node.0).await },
-            |target| match target {
-                Ok(target) => reply.data(target.as_bytes()),
-                Err(error) => reply.error(number(error)),
-            },
-        );
+    fn readlink(&self, _request: &Request, inode: INodeNo, reply: ReplyData) {
+        let target = |inode: Arc<Inode>| inode.version()?.target.clone();
+        match self
+            .inode(inode)
+            .and_then(|inode| target(inode).ok_or(Errno::INVAL))
+        {
+            Ok(target) => reply.data(target.as_bytes()),
+            Err(errno) => reply.error(code(errno)),
+        }
     }
 
     fn symlink(
@@ -373,14 +279,15 @@ impl Filesystem for Session {
         parent: INodeNo,
         name: &OsStr,
         target: &Path,
-        _owner: Owner,
+        owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (tree, name, target) = (Arc::clone(&self.tree), text(name), text(target.as_os_str()));
-        self.entry(
-            async move { tree.link(parent.0, &name?, &target?).await },
-            reply,
-        );
+        let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
+        let target = text(target.as_os_str()).map(str::to_owned);
+        let permissions = permissions(owner, 0o777, 0);
+        self.reply_entry(reply, async move {
+            entries.symlink(&entry?, &target?, permissions).await
+        });
     }
 
     fn mkdir(
@@ -393,18 +300,17 @@ impl Filesystem for Session {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (tree, name, maker) = (
-            Arc::clone(&self.tree),
-            text(name),
-            maker(owner, mode, umask),
+        let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
+        let permissions = permissions(owner, mode, umask);
+        self.reply_entry(
+            reply,
+            async move { entries.mkdir(&entry?, permissions).await },
         );
-        let made = async move { tree.make_directory(parent.0, &name?, maker).await };
-        self.entry(made, reply);
     }
 
     fn mknod(
         &self,
-        _request: &Request,
+        request: &Request,
         parent: INodeNo,
         name: &OsStr,
         mode: u32,
@@ -413,45 +319,34 @@ impl Filesystem for Session {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (tree, name, maker) = (
-            Arc::clone(&self.tree),
-            text(name),
-            maker(owner, mode, umask),
-        );
-        let made = async move {
-            // A store has no place for pipes, sockets and devices.
-            if rustix::fs::FileType::from_raw_mode(mode) != rustix::fs::FileType::RegularFile {
-                return Err(Errno::PERM);
-            }
-            let access = Access {
-                writes: true,
-                truncates: false,
-                appends: false,
-                exclusive: true,
-                thread: 0,
-            };
-            let (node, file) = tree.create(parent.0, &name?, access, maker).await?;
-            let flushed = tree.flush(file).await;
-            tree.release(file).await?;
-            flushed.map(|()| node)
+        // A store cannot hold pipes, sockets or devices.
+        if FileType::from_raw_mode(mode) != FileType::RegularFile {
+            return reply.error(code(Errno::PERM));
+        }
+        let (files, entry) = (Arc::clone(&self.files), self.entry(parent, name));
+        let permissions = permissions(owner, mode, umask);
+        let request = OpenRequest {
+            flags: OFlags::WRONLY | OFlags::EXCL,
+            thread: 0,
+            user: convert::user(request),
         };
-        self.entry(made, reply);
+        self.reply_entry(reply, async move {
+            let handle = files.create(&entry?, permissions, request).await?;
+            let published = files.fsync(&handle.inode).await;
+            files.release(&handle).await;
+            published.inspect_err(|_| files.inodes.forget(handle.inode.number, 1))?;
+            Ok(handle.inode)
+        });
     }
 
     fn unlink(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (tree, name) = (Arc::clone(&self.tree), text(name));
-        self.done(
-            async move { tree.remove(parent.0, &name?, Kind::File).await },
-            reply,
-        );
+        let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
+        self.reply_empty(reply, async move { entries.unlink(&entry?).await });
     }
 
     fn rmdir(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (tree, name) = (Arc::clone(&self.tree), text(name));
-        self.done(
-            async move { tree.remove(parent.0, &name?, Kind::Directory).await },
-            reply,
-        );
+        let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
+        self.reply_empty(reply, async move { entries.rmdir(&entry?).await });
     }
 
     fn rename(
@@ -465,82 +360,71 @@ impl Filesystem for Session {
         _owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        let (tree, name, new_name) = (Arc::clone(&self.tree), text(name), text(new_name));
-        let moved = async move {
-            if !(flags - RenameFlags::RENAME_NOREPLACE).is_empty() {
-                return Err(Errno::INVAL);
-            }
-            let replace = flags.is_empty();
-            tree.rename((parent.0, &name?), (new_parent.0, &new_name?), replace)
-                .await
-        };
-        self.done(moved, reply);
+        if !RenameFlags::RENAME_NOREPLACE.contains(flags) {
+            return reply.error(code(Errno::INVAL));
+        }
+        let (from, to) = (self.entry(parent, name), self.entry(new_parent, new_name));
+        let (entries, replace) = (Arc::clone(&self.entries), flags.is_empty());
+        self.reply_empty(
+            reply,
+            async move { entries.rename(&from?, &to?, replace).await },
+        );
     }
 
     fn link(
         &self,
         _request: &Request,
-        _node: INodeNo,
+        _inode: INodeNo,
         _parent: INodeNo,
         _name: &OsStr,
         reply: ReplyEntry,
     ) {
-        // An object has one key.
-        reply.error(number(Errno::PERM));
+        // An object has only one key.
+        reply.error(code(Errno::PERM));
     }
 
     fn ioctl(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        _file: FileHandle,
+        _inode: INodeNo,
+        _handle: HandleNo,
         _flags: IoctlFlags,
         _command: u32,
         _data: &[u8],
         _size: u32,
         reply: ReplyIoctl,
     ) {
-        // Python and others ask of every file whether it is a terminal.
-        reply.error(number(Errno::NOTTY));
+        // Python checks whether each file that it opens is a terminal.
+        reply.error(code(Errno::NOTTY));
     }
 
     fn open(
         &self,
         request: &Request,
-        node: INodeNo,
+        inode: INodeNo,
         flags: OpenFlags,
-        _kill_suid_gid: bool,
+        kill_suid_gid: bool,
         reply: ReplyOpen,
     ) {
-        let (tree, access) = (Arc::clone(&self.tree), access(request, flags.0));
-        let opened = async move {
-            let file = tree.open(node.0, access).await?;
-            let open = tree.handles.file(file)?;
-            let direct = tree.bypasses_page_cache(&open);
-            Ok((tree, file, open.node.backing(), direct))
-        };
-        self.answer(opened, move |opened: Result<_>| {
-            let (tree, file, backing, direct) = match opened {
-                Ok(opened) => opened,
-                Err(error) => return reply.error(number(error)),
+        let (files, inode) = (Arc::clone(&self.files), self.inode(inode));
+        let request = open_request(request, flags.0);
+        self.run(async move {
+            let opened = async {
+                let inode = inode?;
+                if kill_suid_gid {
+                    drop_privileges(&files.entries, &inode).await?;
+                }
+                files.open(inode, request).await
             };
-            let file = FileHandle(file);
-            // Closing is of no interest where nothing was written, and costs a request.
-            let flags = match access.writes {
-                true => FopenFlags::empty(),
-                false => FopenFlags::FOPEN_NOFLUSH,
+            let handle = match opened.await {
+                Ok(handle) => handle,
+                Err(errno) => return reply.error(code(errno)),
             };
-            match backing
-                .as_ref()
-                .and_then(|backing| backing.id(&reply, &tree.passthrough))
-            {
-                Some(id) => reply.opened_passthrough(file, flags, id),
-                None if direct => reply.opened(
-                    file,
-                    flags | FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_DIRECT_IO,
-                ),
-                // The node is its content: the pages that the kernel has are right.
-                None => reply.opened(file, flags | FopenFlags::FOPEN_KEEP_CACHE),
+            let (flags, backing) = (open_flags(&handle), handle.inode.io().backing.clone());
+            let number = HandleNo(files.handles.insert(Arc::new(handle)));
+            match backing.as_ref().and_then(|b| b.id(&reply, &files.kernel)) {
+                Some(id) => reply.opened_passthrough(number, FopenFlags::FOPEN_NOFLUSH, id),
+                None => reply.opened(number, flags),
             }
         });
     }
@@ -557,297 +441,334 @@ impl Filesystem for Session {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let (tree, name, maker) = (
-            Arc::clone(&self.tree),
-            text(name),
-            maker(owner, mode, umask),
+        let (files, entry) = (Arc::clone(&self.files), self.entry(parent, name));
+        let (request, permissions) = (
+            open_request(request, flags),
+            permissions(owner, mode, umask),
         );
-        let access = access(request, flags);
-        // The draft has the pages of a new file, and who cannot read it needs no second copy of them.
-        let mut direct = FopenFlags::empty();
-        let only_writes = OpenFlags(flags).acc_mode() == OpenAccMode::O_WRONLY;
-        direct.set(
-            FopenFlags::FOPEN_DIRECT_IO,
-            only_writes && self.direct_writes,
-        );
-        let made = async move { tree.create(parent.0, &name?, access, maker).await };
-        self.answer(made, move |made| match made {
-            Ok((node, file)) => reply.created_with_ttls(
-                &FRESH,
-                &Duration::ZERO,
-                &shown(node.number, &node.attributes()),
-                FIRST,
-                FileHandle(file),
-                FopenFlags::FOPEN_KEEP_CACHE | direct,
-            ),
-            Err(error) => reply.error(number(error)),
+        let umask = self.umask;
+        self.run(async move {
+            match async { files.create(&entry?, permissions, request).await }.await {
+                Ok(handle) => {
+                    let (ttl, attr) = (
+                        handle.inode.attribute_ttl(),
+                        file_attr(&handle.inode, umask),
+                    );
+                    let flags = open_flags(&handle);
+                    let number = HandleNo(files.handles.insert(Arc::new(handle)));
+                    reply.created_with_ttls(
+                        &ttl,
+                        &Duration::ZERO,
+                        &attr,
+                        GENERATION,
+                        number,
+                        flags,
+                    );
+                }
+                Err(errno) => reply.error(code(errno)),
+            }
         });
     }
 
     fn read(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        file: FileHandle,
+        _inode: INodeNo,
+        handle: HandleNo,
         offset: u64,
         size: u32,
         _flags: OpenFlags,
-        _lock: Option<LockOwner>,
+        owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let tree = Arc::clone(&self.tree);
-        let read = async move { tree.read(file.0, offset, size as usize).await };
-        self.answer(read, move |read| match read {
-            Ok(pieces) => {
-                let slices: Vec<_> = pieces.iter().map(|piece| io::IoSlice::new(piece)).collect();
-                reply.data_vectored(&slices);
+        // Only a read that bypasses the page cache has a lock owner.
+        let for_page_cache = owner.is_none();
+        let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
+        self.run(async move {
+            match async {
+                files
+                    .read(&handle?.inode, offset, size.into(), for_page_cache)
+                    .await
             }
-            Err(error) => reply.error(number(error)),
+            .await
+            {
+                Ok(buffers) => {
+                    let slices: Vec<_> = buffers.iter().map(|b| io::IoSlice::new(b)).collect();
+                    reply.data_vectored(&slices);
+                }
+                Err(errno) => reply.error(code(errno)),
+            }
         });
     }
 
     fn write(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        file: FileHandle,
+        _inode: INodeNo,
+        handle: HandleNo,
         offset: u64,
         data: &[u8],
         write_flags: WriteFlags,
-        _flags: OpenFlags,
-        _lock: Option<LockOwner>,
+        flags: OpenFlags,
+        owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
         let length = data.len() as u32;
-        let answer = move |written: Result<()>| match written {
+        let send = move |result: Result<()>| match result {
             Ok(()) => reply.written(length),
-            Err(error) => reply.error(number(error)),
+            Err(errno) => reply.error(code(errno)),
         };
-        let runtime = self.runtime.enter();
-        if write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
-            self.tree.end_privileges(file.0);
+        let handle = match self.files.handles.get(handle.0) {
+            Ok(handle) => handle,
+            Err(errno) => return send(Err(errno)),
+        };
+        // Writeback of a mapping has an exact offset, and its caller is not the application.
+        let is_writeback = write_flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        let appends = OFlags::from_bits_retain(flags.0 as u32).contains(OFlags::APPEND);
+        let mode = match appends && !is_writeback {
+            true => WriteMode::Append.into(),
+            false => handle.positional_mode(),
+        };
+        if let Some(owner) = owner.filter(|_| !is_writeback) {
+            handle.record_write(owner.0);
         }
-        if let Some(written) = self.tree.write_now(file.0, offset, data) {
-            return answer(written);
+        let has_privileges = || {
+            handle
+                .inode
+                .attributes()
+                .permissions
+                .mode_without_privileges()
+                .is_some()
+        };
+        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && has_privileges();
+        let _runtime = self.runtime.enter();
+        let change = Change::Write(offset, data);
+        if !kill && let Some(result) = self.files.writes.try_apply(&handle.inode, change, mode) {
+            return send(result);
         }
-        drop(runtime);
-        let (tree, data) = (Arc::clone(&self.tree), data.to_vec());
-        self.answer(
-            async move { tree.write(file.0, offset, &data).await },
-            answer,
-        );
+        let (files, data) = (Arc::clone(&self.files), data.to_vec());
+        self.run(async move {
+            let written = async {
+                if kill {
+                    drop_privileges(&files.entries, &handle.inode).await?;
+                }
+                let change = Change::Write(offset, &data);
+                files.writes.apply(&handle.inode, change, mode).await
+            };
+            send(written.await);
+        });
     }
 
     fn flush(
         &self,
         request: &Request,
-        _node: INodeNo,
-        file: FileHandle,
-        _lock: LockOwner,
+        _inode: INodeNo,
+        handle: HandleNo,
+        owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        let (tree, thread) = (Arc::clone(&self.tree), request.pid());
-        self.done(async move { tree.closed(file.0, thread).await }, reply);
+        let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
+        let thread = request.pid();
+        self.reply_empty(reply, async move {
+            files.flush(&*handle?, thread, owner.0).await
+        });
     }
 
     fn fsync(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        file: FileHandle,
-        _only_data: bool,
+        _inode: INodeNo,
+        handle: HandleNo,
+        _data_only: bool,
         reply: ReplyEmpty,
     ) {
-        let tree = Arc::clone(&self.tree);
-        self.done(async move { tree.flush(file.0).await }, reply);
+        let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
+        self.reply_empty(reply, async move { files.fsync(&handle?.inode).await });
     }
 
     fn release(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        file: FileHandle,
+        _inode: INodeNo,
+        handle: HandleNo,
         _flags: OpenFlags,
-        _lock: Option<LockOwner>,
+        _owner: Option<LockOwner>,
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let tree = Arc::clone(&self.tree);
-        self.done(async move { tree.release(file.0).await }, reply);
+        let (files, handle) = (Arc::clone(&self.files), self.files.handles.remove(handle.0));
+        self.reply_empty(reply, async move {
+            files.release(&*handle?).await;
+            Ok(())
+        });
     }
 
     fn fallocate(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        file: FileHandle,
+        _inode: INodeNo,
+        handle: HandleNo,
         offset: u64,
         length: u64,
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let (tree, mode) = (Arc::clone(&self.tree), mode as u32);
-        self.done(
-            async move { tree.allocate(file.0, offset, length, mode).await },
-            reply,
-        );
+        let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
+        let flags = FallocateFlags::from_bits_retain(mode as u32);
+        self.reply_empty(reply, async move {
+            files.allocate(&*handle?, (offset, length), flags).await
+        });
     }
 
-    fn opendir(&self, _request: &Request, node: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        match self.tree.nodes.get(node.0) {
-            Ok(node) => {
-                // The kernel drops the entries by itself when a name changes through this mount (M9).
-                let mut flags = FopenFlags::empty();
-                if !node.rests().is_zero() {
-                    flags |= FopenFlags::FOPEN_CACHE_DIR;
-                    flags.set(FopenFlags::FOPEN_KEEP_CACHE, node.keeps_entries());
-                }
-                let directory = self.tree.handles.add_directory(OpenDirectory::new(node));
-                reply.opened(FileHandle(directory), flags);
-            }
-            Err(error) => reply.error(number(error)),
+    fn opendir(&self, _request: &Request, inode: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        let inode = match self.inode(inode) {
+            Ok(inode) => inode,
+            Err(errno) => return reply.error(code(errno)),
+        };
+        // The kernel drops a cached listing by itself when this mount changes the directory (M9).
+        let mut flags = FopenFlags::empty();
+        if !inode.settings().names_ttl.is_zero() {
+            flags |= FopenFlags::FOPEN_CACHE_DIR;
+            flags.set(FopenFlags::FOPEN_KEEP_CACHE, inode.keep_cached_listing());
         }
+        let handle = DirectoryHandle::new(inode, &self.files.contents.memory);
+        reply.opened(HandleNo(self.directories.insert(Arc::new(handle))), flags);
     }
 
     fn readdir(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        directory: FileHandle,
+        _inode: INodeNo,
+        handle: HandleNo,
         offset: u64,
-        mut reply: ReplyDirectory,
+        reply: ReplyDirectory,
     ) {
-        let tree = Arc::clone(&self.tree);
-        let read = async move {
-            let read = async {
-                let directory = tree.handles.directory(directory.0)?;
-                let take = |entry: &crate::directory::Entry| {
-                    let node = INodeNo(entry.number());
-                    !reply.add(node, entry.offset, file_type(entry.kind()), &*entry.name)
-                };
-                directory.read(&tree, offset, take).await
-            };
-            let read = read.await;
-            (reply, read)
-        };
-        self.answer(read, |(reply, read)| match read {
-            Ok(()) => reply.ok(),
-            Err(error) => reply.error(number(error)),
+        let (entries, handle) = (Arc::clone(&self.entries), self.directories.get(handle.0));
+        self.run(async move {
+            let mut listing = PlainListing(reply);
+            match async { handle?.read(&entries, offset, &mut listing).await }.await {
+                Ok(()) => listing.0.ok(),
+                Err(errno) => listing.0.error(code(errno)),
+            }
         });
     }
 
     fn readdirplus(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        directory: FileHandle,
+        _inode: INodeNo,
+        handle: HandleNo,
         offset: u64,
-        mut reply: ReplyDirectoryPlus,
+        reply: ReplyDirectoryPlus,
     ) {
-        let tree = Arc::clone(&self.tree);
-        let read = async move {
-            let read = async {
-                let directory = tree.handles.directory(directory.0)?;
-                let take = |entry: &crate::directory::Entry| {
-                    let node = tree.node_of(&directory, entry);
-                    let (of, attributes) = match (&node, &entry.what) {
-                        (Some(node), _) => (node.number, node.attributes()),
-                        (None, What::Known { number }) => (*number, directory.node.attributes()),
-                        (None, _) => return true,
-                    };
-                    let attributes = shown(of, &attributes);
-                    let (at, name) = (entry.offset, &*entry.name);
-                    let known_for = node.as_ref().map_or(FRESH, |node| known_for(node).0);
-                    let full = reply.add(INodeNo(of), at, name, &known_for, &attributes, FIRST);
-                    if full && node.is_some() {
-                        tree.nodes.forget(of, 1);
-                    }
-                    !full
-                };
-                directory.read(&tree, offset, take).await
+        let (entries, handle) = (Arc::clone(&self.entries), self.directories.get(handle.0));
+        let umask = self.umask;
+        self.run(async move {
+            let mut listing = PlusListing {
+                reply,
+                inodes: &entries.inodes,
+                umask,
             };
-            let read = read.await;
-            (reply, read)
-        };
-        self.answer(read, |(reply, read)| match read {
-            Ok(()) => reply.ok(),
-            Err(error) => reply.error(number(error)),
+            match async { handle?.read(&entries, offset, &mut listing).await }.await {
+                Ok(()) => listing.reply.ok(),
+                Err(errno) => listing.reply.error(code(errno)),
+            }
         });
     }
 
     fn releasedir(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        directory: FileHandle,
+        _inode: INodeNo,
+        handle: HandleNo,
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        match self.tree.handles.end_directory(directory.0) {
-            Ok(()) => reply.ok(),
-            Err(error) => reply.error(number(error)),
+        match self.directories.remove(handle.0) {
+            Ok(_) => reply.ok(),
+            Err(errno) => reply.error(code(errno)),
         }
     }
 
     fn fsyncdir(
         &self,
         _request: &Request,
-        _node: INodeNo,
-        _directory: FileHandle,
-        _only_data: bool,
+        inode: INodeNo,
+        _handle: HandleNo,
+        _data_only: bool,
         reply: ReplyEmpty,
     ) {
-        // Names are safe when the calls that change them return (N3).
-        reply.ok();
+        // Entries are durable when the call that changes them returns (N3). The kernel does not forward
+        // `syncfs`, so an `fsync` of the root takes its place.
+        if inode.0 != ROOT {
+            return reply.ok();
+        }
+        let publisher = Arc::clone(&self.publisher);
+        self.reply_empty(reply, async move { publisher.publish_delayed().await });
     }
 
-    fn statfs(&self, _request: &Request, _node: INodeNo, reply: ReplyStatfs) {
-        let blocks = ROOM / u64::from(BLOCK);
-        let files = u64::from(u32::MAX);
-        let longest = arustio_types::path::MAX_NAME as u32;
-        reply.statfs(blocks, blocks, blocks, files, files, BLOCK, longest, BLOCK);
+    fn statfs(&self, _request: &Request, _inode: INodeNo, reply: ReplyStatfs) {
+        let blocks = REPORTED_CAPACITY_BYTES / u64::from(BLOCK_BYTES);
+        let (files, max_name) = (u64::from(u32::MAX), MAX_NAME as u32);
+        reply.statfs(
+            blocks,
+            blocks,
+            blocks,
+            files,
+            files,
+            BLOCK_BYTES,
+            max_name,
+            BLOCK_BYTES,
+        );
     }
 
     fn getxattr(
         &self,
         _request: &Request,
-        node: INodeNo,
+        inode: INodeNo,
         name: &OsStr,
         size: u32,
         reply: ReplyXattr,
     ) {
-        let value = text(name).and_then(|name| xattr::get(&self.tree, node.0, &name));
-        give(value, size, reply);
+        let (publisher, inode) = (Arc::clone(&self.publisher), self.inode(inode));
+        let name = name.to_string_lossy().into_owned();
+        self.run(async move {
+            let value = async {
+                let inode = inode?;
+                if let Some(entry) = inode.entry().filter(|_| xattr::needs_path(&name)) {
+                    publisher
+                        .namespace
+                        .locate(&entry.parent)
+                        .await
+                        .map_err(errno::log)?;
+                }
+                xattr::get(&inode, &publisher.failures, &name)
+            };
+            reply_xattr(reply, value.await, size);
+        });
     }
 
-    fn listxattr(&self, _request: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
-        give(xattr::list(&self.tree, node.0), size, reply);
+    fn listxattr(&self, _request: &Request, inode: INodeNo, size: u32, reply: ReplyXattr) {
+        let names = self
+            .inode(inode)
+            .map(|inode| xattr::list(&inode, &self.publisher.failures));
+        reply_xattr(reply, names, size);
     }
 
     fn setxattr(
         &self,
         _request: &Request,
-        _node: INodeNo,
+        _inode: INodeNo,
         _name: &OsStr,
         _value: &[u8],
         _flags: i32,
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        reply.error(number(Errno::OPNOTSUPP));
+        reply.error(code(Errno::OPNOTSUPP));
     }
 
-    fn removexattr(&self, _request: &Request, _node: INodeNo, _name: &OsStr, reply: ReplyEmpty) {
-        reply.error(number(Errno::OPNOTSUPP));
-    }
-}
-
-/// Gives out an extended attribute, or how long it is.
-fn give(value: Result<Vec<u8>>, size: u32, reply: ReplyXattr) {
-    match value {
-        Err(error) => reply.error(number(error)),
-        Ok(value) if size == 0 => reply.size(value.len() as u32),
-        Ok(value) if value.len() > size as usize => reply.error(number(Errno::RANGE)),
-        Ok(value) => reply.data(&value),
+    fn removexattr(&self, _request: &Request, _inode: INodeNo, _name: &OsStr, reply: ReplyEmpty) {
+        reply.error(code(Errno::OPNOTSUPP));
     }
 }

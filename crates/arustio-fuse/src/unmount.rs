@@ -1,4 +1,4 @@
-//! Ending a mount from outside, as root or as an ordinary user.
+//! Inspects and unmounts a mount from another process, as root or as an unprivileged user.
 
 use std::io;
 use std::path::Path;
@@ -6,17 +6,17 @@ use std::process::Command;
 
 use rustix::mount::UnmountFlags;
 
-/// How the system's table of mounts names what is mounted: this, and the path in the namespace.
+/// The prefix of the source field in the mount table. The namespace path follows it.
 pub(crate) const SOURCE: &str = "arustio:";
-/// Programs that unmount for ordinary users.
-const HELPERS: [&str; 2] = ["fusermount3", "fusermount"];
+/// The setuid binaries that unmount for unprivileged users.
+const FUSERMOUNT: [&str; 2] = ["fusermount3", "fusermount"];
 
-/// Whether a directory is a mount of ours, also one whose process has died.
+/// Returns whether `dir` is an Arustio mount, including one whose process has exited.
 ///
 /// # Errors
-/// Where the system's table of mounts cannot be read.
+/// Fails if `/proc/self/mountinfo` cannot be read.
 pub fn is_mounted(dir: &Path) -> io::Result<bool> {
-    // A look at the directory itself would ask a process that may not answer.
+    // A `stat` of the directory would hang if its process does not respond.
     let dir = std::path::absolute(dir)?;
     let table = std::fs::read_to_string("/proc/self/mountinfo")?;
     let mounted = table.lines().any(|line| {
@@ -30,35 +30,44 @@ pub fn is_mounted(dir: &Path) -> io::Result<bool> {
     Ok(mounted)
 }
 
-/// Whether the process that served a mounted directory is gone.
+/// Publishes the appends that the mount at `dir` has delayed with `append.delay`.
+///
+/// # Errors
+/// Fails if the mount cannot publish them. A mount that has exited, or that this user may not access,
+/// is not an error: a running mount also publishes them after it is unmounted.
+pub fn publish_delayed_appends(dir: &Path) -> io::Result<()> {
+    std::fs::File::open(dir).map_or(Ok(()), |root| root.sync_all())
+}
+
+/// Returns whether the process that served the mount at `dir` has exited.
 pub fn has_died(dir: &Path) -> bool {
-    // The kernel keeps no answer to this, and a living mount asks no server for it.
+    // The kernel does not cache `statfs`, and a running mount responds without a request to a server.
     rustix::fs::statfs(dir).is_err_and(|error| error == rustix::io::Errno::NOTCONN)
 }
 
-/// Unmounts a directory. With `lazy` it is gone at once, and ends when nobody uses it any more.
+/// Unmounts `dir`. With `lazy`, detaches it immediately; its process exits when the last file is closed.
 ///
 /// # Errors
-/// Where it is no mount of ours, or is in use.
+/// Fails with `NotFound` if `dir` is not an Arustio mount, and with `ResourceBusy` if it is in use.
 pub fn unmount(dir: &Path, lazy: bool) -> io::Result<()> {
     if !is_mounted(dir)? {
-        let message = "nothing of Arustio is mounted there";
+        let message = "not an Arustio mount";
         return Err(io::Error::new(io::ErrorKind::NotFound, message));
     }
     let flags = match lazy {
         true => UnmountFlags::DETACH,
         false => UnmountFlags::empty(),
     };
-    let refused = match rustix::mount::unmount(dir, flags | UnmountFlags::NOFOLLOW) {
+    let failure = match rustix::mount::unmount(dir, flags | UnmountFlags::NOFOLLOW) {
         Ok(()) => return Ok(()),
         Err(error) => error,
     };
-    if refused != rustix::io::Errno::PERM {
-        return Err(refused.into());
+    if failure != rustix::io::Errno::PERM {
+        return Err(failure.into());
     }
     let how = if lazy { "-uz" } else { "-u" };
-    for helper in HELPERS {
-        let output = match Command::new(helper).arg(how).arg("--").arg(dir).output() {
+    for binary in FUSERMOUNT {
+        let output = match Command::new(binary).arg(how).arg("--").arg(dir).output() {
             Ok(output) => output,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error),
@@ -66,14 +75,14 @@ pub fn unmount(dir: &Path, lazy: bool) -> io::Result<()> {
         if output.status.success() {
             return Ok(());
         }
-        let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return Err(io::Error::other(said));
+        let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return Err(io::Error::other(message));
     }
-    let message = "only root may do that here; ordinary users need the package fuse3";
+    let message = "unmounting as a non-root user requires fusermount3; install the fuse3 package";
     Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
 }
 
-/// The table writes blanks and some others as their number in octal.
+/// Decodes the octal escapes that the mount table uses for spaces and backslashes.
 fn unescape(field: &str) -> String {
     let mut text = Vec::new();
     let mut bytes = field.bytes();
@@ -97,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_with_blanks_is_found_in_the_table() {
+    fn octal_escapes_in_the_mount_table_are_decoded() {
         assert_eq!(unescape(r"/mnt/my\040data\134x"), r"/mnt/my data\x");
         assert!(!is_mounted(Path::new("/")).unwrap());
     }

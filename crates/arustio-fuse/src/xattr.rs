@@ -1,78 +1,48 @@
-//! Extended attributes that say where a file comes from, and why it failed. Programs cannot set any.
+//! Read-only extended attributes that show where a file is stored and why it failed.
 
-use std::collections::VecDeque;
-
-use arustio_client::FsError;
-use arustio_types::FsPath;
-use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use crate::errno::{self, Result};
-use crate::tree::Tree;
+use crate::errno::Result;
+use crate::failures::Failures;
+use crate::inode::Inode;
 
-/// Its path in the namespace.
+/// The path in the namespace.
 const PATH: &str = "user.arustio.path";
-/// The key of its object, below what its mount shows.
+/// The object key, relative to the root of its mount.
 const KEY: &str = "user.arustio.key";
-/// The version of the object, as the store names it.
+/// The version of the object, such as its ETag.
 const VERSION: &str = "user.arustio.version";
-/// Why it could not be read or stored. Of a directory it is the last failure below it: a new file that
-/// could not be stored has no name that could be asked.
+/// Why the file could not be read or published. A new file that could not be published has no name, so
+/// its directory reports the error too.
 const ERROR: &str = "user.arustio.error";
-const ALL: [&str; 4] = [PATH, KEY, VERSION, ERROR];
-/// Failures that are remembered; the log has all.
-const MOST_FAILURES: usize = 256;
+const NAMES: [&str; 4] = [PATH, KEY, VERSION, ERROR];
 
-/// The words for failures of which programs were told a number, the latest first.
-#[derive(Debug, Default)]
-pub(crate) struct Failures(Mutex<VecDeque<(FsPath, String)>>);
-
-impl Failures {
-    /// Remembers one, and returns its number.
-    pub(crate) fn note(&self, path: &FsPath, error: &FsError) -> Errno {
-        self.clear(path);
-        let mut all = self.0.lock();
-        all.push_front((path.clone(), error.to_string()));
-        all.truncate(MOST_FAILURES);
-        drop(all);
-        errno::of(error)
-    }
-
-    /// A file was stored after all.
-    pub(crate) fn clear(&self, path: &FsPath) {
-        self.0.lock().retain(|(failed, _)| failed != path);
-    }
-
-    fn at_or_below(&self, path: &FsPath) -> Option<String> {
-        let all = self.0.lock();
-        let found = all.iter().find(|(failed, _)| failed.starts_with(path));
-        found.map(|(_, why)| why.clone())
-    }
+/// Returns whether the value of `name` depends on the current path of the inode.
+pub(crate) fn needs_path(name: &str) -> bool {
+    name == PATH
 }
 
-/// The value of one.
-pub(crate) fn get(tree: &Tree, number: u64, name: &str) -> Result<Vec<u8>> {
-    if !ALL.contains(&name) {
-        return Err(Errno::NODATA);
-    }
-    let node = tree.nodes.get(number)?;
-    if name == PATH {
-        return Ok(node.path(&tree.root)?.as_str().into());
-    }
-    if name == ERROR {
-        let why = tree.failures.at_or_below(&node.path(&tree.root)?);
-        return why.map(Vec::from).ok_or(Errno::NODATA);
-    }
-    let status = node.last_seen().ok_or(Errno::NODATA)?;
-    let source = status.source.as_ref().ok_or(Errno::NODATA)?;
-    Ok(match name {
-        KEY => source.key.as_str().into(),
-        _ => source.version.identity.as_str().into(),
-    })
+/// Returns the value of an attribute.
+pub(crate) fn get(inode: &Inode, failures: &Failures, name: &str) -> Result<Vec<u8>> {
+    let path = || match inode.entry() {
+        Some(entry) => Some(entry.display()),
+        None => (!inode.is_unlinked()).then(|| inode.location().0.to_string()),
+    };
+    let source = || inode.version()?.source.clone();
+    let value = match name {
+        PATH => path(),
+        ERROR => path().and_then(|path| failures.get(&path)),
+        KEY => source().map(|source| source.key.to_string()),
+        VERSION => source().map(|source| source.version.identity.to_string()),
+        _ => None,
+    };
+    value.map(Vec::from).ok_or(Errno::NODATA)
 }
 
-/// Their names, each with the NUL that ends it.
-pub(crate) fn list(tree: &Tree, number: u64) -> Result<Vec<u8>> {
-    let there = ALL.iter().filter(|name| get(tree, number, name).is_ok());
-    Ok(there.flat_map(|name| name.bytes().chain([0])).collect())
+/// Returns the names of the attributes that are set, each terminated by NUL.
+pub(crate) fn list(inode: &Inode, failures: &Failures) -> Vec<u8> {
+    let present = NAMES
+        .iter()
+        .filter(|name| get(inode, failures, name).is_ok());
+    present.flat_map(|name| name.bytes().chain([0])).collect()
 }

@@ -9,10 +9,11 @@ use super::Finding;
 use crate::source::{Line, Source};
 
 /// Libraries without circles.
-const LIBRARIES: [&str; 7] = [
+const LIBRARIES: [&str; 8] = [
     "arustio-block",
     "arustio-cli",
     "arustio-client",
+    "arustio-fuse",
     "arustio-meta",
     "arustio-server",
     "arustio-types",

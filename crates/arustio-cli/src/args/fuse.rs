@@ -7,20 +7,20 @@ use clap::{Args, Subcommand};
 /// `arustio fuse ...`
 #[derive(Debug, Subcommand)]
 pub enum FuseCommand {
-    /// Show the namespace, or a directory of it, as a directory of this machine
+    /// Mount a directory of the namespace on this machine, using FUSE
     Mount(FuseMountArgs),
-    /// Succeed if a directory is mounted and its process answers, as a health check
+    /// Check that a directory is mounted and its process is running
     Status {
-        /// The directory of this machine
+        /// The mount point
         dir: PathBuf,
     },
-    /// Take that away again
+    /// Unmount a FUSE mount
     #[command(alias = "umount")]
     Unmount {
-        /// Also while programs use it; it ends when they do
+        /// Detach it even if it is in use; its process exits when the last file is closed
         #[arg(short, long)]
         lazy: bool,
-        /// The directory of this machine
+        /// The mount point
         dir: PathBuf,
     },
 }
@@ -28,34 +28,34 @@ pub enum FuseCommand {
 /// `arustio fuse mount`
 #[derive(Debug, Args)]
 pub struct FuseMountArgs {
-    /// Stay until it is unmounted, and log to stderr
+    /// Run in the foreground and log to stderr
     #[arg(short, long)]
     pub foreground: bool,
-    /// Refuse every change
+    /// Reject all changes
     #[arg(long)]
     pub read_only: bool,
-    /// Whoever owns files without an owner [default: who mounts]
+    /// The owner of files that have none [default: the current user]
     #[arg(long)]
     pub uid: Option<u32>,
-    /// The group of files without a group [default: that of who mounts]
+    /// The group of files that have none [default: the current group]
     #[arg(long)]
     pub gid: Option<u32>,
-    /// Permission bits that no file shows, in octal
+    /// Permission bits to hide from every file, in octal
     #[arg(long)]
     pub umask: Option<String>,
-    /// As other mounts have them: ro, allow_other, server=HOST:PORT, token=@FILE, timeout=1m, uid=, gid=,
-    /// umask=, passthrough=no, read_ahead=no
+    /// Mount options: ro, allow_other, server=HOST:PORT, token=@FILE, timeout=1m, cache_dir=DIR,
+    /// cache_size=20GiB, uid=, gid=, umask=, passthrough=no, read_ahead=no
     #[arg(short = 'o', value_name = "OPTION", value_delimiter = ',')]
     pub options: Vec<String>,
-    /// Serve this inherited descriptor of /dev/fuse, which somebody else has mounted at DIR
+    /// Serve this inherited /dev/fuse descriptor, which the parent process has mounted at DIR
     #[arg(long, value_name = "N")]
     pub fd: Option<i32>,
-    /// The one that stays, started by the one that returns
+    /// Marks the background process
     #[arg(long, hide = true)]
     pub detached: bool,
-    /// An empty directory of this machine
+    /// The mount point, an empty directory
     pub dir: PathBuf,
-    /// A directory of the namespace
+    /// The directory of the namespace to mount
     #[arg(default_value = "/")]
     pub path: std::ffi::OsString,
 }

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use arustio_client::FsError;
 use arustio_fuse::{
-    Mount, MountConfig, MountPoint, background, has_died, inherited_device, is_mounted, unmount,
+    Mount, MountConfig, MountPoint, background, has_died, inherited_device, is_mounted,
+    publish_delayed_appends, unmount,
 };
-use arustio_types::ErrorKind;
 use arustio_types::unit::parse_duration;
+use arustio_types::{ByteSize, ErrorKind};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -23,6 +24,8 @@ use crate::local;
 /// How long programs that still use a mount may hold up its end.
 const LAST_USERS: Duration = Duration::from_secs(10);
 
+/// The kernel sends writes of up to 1 MiB, and a few of them must fit.
+const MIN_CACHE_SIZE: ByteSize = ByteSize::mib(4);
 /// How `mount(8)` is told to make the mount point.
 const MAKE_DIRECTORY: &str = "X-mount.mkdir";
 
@@ -73,10 +76,19 @@ pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, Fs
         FuseCommand::Mount(args) => mount(global, args).await,
         FuseCommand::Status { dir } => status(&dir).map(|()| 0),
         FuseCommand::Unmount { lazy, dir } => {
+            if !lazy && is_mounted(&dir).unwrap_or_default() && !has_died(&dir) {
+                publish_delayed_appends(&dir).map_err(|error| {
+                    let message = format!(
+                        "delayed appends could not be published: {error}; see the mount's log, or \
+                         unmount anyway with --lazy"
+                    );
+                    failed(error.kind(), &dir, message).during("unmount")
+                })?;
+            }
             let ended = unmount(&dir, lazy).map_err(|error| {
                 let busy = error.kind() == std::io::ErrorKind::ResourceBusy;
                 let message = match busy {
-                    true => "programs use it; end them, or let it end when they do: --lazy".into(),
+                    true => "it is in use; close its files, or detach it now with --lazy".into(),
                     false => error.to_string(),
                 };
                 failed(error.kind(), &dir, message).during("unmount")
@@ -89,7 +101,7 @@ pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, Fs
 fn status(dir: &Path) -> Result<(), FsError> {
     let refuse = |kind, message| Err(FsError::new(kind, message).at_text(&dir.to_string_lossy()));
     if !is_mounted(dir).map_err(|error| failed(error.kind(), dir, error.to_string()))? {
-        return refuse(ErrorKind::NotFound, "nothing of Arustio is mounted there");
+        return refuse(ErrorKind::NotFound, "not an Arustio mount");
     }
     if has_died(dir) {
         return refuse(
@@ -102,8 +114,7 @@ fn status(dir: &Path) -> Result<(), FsError> {
 }
 
 async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> {
-    let home = cache_home()?;
-    let mut config = MountConfig::new(home.join("drafts"));
+    let mut config = MountConfig::new(PathBuf::new());
     config.path = local::fs_path(&args.path)?;
     config.read_only = args.read_only;
     config.uid = args.uid.unwrap_or(config.uid);
@@ -114,11 +125,14 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
     for option in &args.options {
         take(option, &mut config, global)?;
     }
+    if config.cache_dir.as_os_str().is_empty() {
+        config.cache_dir = default_cache_dir()?;
+    }
     let (dir, point) = mount_point(&args, &config)?;
-    if home.starts_with(&dir) {
+    if config.cache_dir.starts_with(&dir) {
         let message = format!(
-            "{} is below it, where files lie while they are written",
-            home.display()
+            "the cache directory {} is under the mount point; choose another one with `-o cache_dir=`",
+            config.cache_dir.display()
         );
         return Err(failed(std::io::ErrorKind::InvalidInput, &dir, message).during("mount at"));
     }
@@ -128,10 +142,11 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
     }
     raise_descriptors();
     let mut client = crate::config::load_for_one_pass(global)?;
-    // Commands are repeated by the client alone, which knows whether they were applied.
-    client.request_timeout = config.timeout;
+    config.configure_client(&mut client);
+    // Short waits for other clients are routine in a mount, and a wait that fails is logged.
+    global.quiet = true;
     let connection = Connection::open(global, client).await?;
-    let served = serve(&connection, (&dir, point), config, &home, args.detached).await;
+    let served = serve(&connection, (&dir, point), config, args.detached).await;
     connection.close().await?;
     served.map(|()| 0)
 }
@@ -152,45 +167,44 @@ async fn serve(
     connection: &Connection,
     (dir, point): (&Path, MountPoint),
     config: MountConfig,
-    home: &Path,
     detached: bool,
 ) -> Result<(), FsError> {
     let at =
         |error: std::io::Error| failed(error.kind(), dir, error.to_string()).during("mount at");
     let mut ended = signal(SignalKind::terminate()).map_err(at)?;
-    let path = config.path.clone();
+    let (path, cache_dir) = (config.path.clone(), config.cache_dir.clone());
     let is_ours = matches!(point, MountPoint::Directory(_));
     let mount = Mount::start(Arc::new(connection.client()), point, config).await;
     let mount = mount.map_err(|error| match error {
         arustio_fuse::MountError::Namespace(error) => error,
-        arustio_fuse::MountError::Drafts(_, _) => {
+        arustio_fuse::MountError::CacheDir(_, _) => {
             failed(std::io::ErrorKind::Other, dir, error.to_string()).during("mount at")
         }
         arustio_fuse::MountError::Kernel(error) => refused(&error, dir),
     })?;
-    for left in mount.left() {
+    for left in mount.unpublished_files() {
         eprintln!(
-            "an earlier mount has written {} and not published it; its bytes are in {}",
+            "an earlier mount did not publish {}; the data is in {}",
             left.path,
             left.file.display()
         );
     }
-    let native = match mount.without_passthrough() {
-        None => "large files that are whole there are read by the kernel itself".to_owned(),
+    let passthrough = match mount.passthrough_disabled() {
+        None => "passthrough enabled".to_owned(),
         Some(why) => format!("no passthrough: {why}"),
     };
     println!(
-        "{path} is at {}; names of files are never old, attributes at most a second; files lie in {} \
-         while they are written; {native}",
+        "Mounted {path} at {} (cache: up to {} in {}; {passthrough})",
         dir.display(),
-        home.display()
+        mount.cache_size().human(),
+        cache_dir.display()
     );
     // Whoever started us reads one line and goes.
     drop(std::io::stdout().flush());
     if detached {
-        background::log_to(&home.join("mount.log")).map_err(at)?;
+        background::log_to(&cache_dir.join("mount.log")).map_err(at)?;
     }
-    let publish = mount.publisher();
+    let shutdown = mount.shutdown();
     let mut served = tokio::task::spawn_blocking(move || mount.wait());
     let stopped = tokio::select! {
         served = &mut served => return ended_by_itself(served, dir),
@@ -199,7 +213,7 @@ async fn serve(
     };
     if !is_ours {
         // Whoever has mounted it unmounts it.
-        publish.await;
+        shutdown.await;
         return Ok(());
     }
     eprintln!("{stopped}: unmounting");
@@ -209,8 +223,8 @@ async fn serve(
         () = tokio::time::sleep(LAST_USERS) => {}
         _ = tokio::signal::ctrl_c() => {}
     }
-    eprintln!("programs still use it: publishing what they have written so far");
-    publish.await;
+    eprintln!("files are still open; exiting without publishing them");
+    shutdown.await;
     Ok(())
 }
 
@@ -280,8 +294,7 @@ fn mount_point(
     }
     if is_mounted(&dir).unwrap_or_default() {
         if !has_died(&dir) {
-            let message =
-                "something of Arustio is mounted there already; `arustio fuse unmount` ends it";
+            let message = "Arustio is already mounted there; run `arustio fuse unmount` first";
             return Err(refuse(Io::AlreadyExists, message));
         }
         // So whoever restarts a mount that was killed has nothing else to do.
@@ -317,6 +330,16 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
         Some(("timeout", time)) => {
             config.timeout = parse_duration(time).map_err(|error| refuse(&error.to_string()))?;
         }
+        Some(("cache_dir", dir)) => {
+            let dir = std::path::absolute(dir);
+            config.cache_dir = dir.map_err(|_| refuse("expected the path of a directory"))?;
+        }
+        Some(("cache_size", size)) => {
+            let size: Option<ByteSize> = size.parse().ok();
+            let size = size.filter(|size| *size >= MIN_CACHE_SIZE);
+            let expected = || refuse("expected a size of at least 4MiB, such as 20GiB");
+            config.cache_size = Some(size.ok_or_else(expected)?);
+        }
         Some(("uid", uid)) => config.uid = number(uid)?,
         Some(("gid", gid)) => config.gid = number(gid)?,
         Some(("passthrough", "yes")) => config.passthrough = true,
@@ -327,8 +350,8 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
         Some((name, _)) if name.starts_with("x-") => {}
         _ => {
             return Err(refuse(
-                "there is no such option; there are ro, allow_other, server=HOST:PORT (several \
-                 joined by +), token=@FILE, timeout=, uid=, gid=, umask=, passthrough=no and read_ahead=no",
+                "unknown option; the options are ro, allow_other, server=HOST:PORT (several \
+                 joined by +), token=@FILE, timeout=, cache_dir=, cache_size=, uid=, gid=, umask=, passthrough=no and read_ahead=no",
             ));
         }
     }
@@ -355,8 +378,8 @@ fn octal(text: &str) -> Result<u32, FsError> {
     })
 }
 
-/// Where everything lies that mounts of this user keep.
-fn cache_home() -> Result<PathBuf, FsError> {
+/// Returns the directory for this user's staging files, read cache and mount log.
+fn default_cache_dir() -> Result<PathBuf, FsError> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
     // `mount(8)` and systemd start us without a home.
@@ -368,7 +391,7 @@ fn cache_home() -> Result<PathBuf, FsError> {
         .filter(|folder| folder.is_absolute())
         .or(system);
     folder.map(|folder| folder.join("arustio")).ok_or_else(|| {
-        let message = "files need a place while they are written: set HOME or XDG_CACHE_HOME";
+        let message = "no cache directory; set HOME or XDG_CACHE_HOME, or pass `-o cache_dir=`";
         FsError::new(ErrorKind::InvalidArgument, message)
     })
 }

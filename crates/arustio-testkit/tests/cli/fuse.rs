@@ -174,23 +174,23 @@ async fn m3_others_see_a_file_whole_when_it_is_closed_and_its_own_mount_sees_eve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn m4_who_has_read_a_file_replaces_only_what_he_has_read() {
+async fn m4_an_edit_replaces_only_the_version_that_was_opened() {
     if !can_mount() {
         return;
     }
     let env = TestEnv::mounted().await;
     let (one, other) = (env.fuse("one").await, env.fuse("other").await);
     one.says("echo old > f").await;
-    // Opened for appending, and replaced elsewhere before it is closed.
+    // The file is modified in place, and another host replaces it before it is closed.
     let pipe = env.path("pipe").display().to_string();
-    let appends = format!("mkfifo {pipe}; exec 5>> f; echo more >&5; cat {pipe}; exec 5>&-");
-    let mut appends = one.script(&appends).spawn().unwrap();
+    let edit = format!("mkfifo {pipe}; exec 5<> f; echo more >&5; cat {pipe}; exec 5>&-");
+    let mut edit = one.script(&edit).spawn().unwrap();
     other
         .says(&format!(
             "until [ -p {pipe} ]; do sleep 0.01; done; echo new > f; echo > {pipe}"
         ))
         .await;
-    timeout(LIMIT, appends.wait()).await.unwrap().unwrap();
+    timeout(LIMIT, edit.wait()).await.unwrap().unwrap();
     assert_eq!(other.says("cat f").await, "new");
     assert_eq!(one.says("cat f").await, "new");
     // Who wants nothing of what was there replaces whatever there is.
@@ -205,7 +205,7 @@ async fn m5_what_a_dead_mount_has_not_published_is_named_by_the_next() {
     }
     let env = TestEnv::mounted().await;
     let mut one = env.fuse("one").await;
-    assert!(one.first.contains("/data is at"), "{}", one.first);
+    assert!(one.first.contains("Mounted /data at"), "{}", one.first);
     let pipe = env.path("pipe").display().to_string();
     let writer =
         format!("mkfifo {pipe}; exec 5> lost; echo precious >&5; echo > {pipe}; exec sleep 1000");
@@ -293,9 +293,9 @@ async fn a_large_file_that_rests_is_read_without_the_process_that_serves_the_mou
         .says("head -c 5000001 /dev/urandom > f; sha256sum < f")
         .await;
     // What is read from beginning to end is kept, too, a moment later.
-    let kept = env.path("cache/arustio/drafts").display().to_string();
+    let kept = env.path("cache/arustio/staging").display().to_string();
     let read = format!(
-        "sha256sum < f; until [ $(find {kept} -path '*/whole/*' -not -name '*.part' | wc -l) = 2 ]; \
+        "sha256sum < f; until [ $(find {kept} -path '*/read-cache/*' -not -name '*.part' | wc -l) = 2 ]; \
          do sleep 0.01; done"
     );
     assert_eq!(other.says(&read).await, sum);
@@ -538,7 +538,7 @@ async fn a_mount_says_why_it_cannot_be() {
             "/data/file",
             "NotADirectory",
             9,
-            "directory that it lies in",
+            "its parent directory",
         ),
     ];
     for (dir, path, kind, code, words) in cases {
@@ -554,7 +554,7 @@ async fn a_mount_says_why_it_cannot_be() {
         .fails("InvalidArgument", 2, &["nonsense", "allow_other"]);
     env.run(&["fuse", "unmount", &free])
         .await
-        .fails("NotFound", 3, &["nothing of Arustio"]);
+        .fails("NotFound", 3, &["not an Arustio mount"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -575,7 +575,7 @@ async fn a_mount_in_the_background_is_ready_when_it_returns_and_keeps_nothing_op
         .args(["-euc", script, env!("CARGO_BIN_EXE_arustio-under-test")])
         .arg(&dir);
     let done = env.finish(command).await.ok();
-    assert!(done.contains("/data is at"), "{done}");
+    assert!(done.contains("Mounted /data at"), "{done}");
     assert_eq!(env.s3.backdoor().get(BUCKET, "f").unwrap(), "hello\n");
     env.run(&["fuse", "unmount", dir.to_str().unwrap()])
         .await
@@ -648,7 +648,7 @@ async fn a_descriptor_that_somebody_else_has_mounted_is_served() {
     assert_eq!(env.s3.backdoor().get(BUCKET, "f").unwrap(), "hello\n");
     for number in ["0", "99"] {
         let done = env.run(&["fuse", "mount", "--fd", number, "/mnt"]).await;
-        done.fails("InvalidArgument", 2, &["no open /dev/fuse"]);
+        done.fails("InvalidArgument", 2, &["not an open /dev/fuse"]);
     }
 }
 

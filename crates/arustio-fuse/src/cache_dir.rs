@@ -1,0 +1,399 @@
+//! The local directory of a mount, which holds its staging files and its read cache.
+//!
+//! Each mount creates its own subdirectory and locks it. A staging file in a subdirectory that is not
+//! locked was never published, because its mount has exited. The next mount reports such files and
+//! deletes them after a week.
+
+use std::collections::HashMap;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use arustio_types::Timestamp;
+use arustio_types::block::FILE_WRITE;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rustix::buffer::spare_capacity;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::{pread, retry_on_intr};
+
+use crate::budget::{Budget, Reservation};
+
+/// How long unpublished files of an earlier mount are retained.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// Maps staging file numbers to namespace paths, one per line. The last line for a number wins.
+const JOURNAL: &str = "names";
+/// The journal is compacted after this many lines.
+const MAX_JOURNAL_LINES: usize = 16_384;
+/// Empty staging files are reused: creating and deleting one costs more than writing a small file.
+const MAX_SPARE_FILES: usize = 32;
+const LOCK: &str = "lock";
+const READ_CACHE: &str = "read-cache";
+/// The default size limit, in percent of the free space at startup.
+const DEFAULT_SIZE_PERCENT: u64 = 80;
+
+/// A file that an earlier mount wrote and did not publish.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnpublishedFile {
+    /// The path in the namespace at the time the file was opened.
+    pub path: String,
+    /// The staging file. For a file that was only appended to, it may hold just the new bytes.
+    pub file: PathBuf,
+}
+
+/// A file in the cache directory with its share of the size limit. It is deleted on drop.
+#[derive(Debug)]
+pub(crate) struct DiskFile {
+    pub(crate) path: PathBuf,
+    pub(crate) space: Reservation,
+    alive: Arc<()>,
+    /// The file was in the read cache. A passthrough mapping of it can outlive every handle, so it must
+    /// never receive the data of another file.
+    may_be_mapped: bool,
+}
+
+impl DiskFile {
+    /// Returns a reference that dies when neither the read cache nor a staging file owns this file.
+    pub(crate) fn owner(&self) -> Weak<()> {
+        Arc::downgrade(&self.alive)
+    }
+}
+
+impl Drop for DiskFile {
+    fn drop(&mut self) {
+        if !self.path.as_os_str().is_empty()
+            && let Err(error) = fs::remove_file(&self.path)
+        {
+            tracing::debug!(path = %self.path.display(), %error, "cannot delete a local file");
+        }
+    }
+}
+
+/// The subdirectory of one mount.
+#[derive(Debug)]
+pub(crate) struct CacheDir {
+    path: PathBuf,
+    pub(crate) space: Arc<Budget>,
+    journal: Mutex<Journal>,
+    spare: Mutex<Vec<(DiskFile, Arc<File>)>>,
+    /// Unpublished files. They count against the limit until the user deletes them.
+    retained: Mutex<Vec<(PathBuf, DiskFile)>>,
+    next_number: AtomicU64,
+}
+
+#[derive(Debug)]
+struct Journal {
+    file: File,
+    lines: usize,
+    _lock: File,
+}
+
+impl CacheDir {
+    /// Creates the subdirectory `name` of `base`, limited to `size` bytes. Also returns the files that
+    /// earlier mounts left in `base`.
+    pub(crate) fn open(
+        base: &Path,
+        name: &str,
+        size: Option<u64>,
+        now: Timestamp,
+    ) -> io::Result<(Self, Vec<UnpublishedFile>)> {
+        let mut unpublished = Vec::new();
+        let base_lock = lock_base(base)?;
+        for entry in fs::read_dir(base)? {
+            let path = entry?.path();
+            if !path.join(LOCK).exists() || try_lock(&path)?.is_none() {
+                continue;
+            }
+            let found = recover(&path, now)?;
+            if found.is_empty() {
+                fs::remove_dir_all(&path)?;
+            }
+            unpublished.extend(found);
+        }
+        drop(base_lock);
+        unpublished.sort_by(|a, b| a.path.cmp(&b.path));
+        let path = base.join(name);
+        let journal = Journal::create(&path)?;
+        let size = size.unwrap_or_else(|| free_space(&path) / 100 * DEFAULT_SIZE_PERCENT);
+        let dir = Self {
+            path,
+            space: Budget::new(size),
+            journal: Mutex::new(journal),
+            spare: Mutex::default(),
+            retained: Mutex::default(),
+            next_number: AtomicU64::new(0),
+        };
+        Ok((dir, unpublished))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Creates an empty staging file for the namespace path `target`.
+    pub(crate) fn create_staging(&self, target: &str) -> io::Result<(DiskFile, Arc<File>)> {
+        let spare = self.spare.lock().pop();
+        let (disk, file) = match spare.filter(|(_, file)| is_linked(file)) {
+            Some(spare) => spare,
+            None => self.create(self.next_path(&self.path))?,
+        };
+        self.record(&disk, target)?;
+        Ok((disk, file))
+    }
+
+    /// Creates an empty file that [`Self::move_to_read_cache`] takes when it is complete.
+    pub(crate) fn create_cached(&self) -> io::Result<(DiskFile, Arc<File>)> {
+        let path = self.next_path(&self.path.join(READ_CACHE));
+        self.create(path.with_extension("part"))
+    }
+
+    /// Turns a file of the read cache into the staging file for `target`.
+    pub(crate) fn move_to_staging(&self, disk: &mut DiskFile, target: &str) -> io::Result<()> {
+        disk.may_be_mapped = true;
+        self.move_to(disk, &self.path)?;
+        self.record(disk, target)
+    }
+
+    /// Moves a complete file into the read cache.
+    pub(crate) fn move_to_read_cache(&self, disk: &mut DiskFile) -> io::Result<()> {
+        self.move_to(disk, &self.path.join(READ_CACHE))
+    }
+
+    /// Deletes a staging file, or saves it for reuse if nothing else has it open.
+    pub(crate) fn recycle(&self, mut disk: DiskFile, file: &Arc<File>) {
+        let is_wanted = Arc::strong_count(file) == 1 && self.spare.lock().len() < MAX_SPARE_FILES;
+        if is_wanted && !disk.may_be_mapped && file.set_len(0).is_ok() {
+            disk.space.set(0);
+            self.spare.lock().push((disk, Arc::clone(file)));
+        }
+    }
+
+    /// Copies an open staging file back into the directory if it has been deleted.
+    pub(crate) fn restore(&self, disk: &mut DiskFile, file: &File, target: &str) -> io::Result<()> {
+        if disk.path.exists() {
+            return Ok(());
+        }
+        let (mut copy, output) = self.create_staging(target)?;
+        // All other I/O on these files is positional, so both cursors are at the start.
+        io::copy(&mut &*file, &mut &*output)?;
+        std::mem::swap(&mut disk.path, &mut copy.path);
+        Ok(())
+    }
+
+    /// Leaves a staging file on disk for the user to recover.
+    pub(crate) fn retain(&self, mut disk: DiskFile) {
+        let path = std::mem::take(&mut disk.path);
+        self.retained.lock().push((path, disk));
+    }
+
+    /// Releases the space of retained files that the user has deleted.
+    pub(crate) fn reclaim_retained(&self) {
+        self.retained.lock().retain(|(path, _)| path.exists());
+    }
+
+    fn next_path(&self, dir: &Path) -> PathBuf {
+        dir.join(self.next_number.fetch_add(1, Ordering::Relaxed).to_string())
+    }
+
+    fn move_to(&self, disk: &mut DiskFile, dir: &Path) -> io::Result<()> {
+        let path = self.next_path(dir);
+        fs::rename(&disk.path, &path)?;
+        disk.path = path;
+        Ok(())
+    }
+
+    fn create(&self, path: PathBuf) -> io::Result<(DiskFile, Arc<File>)> {
+        let create = || private().read(true).create_new(true).open(&path);
+        let file = match create() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                self.recreate()?;
+                create()?
+            }
+            created => created?,
+        };
+        let space = self.space.empty();
+        Ok((
+            DiskFile {
+                path,
+                space,
+                alive: Arc::default(),
+                may_be_mapped: false,
+            },
+            Arc::new(file),
+        ))
+    }
+
+    fn recreate(&self) -> io::Result<()> {
+        let mut journal = self.journal.lock();
+        if self.path.join(LOCK).exists() {
+            return create_private_dir(&self.path.join(READ_CACHE));
+        }
+        let path = self.path.display();
+        tracing::warn!("the cache directory {path} was deleted; creating it again");
+        *journal = Journal::create(&self.path)?;
+        Ok(())
+    }
+
+    fn record(&self, disk: &DiskFile, target: &str) -> io::Result<()> {
+        let number = disk.path.file_name().unwrap_or_default().display();
+        let line = format!("{number}\t{target:?}\n");
+        let mut journal = self.journal.lock();
+        if journal.lines >= MAX_JOURNAL_LINES {
+            journal.file = self.compact_journal()?;
+            journal.lines = 0;
+        }
+        journal.lines += 1;
+        journal.file.write_all(line.as_bytes())
+    }
+
+    fn compact_journal(&self) -> io::Result<File> {
+        let targets = read_journal(&self.path)?;
+        let line = |(number, _)| Some(format!("{number}\t{}\n", targets.get(&number)?));
+        let lines: String = staging_files(&self.path)?.filter_map(line).collect();
+        let new = self.path.join(JOURNAL).with_extension("new");
+        let mut file = private().create(true).truncate(true).open(&new)?;
+        file.write_all(lines.as_bytes())?;
+        fs::rename(new, self.path.join(JOURNAL))?;
+        Ok(file)
+    }
+}
+
+impl Drop for CacheDir {
+    fn drop(&mut self) {
+        self.spare.get_mut().clear();
+        if staging_files(&self.path).is_ok_and(|mut files| files.next().is_none()) {
+            let _base_lock = self.path.parent().map(lock_base);
+            if let Err(error) = fs::remove_dir_all(&self.path) {
+                tracing::debug!(%error, "cannot delete the cache directory");
+            }
+        }
+    }
+}
+
+impl Journal {
+    fn create(dir: &Path) -> io::Result<Self> {
+        let _base_lock = dir.parent().map(lock_base).transpose()?;
+        create_private_dir(&dir.join(READ_CACHE))?;
+        let lock = try_lock(dir)?.ok_or_else(|| io::Error::other("another mount has locked it"))?;
+        Ok(Self {
+            file: private()
+                .create(true)
+                .append(true)
+                .open(dir.join(JOURNAL))?,
+            lines: 0,
+            _lock: lock,
+        })
+    }
+}
+
+/// Returns the bytes available on the file system of `path`, or 0 if that cannot be determined.
+pub(crate) fn free_space(path: &Path) -> u64 {
+    rustix::fs::statvfs(path).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Reads up to `length` bytes at `offset`. Returns fewer only at the end of the file.
+pub(crate) fn read_at(file: &File, offset: u64, length: u64) -> io::Result<Bytes> {
+    let length = usize::try_from(length).map_err(io::Error::other)?;
+    let mut bytes = Vec::with_capacity(length);
+    while bytes.len() < length {
+        let position = offset + bytes.len() as u64;
+        if retry_on_intr(|| pread(file, spare_capacity(&mut bytes), position))? == 0 {
+            break;
+        }
+    }
+    bytes.truncate(length);
+    Ok(bytes.into())
+}
+
+/// Writes all of `data` at `offset`, in slices that the page cache allocates efficiently.
+pub(crate) fn write_at(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
+    let offsets = (offset..).step_by(FILE_WRITE);
+    let mut slices = data.chunks(FILE_WRITE).zip(offsets);
+    slices.try_for_each(|(slice, offset)| file.write_all_at(slice, offset))
+}
+
+fn is_linked(file: &File) -> bool {
+    file.metadata().is_ok_and(|metadata| metadata.nlink() > 0)
+}
+
+/// Local files hold the data of every user of the mount, so only its owner may access them.
+fn private() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).mode(0o600);
+    options
+}
+
+fn create_private_dir(path: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Serializes mounts that create, recover or delete subdirectories of `base`. A subdirectory that was
+/// just created is not locked yet and would look abandoned.
+fn lock_base(base: &Path) -> io::Result<File> {
+    create_private_dir(base)?;
+    let dir = File::open(base)?;
+    flock(&dir, FlockOperation::LockExclusive)?;
+    Ok(dir)
+}
+
+/// Locks a subdirectory, or returns `None` if a running mount has locked it.
+fn try_lock(dir: &Path) -> io::Result<Option<File>> {
+    let file = private().create(true).open(dir.join(LOCK))?;
+    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) => Ok(Some(file)),
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn staging_files(dir: &Path) -> io::Result<impl Iterator<Item = (u64, PathBuf)>> {
+    Ok(fs::read_dir(dir)?.filter_map(|entry| {
+        let path = entry.ok()?.path();
+        Some((path.file_name()?.to_str()?.parse().ok()?, path))
+    }))
+}
+
+/// Returns the staging files of an exited mount. Deletes its read cache, and files that are empty or
+/// older than the retention period.
+fn recover(dir: &Path, now: Timestamp) -> io::Result<Vec<UnpublishedFile>> {
+    if let Err(error) = fs::remove_dir_all(dir.join(READ_CACHE))
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(error);
+    }
+    let targets = read_journal(dir)?;
+    let mut unpublished = Vec::new();
+    for (number, file) in staging_files(dir)? {
+        let metadata = fs::metadata(&file)?;
+        if metadata.len() == 0 || now.since(metadata.modified()?.into()) > RETENTION {
+            fs::remove_file(&file)?;
+            continue;
+        }
+        let path = targets.get(&number).map_or("", String::as_str);
+        let path = path.trim_matches('"').to_owned();
+        unpublished.push(UnpublishedFile { path, file });
+    }
+    Ok(unpublished)
+}
+
+/// Returns the quoted namespace path of each staging file by number.
+fn read_journal(dir: &Path) -> io::Result<HashMap<u64, String>> {
+    let text = match fs::read(dir.join(JOURNAL)) {
+        // A full disk can truncate a line in the middle of a character.
+        Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        Err(error) => return Err(error),
+    };
+    let parse = |line: &str| {
+        let (number, path) = line.split_once('\t')?;
+        Some((number.parse().ok()?, path.to_owned()))
+    };
+    Ok(text.lines().filter_map(parse).collect())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,331 @@
+//! Reads stored versions: from the read cache if they are there, otherwise through a [`Reader`].
+//!
+//! A rename or an append replaces the object that a reader was opened for. The read then continues with
+//! the current version if it has the same file id.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::{ErrorKind, FsError, OpenOptions};
+use arustio_types::meta::FileStatus;
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use tokio::time::{sleep, timeout};
+
+use crate::budget::Budget;
+use crate::cache_dir::read_at;
+use crate::errno::{disk_error, disk_full};
+use crate::inode::Inode;
+use crate::locks::NameLocks;
+use crate::namespace::Namespace;
+use crate::prefetch::Prefetcher;
+use crate::read_cache::ReadCache;
+use crate::reader::{Reader, SMALL_FILE_BYTES};
+use crate::retry::{Retry, is_transient};
+use crate::tasks::Tasks;
+
+/// How long `unlink` and `rename` wait for the download of a file that is open.
+const PRESERVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often that download checks whether the file is still open.
+const OPEN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+const LOCAL_COPY_BYTES: u64 = 1 << 20;
+
+/// Whether the caller holds the lock of the inode's name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NameLock {
+    Held,
+    NotHeld,
+}
+
+/// The read path of a mount.
+#[derive(Debug)]
+pub(crate) struct Contents {
+    pub(crate) namespace: Arc<Namespace>,
+    pub(crate) locks: Arc<NameLocks>,
+    pub(crate) cache: Arc<ReadCache>,
+    pub(crate) memory: Arc<Budget>,
+    /// `None` with `-o read_ahead=no`.
+    pub(crate) prefetcher: Option<Arc<Prefetcher>>,
+    pub(crate) tasks: Tasks,
+}
+
+/// Returns whether `error` means that the version is no longer in the store.
+pub(crate) fn is_gone(error: &FsError) -> bool {
+    matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound)
+}
+
+impl Contents {
+    /// Reads `range` of `version`, up to its end.
+    pub(crate) async fn read(
+        &self,
+        inode: &Inode,
+        version: &Arc<FileStatus>,
+        range: Range<u64>,
+    ) -> Result<Vec<Bytes>, FsError> {
+        let range = range.start..range.end.min(version.size);
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut retry = self.namespace.retry();
+        loop {
+            if let Some(bytes) = read_cached(inode, version, &range) {
+                return Ok(vec![bytes]);
+            }
+            let reader = self.reader(inode, version).await?;
+            let error = match reader.read(range.clone()).await {
+                Ok(buffers) => return Ok(buffers),
+                Err(error) => error,
+            };
+            self.recover(inode, &reader, error, NameLock::NotHeld, &mut retry)
+                .await?;
+        }
+    }
+
+    /// Fetches the start of a file that is being opened, or all of a small one.
+    pub(crate) async fn fetch_head(
+        &self,
+        inode: &Inode,
+        version: &Arc<FileStatus>,
+    ) -> Result<(), FsError> {
+        let mut retry = self.namespace.retry();
+        let store_latency = loop {
+            let reader = self.reader(inode, version).await?;
+            let error = match reader.fetch_head().await {
+                Ok(store_latency) => break store_latency,
+                Err(error) => error,
+            };
+            self.recover(inode, &reader, error, NameLock::NotHeld, &mut retry)
+                .await?;
+            if inode.io().cached.is_some() {
+                return Ok(());
+            }
+        };
+        if version.size <= SMALL_FILE_BYTES
+            && let Some(prefetcher) = &self.prefetcher
+            && let Some(parent) = inode.entry().map(|entry| entry.parent)
+            && let Some(credits) = prefetcher.record_read(parent.number, version.id, store_latency)
+        {
+            let (prefetcher, fs) = (Arc::clone(prefetcher), Arc::clone(&self.namespace.fs));
+            self.tasks.spawn_cancellable(async move {
+                prefetcher.run(&*fs, &parent.location().0, &credits).await;
+            });
+        }
+        Ok(())
+    }
+
+    /// Passes `range` of `version` to `sink` in order, as offsets and buffers.
+    pub(crate) async fn copy(
+        &self,
+        inode: &Inode,
+        version: &Arc<FileStatus>,
+        mut range: Range<u64>,
+        lock: NameLock,
+        mut sink: impl FnMut(u64, Bytes) -> Result<(), FsError>,
+    ) -> Result<(), FsError> {
+        let mut retry = self.namespace.retry();
+        while !range.is_empty() {
+            let next = range.start..range.end.min(range.start + LOCAL_COPY_BYTES);
+            if let Some(bytes) = read_cached(inode, version, &next) {
+                sink(range.start, bytes)?;
+                range.start = next.end;
+                continue;
+            }
+            let reader = self.reader(inode, version).await?;
+            let mut stream = reader.stream(range.clone());
+            loop {
+                match stream.try_next().await {
+                    Ok(Some(bytes)) => {
+                        let offset = range.start;
+                        range.start += bytes.len() as u64;
+                        sink(offset, bytes)?;
+                        retry = self.namespace.retry();
+                    }
+                    Ok(None) => return Ok(()),
+                    Err(error) => {
+                        break self
+                            .recover(inode, &reader, error, lock, &mut retry)
+                            .await?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Downloads an open file before this mount deletes its object, so that its handles keep working.
+    /// The caller holds the name lock. Returns `false` if the download was needed and failed.
+    pub(crate) async fn preserve(&self, inode: &Inode) -> bool {
+        let needed = match inode.staging() {
+            Some(staging) => {
+                let record = staging.record();
+                record
+                    .base
+                    .clone()
+                    .filter(|_| record.state.local_from() > 0)
+            }
+            None => inode.version(),
+        };
+        let Some(version) = needed.filter(|version| version.size > 0 && inode.is_open()) else {
+            return true;
+        };
+        if read_cached(inode, &version, &(version.size - 1..version.size)).is_some() {
+            return true;
+        }
+        // `RELEASE` is asynchronous, so a file that was just closed may still count as open.
+        let closed = async {
+            while inode.is_open() {
+                sleep(OPEN_CHECK_INTERVAL).await;
+            }
+        };
+        let error = tokio::select! {
+            () = closed => return true,
+            result = timeout(PRESERVE_TIMEOUT, self.download(inode, &version)) => match result {
+                Ok(Ok(())) => return true,
+                Ok(Err(error)) if is_gone(&error) => return false,
+                Ok(Err(error)) => error.to_string(),
+                Err(_) => format!("the download took more than {PRESERVE_TIMEOUT:?}"),
+            },
+        };
+        let path = &version.path;
+        tracing::warn!("{path} is deleted while it is open, and reading it may fail: {error}");
+        false
+    }
+
+    async fn download(&self, inode: &Inode, version: &Arc<FileStatus>) -> Result<(), FsError> {
+        let mut cached = self.cache.open(version.id, version.size);
+        if cached.is_none() {
+            let fill = self.cache.start_fill(version.id, version.size);
+            let fill = fill.ok_or_else(disk_full)?;
+            let write = |offset, bytes| fill.write(offset, &[bytes]).map_err(disk_error);
+            self.copy(inode, version, 0..version.size, NameLock::Held, write)
+                .await?;
+            cached = Some(fill.cached.clone());
+        }
+        let mut io = inode.io();
+        if io.handles > 0 && io.backing.is_none() {
+            io.cached = cached;
+        }
+        Ok(())
+    }
+
+    /// Adds to the backing file of a passthrough inode what has been appended to the stored version. The
+    /// caller holds the inode's open lock.
+    pub(crate) async fn extend_backing(&self, inode: &Arc<Inode>) -> Result<(), FsError> {
+        let cached = {
+            let io = inode.io();
+            io.cached.clone().filter(|_| io.backing.is_some())
+        };
+        let latest = inode.latest();
+        let (Some(mut cached), Some(version)) = (cached, latest.version()) else {
+            return Ok(());
+        };
+        // With no data, this only checks that the file may be written.
+        let is_behind = version.id == cached.id && version.size > cached.size;
+        if !is_behind || !self.cache.extend(&mut cached, &[]).map_err(disk_error)? {
+            return Ok(());
+        }
+        let missing = cached.size..version.size;
+        let append = |offset, bytes: Bytes| {
+            if offset == cached.size
+                && self.cache.extend(&mut cached, &bytes).map_err(disk_error)?
+            {
+                inode.io().cached = Some(cached.clone());
+            }
+            Ok(())
+        };
+        self.copy(&latest, &version, missing, NameLock::NotHeld, append)
+            .await
+    }
+
+    /// Returns the inode's reader, and replaces it first if it cannot serve `version`.
+    async fn reader(
+        &self,
+        inode: &Inode,
+        version: &Arc<FileStatus>,
+    ) -> Result<Arc<Reader>, FsError> {
+        let serves = |reader: &Arc<Reader>| {
+            reader.version.id == version.id && reader.version.size >= version.size
+        };
+        if let Some(reader) = inode.io().reader.clone().filter(serves) {
+            return Ok(reader);
+        }
+        let reader = self.open(version).await?;
+        let mut io = inode.io();
+        let reader = io.reader.take().filter(serves).unwrap_or(reader);
+        io.reader = Some(Arc::clone(&reader));
+        Ok(reader)
+    }
+
+    async fn open(&self, version: &Arc<FileStatus>) -> Result<Arc<Reader>, FsError> {
+        let open = || {
+            let options = OpenOptions {
+                version: Some(Arc::clone(version)),
+                ..OpenOptions::default()
+            };
+            self.namespace.fs.open(&version.path, options)
+        };
+        let source = self.namespace.retry().run(open).await?;
+        let (memory, cache) = (Arc::clone(&self.memory), Arc::clone(&self.cache));
+        Ok(Arc::new(Reader::new(
+            source,
+            memory,
+            cache,
+            self.tasks.clone(),
+        )))
+    }
+
+    /// Prepares the retry of a read that failed with `error`, or returns the error.
+    async fn recover(
+        &self,
+        inode: &Inode,
+        reader: &Reader,
+        error: FsError,
+        lock: NameLock,
+        retry: &mut Retry,
+    ) -> Result<(), FsError> {
+        if is_transient(&error) && retry.backoff().await {
+            return Ok(());
+        }
+        if !is_gone(&error) || retry.is_expired() {
+            return Err(error);
+        }
+        let name = match lock {
+            NameLock::Held => None,
+            NameLock::NotHeld => inode.lock_shared(&self.locks).await,
+        };
+        let old = &reader.version;
+        let Some(entry) = inode.entry() else {
+            // The unlink may have preserved the file while this read was in flight.
+            let io = inode.io();
+            let cached = io.cached.as_ref();
+            let is_preserved = cached.is_some_and(|c| c.id == old.id && c.size >= old.size);
+            return if is_preserved { Ok(()) } else { Err(error) };
+        };
+        let current = self.namespace.stat(&entry, true).await?;
+        drop(name);
+        let Some(current) = current.filter(|current| current.id == old.id) else {
+            return Err(error);
+        };
+        if current.path == old.path && current.source == old.source {
+            // Another client has replaced the object, and has not committed the new version yet.
+            return retry.backoff().await.then_some(()).ok_or(error);
+        }
+        let reader = self.open(&Arc::new(current)).await?;
+        inode.io().reader = Some(reader);
+        Ok(())
+    }
+}
+
+/// Reads `range` from the inode's file in the read cache. Any failure is a cache miss.
+fn read_cached(inode: &Inode, version: &FileStatus, range: &Range<u64>) -> Option<Bytes> {
+    let cached = inode.io().cached.clone();
+    let cached = cached.filter(|cached| cached.id == version.id && cached.size >= range.end)?;
+    let length = range.end - range.start;
+    let bytes = read_at(&cached.file, range.start, length).ok();
+    let bytes = bytes.filter(|bytes| bytes.len() as u64 == length);
+    if bytes.is_none() {
+        inode.io().cached = None;
+    }
+    bytes
+}

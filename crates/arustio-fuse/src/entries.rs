@@ -1,0 +1,492 @@
+//! Operations on directory entries and attributes: lookup, create, rename, delete and `setattr`.
+//!
+//! The inode table changes only after the namespace has accepted a change, and under the name's lock.
+
+use std::sync::Arc;
+
+use arustio_client::{
+    CreateOptions, DeleteOptions, ErrorKind, FsError, MkdirOptions, ObjectsMove, RenameOptions,
+};
+use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::{FsPath, Timestamp, WallClock};
+use rustix::io::Errno;
+
+use crate::attributes::{Kind, Permissions, overlay};
+use crate::contents::Contents;
+use crate::errno::{self, Result};
+use crate::inode::{Entry, Inode, InodeTable, Observed};
+use crate::locks::NameLocks;
+use crate::namespace::Namespace;
+use crate::publish::Publisher;
+use crate::staging::Staging;
+
+/// The attributes that `chmod`, `chown` and `utimens` set. `None` leaves one unchanged.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct SetAttributes {
+    pub(crate) mode: Option<u32>,
+    pub(crate) uid: Option<u32>,
+    pub(crate) gid: Option<u32>,
+    pub(crate) modified: Option<Timestamp>,
+}
+
+/// The operations on names.
+#[derive(Debug)]
+pub(crate) struct Entries {
+    pub(crate) namespace: Arc<Namespace>,
+    pub(crate) inodes: Arc<InodeTable>,
+    pub(crate) locks: Arc<NameLocks>,
+    pub(crate) contents: Arc<Contents>,
+    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) clock: Arc<dyn WallClock>,
+}
+
+impl Entries {
+    /// Returns the inode at `entry` with one more kernel reference, or `ENOENT`.
+    pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
+        loop {
+            // This comes before the lock, which a publish holds during its whole upload.
+            if let Some(inode) = self.inodes.find_unpublished(entry) {
+                let refreshed = self.refresh(&inode).await;
+                refreshed.inspect_err(|_| self.inodes.forget(inode.number, 1))?;
+                return Ok(inode);
+            }
+            let _name = self.locks.shared(entry.lock_key()).await;
+            let observed = Observed::now();
+            let status = self
+                .namespace
+                .stat(entry, false)
+                .await
+                .map_err(errno::log)?;
+            let Some(status) = status else {
+                self.inodes.observe_missing(entry, observed);
+                return self.inodes.find_unpublished(entry).ok_or(Errno::NOENT);
+            };
+            if let Some(inode) = self.inodes.observe(entry, Arc::new(status), observed) {
+                return Ok(inode);
+            }
+        }
+    }
+
+    /// Checks that a file is still current if the kernel has opened it without a lookup (M1). `ESTALE`
+    /// makes the kernel look the name up and retry.
+    pub(crate) async fn validate(&self, inode: &Arc<Inode>, for_writing: bool) -> Result<()> {
+        if inode.is_detached() && !inode.is_open() {
+            self.inodes.outdated(inode);
+            return Err(Errno::STALE);
+        }
+        let Some(entry) = inode.entry().filter(|_| inode.is_entry_cached()) else {
+            return Ok(());
+        };
+        let may_be_old = !for_writing && !inode.settings().names_ttl.is_zero();
+        if may_be_old && self.inodes.is_current(inode) {
+            return Ok(());
+        }
+        match self.lookup(&entry).await {
+            Ok(found) => {
+                self.inodes.forget(found.number, 1);
+                if Arc::ptr_eq(&found, inode) {
+                    return Ok(());
+                }
+            }
+            Err(Errno::NOENT) => {}
+            Err(errno) => return Err(errno),
+        }
+        self.inodes.outdated(inode);
+        Err(Errno::STALE)
+    }
+
+    /// Refreshes the attributes of an inode if they have expired. An open file that another
+    /// host has replaced keeps its attributes, and a closed one fails with `ESTALE`.
+    pub(crate) async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
+        if !inode.attribute_ttl().is_zero() || inode.is_unlinked() {
+            return Ok(());
+        }
+        if inode.kind == Kind::Directory {
+            return self.refresh_directory(inode).await;
+        }
+        let is_in_use = || inode.is_open() || inode.is_unpublished();
+        let mut is_current = false;
+        if !inode.is_detached() && inode.version().is_some() {
+            let _name = match inode.is_unpublished() {
+                true => None,
+                false => inode.lock_shared(&self.locks).await,
+            };
+            let Some(entry) = inode.entry() else {
+                return Ok(());
+            };
+            let observed = Observed::now();
+            is_current = match self.namespace.stat(&entry, false).await {
+                Ok(status) => status.is_some_and(|s| self.inodes.refresh(inode, s, observed)),
+                Err(error) if error.kind() == ErrorKind::Moved => false,
+                Err(error) => return Err(errno::log(error)),
+            };
+        }
+        if is_current || is_in_use() {
+            inode.renew();
+            return Ok(());
+        }
+        self.inodes.outdated(inode);
+        Err(Errno::STALE)
+    }
+
+    async fn refresh_directory(&self, directory: &Inode) -> Result<()> {
+        let observed = Observed::now();
+        let status = self.namespace.stat_directory(directory).await;
+        self.inodes
+            .refresh(directory, status.map_err(errno::log)?, observed);
+        Ok(())
+    }
+
+    /// Fails with `EROFS` unless files can be created in `directory`.
+    pub(crate) async fn check_writable(&self, directory: &Inode) -> Result<()> {
+        let settings = directory.settings();
+        if !settings.confirmed || !settings.writable {
+            self.refresh_directory(directory).await?;
+        }
+        directory
+            .settings()
+            .writable
+            .then_some(())
+            .ok_or(Errno::ROFS)
+    }
+
+    /// Changes the mode, owner or modification time.
+    pub(crate) async fn set_attributes(
+        &self,
+        inode: &Arc<Inode>,
+        set: SetAttributes,
+    ) -> Result<()> {
+        let owners = &self.inodes.owners;
+        let change = AttributeChange {
+            mode: set.mode,
+            owner: set.uid.map(|uid| owners.user_name(uid)),
+            group: set.gid.map(|gid| owners.group_name(gid)),
+            modified: set.modified,
+        };
+        if inode.kind == Kind::Directory && !inode.is_unlinked() {
+            return self.update_directory(inode, change).await;
+        }
+        let _name = inode.lock_exclusive(&self.locks).await;
+        let old = inode.attributes().permissions;
+        let permissions = Permissions {
+            mode: set.mode.unwrap_or(old.mode),
+            uid: set.uid.unwrap_or(old.uid),
+            gid: set.gid.unwrap_or(old.gid),
+        };
+        let Some(entry) = inode.entry() else {
+            if let Some(staging) = inode.staging() {
+                self.defer(&staging, change, false);
+            }
+            inode.set_local(permissions, set.modified);
+            return Ok(());
+        };
+        let Some(staging) = inode.staging().filter(|s| s.is_unpublished()) else {
+            let status = self
+                .namespace
+                .update_file(&entry, inode.id(), &change)
+                .await;
+            let status = status.inspect_err(|error| {
+                if error.kind() == ErrorKind::Moved {
+                    self.inodes.outdated(inode);
+                }
+            });
+            if !self
+                .inodes
+                .refresh(inode, status.map_err(errno::log)?, Observed::now())
+            {
+                inode.set_local(permissions, set.modified);
+            }
+            return Ok(());
+        };
+        // The mode and owner also protect the stored version, so they apply immediately. The time
+        // belongs to the new contents.
+        let mut deferred = change.clone();
+        let immediate = AttributeChange {
+            modified: None,
+            ..change
+        };
+        if immediate != AttributeChange::default() && inode.version().is_some() {
+            match self
+                .namespace
+                .update_file(&entry, inode.id(), &immediate)
+                .await
+            {
+                Ok(status) => {
+                    let mut record = staging.record();
+                    if record
+                        .base
+                        .as_ref()
+                        .is_some_and(|b| b.content_id() == status.content_id())
+                    {
+                        record.base = Some(Arc::new(status));
+                        let pending = &record.pending;
+                        deferred.mode = deferred.mode.filter(|_| pending.mode.is_some());
+                        deferred.owner = deferred.owner.filter(|_| pending.owner.is_some());
+                        deferred.group = deferred.group.filter(|_| pending.group.is_some());
+                    }
+                }
+                Err(error) if error.kind() == ErrorKind::Moved => {}
+                Err(error) => return Err(errno::log(error)),
+            }
+        }
+        let hides = old.mode & !permissions.mode & 0o044 != 0;
+        self.defer(&staging, deferred, hides);
+        inode.set_local(permissions, None);
+        Ok(())
+    }
+
+    /// Adds `change` to the next publish. `hides` means that it removes read permissions.
+    fn defer(&self, staging: &Staging, change: AttributeChange, hides: bool) {
+        let mut record = staging.record_between_writes();
+        record.pending = overlay(change, record.pending.clone());
+        record.advance_ctime(self.clock.now());
+        record.state.touch();
+        // After a crash, recovery would publish the open upload with the mode that it started with.
+        if hides && record.pending.mode.is_some() && !record.state.is_released() {
+            record.state.restart_open_upload();
+        }
+    }
+
+    async fn update_directory(&self, directory: &Inode, change: AttributeChange) -> Result<()> {
+        let update = |path: FsPath, guards| {
+            let (fs, change) = (&self.namespace.fs, change.clone());
+            async move { fs.update_attributes(&path, change, guards).await }
+        };
+        let observed = Observed::now();
+        let request = || self.namespace.at_directory(directory, update);
+        let status = self.namespace.retry().run(request).await;
+        self.inodes
+            .refresh(directory, status.map_err(errno::log)?, observed);
+        // Other changes of the directory are not serialized with this one.
+        directory.expire();
+        self.refresh_directory(directory).await
+    }
+
+    /// Creates a directory, and returns it with one kernel reference.
+    pub(crate) async fn mkdir(
+        &self,
+        entry: &Entry,
+        permissions: Permissions,
+    ) -> Result<Arc<Inode>> {
+        let attributes = self.initial_attributes(entry, permissions, Kind::Directory);
+        let mkdir = |path: FsPath, guards| {
+            let options = MkdirOptions {
+                attributes: attributes.clone(),
+                guards,
+                ..MkdirOptions::default()
+            };
+            async move { self.namespace.fs.mkdir(&path, options).await }
+        };
+        self.add(entry, mkdir).await
+    }
+
+    /// Creates a symbolic link, and returns it with one kernel reference.
+    pub(crate) async fn symlink(
+        &self,
+        entry: &Entry,
+        target: &str,
+        permissions: Permissions,
+    ) -> Result<Arc<Inode>> {
+        self.check_writable(&entry.parent).await?;
+        let attributes = AttributeChange {
+            mode: None,
+            ..self.initial_attributes(entry, permissions, Kind::Symlink)
+        };
+        let symlink = |path: FsPath, guards| {
+            let options = CreateOptions {
+                attributes: attributes.clone(),
+                guards,
+                ..CreateOptions::default()
+            };
+            async move { self.namespace.fs.symlink(target, &path, options).await }
+        };
+        self.add(entry, symlink).await
+    }
+
+    fn initial_attributes(&self, entry: &Entry, own: Permissions, kind: Kind) -> AttributeChange {
+        let parent = entry.parent.attributes().permissions;
+        own.inherit(parent, kind).to_change(&self.inodes.owners)
+    }
+
+    async fn add<F>(
+        &self,
+        entry: &Entry,
+        request: impl Fn(FsPath, Vec<Guard>) -> F,
+    ) -> Result<Arc<Inode>>
+    where
+        F: Future<Output = Result<FileStatus, FsError>>,
+    {
+        let _name = self.locks.exclusive(entry.lock_key()).await;
+        if self.inodes.find(entry).is_some_and(|i| i.is_unpublished()) {
+            return Err(Errno::EXIST);
+        }
+        let status = self.namespace.at(entry, request).await;
+        entry.parent.expire();
+        let status = Arc::new(status.map_err(errno::log)?);
+        loop {
+            if let Some(inode) = self
+                .inodes
+                .observe(entry, Arc::clone(&status), Observed::now())
+            {
+                return Ok(inode);
+            }
+        }
+    }
+
+    /// Deletes a file. Its open handles keep working.
+    pub(crate) async fn unlink(&self, entry: &Entry) -> Result<()> {
+        let _name = self.locks.exclusive(entry.lock_key()).await;
+        let inode = self.inodes.find(entry);
+        if let Some(inode) = &inode {
+            self.contents.preserve(inode).await;
+        }
+        let deleted = self.delete(entry, None).await;
+        let is_local = inode.as_ref().is_some_and(|inode| inode.is_unpublished());
+        match deleted {
+            Err(Errno::NOENT) if is_local => {}
+            deleted => deleted?,
+        }
+        self.record_deleted(entry, inode.as_deref());
+        Ok(())
+    }
+
+    /// Deletes an empty directory.
+    pub(crate) async fn rmdir(&self, entry: &Entry) -> Result<()> {
+        let _name = self.locks.exclusive(entry.lock_key()).await;
+        let inode = self
+            .inodes
+            .find(entry)
+            .filter(|i| i.kind == Kind::Directory);
+        let inode = inode.ok_or(Errno::STALE)?;
+        self.check_no_unpublished_files(&inode)?;
+        self.delete(entry, Some(&inode)).await?;
+        self.record_deleted(entry, None);
+        Ok(())
+    }
+
+    /// Deletes a name in the namespace. With `directory`, only if it is still that directory.
+    async fn delete(&self, entry: &Entry, directory: Option<&Inode>) -> Result<()> {
+        let delete = |path: FsPath, mut guards: Vec<Guard>| async move {
+            guards.extend(directory.map(|directory| Guard {
+                path: path.clone(),
+                id: directory.id(),
+            }));
+            let _paused = match directory {
+                Some(_) => None,
+                None => Some(self.publisher.pause_uploads(&path).await?),
+            };
+            let options = DeleteOptions {
+                guards,
+                keep_parent: true,
+                ..DeleteOptions::default()
+            };
+            self.namespace.fs.delete(&path, options).await
+        };
+        let deleted = self.namespace.at(entry, delete).await;
+        entry.parent.expire();
+        deleted.map(drop).map_err(errno::log)
+    }
+
+    fn record_deleted(&self, entry: &Entry, inode: Option<&Inode>) {
+        self.inodes.unlinked(entry);
+        if let Some(inode) = inode {
+            self.contents.cache.evict(inode.id());
+        }
+    }
+
+    fn check_no_unpublished_files(&self, directory: &Inode) -> Result<()> {
+        let is_empty = self.inodes.unpublished_names(directory).is_empty();
+        is_empty.then_some(()).ok_or(Errno::NOTEMPTY)
+    }
+
+    /// Renames an entry. Returns when the namespace has changed; the objects move in the background.
+    pub(crate) async fn rename(&self, from: &Entry, to: &Entry, replace: bool) -> Result<()> {
+        let mut keys = [from.lock_key(), to.lock_key()];
+        if keys[0] == keys[1] {
+            return Ok(());
+        }
+        keys.sort();
+        let [first, second] = keys;
+        let names = (
+            self.locks.exclusive(first).await,
+            self.locks.exclusive(second).await,
+        );
+        let source = self.inodes.find(from);
+        let renamed = self.rename_locked(from, to, source.as_ref(), replace).await;
+        from.parent.expire();
+        to.parent.expire();
+        drop(names);
+        if let Some(source) = &source {
+            self.publisher.invalidate_stale_pages(source).await;
+            if source.kind == Kind::Directory {
+                self.publisher.restore_reservations().await;
+            }
+        }
+        renamed
+    }
+
+    async fn rename_locked(
+        &self,
+        from: &Entry,
+        to: &Entry,
+        source: Option<&Arc<Inode>>,
+        replace: bool,
+    ) -> Result<()> {
+        let target = self.inodes.find(to);
+        let target_directory = target.as_deref().filter(|t| t.kind == Kind::Directory);
+        if !replace
+            && target
+                .as_ref()
+                .is_some_and(|target| target.is_unpublished())
+        {
+            return Err(Errno::EXIST);
+        }
+        if let Some(directory) = target_directory {
+            self.check_no_unpublished_files(directory)?;
+        }
+        // An application that renames a file before closing it expects the new name to have its data.
+        if let Some(source) = source {
+            self.publisher.publish_locked(source).await?;
+        }
+        if let Some(target) = target.as_deref().filter(|_| replace) {
+            self.contents.preserve(target).await;
+        }
+        let directory = source.filter(|source| source.kind == Kind::Directory);
+        let rename = |[old, new]: [FsPath; 2], mut guards: Vec<Guard>| async move {
+            // The kernel moves its cached directory, so it must be the one that has this name now.
+            guards.extend(directory.map(|directory| Guard {
+                path: old.clone(),
+                id: directory.id(),
+            }));
+            let _source_paused = self.publisher.pause_uploads(&old).await?;
+            let _target_paused = self.publisher.pause_uploads(&new).await?;
+            let options = RenameOptions {
+                replace,
+                guards,
+                keep_parent: true,
+                objects: ObjectsMove::ByClient,
+                ..RenameOptions::default()
+            };
+            self.namespace.fs.rename(&old, &new, options).await?;
+            Ok(new)
+        };
+        let mut renamed = self.namespace.at_all([from, to], rename).await;
+        // The namespace does not replace directories, so delete an empty one first.
+        let exists = |error: &FsError| error.kind() == ErrorKind::AlreadyExists;
+        if replace && target_directory.is_some() && renamed.as_ref().is_err_and(exists) {
+            self.delete(to, target_directory).await?;
+            renamed = self.namespace.at_all([from, to], rename).await;
+        }
+        let path = renamed.map_err(|error| match error.kind() {
+            // The names are in different mounts. `mv` then copies the file and deletes the source.
+            ErrorKind::Unsupported => Errno::XDEV,
+            _ => errno::log(error),
+        })?;
+        self.inodes.renamed(from, to, path);
+        if let Some(target) = target {
+            self.contents.cache.evict(target.id());
+        }
+        Ok(())
+    }
+}

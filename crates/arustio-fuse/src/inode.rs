@@ -1,0 +1,338 @@
+//! The inodes that the kernel knows.
+//!
+//! An inode stands for one directory, or for one file id: a sequence of versions that differ only by
+//! appends. The kernel's page cache therefore stays valid. A file that another host rewrote has a new id
+//! and becomes a new inode, while open handles keep the old one. Only writes through this mount, which
+//! pass through the kernel, give an existing inode other contents (ADR 0042).
+//!
+//! Lock order: the table, then `state`, then `io`, then the record of a staging file.
+
+mod table;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::meta::FileStatus;
+use arustio_types::{FileId, FsPath, Timestamp};
+use parking_lot::{Mutex, MutexGuard};
+use rustix::io::Errno;
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::time::Instant;
+
+use crate::attributes::{Attributes, Kind, Permissions, User};
+use crate::kernel::Backing;
+use crate::locks::{NameGuard, NameKey, NameLocks};
+use crate::read_cache::CachedFile;
+use crate::reader::{ReadPattern, Reader};
+use crate::staging::Staging;
+use crate::staging::state::Phase;
+pub(crate) use table::{InodeTable, Observed, Source};
+
+/// The inode number of the mounted directory, fixed by the FUSE protocol.
+pub(crate) const ROOT: u64 = 1;
+/// How long attributes and directory entries are cached without `names.ttl` (M2).
+const DEFAULT_TTL: Duration = Duration::from_secs(1);
+
+/// A name in a directory.
+#[derive(Debug, Clone)]
+pub(crate) struct Entry {
+    pub(crate) parent: Arc<Inode>,
+    pub(crate) name: Arc<str>,
+}
+
+impl Entry {
+    pub(crate) fn key(&self) -> NameKey {
+        (self.parent.number, Arc::clone(&self.name))
+    }
+
+    /// Returns the key of the name's lock. A directory that another host has moved can have two inodes,
+    /// and they share their locks.
+    pub(crate) fn lock_key(&self) -> NameKey {
+        (self.parent.id().get(), Arc::clone(&self.name))
+    }
+
+    /// Returns the path for messages. It is out of date if the parent has moved.
+    pub(crate) fn display(&self) -> String {
+        let (parent, _) = self.parent.location();
+        format!("{}/{}", parent.as_str().trim_end_matches('/'), self.name)
+    }
+}
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        self.parent.number == other.parent.number && self.name == other.name
+    }
+}
+
+/// The path settings that apply to an inode.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Settings {
+    pub(crate) names_ttl: Duration,
+    pub(crate) append_delay: Duration,
+    /// Whether the path is in a writable mount.
+    pub(crate) writable: bool,
+    /// `false` if the values were copied from the parent, because listings do not include them.
+    pub(crate) confirmed: bool,
+}
+
+/// A file, directory or symbolic link.
+#[derive(Debug)]
+pub(crate) struct Inode {
+    /// The FUSE node id, which is also `st_ino`.
+    pub(crate) number: u64,
+    pub(crate) kind: Kind,
+    /// Serializes opening and closing. It comes before the name lock.
+    pub(crate) open_lock: AsyncMutex<()>,
+    state: Mutex<State>,
+    io: Mutex<IoState>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// `None` for the root, and after this mount has unlinked the inode.
+    entry: Option<Entry>,
+    id: FileId,
+    attributes: Attributes,
+    /// The stored version of a file. `None` until a new file is published.
+    version: Option<Arc<FileStatus>>,
+    /// The last known path of a directory. Every request verifies it with a guard.
+    path: Option<FsPath>,
+    settings: Settings,
+    /// Responses to requests that were sent before this are ignored.
+    observed: Instant,
+    /// When the attributes were current. `None` if they are known to be out of date.
+    fresh_at: Option<Instant>,
+    /// When the kernel was last allowed to cache the entry of a file and open it without a lookup.
+    entry_cached_at: Option<Instant>,
+    /// When the kernel started to cache the listing of a directory.
+    listing_cached_at: Option<Instant>,
+    /// When this mount created a file in the directory that the namespace may not have yet.
+    child_created: Option<Timestamp>,
+    /// The kernel's reference count.
+    lookups: u64,
+    /// No lookup returns this inode again, because its pages may differ from every stored version.
+    detached: bool,
+    /// The inode that took over this file for a writer, while this one serves passthrough readers.
+    successor: Option<Arc<Inode>>,
+}
+
+/// The open handles of a file and their data sources.
+#[derive(Debug, Default)]
+pub(crate) struct IoState {
+    pub(crate) handles: u32,
+    pub(crate) writers: u32,
+    /// Counts the times that another host's appends were added to the open file.
+    pub(crate) remote_appends: u64,
+    /// The users that have opened the file since it was last idle.
+    pub(crate) users: Vec<User>,
+    /// Handles that use the page cache.
+    pub(crate) buffered: u32,
+    /// Writers that bypass the page cache.
+    pub(crate) direct_writers: u32,
+    pub(crate) staging: Option<Arc<Staging>>,
+    pub(crate) reader: Option<Arc<Reader>>,
+    pub(crate) cached: Option<CachedFile>,
+    pub(crate) backing: Option<Arc<Backing>>,
+    /// The kernel's pages from this offset on must be invalidated.
+    pub(crate) stale_pages: Option<u64>,
+    /// The error of a write that failed before the staging file existed.
+    pub(crate) failed_write: Option<Errno>,
+    /// The kernel has read the file and may have all of its pages.
+    pub(crate) was_read: bool,
+    pub(crate) pattern: ReadPattern,
+    /// The number of times that the file was opened, appended to and closed.
+    pub(crate) append_closes: u32,
+}
+
+impl Inode {
+    pub(crate) fn io(&self) -> MutexGuard<'_, IoState> {
+        self.io.lock()
+    }
+
+    pub(crate) fn entry(&self) -> Option<Entry> {
+        self.state.lock().entry.clone()
+    }
+
+    /// Returns the last known path and the id of a directory.
+    pub(crate) fn location(&self) -> (FsPath, FileId) {
+        let state = self.state.lock();
+        (state.path.clone().unwrap_or_else(FsPath::root), state.id)
+    }
+
+    pub(crate) fn set_location(&self, path: FsPath, id: FileId) {
+        let mut state = self.state.lock();
+        (state.path, state.id) = (Some(path), id);
+    }
+
+    pub(crate) fn id(&self) -> FileId {
+        self.state.lock().id
+    }
+
+    pub(crate) fn version(&self) -> Option<Arc<FileStatus>> {
+        self.state.lock().version.clone()
+    }
+
+    pub(crate) fn settings(&self) -> Settings {
+        self.state.lock().settings
+    }
+
+    pub(crate) fn staging(&self) -> Option<Arc<Staging>> {
+        self.io().staging.clone()
+    }
+
+    /// Returns the staging file, calling `create` with the stored version if there is none. The second
+    /// value is `true` if it was created.
+    pub(crate) fn staging_or_create<E>(
+        &self,
+        create: impl FnOnce(Option<Arc<FileStatus>>) -> Result<Staging, E>,
+    ) -> Result<(Arc<Staging>, bool), E> {
+        let state = self.state.lock();
+        let mut io = self.io();
+        if let Some(staging) = &io.staging {
+            return Ok((Arc::clone(staging), false));
+        }
+        // The staging file may take over the cached copy and modify it.
+        io.cached = None;
+        let staging = Arc::new(create(state.version.clone())?);
+        if state.entry.is_none() {
+            staging.record().state.orphan();
+        }
+        io.staging = Some(Arc::clone(&staging));
+        Ok((staging, true))
+    }
+
+    /// Returns whether the file has changes that the namespace lacks. Lookups then return this inode,
+    /// whatever the namespace has at its name.
+    pub(crate) fn is_unpublished(&self) -> bool {
+        self.staging().is_some_and(|s| s.is_unpublished())
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.io().handles > 0
+    }
+
+    pub(crate) fn is_unlinked(&self) -> bool {
+        self.number != ROOT && self.state.lock().entry.is_none()
+    }
+
+    /// Returns the inode that holds the attributes and the unpublished data of this file.
+    pub(crate) fn latest(self: &Arc<Self>) -> Arc<Self> {
+        let mut inode = Arc::clone(self);
+        loop {
+            let successor = inode.state.lock().successor.clone();
+            match successor {
+                Some(successor) => inode = successor,
+                None => return inode,
+            }
+        }
+    }
+
+    pub(crate) fn is_detached(&self) -> bool {
+        self.state.lock().detached
+    }
+
+    /// Returns whether the kernel may have reached this file without a lookup.
+    pub(crate) fn is_entry_cached(&self) -> bool {
+        self.state.lock().entry_cached_at.is_some()
+    }
+
+    /// Returns the attributes, including local changes.
+    pub(crate) fn attributes(&self) -> Attributes {
+        let state = self.state.lock();
+        let io = self.io();
+        let mut attributes = state.attributes;
+        if let Some(created) = state.child_created {
+            (attributes.modified, attributes.changed) = (created, created);
+        }
+        if let Some(staging) = &io.staging {
+            let record = staging.record();
+            if record.state.phase() != Phase::Clean {
+                attributes.size = record.state.size();
+                attributes.modified = record.pending.modified.unwrap_or(record.modified);
+                attributes.changed = attributes.changed.max(record.changed);
+            }
+        }
+        attributes
+    }
+
+    /// Returns for how much longer the attributes may be cached.
+    pub(crate) fn attribute_ttl(&self) -> Duration {
+        let state = self.state.lock();
+        match state.detached {
+            true => Duration::ZERO,
+            false => state.remaining_ttl(),
+        }
+    }
+
+    /// Sets attributes that the namespace does not store now, for an unpublished or unlinked file.
+    pub(crate) fn set_local(&self, permissions: Permissions, modified: Option<Timestamp>) {
+        let mut state = self.state.lock();
+        state.attributes.permissions = permissions;
+        state.attributes.modified = modified.unwrap_or(state.attributes.modified);
+        state.observed = Instant::now();
+    }
+
+    /// Marks the attributes as out of date after a change by this mount.
+    pub(crate) fn expire(&self) {
+        let mut state = self.state.lock();
+        (state.observed, state.fresh_at) = (Instant::now(), None);
+    }
+
+    /// Restarts the attribute timeout of a file whose local attributes are authoritative.
+    pub(crate) fn renew(&self) {
+        let mut state = self.state.lock();
+        if state.remaining_ttl().is_zero() {
+            state.fresh_at = Some(Instant::now());
+        }
+    }
+
+    /// Advances the times of a directory for a file that is not published yet.
+    pub(crate) fn record_new_child(&self, now: Timestamp) {
+        let mut state = self.state.lock();
+        let last = state.child_created.unwrap_or(state.attributes.changed);
+        // Stay close to the clock, so that the time of the publish supersedes this one.
+        let is_repeated = state.child_created.is_some() && last > now;
+        let step = Duration::from_millis(u64::from(!is_repeated));
+        state.child_created = Some(now.max(last.plus(step)));
+    }
+
+    /// Returns whether the kernel may keep its cached listing of a directory with `names.ttl`. If not,
+    /// the age of the next listing counts from now.
+    pub(crate) fn keep_cached_listing(&self) -> bool {
+        let mut state = self.state.lock();
+        let ttl = state.settings.names_ttl;
+        let keep = state.listing_cached_at.is_some_and(|at| at.elapsed() < ttl);
+        if !keep {
+            state.listing_cached_at = Some(Instant::now());
+        }
+        keep
+    }
+
+    /// Takes the shared lock of this inode's name. Returns `None` if it has no name.
+    pub(crate) async fn lock_shared<'a>(&self, locks: &'a NameLocks) -> Option<NameGuard<'a>> {
+        self.lock_with(|key| locks.shared(key)).await
+    }
+
+    /// Takes the exclusive lock of this inode's name. Returns `None` if it has no name.
+    pub(crate) async fn lock_exclusive<'a>(&self, locks: &'a NameLocks) -> Option<NameGuard<'a>> {
+        self.lock_with(|key| locks.exclusive(key)).await
+    }
+
+    async fn lock_with<F: Future>(&self, lock: impl Fn(NameKey) -> F) -> Option<F::Output> {
+        loop {
+            let entry = self.entry()?;
+            let guard = lock(entry.lock_key()).await;
+            if self.entry()? == entry {
+                return Some(guard);
+            }
+        }
+    }
+}
+
+impl State {
+    fn remaining_ttl(&self) -> Duration {
+        let ttl = DEFAULT_TTL.max(self.settings.names_ttl);
+        self.fresh_at
+            .map_or(Duration::ZERO, |at| ttl.saturating_sub(at.elapsed()))
+    }
+}

@@ -1,0 +1,684 @@
+//! The inode table: finds inodes by number, name and file id, and merges responses into them.
+
+use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::meta::FileStatus;
+use arustio_types::{FileId, FsPath};
+use parking_lot::Mutex;
+use rustix::io::Errno;
+use tokio::time::Instant;
+
+use super::{Entry, Inode, ROOT, Settings, State};
+use crate::attributes::{Attributes, Kind};
+use crate::budget::{Budget, Reservation};
+use crate::errno::Result;
+use crate::kernel::Kernel;
+use crate::locks::NameKey;
+use crate::owner::Owners;
+use crate::staging::Staging;
+
+/// The approximate memory of an inode with its version and index entries.
+const INODE_BYTES: u64 = 1_000;
+/// Inodes may use this fraction of the memory budget before the mount makes the kernel evict some.
+const MEMORY_DIVISOR: u64 = 2;
+/// Substitute inode numbers are in `[2^61, 2^62)`, between sequential and randomly chosen file ids.
+const FIRST_SUBSTITUTE: u64 = 1 << 61;
+/// How long the kernel may not cache an entry after `open` found it out of date. The kernel retries an
+/// `open` only once, so the retry must not depend on a cached entry again.
+const CONTENDED_FOR: Duration = Duration::from_secs(5);
+/// The kernel may process a listing after a later lookup, if they are closer together than this.
+const REPLY_REORDER: Duration = Duration::from_millis(100);
+
+const MAX_REMOVED_NAMES: usize = 16_384;
+
+/// When a response was requested, and the time as of which it is current.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Observed {
+    pub(crate) sent: Instant,
+    pub(crate) current_at: Instant,
+}
+
+impl Observed {
+    /// Returns the times of a request that is sent now, or of a change that has just completed.
+    pub(crate) fn now() -> Self {
+        let now = Instant::now();
+        Self {
+            sent: now,
+            current_at: now,
+        }
+    }
+}
+
+/// The kind of reply that gives an entry to the kernel.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Source {
+    /// A lookup that started at this time, or the creation of the entry.
+    Lookup(Instant),
+    Listing,
+}
+
+/// How long the kernel may cache the attributes and the entry of an inode.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Lease {
+    pub(crate) attributes: Duration,
+    pub(crate) entry: Duration,
+}
+
+/// All inodes of a mount.
+#[derive(Debug)]
+pub(crate) struct InodeTable {
+    pub(crate) owners: Owners,
+    kernel: Arc<Kernel>,
+    max_inodes: usize,
+    index: Mutex<Index>,
+}
+
+#[derive(Debug)]
+struct Index {
+    by_number: HashMap<u64, Arc<Inode>>,
+    /// The current inode of each name. An inode that another host replaced keeps its entry for
+    /// publishing, but is not in here.
+    by_name: HashMap<NameKey, Arc<Inode>>,
+    /// Files only. A directory that another host moved always gets a new inode, because the kernel
+    /// cannot move a directory entry while it holds a rename lock.
+    by_id: HashMap<FileId, Arc<Inode>>,
+    /// Includes every inode with a writer or a staging file.
+    written: HashMap<u64, Arc<Inode>>,
+    contended: HashMap<NameKey, Instant>,
+    /// The names that this mount has removed most recently, for directory offsets that refer to them.
+    removed: VecDeque<NameKey>,
+    /// Passthrough inodes that get the next inode with their id as a successor.
+    handed_over: HashMap<FileId, Arc<Inode>>,
+    memory: Reservation,
+}
+
+impl InodeTable {
+    pub(crate) fn new(
+        root: Arc<FileStatus>,
+        owners: Owners,
+        kernel: Arc<Kernel>,
+        memory: &Arc<Budget>,
+    ) -> Self {
+        let attributes = Attributes::of(&root, &owners);
+        let inode = Inode::new(ROOT, None, root.id, attributes);
+        inode.state.lock().update(root, attributes, Observed::now());
+        Self {
+            owners,
+            kernel,
+            max_inodes: (memory.limit() / MEMORY_DIVISOR / INODE_BYTES) as usize,
+            index: Mutex::new(Index {
+                by_number: HashMap::from([(ROOT, inode)]),
+                by_name: HashMap::new(),
+                by_id: HashMap::new(),
+                written: HashMap::new(),
+                contended: HashMap::new(),
+                removed: VecDeque::new(),
+                handed_over: HashMap::new(),
+                memory: memory.empty(),
+            }),
+        }
+    }
+
+    pub(crate) fn get(&self, number: u64) -> Result<Arc<Inode>> {
+        let index = self.index.lock();
+        index.by_number.get(&number).cloned().ok_or(Errno::STALE)
+    }
+
+    /// Returns the current inode of a name.
+    pub(crate) fn find(&self, entry: &Entry) -> Option<Arc<Inode>> {
+        self.index.lock().by_name.get(&entry.key()).cloned()
+    }
+
+    /// Returns the unpublished file at a name, and adds a kernel reference to it.
+    pub(crate) fn find_unpublished(&self, entry: &Entry) -> Option<Arc<Inode>> {
+        let index = self.index.lock();
+        let inode = index.by_name.get(&entry.key());
+        inode.filter(|inode| inode.is_unpublished()).map(referenced)
+    }
+
+    /// Merges what the namespace has at a name, and returns its inode with one more kernel reference.
+    /// Returns `None` if a newer response has shown the same file elsewhere.
+    pub(crate) fn observe(
+        &self,
+        entry: &Entry,
+        status: Arc<FileStatus>,
+        observed: Observed,
+    ) -> Option<Arc<Inode>> {
+        let attributes = Attributes::of(&status, &self.owners);
+        let inherited = entry.parent.settings();
+        let mut index = self.index.lock();
+        if let Some(current) = index.by_name.get(&entry.key())
+            && (current.merge(&status, attributes, observed) || current.is_unpublished())
+        {
+            return Some(referenced(current));
+        }
+        let known = index.by_id.get(&status.id).cloned();
+        let is_newer = |inode: &Arc<Inode>| inode.state.lock().observed > observed.sent;
+        if known.as_ref().is_some_and(is_newer) {
+            return None;
+        }
+        let known = known.filter(|inode| inode.can_appear_at(entry));
+        let inode = match known.filter(|inode| inode.merge(&status, attributes, observed)) {
+            Some(inode) => inode,
+            None => {
+                let inode = index.add(entry, status.id, attributes, inherited);
+                inode.state.lock().update(status, attributes, observed);
+                inode
+            }
+        };
+        index.link(entry, &inode);
+        Some(referenced(&inode))
+    }
+
+    /// Records that the namespace has nothing at a name.
+    pub(crate) fn observe_missing(&self, entry: &Entry, observed: Observed) {
+        let mut index = self.index.lock();
+        let is_outdated = |inode: &Arc<Inode>| {
+            !inode.is_unpublished() && inode.state.lock().observed <= observed.sent
+        };
+        if index.by_name.get(&entry.key()).is_some_and(is_outdated) {
+            index.by_name.remove(&entry.key());
+        }
+    }
+
+    /// Merges a response into one inode. Returns `false` if it describes another file or version.
+    pub(crate) fn refresh(&self, inode: &Inode, status: FileStatus, observed: Observed) -> bool {
+        let attributes = Attributes::of(&status, &self.owners);
+        inode.merge(&Arc::new(status), attributes, observed)
+    }
+
+    /// Returns the number and type that a lookup would return for a listed entry, without adding it.
+    pub(crate) fn predict(&self, entry: &Entry, status: &FileStatus) -> (u64, Kind) {
+        let index = self.index.lock();
+        let kind = Kind::of(status);
+        let current = index.by_name.get(&entry.key());
+        let current = current.filter(|inode| inode.is_unpublished() || inode.id() == status.id);
+        let moved = || {
+            index
+                .by_id
+                .get(&status.id)
+                .filter(|i| i.can_appear_at(entry))
+        };
+        match current.or_else(moved) {
+            Some(inode) => (inode.number, inode.kind),
+            None => (index.free_number(entry, status.id), kind),
+        }
+    }
+
+    /// Adds a file that this mount creates, with one kernel reference.
+    pub(crate) fn create(
+        &self,
+        entry: &Entry,
+        id: FileId,
+        attributes: Attributes,
+        staging: Arc<Staging>,
+    ) -> Arc<Inode> {
+        let settings = entry.parent.settings();
+        let mut index = self.index.lock();
+        let inode = index.add(entry, id, attributes, settings);
+        inode.state.lock().settings = settings;
+        inode.io().staging = Some(staging);
+        index.written.insert(inode.number, Arc::clone(&inode));
+        index.link(entry, &inode);
+        referenced(&inode)
+    }
+
+    /// Records that `inode` has been opened for writing.
+    pub(crate) fn add_written(&self, inode: &Arc<Inode>) {
+        let mut index = self.index.lock();
+        index.written.insert(inode.number, Arc::clone(inode));
+    }
+
+    /// Returns the inodes that have a writer or a staging file.
+    pub(crate) fn written(&self) -> Vec<Arc<Inode>> {
+        let mut index = self.index.lock();
+        index.written.retain(|_, inode| {
+            let io = inode.io();
+            io.writers > 0 || io.staging.is_some()
+        });
+        index.written.values().cloned().collect()
+    }
+
+    /// Returns the names of the unpublished files in a directory, sorted.
+    pub(crate) fn unpublished_names(&self, directory: &Inode) -> Vec<Arc<str>> {
+        let unpublished = self.written().into_iter().filter_map(|inode| {
+            let entry = inode.entry()?;
+            let is_inside = entry.parent.number == directory.number;
+            (is_inside && inode.is_unpublished() && self.is_current(&inode)).then_some(entry.name)
+        });
+        let mut names: Vec<_> = unpublished.collect();
+        names.sort();
+        names
+    }
+
+    /// Returns whether a lookup of the inode's name would return it, as far as this mount knows.
+    pub(crate) fn is_current(&self, inode: &Arc<Inode>) -> bool {
+        let current = inode.entry().and_then(|entry| self.find(&entry));
+        current.is_some_and(|current| Arc::ptr_eq(&current, inode))
+    }
+
+    /// Records that `inode` was published at `entry` as `status`.
+    pub(crate) fn published(&self, inode: &Arc<Inode>, entry: &Entry, status: Arc<FileStatus>) {
+        let attributes = Attributes::of(&status, &self.owners);
+        let mut index = self.index.lock();
+        index.remove_id(inode);
+        let id = status.id;
+        let mut state = inode.state.lock();
+        state.update(status, attributes, Observed::now());
+        let detached = state.detached;
+        drop(state);
+        inode.io().was_read = false;
+        let current = index.by_name.get(&entry.key()).cloned();
+        if let Some(other) = current.filter(|current| !Arc::ptr_eq(current, inode)) {
+            if other.is_unpublished() {
+                return;
+            }
+            index.by_name.remove(&entry.key());
+            self.invalidate_entry(&other);
+        }
+        if !detached {
+            index.by_id.insert(id, Arc::clone(inode));
+            index.link(entry, inode);
+        }
+    }
+
+    /// Records a rename by this mount. `path` is the new path of the entry.
+    pub(crate) fn renamed(&self, from: &Entry, to: &Entry, path: FsPath) {
+        let mut index = self.index.lock();
+        index.unlink(to);
+        index.record_removed(from);
+        for alias in index.writers_of_alias(from) {
+            index.remove_name(&alias);
+            alias.state.lock().entry = Some(to.clone());
+        }
+        if let Some(inode) = index.by_name.remove(&from.key()) {
+            inode.state.lock().entry = None;
+            index.link(to, &inode);
+            if inode.kind == Kind::Directory {
+                inode.state.lock().path = Some(path);
+            }
+            inode.expire();
+        }
+    }
+
+    /// Records that this mount has deleted a name. Open handles keep working.
+    pub(crate) fn unlinked(&self, entry: &Entry) {
+        let mut index = self.index.lock();
+        index.unlink(entry);
+        index.record_removed(entry);
+    }
+
+    /// Returns a name that this mount has recently removed from `directory` and that `matches`.
+    pub(crate) fn find_removed(
+        &self,
+        directory: &Inode,
+        matches: impl Fn(&str) -> bool,
+    ) -> Option<Arc<str>> {
+        let index = self.index.lock();
+        let mut removed = index.removed.iter().rev();
+        let found = removed.find(|(parent, name)| *parent == directory.number && matches(name));
+        found.map(|(_, name)| Arc::clone(name))
+    }
+
+    /// Makes later lookups return a new inode instead of this one.
+    pub(crate) fn detach(&self, inode: &Arc<Inode>) {
+        self.detach_in(&mut self.index.lock(), inode);
+    }
+
+    /// Detaches an inode with passthrough handles, and makes it report the attributes of the inode that
+    /// the next lookup returns for the same file.
+    pub(crate) fn hand_over(&self, inode: &Arc<Inode>) {
+        let mut index = self.index.lock();
+        if !inode.is_detached() {
+            index.handed_over.insert(inode.id(), Arc::clone(inode));
+        }
+        self.detach_in(&mut index, inode);
+    }
+
+    fn detach_in(&self, index: &mut Index, inode: &Arc<Inode>) {
+        if index.remove_name(inode) {
+            self.invalidate_entry(inode);
+        }
+        index.remove_id(inode);
+        inode.state.lock().detached = true;
+        self.kernel.invalidate_attributes(inode.number);
+    }
+
+    /// Records that the inode's version is no longer stored, so that `open` looks the name up again.
+    pub(crate) fn outdated(&self, inode: &Arc<Inode>) {
+        let mut index = self.index.lock();
+        if let Some(entry) = inode.entry() {
+            index.contended.insert(entry.key(), Instant::now());
+        }
+        if !inode.is_unpublished() {
+            index.remove_name(inode);
+        }
+    }
+
+    /// Returns whether an `open` of this name has recently found an outdated version.
+    pub(crate) fn is_contended(&self, entry: &Entry) -> bool {
+        self.index.lock().contended.contains_key(&entry.key())
+    }
+
+    /// Returns the cache timeouts for a reply that gives `inode` to the kernel.
+    pub(crate) fn lease(&self, inode: &Inode, source: Source) -> Lease {
+        let index = self.index.lock();
+        let mut state = inode.state.lock();
+        let attributes = state.remaining_ttl();
+        if inode.kind == Kind::Directory {
+            let entry = attributes;
+            return Lease { attributes, entry };
+        }
+        let is_contended = !index.contended.is_empty()
+            && (state.entry.as_ref()).is_some_and(|e| index.contended.contains_key(&e.key()));
+        // Only a lookup finds out whether such a file is a symbolic link.
+        let is_unresolved = state.version.as_ref().is_some_and(|v| v.maybe_link);
+        let may_cache = matches!(source, Source::Listing) || !state.settings.names_ttl.is_zero();
+        if may_cache && !is_contended && !is_unresolved {
+            state.entry_cached_at = Some(Instant::now());
+            let entry = attributes;
+            return Lease { attributes, entry };
+        }
+        if let Source::Lookup(started) = source {
+            let margin = if is_contended {
+                Duration::ZERO
+            } else {
+                REPLY_REORDER
+            };
+            state.entry_cached_at.take_if(|at| *at + margin < started);
+        }
+        let entry = Duration::ZERO;
+        Lease { attributes, entry }
+    }
+
+    /// Drops `count` kernel references.
+    pub(crate) fn forget(&self, number: u64, count: u64) {
+        let mut index = self.index.lock();
+        if let Some(inode) = index.by_number.get(&number).cloned() {
+            index.forget(&inode, count);
+        }
+    }
+
+    /// Removes an inode that the kernel has forgotten, once it has no handles or staging file.
+    pub(crate) fn remove_if_unused(&self, inode: &Arc<Inode>) {
+        self.index.lock().remove_if_unused(inode);
+    }
+
+    /// Drops expired bookkeeping. Returns whether the table is over its limit.
+    pub(crate) fn trim(&self) -> bool {
+        self.written();
+        let mut index = self.index.lock();
+        index.contended.retain(|_, at| at.elapsed() < CONTENDED_FOR);
+        index.by_id.len() > self.max_inodes
+    }
+
+    /// Makes the kernel evict the files that were looked up least recently. Blocks on directory locks
+    /// in the kernel.
+    pub(crate) fn evict(&self) {
+        let index = self.index.lock();
+        let excess = index.by_id.len().saturating_sub(self.max_inodes / 4 * 3);
+        let all: Vec<_> = index.by_name.values().cloned().collect();
+        drop(index);
+        // Invalidating a directory would break `getcwd` in it and unmount everything under it.
+        let idle = all
+            .into_iter()
+            .filter(|inode| inode.kind != Kind::Directory && !inode.is_open());
+        let age = |inode: Arc<Inode>| {
+            let observed = inode.state.lock().fresh_at;
+            (observed, inode)
+        };
+        let mut idle: Vec<_> = idle.map(age).collect();
+        idle.sort_unstable_by_key(|(observed, _)| *observed);
+        idle.truncate(excess);
+        for entry in idle.into_iter().filter_map(|(_, inode)| inode.entry()) {
+            self.kernel
+                .invalidate_entry(entry.parent.number, &entry.name);
+        }
+    }
+
+    /// Under `names.ttl`, the kernel would otherwise use the entry of `inode` for a long time.
+    fn invalidate_entry(&self, inode: &Inode) {
+        if let Some(entry) = inode.entry()
+            && !inode.settings().names_ttl.is_zero()
+        {
+            let kernel = Arc::clone(&self.kernel);
+            let (parent, name) = entry.key();
+            tokio::task::spawn_blocking(move || kernel.invalidate_entry(parent, &name));
+        }
+    }
+}
+
+fn referenced(inode: &Arc<Inode>) -> Arc<Inode> {
+    inode.state.lock().lookups += 1;
+    Arc::clone(inode)
+}
+
+impl Index {
+    /// Returns the file id, or a substitute while the kernel uses that number for another inode.
+    fn free_number(&self, entry: &Entry, id: FileId) -> u64 {
+        if id.get() > ROOT && !self.by_number.contains_key(&id.get()) {
+            return id.get();
+        }
+        let mut hash = BuildHasherDefault::<DefaultHasher>::new().hash_one((id, entry.key()));
+        while self.by_number.contains_key(&substitute(hash)) {
+            hash = hash.wrapping_add(1);
+        }
+        substitute(hash)
+    }
+
+    fn add(
+        &mut self,
+        entry: &Entry,
+        id: FileId,
+        attributes: Attributes,
+        inherited: Settings,
+    ) -> Arc<Inode> {
+        let number = self.free_number(entry, id);
+        let inode = Inode::new(number, Some(entry.clone()), id, attributes);
+        inode.state.lock().settings = Settings {
+            confirmed: false,
+            ..inherited
+        };
+        self.by_number.insert(number, Arc::clone(&inode));
+        if inode.kind != Kind::Directory {
+            self.by_id.insert(id, Arc::clone(&inode));
+        }
+        if let Some(predecessor) = self.handed_over.remove(&id) {
+            predecessor.state.lock().successor = Some(referenced(&inode));
+        }
+        self.memory.set(self.by_number.len() as u64 * INODE_BYTES);
+        inode
+    }
+
+    fn link(&mut self, entry: &Entry, inode: &Arc<Inode>) {
+        self.remove_name(inode);
+        inode.state.lock().entry = Some(entry.clone());
+        self.by_name.insert(entry.key(), Arc::clone(inode));
+    }
+
+    /// Returns the other inodes through which the file at `entry` is being written. They exist when
+    /// another host has moved its directory.
+    fn writers_of_alias(&self, entry: &Entry) -> Vec<Arc<Inode>> {
+        let Some(current) = self.by_name.get(&entry.key()) else {
+            return Vec::new();
+        };
+        let (id, name) = (current.id(), entry.lock_key());
+        let is_alias = |other: &&Arc<Inode>| {
+            !Arc::ptr_eq(other, current)
+                && other.id() == id
+                && other.entry().is_some_and(|entry| entry.lock_key() == name)
+        };
+        self.written.values().filter(is_alias).cloned().collect()
+    }
+
+    fn record_removed(&mut self, entry: &Entry) {
+        if self.removed.len() == MAX_REMOVED_NAMES {
+            self.removed.pop_front();
+        }
+        self.removed.push_back(entry.key());
+    }
+
+    fn unlink(&mut self, entry: &Entry) {
+        let aliases = self.writers_of_alias(entry);
+        for inode in aliases.into_iter().chain(self.by_name.remove(&entry.key())) {
+            self.remove_name(&inode);
+            self.remove_id(&inode);
+            inode.state.lock().entry = None;
+            if let Some(staging) = inode.staging() {
+                staging.record().state.orphan();
+                staging.timer_changed.notify_one();
+            }
+        }
+    }
+
+    fn remove_name(&mut self, inode: &Arc<Inode>) -> bool {
+        let key = inode.entry().map(|entry| entry.key());
+        let is_ours = |key: &NameKey| self.by_name.get(key).is_some_and(|i| Arc::ptr_eq(i, inode));
+        let key = key.filter(is_ours);
+        key.is_some_and(|key| self.by_name.remove(&key).is_some())
+    }
+
+    fn remove_id(&mut self, inode: &Arc<Inode>) {
+        let id = inode.id();
+        if self.by_id.get(&id).is_some_and(|i| Arc::ptr_eq(i, inode)) {
+            self.by_id.remove(&id);
+        }
+    }
+
+    fn forget(&mut self, inode: &Arc<Inode>, count: u64) {
+        let mut state = inode.state.lock();
+        state.lookups = state.lookups.saturating_sub(count);
+        drop(state);
+        self.remove_if_unused(inode);
+    }
+
+    fn remove_if_unused(&mut self, inode: &Arc<Inode>) {
+        let lookups = inode.state.lock().lookups;
+        let io = inode.io();
+        let is_used = lookups > 0 || io.handles > 0 || io.staging.is_some();
+        drop(io);
+        let is_ours = (self.by_number.get(&inode.number)).is_some_and(|i| Arc::ptr_eq(i, inode));
+        if is_ours && !is_used && inode.number != ROOT {
+            self.remove_name(inode);
+            self.remove_id(inode);
+            self.by_number.remove(&inode.number);
+            self.memory.set(self.by_number.len() as u64 * INODE_BYTES);
+            if inode.is_detached() {
+                self.handed_over
+                    .retain(|_, other| !Arc::ptr_eq(other, inode));
+            }
+            let successor = inode.state.lock().successor.take();
+            successor.inspect(|successor| self.forget(successor, 1));
+        }
+    }
+}
+
+fn substitute(hash: u64) -> u64 {
+    FIRST_SUBSTITUTE | (hash % FIRST_SUBSTITUTE)
+}
+
+impl Inode {
+    fn new(number: u64, entry: Option<Entry>, id: FileId, attributes: Attributes) -> Arc<Self> {
+        let now = Instant::now();
+        let state = State {
+            entry,
+            id,
+            attributes,
+            version: None,
+            path: None,
+            settings: Settings::default(),
+            observed: now,
+            fresh_at: Some(now),
+            entry_cached_at: None,
+            listing_cached_at: None,
+            child_created: None,
+            lookups: 0,
+            detached: false,
+            successor: None,
+        };
+        Arc::new(Self {
+            number,
+            kind: attributes.kind,
+            open_lock: tokio::sync::Mutex::default(),
+            state: Mutex::new(state),
+            io: Mutex::default(),
+        })
+    }
+
+    /// Returns whether this file may follow a rename by another host to `entry`. Writers publish to the
+    /// name that they opened, and a cached entry would let the old name reach the new one.
+    fn can_appear_at(&self, entry: &Entry) -> bool {
+        let state = self.state.lock();
+        let io = self.io();
+        let is_idle = io.writers == 0 && io.staging.is_none() && state.entry_cached_at.is_none();
+        is_idle || state.entry.as_ref() == Some(entry)
+    }
+
+    /// Merges a response. Returns `false` if it describes another file or version.
+    fn merge(&self, status: &Arc<FileStatus>, attributes: Attributes, observed: Observed) -> bool {
+        let mut state = self.state.lock();
+        if state.observed > observed.sent {
+            return true;
+        }
+        let mut io = self.io();
+        let is_same = !state.detached && state.id == status.id && self.kind == attributes.kind;
+        let is_unpublished = io.staging.as_ref().is_some_and(|s| s.is_unpublished());
+        let mut accepted = is_same && !is_unpublished && status.size >= state.attributes.size;
+        if accepted && status.size > state.attributes.size {
+            // Another host has appended.
+            accepted = io.staging.as_ref().is_none_or(|s| s.try_retire());
+            if accepted {
+                io.staging = None;
+                io.remote_appends += 1;
+            }
+        }
+        if let Some(staging) = &io.staging {
+            staging.record().update_permissions(status);
+        }
+        if accepted {
+            io.was_read &= status.size == state.attributes.size;
+            state.update(Arc::clone(status), attributes, observed);
+        } else if state
+            .version
+            .as_ref()
+            .is_some_and(|v| v.inode == status.inode)
+        {
+            // A `chmod` on another host also applies to the version that is open here.
+            let is_pending = |staging: &Arc<Staging>| {
+                let pending = &staging.record().pending;
+                pending.mode.is_some() || pending.owner.is_some() || pending.group.is_some()
+            };
+            if !io.staging.as_ref().is_some_and(is_pending) {
+                state.attributes.permissions = attributes.permissions;
+            }
+            if is_unpublished {
+                (state.observed, state.fresh_at) = (observed.sent, Some(observed.current_at));
+            }
+        }
+        accepted
+    }
+}
+
+impl State {
+    fn update(&mut self, status: Arc<FileStatus>, attributes: Attributes, observed: Observed) {
+        (self.id, self.attributes) = (status.id, attributes);
+        (self.observed, self.fresh_at) = (observed.sent, Some(observed.current_at));
+        self.child_created
+            .take_if(|created| *created <= status.changed);
+        if let Some(freshness) = status.freshness {
+            self.settings = Settings {
+                names_ttl: freshness.names_ttl,
+                append_delay: freshness.append_delay,
+                writable: status.mount.is_some() && !freshness.read_only,
+                confirmed: true,
+            };
+        }
+        match status.is_dir() {
+            true => self.path = Some(status.path.clone()),
+            false => self.version = Some(status),
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Sends requests that are relative to a directory inode, like `openat(2)`.
+//!
+//! A request carries the last known path of its directory and a guard that the path must still resolve
+//! to that directory. If the guard fails, the directory is located by its id and the request is sent
+//! again (ADR 0041).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::{ErrorKind, FileSystem, FsError, StatOptions};
+use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::{FileStatus, Guard};
+use arustio_types::{FileId, FsPath, InodeId};
+
+use crate::inode::{Entry, Inode, ROOT};
+use crate::retry::Retry;
+
+/// A guard can fail although no directory has moved: it was moved back, or the caller added a guard for
+/// the entry itself. Give up after this many such failures.
+const MAX_UNEXPLAINED_FAILURES: u32 = 3;
+
+/// The file system that a mount serves.
+#[derive(Debug)]
+pub(crate) struct Namespace {
+    pub(crate) fs: Arc<dyn FileSystem>,
+    /// The path that was mounted.
+    root: FsPath,
+    timeout: Duration,
+}
+
+impl Namespace {
+    pub(crate) fn new(fs: Arc<dyn FileSystem>, root: FsPath, timeout: Duration) -> Self {
+        Self { fs, root, timeout }
+    }
+
+    /// Starts the deadline of one operation.
+    pub(crate) fn retry(&self) -> Retry {
+        Retry::new(self.timeout)
+    }
+
+    /// Runs `request` with the path of `entry` and the guard for its directory.
+    ///
+    /// Fails with [`ErrorKind::Moved`] if the directory was deleted.
+    pub(crate) async fn at<T, F>(
+        &self,
+        entry: &Entry,
+        request: impl Fn(FsPath, Vec<Guard>) -> F,
+    ) -> Result<T, FsError>
+    where
+        F: Future<Output = Result<T, FsError>>,
+    {
+        self.at_all([entry], |[path], guards| request(path, guards))
+            .await
+    }
+
+    /// Like [`Self::at`], for a request with several entries.
+    pub(crate) async fn at_all<T, F, const N: usize>(
+        &self,
+        entries: [&Entry; N],
+        request: impl Fn([FsPath; N], Vec<Guard>) -> F,
+    ) -> Result<T, FsError>
+    where
+        F: Future<Output = Result<T, FsError>>,
+    {
+        let send = |guards: [Guard; N]| {
+            let mut paths = guards.clone().map(|guard| guard.path);
+            for (path, entry) in paths.iter_mut().zip(entries) {
+                *path = path.join(&entry.name)?;
+            }
+            Ok(request(paths, guards.into()))
+        };
+        self.guarded(entries.map(|entry| &*entry.parent), send)
+            .await
+    }
+
+    /// Returns what is at `entry`. With `refresh`, checks the store regardless of `sync.interval`.
+    pub(crate) async fn stat(
+        &self,
+        entry: &Entry,
+        refresh: bool,
+    ) -> Result<Option<FileStatus>, FsError> {
+        let stat = |path, guards| async move {
+            let options = StatOptions {
+                guards,
+                refresh,
+                resolve_link: true,
+                ..StatOptions::default()
+            };
+            self.fs.stat(&path, options).await
+        };
+        match self.retry().run(|| self.at(entry, stat)).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Changes the attributes of the file at `entry`. Fails with [`ErrorKind::Moved`] unless it has `id`.
+    pub(crate) async fn update_file(
+        &self,
+        entry: &Entry,
+        id: FileId,
+        change: &AttributeChange,
+    ) -> Result<FileStatus, FsError> {
+        let update = |path: FsPath, mut guards: Vec<Guard>| async move {
+            guards.push(Guard {
+                path: path.clone(),
+                id,
+            });
+            self.fs
+                .update_attributes(&path, change.clone(), guards)
+                .await
+        };
+        self.retry().run(|| self.at(entry, update)).await
+    }
+
+    /// Runs `request` with the path of `directory` and a guard for it.
+    pub(crate) async fn at_directory<T, F>(
+        &self,
+        directory: &Inode,
+        request: impl Fn(FsPath, Vec<Guard>) -> F,
+    ) -> Result<T, FsError>
+    where
+        F: Future<Output = Result<T, FsError>>,
+    {
+        let send = |[guard]: [Guard; 1]| Ok(request(guard.path.clone(), vec![guard]));
+        self.guarded([directory], send).await
+    }
+
+    /// Returns the status of a directory, wherever it is now.
+    pub(crate) async fn stat_directory(&self, directory: &Inode) -> Result<FileStatus, FsError> {
+        let stat = |path, guards| async move {
+            let options = StatOptions {
+                guards,
+                ..StatOptions::default()
+            };
+            self.fs.stat(&path, options).await
+        };
+        let request = || self.at_directory(directory, stat);
+        self.retry().run(request).await
+    }
+
+    /// Updates the path of a directory after its guard has failed.
+    pub(crate) async fn locate(&self, directory: &Inode) -> Result<(), FsError> {
+        let (path, id) = directory.location();
+        let locate = || self.fs.locate(InodeId::new(id.get()));
+        let mut located = self.retry().run(locate).await;
+        let is_deleted = |error: &FsError| error.kind() == ErrorKind::NotFound;
+        if directory.number == ROOT && located.as_ref().is_err_and(is_deleted) {
+            // The kernel cannot look the root up again, so use the directory that has its path now.
+            let stat = || self.fs.stat(&self.root, StatOptions::default());
+            located = self.retry().run(stat).await;
+        }
+        match located {
+            Ok(status) if status.is_dir() => {
+                directory.set_location(status.path, status.id);
+                Ok(())
+            }
+            Err(error) if !is_deleted(&error) => Err(error),
+            _ => {
+                let message = "the directory was deleted by another client";
+                Err(FsError::on(ErrorKind::Moved, &path, message))
+            }
+        }
+    }
+
+    async fn guarded<T, F, const N: usize>(
+        &self,
+        directories: [&Inode; N],
+        send: impl Fn([Guard; N]) -> Result<F, FsError>,
+    ) -> Result<T, FsError>
+    where
+        F: Future<Output = Result<T, FsError>>,
+    {
+        let (retry, mut unexplained) = (self.retry(), 0);
+        loop {
+            let before = directories.map(Inode::location);
+            let request = send(before.clone().map(|(path, id)| Guard { path, id }))?;
+            let error = match request.await {
+                Err(error) if error.kind() == ErrorKind::Moved => error,
+                result => return result,
+            };
+            for directory in directories {
+                self.locate(directory).await?;
+            }
+            match directories.map(Inode::location) == before {
+                true => unexplained += 1,
+                false => unexplained = 0,
+            }
+            if unexplained == MAX_UNEXPLAINED_FAILURES || retry.is_expired() {
+                return Err(error);
+            }
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Decides what a publish does when its base version is no longer the current one (M4 and M12).
+
+use std::sync::Arc;
+
+use arustio_client::{ErrorKind, FsError};
+use arustio_types::meta::FileStatus;
+use arustio_types::meta::command::AttributeChange;
+
+use crate::attributes::{Kind, overlay, permissions_of};
+use crate::contents::is_gone;
+use crate::staging::state::WriteMode;
+use crate::staging::{Record, Staging};
+
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
+
+/// How a publish continues.
+#[derive(Debug)]
+pub(super) enum Resolution {
+    /// The namespace still has the base version. Retry after a backoff.
+    Unchanged,
+    /// An attempt that was in doubt has committed these contents.
+    Committed(Arc<FileStatus>),
+    /// Nothing was written, and another host has created the file.
+    Adopted(Arc<FileStatus>),
+    /// The appends now follow the newest version. Retry.
+    Rebased,
+    /// The contents now replace the newest version. Retry.
+    Replacing,
+}
+
+/// Updates `staging` for `newest`, the current version at its name. `may_access` is whether the users of
+/// the staging file have permission to read and write `newest`.
+pub(super) fn resolve(
+    staging: &Staging,
+    newest: Option<Arc<FileStatus>>,
+    may_access: bool,
+) -> Result<Resolution, FsError> {
+    let mut record = staging.record();
+    if is_same_version(record.base.as_deref(), newest.as_deref()) {
+        // The object may have moved.
+        record.base = newest;
+        return Ok(Resolution::Unchanged);
+    }
+    if let Some(newest) = &newest
+        && let Some(resolution) = resolve_own_attempt(&mut record, newest)
+    {
+        return Ok(resolution);
+    }
+    let state = &record.state;
+    let is_regular = newest.as_deref().is_none_or(|n| Kind::of(n) == Kind::File);
+    let may_write = may_access || is_same_file(&record, newest.as_deref());
+    match state.mode() {
+        WriteMode::Append if !record.in_doubt.is_empty() => Err(append_in_doubt()),
+        WriteMode::Append if is_regular && may_write && !state.is_released() => {
+            let is_empty = state.publish_size() == state.base_size();
+            rebase_attributes(&mut record, newest.as_deref(), is_empty);
+            drop(record);
+            staging.rebase(newest.clone());
+            Ok(newest
+                .filter(|_| is_empty)
+                .map_or(Resolution::Rebased, Resolution::Adopted))
+        }
+        WriteMode::Replace if is_regular && may_write && state.local_from() == 0 => {
+            keep_own_permissions(&mut record, newest.as_deref());
+            record
+                .state
+                .base_replaced(newest.as_ref().map_or(0, |n| n.size));
+            record.base = newest;
+            Ok(Resolution::Replacing)
+        }
+        _ => Err(changed_elsewhere()),
+    }
+}
+
+/// Returns whether `error` means that the base version is no longer the current one.
+pub(super) fn is_conflict(error: &FsError) -> bool {
+    is_gone(error)
+        || !error.is_busy()
+            && matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::Conflict)
+}
+
+pub(super) fn changed_elsewhere() -> FsError {
+    let message = "another client has created, changed, renamed or deleted the file since it was \
+                   opened; open it again";
+    FsError::new(ErrorKind::Conflict, message)
+}
+
+pub(super) fn append_in_doubt() -> FsError {
+    let message = "the outcome of an earlier attempt is unknown, so appending again could duplicate \
+                   the data; check the file's contents";
+    FsError::new(ErrorKind::Internal, message)
+}
+
+fn is_same_file(record: &Record, newest: Option<&FileStatus>) -> bool {
+    let versions = record.base.as_deref().zip(newest);
+    versions.is_some_and(|(base, newest)| base.inode == newest.inode)
+}
+
+fn is_same_version(base: Option<&FileStatus>, newest: Option<&FileStatus>) -> bool {
+    match (base, newest) {
+        (None, None) => true,
+        // An object gets a new content id when a failed delete restores its name.
+        (Some(base), Some(newest)) => {
+            base.content_id() == newest.content_id()
+                || base.source.is_some() && base.source == newest.source
+        }
+        _ => false,
+    }
+}
+
+/// Handles the case that `newest` comes from an attempt that was in doubt. Each attempt has a random
+/// content id, and recovery assigns it only to the object with that attempt's write id.
+fn resolve_own_attempt(record: &mut Record, newest: &Arc<FileStatus>) -> Option<Resolution> {
+    let mut attempts = record.in_doubt.iter();
+    let attempt = *attempts.find(|attempt| Some(attempt.content) == newest.content_id())?;
+    let state = &mut record.state;
+    let is_append = state.mode() == WriteMode::Append;
+    if attempt.size == state.publish_size()
+        && (is_append || attempt.generation == state.generation())
+    {
+        return Some(Resolution::Committed(Arc::clone(newest)));
+    }
+    if is_append && attempt.size > state.publish_size() {
+        state.acknowledge_up_to(attempt.size);
+        return Some(Resolution::Committed(Arc::clone(newest)));
+    }
+    match is_append {
+        true => state.prefix_stored(attempt.size),
+        false => state.base_replaced(attempt.size),
+    }
+    record.base = Some(Arc::clone(newest));
+    record.in_doubt.clear();
+    Some(Resolution::Replacing)
+}
+
+/// Makes the file keep its mode and owner if it was deleted or another file took its name.
+fn keep_own_permissions(record: &mut Record, newest: Option<&FileStatus>) {
+    if let Some(base) = &record.base
+        && newest.is_none_or(|newest| newest.inode != base.inode)
+    {
+        record.pending = overlay(record.pending.clone(), permissions_of(base));
+    }
+}
+
+/// Appends to another file leave its mode and owner alone, except that private data stays private.
+fn rebase_attributes(record: &mut Record, newest: Option<&FileStatus>, is_empty: bool) {
+    if is_same_file(record, newest) {
+        return;
+    }
+    keep_own_permissions(record, newest);
+    if let Some(newest) = newest {
+        let is_private = |mode: &u32| !is_empty && mode & GROUP_AND_OTHER_BITS == 0;
+        let private = record.pending.mode.filter(is_private);
+        record.pending = AttributeChange {
+            mode: private.map(|_| newest.mode & !GROUP_AND_OTHER_BITS),
+            modified: record.pending.modified,
+            ..AttributeChange::default()
+        };
+    }
+}

@@ -1,0 +1,309 @@
+//! The read cache: complete copies of large files on the local disk.
+//!
+//! Block nodes store files in blocks, but passthrough needs one file with the same bytes from start to
+//! end. A file is added after it was read or written completely through this mount. The least recently
+//! used file that is not open is evicted first. The cache ends with the mount, so it needs no checksums
+//! or crash recovery.
+//!
+//! The key is the file id. All versions with one id share their common prefix, so an entry is valid up
+//! to its size for every one of them.
+
+use std::collections::HashMap;
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use arustio_types::FileId;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rustix::io::Errno;
+
+use crate::cache_dir::{CacheDir, DiskFile, free_space, read_at, write_at};
+
+/// Without `-o cache_size`, the read cache uses at most this fraction of the free disk space.
+const FREE_SPACE_DIVISOR: u64 = 4;
+
+/// The read cache of a mount.
+#[derive(Debug)]
+pub(crate) struct ReadCache {
+    dir: Arc<CacheDir>,
+    /// Whether the user has set the size limit.
+    has_fixed_size: bool,
+    index: Mutex<Index>,
+}
+
+#[derive(Debug, Default)]
+struct Index {
+    entries: HashMap<FileId, Entry>,
+    bytes: u64,
+    /// A logical clock for the LRU order.
+    clock: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    disk: DiskFile,
+    size: u64,
+    last_used: u64,
+    open: Weak<File>,
+    passthrough: bool,
+}
+
+/// An open file of the read cache. It is not evicted while it is open.
+#[derive(Debug, Clone)]
+pub(crate) struct CachedFile {
+    pub(crate) id: FileId,
+    pub(crate) size: u64,
+    pub(crate) file: Arc<File>,
+    /// See [`DiskFile::owner`].
+    pub(crate) owner: Weak<()>,
+    /// Whether to use passthrough. It is off for files that are likely to be modified in place.
+    pub(crate) passthrough: bool,
+}
+
+impl CachedFile {
+    /// Returns whether this is a SQLite or DuckDB database. Their readers rely on locks, which a writer
+    /// does not share with a passthrough reader (M8). The signatures are from the formats' specifications.
+    pub(crate) fn is_database(&self) -> bool {
+        read_at(&self.file, 0, 16).is_ok_and(|header| {
+            header.starts_with(b"SQLite format 3\0") || header.get(8..12) == Some(b"DUCK")
+        })
+    }
+}
+
+impl ReadCache {
+    pub(crate) fn new(dir: Arc<CacheDir>, has_fixed_size: bool) -> Self {
+        Self {
+            dir,
+            has_fixed_size,
+            index: Mutex::default(),
+        }
+    }
+
+    /// Opens the copy of a version, if there is one.
+    pub(crate) fn open(&self, id: FileId, size: u64) -> Option<CachedFile> {
+        let mut index = self.index.lock();
+        index.clock += 1;
+        let now = index.clock;
+        let entry = index.entries.get_mut(&id).filter(|e| e.size == size)?;
+        entry.last_used = now;
+        let (passthrough, owner) = (entry.passthrough, entry.disk.owner());
+        let Some(file) = entry.open() else {
+            index.remove(id);
+            return None;
+        };
+        Some(CachedFile {
+            owner,
+            id,
+            size,
+            file,
+            passthrough,
+        })
+    }
+
+    /// Turns off passthrough for later opens of a file.
+    pub(crate) fn disable_passthrough(&self, id: FileId) {
+        if let Some(entry) = self.index.lock().entries.get_mut(&id) {
+            entry.passthrough = false;
+        }
+    }
+
+    /// Removes the copy of a version and returns it, so that the caller can modify it.
+    pub(crate) fn take(&self, id: FileId, size: u64) -> Option<(DiskFile, Arc<File>)> {
+        let mut entry = self.index.lock().remove(id).filter(|e| e.size == size)?;
+        let file = entry.open()?;
+        Some((entry.disk, file))
+    }
+
+    /// Deletes the copy of a file unless it is open.
+    pub(crate) fn evict(&self, id: FileId) {
+        let mut index = self.index.lock();
+        let is_closed = index.entries.get(&id).is_some_and(Entry::is_closed);
+        let removed = is_closed.then(|| index.remove(id));
+        // Deleting a large file takes a while.
+        drop(index);
+        drop(removed);
+    }
+
+    /// Adds a complete file that is already in the directory of the read cache.
+    pub(crate) fn insert(&self, disk: DiskFile, cached: &CachedFile) {
+        let mut index = self.index.lock();
+        let replaced = index.remove(cached.id);
+        index.clock += 1;
+        index.bytes += cached.size;
+        let entry = Entry {
+            disk,
+            size: cached.size,
+            last_used: index.clock,
+            open: Arc::downgrade(&cached.file),
+            passthrough: cached.passthrough,
+        };
+        index.entries.insert(cached.id, entry);
+        drop(index);
+        drop(replaced);
+        let capacity = self.capacity();
+        while self.bytes() > capacity && self.evict_oldest() {}
+    }
+
+    /// Appends `data` to an open copy whose file has grown. Returns `false` if a staging file owns the
+    /// copy now, and must be left alone.
+    pub(crate) fn extend(&self, cached: &mut CachedFile, data: &[u8]) -> io::Result<bool> {
+        let length = data.len() as u64;
+        self.make_room(length);
+        let mut index = self.index.lock();
+        let entry = index.entries.get_mut(&cached.id);
+        let entry = entry.filter(|entry| entry.open.as_ptr() == Arc::as_ptr(&cached.file));
+        let Some(entry) = entry else {
+            drop(index);
+            if cached.owner.strong_count() > 0 {
+                return Ok(false);
+            }
+            // Only the readers have this file now.
+            write_at(&cached.file, cached.size, data)?;
+            cached.size += length;
+            return Ok(true);
+        };
+        // A growing file will be opened for writing sooner or later.
+        entry.passthrough = false;
+        // Another inode of the same file may have appended these bytes already.
+        let growth = (cached.size + length).saturating_sub(entry.size);
+        if !entry.disk.space.try_grow(growth) {
+            return Err(Errno::NOSPC.into());
+        }
+        write_at(&cached.file, cached.size, data)?;
+        cached.size += length;
+        entry.size += growth;
+        index.bytes += growth;
+        Ok(true)
+    }
+
+    /// Returns whether a file of `size` bytes fits into the cache.
+    pub(crate) fn can_hold(&self, size: u64) -> bool {
+        size <= self.capacity()
+    }
+
+    /// Evicts files until `bytes` more fit within the size limit, or no closed file is left.
+    pub(crate) fn make_room(&self, bytes: u64) {
+        while self.dir.space.available() < bytes && self.evict_oldest() {}
+    }
+
+    /// Evicts the least recently used file that is not open. Returns `false` if there is none.
+    pub(crate) fn evict_oldest(&self) -> bool {
+        let mut index = self.index.lock();
+        let closed = index.entries.iter().filter(|(_, entry)| entry.is_closed());
+        let oldest = closed.min_by_key(|(_, entry)| entry.last_used);
+        let removed = oldest.map(|(id, _)| *id).and_then(|id| index.remove(id));
+        drop(index);
+        removed.is_some()
+    }
+
+    /// Starts to add a version. Returns `None` if it cannot fit.
+    pub(crate) fn start_fill(self: &Arc<Self>, id: FileId, size: u64) -> Option<Fill> {
+        if !self.can_hold(size) {
+            return None;
+        }
+        let (disk, file) = self.dir.create_cached().ok()?;
+        let owner = disk.owner();
+        Some(Fill {
+            cache: Arc::clone(self),
+            disk: Mutex::new(Some(disk)),
+            written: AtomicU64::new(0),
+            cached: CachedFile {
+                owner,
+                id,
+                size,
+                file,
+                passthrough: true,
+            },
+        })
+    }
+
+    fn capacity(&self) -> u64 {
+        let limit = self.dir.space.limit();
+        if self.has_fixed_size {
+            return limit;
+        }
+        limit.min(free_space(self.dir.path()).saturating_add(self.bytes()) / FREE_SPACE_DIVISOR)
+    }
+
+    fn bytes(&self) -> u64 {
+        self.index.lock().bytes
+    }
+}
+
+impl Index {
+    fn remove(&mut self, id: FileId) -> Option<Entry> {
+        let entry = self.entries.remove(&id)?;
+        self.bytes -= entry.size;
+        Some(entry)
+    }
+}
+
+impl Entry {
+    fn is_closed(&self) -> bool {
+        self.open.strong_count() == 0
+    }
+
+    /// Returns `None` if another process has deleted or truncated the file.
+    fn open(&mut self) -> Option<Arc<File>> {
+        if let Some(file) = self.open.upgrade() {
+            return Some(file);
+        }
+        let mut options = OpenOptions::new();
+        let file = options.read(true).write(true).open(&self.disk.path).ok()?;
+        let is_intact = file.metadata().ok()?.len() == self.size;
+        let file = is_intact.then(|| Arc::new(file))?;
+        self.open = Arc::downgrade(&file);
+        Some(file)
+    }
+}
+
+/// A file that is being added to the cache. It is discarded if it is dropped before it is complete.
+#[derive(Debug)]
+pub(crate) struct Fill {
+    cache: Arc<ReadCache>,
+    /// `None` after the fill has completed or failed.
+    disk: Mutex<Option<DiskFile>>,
+    written: AtomicU64,
+    pub(crate) cached: CachedFile,
+}
+
+impl Fill {
+    /// Writes consecutive buffers at `offset`, and adds the file to the cache once all of its bytes are
+    /// written. Each byte must be written exactly once. Blocks on the disk.
+    pub(crate) fn write(&self, offset: u64, buffers: &[Bytes]) -> io::Result<()> {
+        let written = self.try_write(offset, buffers);
+        if written.is_err() {
+            self.disk.lock().take();
+        }
+        written
+    }
+
+    fn try_write(&self, mut offset: u64, buffers: &[Bytes]) -> io::Result<()> {
+        let length = buffers.iter().map(|buffer| buffer.len() as u64).sum();
+        self.cache.make_room(length);
+        let reserve = |disk: &mut DiskFile| disk.space.try_grow(length);
+        if !self.disk.lock().as_mut().is_some_and(reserve) {
+            return Err(Errno::NOSPC.into());
+        }
+        for buffer in buffers {
+            write_at(&self.cached.file, offset, buffer)?;
+            offset += buffer.len() as u64;
+        }
+        if self.written.fetch_add(length, Ordering::AcqRel) + length == self.cached.size {
+            let mut disk = self.disk.lock().take().ok_or(Errno::NOSPC)?;
+            self.cache.dir.move_to_read_cache(&mut disk)?;
+            self.cache.insert(disk, &self.cached);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the fill still accepts data.
+    pub(crate) fn is_active(&self) -> bool {
+        self.disk.lock().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,73 @@
+//! Tests of the read cache.
+
+use arustio_types::Timestamp;
+
+use super::*;
+
+fn cache(limit: u64) -> (tempfile::TempDir, Arc<ReadCache>) {
+    let base = tempfile::tempdir().unwrap();
+    let (dir, _) = CacheDir::open(base.path(), "mount", Some(limit), Timestamp::default()).unwrap();
+    (base, Arc::new(ReadCache::new(Arc::new(dir), true)))
+}
+
+fn add(cache: &Arc<ReadCache>, id: u64, data: &'static str) -> io::Result<()> {
+    let fill = cache.start_fill(FileId::new(id), data.len() as u64);
+    fill.ok_or(Errno::FBIG)?.write(0, &[data.into()])
+}
+
+#[test]
+fn a_file_is_cached_only_when_it_is_complete() {
+    let (_base, cache) = cache(100);
+    let id = FileId::new(2);
+    let fill = cache.start_fill(id, 4).unwrap();
+    fill.write(2, &["cd".into()]).unwrap();
+    assert!(cache.open(id, 4).is_none());
+    fill.write(0, &["a".into(), "b".into()]).unwrap();
+    let cached = cache.open(id, 4).unwrap();
+    assert_eq!(read_at(&cached.file, 0, 9).unwrap(), "abcd");
+    assert!(cache.open(id, 5).is_none(), "a longer version");
+
+    let abandoned = cache.start_fill(FileId::new(3), 4).unwrap();
+    abandoned.write(0, &["ab".into()]).unwrap();
+    drop(abandoned);
+    assert_eq!(cache.dir.space.available(), 96);
+}
+
+#[test]
+fn the_least_recently_used_closed_file_is_evicted() {
+    let (_base, cache) = cache(12);
+    let open = |id| cache.open(FileId::new(id), 4);
+    (1..=3).for_each(|id| add(&cache, id, "data").unwrap());
+    let _pinned = open(1).unwrap();
+    open(3).unwrap();
+    open(2).unwrap();
+    add(&cache, 4, "data").unwrap();
+    assert_eq!([1, 2, 3].map(|id| open(id).is_some()), [true, true, false]);
+    assert!(add(&cache, 5, "ten bytes.").is_err(), "file 1 is open");
+    assert!(add(&cache, 6, "above the size limit").is_err());
+}
+
+#[test]
+fn a_file_that_is_taken_or_extended_is_shared_with_its_readers() {
+    let (_base, cache) = cache(100);
+    let id = FileId::new(2);
+    add(&cache, 2, "ab").unwrap();
+    let mut reader = cache.open(id, 2).unwrap();
+    cache.extend(&mut reader, b"c").unwrap();
+    let (disk, file) = cache.take(id, 3).unwrap();
+    write_at(&file, 0, b"X").unwrap();
+    assert_eq!(read_at(&reader.file, 0, 9).unwrap(), "Xbc");
+    assert!(cache.open(id, 3).is_none());
+    assert!(!cache.extend(&mut reader, b"d").unwrap());
+    drop(disk);
+    assert!(cache.extend(&mut reader, b"d").unwrap());
+}
+
+#[test]
+fn a_file_that_another_process_deleted_is_a_cache_miss() {
+    let (base, cache) = cache(100);
+    add(&cache, 2, "data").unwrap();
+    std::fs::remove_dir_all(base.path().join("mount")).unwrap();
+    assert!(cache.open(FileId::new(2), 4).is_none());
+    assert_eq!(cache.dir.space.available(), 100);
+}

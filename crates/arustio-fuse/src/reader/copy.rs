@@ -1,0 +1,93 @@
+//! Copies a file into the read cache while an application reads it from start to end.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arustio_types::FileId;
+use bytes::Bytes;
+
+use crate::budget::{Budget, Reservation};
+use crate::read_cache::{Fill, ReadCache};
+
+/// Buffers are written to disk in batches of this size. A reader that stops earlier uses no disk space.
+const BATCH_BYTES: u64 = 2 << 20;
+/// A read this far past the copied prefix shows that the file is not read sequentially.
+const MAX_GAP: u64 = 4 << 20;
+
+/// A copy in progress.
+#[derive(Debug)]
+pub(super) struct CacheCopy {
+    id: FileId,
+    size: u64,
+    fill: Option<Arc<Fill>>,
+    /// Buffers that arrived ahead of `end`, by offset.
+    early: BTreeMap<u64, Bytes>,
+    /// Consecutive buffers from `start` to `end` that are not written yet.
+    batch: Vec<Bytes>,
+    start: u64,
+    end: u64,
+    memory: Reservation,
+}
+
+impl CacheCopy {
+    pub(super) fn new(id: FileId, size: u64, memory: &Arc<Budget>) -> Self {
+        Self {
+            id,
+            size,
+            fill: None,
+            early: BTreeMap::new(),
+            batch: Vec::new(),
+            start: 0,
+            end: 0,
+            memory: memory.empty(),
+        }
+    }
+
+    /// Adds the result of a read. Returns `None` if the copy is finished or abandoned, which happens
+    /// when the disk falls so far behind that `memory` is exhausted. The reader never waits for it.
+    pub(super) fn add(
+        mut self,
+        mut offset: u64,
+        buffers: &[Bytes],
+        cache: &Arc<ReadCache>,
+        memory: &Arc<Budget>,
+    ) -> Option<Self> {
+        if offset > self.end + MAX_GAP {
+            return None;
+        }
+        for buffer in buffers {
+            self.early.insert(offset, buffer.clone());
+            offset += buffer.len() as u64;
+        }
+        while let Some(first) = self.early.first_entry().filter(|e| *e.key() <= self.end) {
+            let (offset, buffer) = first.remove_entry();
+            let new = buffer.slice(buffer.len().min((self.end - offset) as usize)..);
+            self.end += new.len() as u64;
+            self.batch.push(new);
+        }
+        let early: usize = self.early.values().map(Bytes::len).sum();
+        let buffered = self.end - self.start;
+        let growth = (buffered + early as u64).saturating_sub(self.memory.bytes());
+        if !self.memory.try_grow(growth) {
+            return None;
+        }
+        if buffered < BATCH_BYTES && self.end < self.size {
+            return Some(self);
+        }
+        let fill = match self.fill.take() {
+            Some(fill) => fill.is_active().then_some(fill)?,
+            None => Arc::new(cache.start_fill(self.id, self.size)?),
+        };
+        self.fill = Some(Arc::clone(&fill));
+        let (start, batch) = (self.start, std::mem::take(&mut self.batch));
+        let reserved = std::mem::replace(&mut self.memory, memory.empty());
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = fill.write(start, &batch) {
+                tracing::debug!(%error, "cannot add a file to the read cache");
+            }
+            drop(reserved);
+        });
+        self.start = self.end;
+        (self.end < self.size).then_some(self)
+    }
+}

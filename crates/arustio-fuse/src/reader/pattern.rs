@@ -1,0 +1,74 @@
+//! Decides from earlier reads whether a large file should use the kernel's page cache.
+//!
+//! The kernel's read-ahead can double the bytes that a columnar query fetches, and a file that is read
+//! completely is in the page cache through its copy in the read cache anyway. Large files therefore
+//! bypass the page cache until their reads show that it would help.
+
+/// Smaller files always use the page cache.
+const MIN_BYPASS_BYTES: u64 = 64 << 20;
+/// Up to this size, the cost of a read is mostly the round trip to this process.
+const SMALL_READ_BYTES: u64 = 64 << 10;
+/// Reading the footer of a columnar file takes fewer small reads than this.
+const MIN_SMALL_READS: u64 = 256;
+
+/// The reads of one file.
+#[derive(Debug, Default)]
+pub(crate) struct ReadPattern {
+    bytes: u64,
+    small_reads: u64,
+    large_reads: u64,
+    wants_page_cache: bool,
+}
+
+impl ReadPattern {
+    /// Records a read from a file of `size` bytes. `for_page_cache` is set for a mapping, too.
+    pub(crate) fn record(&mut self, length: u64, size: u64, for_page_cache: bool) {
+        self.bytes += length;
+        match length <= SMALL_READ_BYTES {
+            true => self.small_reads += 1,
+            false => self.large_reads += 1,
+        }
+        let is_mostly_small = self.small_reads > MIN_SMALL_READS + 4 * self.large_reads;
+        self.wants_page_cache |= for_page_cache || is_mostly_small || self.bytes >= size;
+    }
+
+    /// Restarts the counts after the last handle is closed.
+    pub(crate) fn closed(&mut self) {
+        (self.bytes, self.small_reads, self.large_reads) = (0, 0, 0);
+    }
+
+    /// Returns whether the next read-only handle should bypass the page cache.
+    pub(crate) fn should_bypass(&self, size: u64) -> bool {
+        size >= MIN_BYPASS_BYTES && !self.wants_page_cache
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SIZE: u64 = 200 << 20;
+
+    fn bypasses_after(reads: &[(u64, u64)], for_page_cache: bool) -> bool {
+        let mut pattern = ReadPattern::default();
+        for _ in 0..10 {
+            for (count, length) in reads {
+                (0..*count).for_each(|_| pattern.record(*length, SIZE, for_page_cache));
+            }
+            pattern.closed();
+        }
+        pattern.should_bypass(SIZE)
+    }
+
+    #[test]
+    fn only_partial_reads_of_large_ranges_keep_bypassing_the_page_cache() {
+        assert!(
+            bypasses_after(&[(100, 700), (50, 1 << 20)], false),
+            "a query"
+        );
+        assert!(!bypasses_after(&[(2_000, 16 << 10)], false), "records");
+        assert!(!bypasses_after(&[(200, 1 << 20)], false), "a full scan");
+        assert!(!bypasses_after(&[(1, 128 << 10)], true), "a mapping");
+        assert!(!ReadPattern::default().should_bypass(MIN_BYPASS_BYTES - 1));
+    }
+}

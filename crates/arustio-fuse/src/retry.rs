@@ -1,0 +1,128 @@
+//! The retry policy of a mount: exponential backoff within one deadline (`-o timeout`).
+
+use std::time::Duration;
+
+use arustio_client::{ErrorKind, FsError};
+use arustio_types::Backoff;
+use tokio::time::{Instant, sleep, timeout};
+
+const BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(50),
+    longest: Duration::from_secs(1),
+};
+
+/// Returns whether the same request may succeed later.
+pub(crate) fn is_transient(error: &FsError) -> bool {
+    let kind = error.kind();
+    error.is_busy()
+        || matches!(
+            kind,
+            ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::Unknown
+        )
+}
+
+/// The retry state of one operation.
+#[derive(Debug)]
+pub(crate) struct Retry {
+    started: Instant,
+    timeout: Duration,
+    /// Added to the timeout, so that a long transfer does not use it up.
+    transfer_time: Duration,
+    failures: u32,
+}
+
+impl Retry {
+    pub(crate) fn new(timeout: Duration) -> Self {
+        Self {
+            started: Instant::now(),
+            timeout,
+            transfer_time: Duration::ZERO,
+            failures: 0,
+        }
+    }
+
+    /// Records that an attempt spent `time` transferring data. Only the longest attempt counts.
+    pub(crate) fn record_transfer(&mut self, time: Duration) {
+        self.transfer_time = self.transfer_time.max(time);
+    }
+
+    fn time_left(&self) -> Duration {
+        let allowed = self.timeout.saturating_add(self.transfer_time);
+        allowed.saturating_sub(self.started.elapsed())
+    }
+
+    /// Returns whether the deadline has passed.
+    pub(crate) fn is_expired(&self) -> bool {
+        self.time_left().is_zero()
+    }
+
+    /// Waits before the next attempt. Returns `false` if the caller should give up.
+    ///
+    /// A process that was suspended wakes up past its deadline, so the first failure is retried in
+    /// that case. An attempt that merely timed out ends much closer to the deadline.
+    pub(crate) async fn backoff(&mut self) -> bool {
+        let was_suspended = self.started.elapsed() > self.timeout.saturating_mul(5) / 4;
+        if self.failures == 0 && was_suspended {
+            self.started = Instant::now();
+        }
+        if self.is_expired() {
+            return false;
+        }
+        sleep(BACKOFF.pause(self.failures).min(self.time_left())).await;
+        self.failures += 1;
+        true
+    }
+
+    /// Runs an idempotent request until it succeeds, fails permanently or the deadline passes.
+    pub(crate) async fn run<T, F>(mut self, request: impl Fn() -> F) -> Result<T, FsError>
+    where
+        F: Future<Output = Result<T, FsError>>,
+    {
+        let mut result = request().await;
+        while result.as_ref().is_err_and(is_transient) && self.backoff().await {
+            match timeout(self.time_left(), request()).await {
+                Ok(next) => result = next,
+                Err(_) => break,
+            }
+        }
+        result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(60);
+
+    async fn run_with_outage(kind: ErrorKind, outage: Duration) -> (bool, u64) {
+        let started = Instant::now();
+        let request = || async move {
+            match started.elapsed() < outage {
+                true => Err(FsError::new(kind, "injected")),
+                false => Ok(()),
+            }
+        };
+        let result = Retry::new(TIMEOUT).run(request).await;
+        (result.is_ok(), started.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn transient_errors_are_retried_until_the_deadline() {
+        let seconds = Duration::from_secs;
+        let unavailable = |outage| run_with_outage(ErrorKind::Unavailable, seconds(outage));
+        assert_eq!(unavailable(50).await, (true, 50));
+        assert_eq!(unavailable(70).await, (false, 60));
+        let denied = run_with_outage(ErrorKind::PermissionDenied, seconds(1));
+        assert_eq!(denied.await, (false, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_suspended_process_retries_after_the_deadline() {
+        let mut retry = Retry::new(TIMEOUT);
+        sleep(TIMEOUT * 2).await;
+        assert!(retry.backoff().await);
+        sleep(TIMEOUT * 2).await;
+        assert!(!retry.backoff().await);
+    }
+}

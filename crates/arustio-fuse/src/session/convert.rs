@@ -1,0 +1,163 @@
+//! Conversions between the types of `fuser` and those of this crate.
+
+use std::ffi::OsStr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use arustio_types::Timestamp;
+use fuser::{
+    FileAttr, FileType, Generation, INodeNo, Owner, ReplyDirectory, ReplyDirectoryPlus, ReplyXattr,
+    Request,
+};
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+
+use crate::attributes::{Attributes, Kind, Permissions, User};
+use crate::directory::Sink;
+use crate::errno::Result;
+use crate::files::OpenRequest;
+use crate::inode::{Inode, InodeTable, Source};
+
+/// The preferred I/O size (`st_blksize`).
+pub(super) const BLOCK_BYTES: u32 = 128 << 10;
+/// An inode number is never reused while the kernel knows it, so one generation is enough.
+pub(super) const GENERATION: Generation = Generation(0);
+
+pub(super) fn code(errno: Errno) -> fuser::Errno {
+    fuser::Errno::from_i32(errno.raw_os_error())
+}
+
+/// Names in the namespace are UTF-8 (N6).
+pub(super) fn text(name: &OsStr) -> Result<&str> {
+    name.to_str().ok_or(Errno::ILSEQ)
+}
+
+pub(super) fn permissions(owner: Owner, mode: u32, umask: u32) -> Permissions {
+    Permissions {
+        uid: owner.uid,
+        gid: owner.gid,
+        mode: mode & !umask & 0o7777,
+    }
+}
+
+pub(super) fn open_request(request: &Request, flags: i32) -> OpenRequest {
+    OpenRequest {
+        flags: OFlags::from_bits_retain(flags as u32),
+        thread: request.pid(),
+        user: user(request),
+    }
+}
+
+pub(super) fn user(request: &Request) -> User {
+    User {
+        // An id-mapped mount sends no ids. Such a user matches no owner.
+        uid: request.uid().unwrap_or(u32::MAX),
+        gid: request.gid().unwrap_or(u32::MAX),
+    }
+}
+
+/// Returns the attributes of `inode` without the mode bits in `umask`.
+pub(super) fn file_attr(inode: &Arc<Inode>, umask: u32) -> FileAttr {
+    let latest = inode.latest();
+    let mut attr = convert(inode.number, &latest.attributes());
+    attr.perm &= !umask as u16;
+    // Applications that lock a file check that it is still linked. For a directory, 1 means that the
+    // number of subdirectories is unknown.
+    attr.nlink = u32::from(!latest.is_unlinked());
+    attr
+}
+
+fn convert(number: u64, attributes: &Attributes) -> FileAttr {
+    let modified = SystemTime::from(attributes.modified);
+    FileAttr {
+        ino: INodeNo(number),
+        size: attributes.size,
+        blocks: attributes.size.div_ceil(512),
+        atime: modified,
+        mtime: modified,
+        ctime: attributes.changed.into(),
+        crtime: modified,
+        kind: file_type(attributes.kind),
+        perm: attributes.permissions.mode as u16,
+        nlink: 1,
+        uid: attributes.permissions.uid,
+        gid: attributes.permissions.gid,
+        rdev: 0,
+        blksize: BLOCK_BYTES,
+        flags: 0,
+    }
+}
+
+fn file_type(kind: Kind) -> FileType {
+    match kind {
+        Kind::File => FileType::RegularFile,
+        Kind::Directory => FileType::Directory,
+        Kind::Symlink => FileType::Symlink,
+    }
+}
+
+/// Replies with an extended attribute, or with its length if `size` is 0.
+pub(super) fn reply_xattr(reply: ReplyXattr, value: Result<Vec<u8>>, size: u32) {
+    match value {
+        Err(errno) => reply.error(code(errno)),
+        Ok(value) if size == 0 => reply.size(value.len() as u32),
+        Ok(value) if value.len() > size as usize => reply.error(code(Errno::RANGE)),
+        Ok(value) => reply.data(&value),
+    }
+}
+
+/// The reply to `READDIR`.
+pub(super) struct PlainListing(pub(super) ReplyDirectory);
+
+impl Sink for PlainListing {
+    const WITH_ATTRIBUTES: bool = false;
+
+    fn add_number(&mut self, offset: u64, name: &str, number: u64, kind: Kind) -> bool {
+        !self.0.add(INodeNo(number), offset, file_type(kind), name)
+    }
+
+    fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool {
+        self.add_number(offset, name, inode.number, inode.kind)
+    }
+}
+
+/// The reply to `READDIRPLUS`.
+pub(super) struct PlusListing<'a> {
+    pub(super) reply: ReplyDirectoryPlus,
+    pub(super) inodes: &'a InodeTable,
+    pub(super) umask: u32,
+}
+
+impl Sink for PlusListing<'_> {
+    const WITH_ATTRIBUTES: bool = true;
+
+    /// Used for `.` and `..`, whose attributes the kernel ignores.
+    fn add_number(&mut self, offset: u64, name: &str, number: u64, kind: Kind) -> bool {
+        let attributes = Attributes {
+            kind,
+            size: 0,
+            permissions: Permissions {
+                mode: 0,
+                uid: 0,
+                gid: 0,
+            },
+            modified: Timestamp::default(),
+            changed: Timestamp::default(),
+        };
+        let attr = convert(number, &attributes);
+        !self
+            .reply
+            .add(attr.ino, offset, name, &Duration::ZERO, &attr, GENERATION)
+    }
+
+    fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool {
+        let (lease, attr) = (
+            self.inodes.lease(inode, Source::Listing),
+            file_attr(inode, self.umask),
+        );
+        let (attributes, entry) = (&lease.attributes, &lease.entry);
+        !self
+            .reply
+            .add_with_ttls(attr.ino, offset, name, attributes, entry, &attr, GENERATION)
+    }
+}

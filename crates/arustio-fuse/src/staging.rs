@@ -1,0 +1,567 @@
+//! Staging files: the local copies that receive writes until they are published.
+//!
+//! A store writes objects whole and in order, while applications seek, truncate and map their files.
+//! [`state`] holds the rules, and this module applies them to a file on the local disk.
+//!
+//! Lock order: `upload`, then `file`, then `record`. Only `record` is never held during disk I/O.
+
+pub(crate) mod state;
+mod timer;
+mod unchanged;
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::FileWriter;
+use arustio_types::meta::FileStatus;
+use arustio_types::meta::command::AttributeChange;
+use arustio_types::{ContentId, FileId, Timestamp};
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
+use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedSemaphorePermit};
+use tokio::time::Instant;
+
+use crate::cache_dir::{CacheDir, DiskFile, read_at, write_at};
+use crate::locks::GateTicket;
+use crate::read_cache::{CachedFile, ReadCache};
+use crate::reader::SMALL_FILE_BYTES;
+use state::{Blocked, Edit, Phase, State, WriteMode};
+use timer::Timer;
+
+/// Overwrites are charged like new bytes, so the charge is corrected from the disk at this interval.
+const RECOUNT_BYTES: u64 = 4 << 20;
+const BLOCK_BYTES: u64 = 4_096;
+const PUNCH_HOLE: FallocateFlags = FallocateFlags::PUNCH_HOLE.union(FallocateFlags::KEEP_SIZE);
+
+/// A modification that an application requests.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Change<'a> {
+    /// Writes at an offset. In [`WriteMode::Append`], writes at the end instead.
+    Write(u64, &'a [u8]),
+    Resize(u64),
+    /// Extends the file to at least this size.
+    Extend(u64),
+    /// Zeroes the bytes from the first offset to the second one, within the file.
+    Zero(u64, u64),
+}
+
+/// Why a [`Change`] was not applied.
+#[derive(Debug)]
+pub(crate) enum Rejected {
+    Blocked(Blocked),
+    /// The inode has dropped this staging file. Retry with a new one.
+    Retired,
+    /// The disk is full, or the size limit is reached.
+    NoSpace,
+    Disk(io::Error),
+}
+
+/// An open upload of a staging file.
+#[derive(Debug)]
+pub(crate) struct Upload {
+    pub(crate) writer: Box<dyn FileWriter>,
+    pub(crate) sent: u64,
+    pub(crate) _ticket: GateTicket<Staging>,
+}
+
+/// A commit whose outcome is unknown.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Attempt {
+    pub(crate) content: ContentId,
+    pub(crate) size: u64,
+    pub(crate) generation: u64,
+}
+
+/// Everything about a staging file except its bytes.
+#[derive(Debug)]
+pub(crate) struct Record {
+    pub(crate) state: State,
+    /// The stored version that the next publish replaces. `None` means that the name must be free.
+    pub(crate) base: Option<Arc<FileStatus>>,
+    /// The id of a new file, until a commit may have used it.
+    pub(crate) new_id: Option<FileId>,
+    /// The file was created with `O_EXCL`.
+    pub(crate) is_exclusive: bool,
+    /// A handle has modified the file although another host has appended since it was opened.
+    pub(crate) is_outdated: bool,
+    /// Attributes to set with the next publish.
+    pub(crate) pending: AttributeChange,
+    pub(crate) modified: Timestamp,
+    pub(crate) changed: Timestamp,
+    pub(crate) in_doubt: Vec<Attempt>,
+    pub(crate) timer: Timer,
+    pub(crate) timer_running: bool,
+    pub(crate) streaming: bool,
+    /// Held from the start of streaming until the next publish.
+    pub(crate) stream_permit: Option<OwnedSemaphorePermit>,
+    /// The generation whose failure was logged.
+    pub(crate) logged: Option<u64>,
+    /// The file was written once from start to end, so it is unlikely to be modified again.
+    written_once: bool,
+    retired: bool,
+}
+
+/// The bytes of a staging file.
+#[derive(Debug)]
+pub(crate) struct LocalFile {
+    /// `None` after the file has moved to the read cache.
+    disk: Option<DiskFile>,
+    pub(crate) file: Arc<File>,
+    /// Added to an offset in the contents, with wraparound, gives the offset in `file`.
+    shift: u64,
+    /// Passthrough readers may have `file` open.
+    shared: bool,
+    /// The length of `file`, which bounds the space that it can use.
+    length: u64,
+    /// The bytes that were charged since the last recount.
+    uncounted: u64,
+}
+
+/// The local part of a read, and the range that must come from the base version before it.
+pub(crate) type SplitRead = (Option<(Arc<FileStatus>, Range<u64>)>, Bytes);
+
+/// A file that is being written through this mount.
+#[derive(Debug)]
+pub(crate) struct Staging {
+    dir: Arc<CacheDir>,
+    /// The namespace path at the time of creation, for recovery after a crash.
+    label: String,
+    file: Mutex<LocalFile>,
+    record: Mutex<Record>,
+    /// Held while streaming, publishing or replacing the local file.
+    pub(crate) upload: AsyncMutex<Option<Upload>>,
+    pub(crate) timer_changed: Notify,
+}
+
+impl Record {
+    pub(crate) fn new(state: State, base: Option<Arc<FileStatus>>, now: Timestamp) -> Self {
+        Self {
+            written_once: true,
+            modified: base.as_ref().map_or(now, |base| base.modified),
+            changed: base.as_ref().map_or(now, |base| base.changed),
+            state,
+            base,
+            new_id: None,
+            is_exclusive: false,
+            is_outdated: false,
+            pending: AttributeChange::default(),
+            in_doubt: Vec::new(),
+            timer: Timer::default(),
+            timer_running: false,
+            streaming: false,
+            stream_permit: None,
+            logged: None,
+            retired: false,
+        }
+    }
+
+    /// Copies the mode and owner from a newer status of the base version's file.
+    pub(crate) fn update_permissions(&mut self, status: &FileStatus) {
+        if let Some(base) = self.base.as_mut().filter(|base| base.inode == status.inode)
+            && (base.mode, &base.owner, &base.group) != (status.mode, &status.owner, &status.group)
+        {
+            let base = Arc::make_mut(base);
+            (base.mode, base.owner, base.group) =
+                (status.mode, status.owner.clone(), status.group.clone());
+        }
+    }
+
+    /// Returns when the timer should publish the file.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        let (size, base_size) = (self.state.size(), self.state.base_size());
+        let deadline = self.timer.deadline(size.saturating_sub(base_size), size);
+        deadline.filter(|_| self.state.is_unpublished())
+    }
+
+    /// Sets ctime to `now`, but always later than that of the base version.
+    pub(crate) fn advance_ctime(&mut self, now: Timestamp) {
+        let base = self.base.as_ref();
+        let after_base = base.map_or(now, |base| base.changed.plus(Duration::from_millis(1)));
+        self.changed = self.changed.max(now).max(after_base);
+    }
+
+    /// A file that ran out of space is not retained, because it would keep the disk full. The
+    /// application has seen its write fail.
+    fn is_worth_retaining(&self) -> bool {
+        let is_incomplete = self.state.poison() == Some(Errno::NOSPC) || self.state.is_released();
+        let has_changes = !matches!(self.state.phase(), Phase::Clean | Phase::Orphaned);
+        has_changes && (!is_incomplete || self.state.has_acknowledged())
+    }
+}
+
+impl LocalFile {
+    /// Creates an empty file whose first byte is at `offset` in the contents.
+    pub(crate) fn create(dir: &CacheDir, label: &str, offset: u64) -> io::Result<Self> {
+        let (disk, file) = dir.create_staging(label)?;
+        Ok(Self::new(disk, file, offset, false))
+    }
+
+    fn new(disk: DiskFile, file: Arc<File>, offset: u64, shared: bool) -> Self {
+        let length = disk.space.bytes();
+        Self {
+            disk: Some(disk),
+            shared,
+            file,
+            shift: offset.wrapping_neg(),
+            uncounted: 0,
+            length,
+        }
+    }
+
+    /// Writes `data` at `offset` in the contents, within the size limit of the cache directory.
+    pub(crate) fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let start = self.position(offset);
+        let end = start.saturating_add(data.len() as u64);
+        self.length = self.length.max(end);
+        // A write occupies whole blocks.
+        let bytes = (end.div_ceil(BLOCK_BYTES) - start / BLOCK_BYTES) * BLOCK_BYTES;
+        if self.uncounted >= RECOUNT_BYTES || !self.reserve(bytes) {
+            self.recount()?;
+            self.length = self.length.max(end);
+            if !self.reserve(bytes) {
+                return Err(Errno::NOSPC.into());
+            }
+        }
+        write_at(&self.file, start, data)
+    }
+
+    fn position(&self, offset: u64) -> u64 {
+        offset.wrapping_add(self.shift)
+    }
+
+    fn reserve(&mut self, bytes: u64) -> bool {
+        let Some(disk) = &mut self.disk else {
+            return false;
+        };
+        let bytes = bytes.min(self.length.saturating_sub(disk.space.bytes()));
+        self.uncounted += bytes;
+        disk.space.try_grow(bytes)
+    }
+
+    fn recount(&mut self) -> io::Result<()> {
+        let metadata = self.file.metadata()?;
+        if let Some(disk) = &mut self.disk {
+            disk.space
+                .set((metadata.blocks() * 512).min(metadata.len()));
+        }
+        (self.uncounted, self.length) = (0, metadata.len());
+        Ok(())
+    }
+
+    fn recycle(mut self, dir: &CacheDir) {
+        if let Some(disk) = self.disk.take() {
+            dir.recycle(disk, &self.file);
+        }
+    }
+}
+
+impl Staging {
+    /// Creates an empty staging file.
+    pub(crate) fn new(dir: &Arc<CacheDir>, label: &str, record: Record) -> io::Result<Self> {
+        let file = LocalFile::create(dir, label, record.state.local_from())?;
+        Ok(Self::with_file(dir, label, file, record))
+    }
+
+    /// Creates the staging file of a stored version. Takes over its copy in `cache` if there is one.
+    pub(crate) fn of_version(
+        dir: &Arc<CacheDir>,
+        cache: &ReadCache,
+        version: Arc<FileStatus>,
+    ) -> io::Result<Self> {
+        let (label, size) = (version.path.as_str(), version.size);
+        let cached = cache.take(version.id, size).and_then(|(mut disk, file)| {
+            dir.move_to_staging(&mut disk, label).ok()?;
+            let shared = Arc::strong_count(&file) > 1;
+            Some(LocalFile::new(disk, file, 0, shared))
+        });
+        let state = State::existing(size, cached.is_some());
+        let record = Record::new(state, Some(Arc::clone(&version)), version.modified);
+        match cached {
+            Some(file) => Ok(Self::with_file(dir, label, file, record)),
+            None => Self::new(dir, label, record),
+        }
+    }
+
+    fn with_file(dir: &Arc<CacheDir>, label: &str, file: LocalFile, record: Record) -> Self {
+        Self {
+            dir: Arc::clone(dir),
+            label: label.to_owned(),
+            file: Mutex::new(file),
+            record: Mutex::new(record),
+            upload: AsyncMutex::default(),
+            timer_changed: Notify::new(),
+        }
+    }
+
+    pub(crate) fn record(&self) -> MutexGuard<'_, Record> {
+        self.record.lock()
+    }
+
+    /// Locks the record after any write in progress has finished.
+    pub(crate) fn record_between_writes(&self) -> MutexGuard<'_, Record> {
+        let _file = self.file.lock();
+        self.record.lock()
+    }
+
+    pub(crate) fn is_unpublished(&self) -> bool {
+        self.record().state.is_unpublished()
+    }
+
+    /// Applies `change`, and returns the offset at which it took effect.
+    pub(crate) fn apply(
+        &self,
+        change: Change<'_>,
+        mode: WriteMode,
+        now: Timestamp,
+    ) -> Result<u64, Rejected> {
+        let mut local = self.file.lock();
+        let mut record = self.record();
+        if record.retired {
+            return Err(Rejected::Retired);
+        }
+        let (size, local_from) = (record.state.size(), record.state.local_from());
+        let edit = match change {
+            Change::Write(offset, data) => {
+                let start = if mode == WriteMode::Append {
+                    size
+                } else {
+                    offset
+                };
+                Edit::Write(start..start.saturating_add(data.len() as u64))
+            }
+            Change::Resize(size) => Edit::Resize(size),
+            Change::Extend(end) => Edit::Resize(size.max(end)),
+            Change::Zero(start, _) if start >= size => return Ok(size),
+            Change::Zero(start, end) => Edit::Write(start..end.min(size)),
+        };
+        let is_first_pass = record.state.base_size() == 0 || !record.state.extends_base();
+        record
+            .state
+            .start_edit(&edit, mode)
+            .map_err(Rejected::Blocked)?;
+        drop(record);
+        let applied = match (change, &edit) {
+            (Change::Write(_, data), Edit::Write(range)) => local.write(range.start, data),
+            (_, Edit::Write(range)) => {
+                let start = local.position(range.start);
+                fallocate(&local.file, PUNCH_HOLE, start, range.end - range.start)
+                    .map_err(Into::into)
+            }
+            (_, Edit::Resize(size)) if *size <= local_from => {
+                local.file.set_len(0).and_then(|()| {
+                    local.shift = size.wrapping_neg();
+                    local.recount()
+                })
+            }
+            (_, Edit::Resize(size)) => {
+                let length = local.position(*size);
+                local.file.set_len(length).and_then(|()| local.recount())
+            }
+        };
+        applied.map_err(|error| match Errno::from_io_error(&error) {
+            Some(Errno::NOSPC | Errno::DQUOT) => Rejected::NoSpace,
+            _ => Rejected::Disk(error),
+        })?;
+        let mut record = self.record();
+        record.state.finish_edit(&edit);
+        record.modified = now;
+        record.pending.modified = None;
+        record.advance_ctime(now);
+        if mode == WriteMode::Append {
+            record.timer.record_append(Instant::now());
+        }
+        Ok(match edit {
+            Edit::Write(range) => {
+                record.written_once &= range.start == size && is_first_pass;
+                range.start
+            }
+            Edit::Resize(size) => size,
+        })
+    }
+
+    /// Reads the local part of `range`. Returns `None` if it includes released bytes.
+    pub(crate) fn read(&self, range: Range<u64>) -> io::Result<Option<SplitRead>> {
+        let local = self.file.lock();
+        let record = self.record();
+        let end = range.end.min(record.state.size());
+        let start = range.start.min(end);
+        let split = record.state.local_from().clamp(start, end);
+        if start < split && record.state.is_released() {
+            return Ok(None);
+        }
+        let base = record.base.clone().filter(|_| start < split);
+        drop(record);
+        let bytes = read_exact(&local.file, local.position(split), end - split)?;
+        Ok(Some((base.map(|base| (base, start..split)), bytes)))
+    }
+
+    /// Reads local bytes without blocking writers. The caller holds `upload`.
+    pub(crate) fn read_for_upload(&self, offset: u64, length: u64) -> io::Result<Bytes> {
+        let local = self.file.lock();
+        let (file, position) = (Arc::clone(&local.file), local.position(offset));
+        drop(local);
+        read_exact(&file, position, length)
+    }
+
+    /// Creates the file that [`Self::install_base`] takes.
+    pub(crate) fn create_download(&self) -> io::Result<LocalFile> {
+        LocalFile::create(&self.dir, &self.label, 0)
+    }
+
+    /// Swaps the local file with `download`, which holds the bytes of the base version. The caller holds `upload`.
+    pub(crate) fn install_base(&self, download: &mut LocalFile) -> io::Result<()> {
+        const COPY_BYTES: u64 = 1 << 20;
+        let mut local = self.file.lock();
+        let record = self.record();
+        let (local_from, size) = (record.state.local_from(), record.state.size());
+        drop(record);
+        // The file may have been truncated during the download.
+        download.file.set_len(local_from)?;
+        for offset in (local_from..size).step_by(COPY_BYTES as usize) {
+            let length = COPY_BYTES.min(size - offset);
+            let bytes = read_exact(&local.file, local.position(offset), length)?;
+            // Keep a sparse file sparse.
+            if bytes.iter().any(|byte| *byte != 0) {
+                download.write(offset, &bytes)?;
+            }
+        }
+        download.file.set_len(size)?;
+        self.record().state.base_downloaded();
+        std::mem::swap(&mut *local, download);
+        Ok(())
+    }
+
+    /// Moves the unpublished appends to the end of `base`. The caller holds `upload`.
+    pub(crate) fn rebase(&self, base: Option<Arc<FileStatus>>) {
+        let mut local = self.file.lock();
+        let mut record = self.record();
+        let base_size = base.as_ref().map_or(0, |base| base.size);
+        local.shift = local
+            .position(record.state.base_size())
+            .wrapping_sub(base_size);
+        record.state.rebase(base_size);
+        record.base = base;
+    }
+
+    /// Frees the local bytes that the open upload has received. Returns `false` if there are none. The
+    /// caller holds `upload`.
+    pub(crate) fn release_uploaded(&self) -> bool {
+        let mut local = self.file.lock();
+        let range = self.record().state.releasable();
+        let start = local.position(range.start);
+        if range.is_empty()
+            || local.shared
+            || fallocate(&local.file, PUNCH_HOLE, start, range.end - range.start).is_err()
+        {
+            return false;
+        }
+        self.record().state.release();
+        local.recount().is_ok()
+    }
+
+    /// Frees the local bytes of a published file unless they are a complete copy. The caller holds
+    /// `upload`.
+    pub(crate) fn drop_partial_copy(&self) {
+        let mut local = self.file.lock();
+        let record = self.record();
+        let is_partial = record.state.local_from() > 0 || local.shift != 0;
+        let (size, is_clean) = (record.state.size(), record.state.phase() == Phase::Clean);
+        drop(record);
+        if is_clean
+            && is_partial
+            && let Ok(empty) = LocalFile::create(&self.dir, &self.label, size)
+        {
+            self.record().state.local_bytes_dropped();
+            std::mem::replace(&mut *local, empty).recycle(&self.dir);
+        }
+    }
+
+    /// Rejects further changes if the file is clean, so that the inode can drop it.
+    pub(crate) fn try_retire(&self) -> bool {
+        let mut record = self.record();
+        record.retired |= record.state.phase() == Phase::Clean && record.state.poison().is_none();
+        record.retired
+    }
+
+    /// Moves a published file into the read cache if it is complete, and large or still being read.
+    pub(crate) fn move_to_cache(&self, cache: &ReadCache) {
+        let mut local = self.file.lock();
+        let record = self.record();
+        let is_complete = record.retired && record.state.local_from() == 0 && local.shift == 0;
+        let Some(base) = record.base.as_ref().filter(|_| is_complete) else {
+            return;
+        };
+        let Some(owner) = local.disk.as_ref().map(DiskFile::owner) else {
+            return;
+        };
+        let cached = CachedFile {
+            owner,
+            id: base.id,
+            size: base.size,
+            file: Arc::clone(&local.file),
+            passthrough: record.written_once && !local.shared,
+        };
+        drop(record);
+        if (cached.size > SMALL_FILE_BYTES || local.shared)
+            && local.recount().is_ok()
+            && let Some(mut disk) = local.disk.take()
+            && self.dir.move_to_read_cache(&mut disk).is_ok()
+        {
+            cache.insert(disk, &cached);
+        }
+    }
+
+    /// Returns where the unpublished data is retained, as a phrase for the log.
+    pub(crate) fn describe_location(&self) -> String {
+        let mut local = self.file.lock();
+        let record = self.record();
+        if !record.is_worth_retaining() {
+            return "the incomplete data is discarded".to_owned();
+        }
+        let first = local.shift.wrapping_neg().min(record.state.local_from());
+        drop(record);
+        let path = self.restored_path(&mut local);
+        match first {
+            0 => format!("the unpublished data is in {}", path.display()),
+            _ => format!("the data from offset {first} on is in {}", path.display()),
+        }
+    }
+
+    fn restored_path(&self, local: &mut LocalFile) -> PathBuf {
+        let Some(disk) = &mut local.disk else {
+            return PathBuf::new();
+        };
+        if let Err(error) = self.dir.restore(disk, &local.file, &self.label) {
+            tracing::error!(%error, "cannot restore the deleted staging file of {}", self.label);
+        }
+        disk.path.clone()
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        let local = self.file.get_mut();
+        let Some(disk) = local.disk.take() else {
+            return;
+        };
+        match self.record.get_mut().is_worth_retaining() {
+            true => self.dir.retain(disk),
+            false => self.dir.recycle(disk, &local.file),
+        }
+    }
+}
+
+fn read_exact(file: &File, offset: u64, length: u64) -> io::Result<Bytes> {
+    let bytes = read_at(file, offset, length)?;
+    match bytes.len() as u64 == length {
+        true => Ok(bytes),
+        false => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}

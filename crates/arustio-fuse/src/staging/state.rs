@@ -1,0 +1,431 @@
+//! The state machine of a staging file. It does no I/O.
+//!
+//! ```text
+//!           write            publish             success
+//!  Clean ---------> Dirty -----------> Uploading ---------> Clean
+//!                     ^                  ^   |
+//!                     | write    publish |   | error        unlink or rename over it,
+//!                     +---------------- Failed              from any phase: Orphaned
+//! ```
+//!
+//! The contents of the file are the first `local_from` bytes of its base version, followed by the bytes
+//! on the local disk. Appending and truncating therefore download nothing.
+
+use std::ops::Range;
+
+use rustix::io::Errno;
+
+use super::unchanged::Unchanged;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// The contents equal the base version.
+    Clean,
+    Dirty,
+    /// A publish is in progress, and writes wait for it.
+    Uploading,
+    /// The last publish failed. The next `close` or `fsync` tries again.
+    Failed,
+    /// The file has no name anymore. It stays usable and is never published.
+    Orphaned,
+}
+
+/// The kind of write, from the flags that the file was opened with. It decides what a publish does
+/// when another host has changed the file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteMode {
+    /// `O_TRUNC`: replace the other version.
+    Replace,
+    /// `O_APPEND`: append the unpublished bytes to the other version.
+    Append,
+    /// Anything else: fail with `ESTALE`.
+    Edit,
+}
+
+/// A modification of the contents.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Edit {
+    Write(Range<u64>),
+    Resize(u64),
+}
+
+/// Why a modification cannot be applied now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Blocked {
+    /// Wait for the publish in progress.
+    Uploading,
+    /// Publish the delayed appends first. This modification would put them at risk.
+    DelayedAppends,
+    /// Download the bytes of the base version first.
+    NeedsBase,
+    /// It changes bytes that were uploaded and then released from the local disk.
+    Released,
+    /// Fail with this error, which has already been logged.
+    Failed(Errno),
+}
+
+/// What a publish includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    All,
+    /// Only the appends whose `close` has already returned (`append.delay`).
+    Acknowledged,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct State {
+    phase: Phase,
+    /// The combined mode of the unpublished modifications.
+    mode: WriteMode,
+    /// No later modification changes `mode`: the file was opened with `O_TRUNC` or `O_EXCL`.
+    mode_is_fixed: bool,
+    size: u64,
+    base_size: u64,
+    unchanged: Unchanged,
+    local_from: u64,
+    /// The bytes below `local_from` exist only in the open upload, not in the base version.
+    released: bool,
+    /// The end of the bytes that were written without a gap.
+    frontier: u64,
+    /// The bytes handed to the open upload.
+    streamed: u64,
+    /// The open upload is invalid, and no new one starts before the next publish.
+    stream_stopped: bool,
+    /// The open upload has outdated attributes.
+    restart: bool,
+    /// The size at the last delayed `close`.
+    acknowledged: Option<u64>,
+    scope: Scope,
+    /// The error of a failed write. The contents are incomplete and must not be published.
+    poison: Option<Errno>,
+    /// The error of a background publish that no call has returned yet.
+    unreported: Option<Errno>,
+    /// Increases with every modification.
+    generation: u64,
+}
+
+impl State {
+    /// Returns the state of an unmodified file whose base version has `size` bytes.
+    pub(crate) fn existing(size: u64, is_local: bool) -> Self {
+        Self {
+            phase: Phase::Clean,
+            mode: WriteMode::Edit,
+            mode_is_fixed: false,
+            size,
+            base_size: size,
+            unchanged: Unchanged::all(size),
+            local_from: if is_local { 0 } else { size },
+            released: false,
+            frontier: size,
+            streamed: 0,
+            stream_stopped: false,
+            restart: false,
+            acknowledged: None,
+            scope: Scope::All,
+            poison: None,
+            unreported: None,
+            generation: 0,
+        }
+    }
+
+    /// Returns the state of a new file, which is published even if nothing is written.
+    pub(crate) fn created(exclusive: bool, truncate: bool) -> Self {
+        let mode = match (exclusive, truncate) {
+            (true, _) => WriteMode::Edit,
+            (false, true) => WriteMode::Replace,
+            // Appending no bytes to another host's file adopts that file.
+            (false, false) => WriteMode::Append,
+        };
+        Self {
+            phase: Phase::Dirty,
+            mode,
+            mode_is_fixed: exclusive || truncate,
+            ..Self::existing(0, true)
+        }
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    pub(crate) fn mode(&self) -> WriteMode {
+        self.mode
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.size
+    }
+
+    pub(crate) fn base_size(&self) -> u64 {
+        self.base_size
+    }
+
+    pub(crate) fn local_from(&self) -> u64 {
+        self.local_from
+    }
+
+    pub(crate) fn is_released(&self) -> bool {
+        self.released
+    }
+
+    pub(crate) fn poison(&self) -> Option<Errno> {
+        self.poison
+    }
+
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    pub(crate) fn has_acknowledged(&self) -> bool {
+        self.acknowledged.is_some()
+    }
+
+    /// Returns whether the file has a name and its local state is not in the namespace.
+    pub(crate) fn is_unpublished(&self) -> bool {
+        self.phase != Phase::Orphaned && (self.phase != Phase::Clean || self.poison.is_some())
+    }
+
+    pub(crate) fn is_unchanged(&self, range: &Range<u64>) -> bool {
+        self.unchanged.covers(range)
+    }
+
+    /// Returns whether the base version is a prefix of the contents.
+    pub(crate) fn extends_base(&self) -> bool {
+        self.unchanged.covers(&(0..self.base_size))
+    }
+
+    /// Admits a modification. The caller applies it to the disk and then calls [`Self::finish_edit`].
+    pub(crate) fn start_edit(&mut self, edit: &Edit, mode: WriteMode) -> Result<(), Blocked> {
+        self.check_edit(edit, mode)?;
+        let truncates = *edit == Edit::Resize(0) && mode == WriteMode::Replace;
+        if self.phase == Phase::Clean {
+            (self.mode, self.mode_is_fixed) = (mode, truncates);
+        } else if truncates && !self.mode_is_fixed {
+            (self.mode, self.mode_is_fixed) = (mode, true);
+        } else if !self.mode_is_fixed && self.mode != mode {
+            self.mode = WriteMode::Edit;
+        }
+        let (range, in_place) = match edit {
+            Edit::Write(range) => (range.clone(), range.start < self.unchanged.end),
+            Edit::Resize(size) => (*size..u64::MAX, false),
+        };
+        // A file that is modified in place will be modified again, so streaming it is wasted.
+        self.stream_stopped |= in_place || range.start < self.streamed;
+        self.unchanged.change(&range);
+        self.touch();
+        Ok(())
+    }
+
+    fn check_edit(&mut self, edit: &Edit, mode: WriteMode) -> Result<(), Blocked> {
+        if let Some(errno) = self.poison {
+            return Err(Blocked::Failed(errno));
+        }
+        if self.phase == Phase::Uploading {
+            return Err(Blocked::Uploading);
+        }
+        if mode == WriteMode::Append {
+            return self
+                .unreported
+                .take()
+                .map_or(Ok(()), |e| Err(Blocked::Failed(e)));
+        }
+        if self.acknowledged.is_some() {
+            return Err(Blocked::DelayedAppends);
+        }
+        match *edit {
+            Edit::Resize(0) => Ok(()),
+            Edit::Write(Range { start, .. }) | Edit::Resize(start)
+                if self.released && start < self.streamed =>
+            {
+                Err(Blocked::Released)
+            }
+            Edit::Write(Range { start, .. }) if start < self.local_from => Err(Blocked::NeedsBase),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn finish_edit(&mut self, edit: &Edit) {
+        match *edit {
+            Edit::Write(Range { start, end }) => {
+                self.size = self.size.max(end);
+                if start <= self.frontier {
+                    self.frontier = self.frontier.max(end);
+                }
+            }
+            Edit::Resize(size) => {
+                self.size = size;
+                self.frontier = self.frontier.min(size);
+                self.local_from = self.local_from.min(size);
+                self.released &= size > 0;
+            }
+        }
+    }
+
+    /// Records a change that must be published.
+    pub(crate) fn touch(&mut self) {
+        self.generation += 1;
+        if matches!(self.phase, Phase::Clean | Phase::Failed) {
+            self.phase = Phase::Dirty;
+        }
+    }
+
+    /// Records that a write failed.
+    pub(crate) fn fail_write(&mut self, errno: Errno) {
+        self.poison.get_or_insert(errno);
+    }
+
+    /// Records that the bytes of the base version are now on the local disk.
+    pub(crate) fn base_downloaded(&mut self) {
+        self.local_from = 0;
+    }
+
+    /// Records that a clean file has no local bytes anymore.
+    pub(crate) fn local_bytes_dropped(&mut self) {
+        self.local_from = self.size;
+    }
+
+    /// Returns the number of new bytes that can be uploaded before the file is closed.
+    pub(crate) fn streamable(&self) -> u64 {
+        match self.phase == Phase::Dirty && !self.stream_stopped && self.poison.is_none() {
+            true => self
+                .frontier
+                .saturating_sub(self.streamed.max(self.unchanged.end)),
+            false => 0,
+        }
+    }
+
+    /// Hands the next `bytes` streamable bytes to the open upload, and returns its new length.
+    pub(crate) fn start_streaming(&mut self, bytes: u64) -> u64 {
+        self.streamed = self.streamed.max(self.unchanged.end) + bytes;
+        self.streamed
+    }
+
+    /// Invalidates the open upload. If bytes were released, this loses the contents.
+    pub(crate) fn stop_streaming(&mut self) {
+        self.stream_stopped = true;
+    }
+
+    /// Invalidates the open upload, and lets a new one start.
+    pub(crate) fn restart_open_upload(&mut self) {
+        self.restart = true;
+        if !self.released {
+            self.streamed = 0;
+        }
+    }
+
+    /// Returns whether the open upload must be replaced, and assumes that the caller does so.
+    pub(crate) fn take_restart(&mut self) -> bool {
+        std::mem::take(&mut self.restart)
+    }
+
+    pub(crate) fn is_stream_stopped(&self) -> bool {
+        self.stream_stopped
+    }
+
+    /// Returns the range of local bytes that the open upload has received.
+    pub(crate) fn releasable(&self) -> Range<u64> {
+        let is_valid = !self.stream_stopped && !self.restart;
+        match self.phase == Phase::Dirty && is_valid && self.acknowledged.is_none() {
+            true => self.local_from..self.streamed.max(self.local_from),
+            false => 0..0,
+        }
+    }
+
+    /// Records that [`Self::releasable`] was removed from the local disk.
+    pub(crate) fn release(&mut self) {
+        self.local_from = self.streamed;
+        self.released = true;
+    }
+
+    /// Lets `close` return before the publish. Returns `false` unless all changes are appends.
+    pub(crate) fn acknowledge(&mut self) -> bool {
+        let is_healthy = self.phase == Phase::Dirty && self.poison.is_none() && !self.released;
+        let can_delay = is_healthy && self.mode == WriteMode::Append && self.unreported.is_none();
+        if can_delay {
+            self.acknowledged = Some(self.size);
+        }
+        can_delay
+    }
+
+    /// Extends a publish of the acknowledged appends to `size` bytes, which are known to be stored.
+    pub(crate) fn acknowledge_up_to(&mut self, size: u64) {
+        self.acknowledged = Some(size);
+    }
+
+    /// Starts a publish. Returns `false` if there is nothing to publish.
+    pub(crate) fn start_publish(&mut self, scope: Scope) -> Result<bool, Errno> {
+        let has_work = match (scope, self.poison) {
+            _ if self.phase == Phase::Orphaned => false,
+            (Scope::All, Some(errno)) => return Err(errno),
+            (Scope::All, None) => self.phase != Phase::Clean,
+            (Scope::Acknowledged, _) => self.acknowledged.is_some(),
+        };
+        if has_work {
+            (self.phase, self.scope) = (Phase::Uploading, scope);
+        }
+        Ok(has_work)
+    }
+
+    /// Returns the size of the version that is being published.
+    pub(crate) fn publish_size(&self) -> u64 {
+        match self.scope {
+            Scope::All => self.size,
+            Scope::Acknowledged => self.acknowledged.unwrap_or(self.size),
+        }
+    }
+
+    /// Moves the unpublished appends to the end of a version with `base_size` bytes.
+    pub(crate) fn rebase(&mut self, base_size: u64) {
+        let shift = |offset: u64| offset - self.base_size + base_size;
+        (self.size, self.acknowledged) = (shift(self.size), self.acknowledged.map(shift));
+        self.frontier = self.size;
+        self.local_from = base_size;
+        self.prefix_stored(base_size);
+    }
+
+    /// Records that the new base version equals the first `size` bytes.
+    pub(crate) fn prefix_stored(&mut self, size: u64) {
+        self.base_size = size;
+        self.unchanged = Unchanged::all(size);
+    }
+
+    /// Records a new base version of `size` bytes that the contents are not derived from.
+    pub(crate) fn base_replaced(&mut self, size: u64) {
+        self.base_size = size;
+        self.unchanged = Unchanged::default();
+    }
+
+    pub(crate) fn publish_succeeded(&mut self) {
+        let size = self.publish_size();
+        self.prefix_stored(size);
+        self.frontier = self.size;
+        (self.acknowledged, self.unreported, self.released) = (None, None, false);
+        self.end_publish(match size == self.size {
+            true => Phase::Clean,
+            false => Phase::Dirty,
+        });
+    }
+
+    /// Records a failed publish. `in_background` means that no call returns the error.
+    pub(crate) fn publish_failed(&mut self, errno: Errno, in_background: bool) {
+        self.unreported = in_background.then_some(errno);
+        if self.released {
+            self.fail_write(errno);
+        }
+        self.end_publish(Phase::Failed);
+    }
+
+    fn end_publish(&mut self, phase: Phase) {
+        (self.streamed, self.stream_stopped) = (0, false);
+        if self.phase != Phase::Orphaned {
+            self.phase = phase;
+        }
+    }
+
+    pub(crate) fn orphan(&mut self) {
+        (self.phase, self.acknowledged, self.unreported) = (Phase::Orphaned, None, None);
+    }
+}
+
+#[cfg(test)]
+mod tests;

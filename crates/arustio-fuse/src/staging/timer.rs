@@ -1,0 +1,95 @@
+//! Decides when appends are published without a `close` or `fsync` (M7 and M13).
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// An open log is published after this long without a write.
+const QUIET_PERIOD: Duration = Duration::from_secs(5);
+/// A log that is written continuously is published at this interval.
+const MAX_LOG_DELAY: Duration = Duration::from_secs(60);
+/// Every publish writes a whole object. Wait this many times its duration before the next one.
+const IDLE_FACTOR: u32 = 10;
+
+/// The deadlines of one staging file.
+#[derive(Debug, Default)]
+pub(crate) struct Timer {
+    /// The times of the first and the last unpublished append.
+    appends: Option<(Instant, Instant)>,
+    /// When the appends of a delayed `close` are due.
+    delayed: Option<Instant>,
+    log_not_before: Option<Instant>,
+}
+
+impl Timer {
+    pub(crate) fn record_append(&mut self, now: Instant) {
+        self.appends = Some((self.appends.map_or(now, |(first, _)| first), now));
+    }
+
+    /// Schedules a publish for `due` at the latest.
+    pub(crate) fn delay_until(&mut self, due: Instant) {
+        self.delayed = Some(self.delayed.map_or(due, |earlier| earlier.min(due)));
+    }
+
+    pub(crate) fn is_delayed(&self) -> bool {
+        self.delayed.is_some()
+    }
+
+    /// Returns when to publish. A file that has grown by 10% does not wait for a quiet period.
+    pub(crate) fn deadline(&self, new_bytes: u64, size: u64) -> Option<Instant> {
+        let log = self.appends.map(|(first, last)| {
+            let max_delay = match new_bytes.saturating_mul(10) >= size {
+                true => QUIET_PERIOD,
+                false => MAX_LOG_DELAY,
+            };
+            let due = (last + QUIET_PERIOD).min(first + max_delay);
+            due.max(self.log_not_before.unwrap_or(due))
+        });
+        log.into_iter().chain(self.delayed).min()
+    }
+
+    /// Records a publish that took `duration` and needs no retry.
+    pub(crate) fn reset(&mut self, duration: Duration, now: Instant) {
+        *self = Self {
+            log_not_before: Some(now + duration.saturating_mul(IDLE_FACTOR)),
+            ..Self::default()
+        };
+    }
+
+    /// Records a publish that failed and may succeed later.
+    pub(crate) fn postpone(&mut self, now: Instant) {
+        self.log_not_before = Some(now + QUIET_PERIOD);
+        self.delayed = self.delayed.map(|_| now + QUIET_PERIOD);
+    }
+
+    /// Cancels everything except the publish of delayed appends.
+    pub(crate) fn stop_log(&mut self) {
+        self.appends = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_is_due_when_it_is_quiet_old_or_much_larger() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut timer = Timer::default();
+        assert_eq!(timer.deadline(1, 1_000), None);
+        timer.record_append(at(0));
+        timer.record_append(at(20));
+        assert_eq!(timer.deadline(1, 1_000), Some(at(25)));
+        assert_eq!(timer.deadline(100, 1_000), Some(at(5)));
+        timer.record_append(at(59));
+        assert_eq!(timer.deadline(1, 1_000), Some(at(60)));
+
+        timer.reset(Duration::from_secs(3), at(60));
+        timer.record_append(at(61));
+        assert_eq!(timer.deadline(1, 1_000), Some(at(90)));
+        timer.delay_until(at(62));
+        timer.delay_until(at(63));
+        assert_eq!(timer.deadline(1, 1_000), Some(at(62)));
+    }
+}

@@ -1,0 +1,410 @@
+//! Applies modifications to staging files, and ends a staging file after its last `close`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arustio_client::{ErrorKind, FsError};
+use arustio_types::WallClock;
+use bytes::Bytes;
+use rustix::io::Errno;
+use tokio::time::Instant;
+
+use crate::cache_dir::CacheDir;
+use crate::contents::{Contents, NameLock};
+use crate::errno::{self, Result, disk_error, disk_full};
+use crate::handles::Access;
+use crate::inode::{Inode, InodeTable};
+use crate::publish::{MAX_UNSENT_BYTES, PART_BYTES, Publisher};
+use crate::staging::state::{Blocked, Phase, Scope, WriteMode};
+use crate::staging::{Change, Rejected, Staging};
+
+/// After this many open-append-close cycles of one file, the log suggests `append.delay`.
+const APPENDS_BEFORE_HINT: u32 = 50;
+
+/// The write path from applications to staging files.
+#[derive(Debug)]
+pub(crate) struct Writes {
+    pub(crate) inodes: Arc<InodeTable>,
+    pub(crate) contents: Arc<Contents>,
+    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) dir: Arc<CacheDir>,
+    pub(crate) clock: Arc<dyn WallClock>,
+    pub(crate) logged_append_hint: AtomicBool,
+}
+
+impl Writes {
+    /// Applies `change` if that needs no waiting. Otherwise returns `None`, and the caller uses
+    /// [`Self::apply`].
+    pub(crate) fn try_apply(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        change: Change<'_>,
+        access: Access,
+    ) -> Option<Result<()>> {
+        let staging = inode.staging()?;
+        if staging.record().state.streamable() > MAX_UNSENT_BYTES {
+            return None;
+        }
+        match self.apply_to(inode, &staging, change, access) {
+            Ok(()) => Some(Ok(())),
+            Err(Rejected::Blocked(Blocked::Failed(errno))) => Some(Err(errno)),
+            Err(_) => None,
+        }
+    }
+
+    /// Applies `change`. After a failure, the file is no longer published.
+    pub(crate) async fn apply(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        change: Change<'_>,
+        access: Access,
+    ) -> Result<()> {
+        loop {
+            let staging = self.staging(inode).map_err(|error| {
+                // Later writes must not be published without this one.
+                inode.io().failed_write = Some(errno::number(&error));
+                errno::log(error)
+            })?;
+            while staging.record().state.streamable() > MAX_UNSENT_BYTES {
+                self.publisher
+                    .stream_part(inode, &staging, PART_BYTES)
+                    .await;
+            }
+            let prepared = match self.apply_to(inode, &staging, change, access) {
+                Ok(()) => return Ok(()),
+                Err(Rejected::Blocked(Blocked::Failed(errno))) => return Err(errno),
+                Err(Rejected::Retired) => Ok(()),
+                Err(Rejected::Blocked(Blocked::Uploading)) => {
+                    drop(staging.upload.lock().await);
+                    Ok(())
+                }
+                Err(Rejected::Blocked(Blocked::DelayedAppends)) => {
+                    let published = self.publisher.publish_before_write(inode).await;
+                    published.inspect_err(|errno| staging.record().state.fail_write(*errno))?;
+                    Ok(())
+                }
+                Err(Rejected::Blocked(Blocked::NeedsBase)) => self.download(inode, &staging).await,
+                Err(Rejected::Blocked(Blocked::Released)) => Err(released()),
+                Err(Rejected::NoSpace) => self.make_room(inode).await,
+                Err(Rejected::Disk(error)) => Err(disk_error(error)),
+            };
+            if let Err(error) = prepared {
+                return Err(self.fail(inode, &staging, &error));
+            }
+        }
+    }
+
+    fn apply_to(
+        self: &Arc<Self>,
+        inode: &Arc<Inode>,
+        staging: &Arc<Staging>,
+        change: Change<'_>,
+        access: Access,
+    ) -> Result<(), Rejected> {
+        let Access {
+            mode,
+            remote_appends,
+        } = access;
+        if remote_appends.is_some_and(|opened| opened != inode.io().remote_appends) {
+            staging.record().is_outdated = true;
+        }
+        let offset = staging.apply(change, mode, self.clock.now())?;
+        self.publisher.start_streaming(inode, staging);
+        if let (Change::Write(expected, _), WriteMode::Append) = (change, mode) {
+            self.start_timer(inode, staging);
+            // The kernel may have a wrong size, and before Linux 7.0 it may keep a page that was read
+            // during a write that bypasses the page cache.
+            let mut io = inode.io();
+            if offset != expected || io.buffered > 0 && io.direct_writers > 0 {
+                let from = offset.min(expected);
+                let pending = io.stale_pages;
+                io.stale_pages = Some(pending.map_or(from, |pending| pending.min(from)));
+                if pending.is_none() {
+                    self.publisher.spawn_invalidation(inode);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the staging file of an inode, and creates it on the first modification.
+    fn staging(&self, inode: &Arc<Inode>) -> Result<Arc<Staging>, FsError> {
+        let (staging, created) = inode.staging_or_create(|version| {
+            let unpublished = || FsError::new(ErrorKind::Stale, "the file was never published");
+            let version = version.ok_or_else(unpublished)?;
+            let cache = &self.contents.cache;
+            self.with_room(|| Staging::of_version(&self.dir, cache, Arc::clone(&version)))
+        })?;
+        let failed_write = inode.io().failed_write;
+        if let Some(errno) = failed_write.filter(|_| created) {
+            staging.record().state.fail_write(errno);
+        }
+        Ok(staging)
+    }
+
+    /// Runs `create` until it succeeds, evicting from the read cache while the disk is full.
+    pub(crate) fn with_room<T>(
+        &self,
+        mut create: impl FnMut() -> std::io::Result<T>,
+    ) -> Result<T, FsError> {
+        loop {
+            match create().map_err(disk_error) {
+                Err(error) if error.kind() == ErrorKind::NoSpace && self.evict() => {}
+                result => return result,
+            }
+        }
+    }
+
+    fn evict(&self) -> bool {
+        let available = self.dir.space.available();
+        self.dir.reclaim_retained();
+        self.dir.space.available() > available || self.contents.cache.evict_oldest()
+    }
+
+    /// Frees disk space: from the read cache first, then from uploaded parts of staging files, starting
+    /// with the one that needs the space.
+    async fn make_room(&self, requester: &Arc<Inode>) -> Result<(), FsError> {
+        if self.evict() {
+            return Ok(());
+        }
+        let available = self.dir.space.available();
+        for inode in std::iter::once(requester).chain(&self.inodes.written()) {
+            let Some(staging) = inode.staging() else {
+                continue;
+            };
+            let (size, is_uploading) = {
+                let state = &staging.record().state;
+                (state.size(), state.phase() == Phase::Uploading)
+            };
+            // A file that is being published frees its space when that is done.
+            if is_uploading {
+                drop(staging.upload.lock().await);
+                return Ok(());
+            }
+            // Delayed appends are never released, because their `close` has already succeeded.
+            let has_delayed = staging.record().state.has_acknowledged();
+            if has_delayed && Arc::ptr_eq(inode, requester) {
+                if self.publisher.publish_before_write(inode).await.is_ok() {
+                    return Ok(());
+                }
+                continue;
+            }
+            // Releasing makes a file fragile, which is not worth it for less than one part.
+            if size < PART_BYTES.min(self.dir.space.limit() / 4) {
+                continue;
+            }
+            loop {
+                let upload = staging.upload.lock().await;
+                if staging.release_uploaded() {
+                    return Ok(());
+                }
+                drop(upload);
+                if !self.publisher.stream_part(inode, &staging, 1).await {
+                    break;
+                }
+            }
+            // The streaming task may have sent the last part in between.
+            let _upload = staging.upload.lock().await;
+            if staging.release_uploaded() {
+                return Ok(());
+            }
+        }
+        match self.dir.space.available() > available || self.evict() {
+            true => Ok(()),
+            false => Err(disk_full()),
+        }
+    }
+
+    /// Downloads the bytes of the base version into the staging file.
+    async fn download(&self, inode: &Inode, staging: &Staging) -> Result<(), FsError> {
+        let _name = inode.lock_shared(&self.contents.locks).await;
+        let _upload = staging.upload.lock().await;
+        let (base, length) = {
+            let record = staging.record();
+            let base = record.base.clone().filter(|_| !record.state.is_released());
+            (base, record.state.local_from())
+        };
+        let Some(base) = base.filter(|_| length > 0) else {
+            return Ok(());
+        };
+        if length > self.dir.space.limit() {
+            return Err(disk_full());
+        }
+        let mut file = self.with_room(|| staging.create_download())?;
+        let write = |offset, bytes: Bytes| self.with_room(|| file.write(offset, &bytes));
+        self.contents
+            .copy(inode, &base, 0..length, NameLock::Held, write)
+            .await?;
+        self.with_room(|| staging.install_base(&mut file))
+    }
+
+    /// Marks the staging file as incomplete, logs why, and returns the error number.
+    fn fail(&self, inode: &Arc<Inode>, staging: &Staging, error: &FsError) -> Errno {
+        let errno = errno::number(error);
+        let is_first = {
+            let mut record = staging.record();
+            let is_first = record.state.poison().is_none();
+            record.state.fail_write(errno);
+            if record.timer.is_delayed() {
+                record.timer.delay_until(Instant::now());
+            }
+            is_first
+        };
+        staging.timer_changed.notify_one();
+        if let Some(entry) = inode.entry().filter(|_| is_first) {
+            self.publisher.report(&entry, staging, error);
+        }
+        self.detach_if_incomplete(inode);
+        errno
+    }
+
+    /// Gives the name back to the stored version once nothing of the staging file can be published.
+    /// Otherwise a daemon that keeps a log open after a failed write would block every other process.
+    fn detach_if_incomplete(&self, inode: &Arc<Inode>) {
+        let is_incomplete = |staging: Arc<Staging>| {
+            let state = &staging.record().state;
+            state.poison().is_some() && !state.has_acknowledged()
+        };
+        if inode.staging().is_some_and(is_incomplete) && !inode.is_detached() {
+            self.inodes.detach(inode);
+        }
+    }
+
+    pub(crate) fn start_timer(self: &Arc<Self>, inode: &Arc<Inode>, staging: &Arc<Staging>) {
+        self.publisher.start_timer(inode, staging, || {
+            let (this, inode) = (Arc::clone(self), Arc::clone(inode));
+            async move {
+                let _open = inode.open_lock.lock().await;
+                this.finish(&inode).await;
+            }
+        });
+    }
+
+    /// Handles the last `close` of a writer: publishes the file, or schedules that under `append.delay`.
+    pub(crate) async fn close(self: &Arc<Self>, inode: &Arc<Inode>, mode: WriteMode) -> Result<()> {
+        if mode == WriteMode::Append {
+            let delay = inode.settings().append_delay;
+            if delay.is_zero() {
+                self.suggest_append_delay(inode);
+            } else if self.delay(inode, delay) {
+                self.publisher.invalidate_stale_pages(inode).await;
+                return Ok(());
+            }
+        }
+        let published = self.publisher.publish(inode, Scope::All).await;
+        // `RELEASE` is asynchronous. An `open` right after this `close` must not find the failed data.
+        // Delayed appends that are still being retried stay visible, and later appends must follow them.
+        let is_retried = |staging: Arc<Staging>| {
+            let record = staging.record();
+            record.state.has_acknowledged() && record.timer.is_delayed()
+        };
+        if published.is_err_and(|errno| errno == Errno::STALE || inode.io().writers <= 1)
+            && !inode.staging().is_some_and(is_retried)
+        {
+            self.inodes.detach(inode);
+        }
+        published
+    }
+
+    fn delay(self: &Arc<Self>, inode: &Arc<Inode>, delay: Duration) -> bool {
+        let Some(staging) = inode.staging() else {
+            return false;
+        };
+        let mut record = staging.record_between_writes();
+        if self.publisher.is_exiting.load(Ordering::SeqCst) || !record.state.acknowledge() {
+            return false;
+        }
+        // Start early enough for the publish to finish within the delay.
+        let (now, wait) = (Instant::now(), delay / 4 * 3);
+        record
+            .timer
+            .delay_until(now.checked_add(wait).unwrap_or(now));
+        drop(record);
+        staging.timer_changed.notify_one();
+        self.start_timer(inode, &staging);
+        true
+    }
+
+    fn suggest_append_delay(&self, inode: &Inode) {
+        let mut io = inode.io();
+        io.append_closes = io.append_closes.saturating_add(1);
+        let is_frequent = io.append_closes == APPENDS_BEFORE_HINT;
+        drop(io);
+        if let Some(entry) = inode.entry().filter(|_| is_frequent)
+            && !self.logged_append_hint.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                "{} is reopened for every append, and each close uploads it; to batch the appends, run \
+                 `arustio fs set-conf {} append.delay=5s`",
+                entry.display(),
+                entry.parent.location().0
+            );
+        }
+    }
+
+    /// Publishes what the last writer left behind, such as writes to a mapping, and frees the inode's
+    /// resources once no handle is open. The caller holds the open lock.
+    pub(crate) async fn finish(&self, inode: &Arc<Inode>) {
+        self.detach_if_incomplete(inode);
+        let has_writers = {
+            let mut io = inode.io();
+            let has_writers = io.writers > 0;
+            io.failed_write.take_if(|_| !has_writers);
+            has_writers
+        };
+        if let Some(staging) = inode.staging().filter(|_| !has_writers) {
+            let (is_delayed, is_dirty) = {
+                let record = staging.record();
+                let is_dirty = matches!(record.state.phase(), Phase::Dirty | Phase::Uploading);
+                (
+                    record.timer.is_delayed() && record.deadline().is_some(),
+                    is_dirty,
+                )
+            };
+            if is_delayed {
+                // The timer calls this function again.
+                return;
+            }
+            if is_dirty {
+                let _logged = self.publisher.publish(inode, Scope::All).await;
+            }
+            if staging.is_unpublished() {
+                staging.record().timer.reset(Duration::ZERO, Instant::now());
+                staging.timer_changed.notify_one();
+                self.publisher.abort_upload(&staging).await;
+                let reason = "it was closed after an error";
+                self.publisher.report_abandoned(inode, reason);
+                self.inodes.detach(inode);
+            }
+        }
+        let mut io = inode.io();
+        if io.handles > 0 {
+            return;
+        }
+        let sources = (io.reader.take(), io.backing.take(), io.cached.take());
+        let staging = io.staging.take();
+        io.users.clear();
+        io.pattern.closed();
+        drop(io);
+        drop(sources);
+        match staging {
+            Some(staging) if staging.try_retire() => staging.move_to_cache(&self.contents.cache),
+            // The kernel may have pages of an unlinked file that no stored version has.
+            Some(_) => self.inodes.detach(inode),
+            None => {}
+        }
+        if inode.is_unlinked() {
+            self.contents.cache.evict(inode.id());
+        }
+        self.inodes.remove_if_unused(inode);
+    }
+}
+
+/// Returns the error for access to bytes that were uploaded and released.
+pub(crate) fn released() -> FsError {
+    let message = "the file is larger than the cache directory, and the part that was already \
+                   uploaded cannot be read or modified before it is closed; write it sequentially, or \
+                   raise `-o cache_size`";
+    FsError::new(ErrorKind::Internal, message)
+}
