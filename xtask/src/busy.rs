@@ -42,7 +42,8 @@ pub(crate) fn run() -> Result<()> {
             tests.arg("--test").arg(target)
         })
         .quiet_env(&suite::threads())
-        .env("ARUSTIO_MODEL_STEPS", "500");
+        .env("ARUSTIO_MODEL_STEPS", "500")
+        .env("ARUSTIO_MOUNT_OPS", "50");
     // Compilers would only wait.
     for build in [suite::programs(), tests.clone().arg("--no-run")] {
         eprintln!("$ {build}");

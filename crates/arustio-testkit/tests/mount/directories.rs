@@ -1,0 +1,151 @@
+//! Requests are relative to a directory, wherever that directory has moved.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::thread;
+
+use rustix::fs::{AtFlags, Dir, OFlags, openat, statat, unlinkat};
+use rustix::io::Errno;
+
+use crate::fixture::{Cluster, assert_errno, eventually, read, write};
+use crate::isolation::isolated;
+use crate::syscalls::close;
+
+fn list(dir: &File) -> Vec<String> {
+    let entries = Dir::read_from(dir).unwrap().map(Result::unwrap);
+    let names = entries.map(|entry| entry.file_name().to_str().unwrap().to_owned());
+    names.filter(|name| !name.starts_with('.')).collect()
+}
+
+#[test]
+fn m11_appends_survive_concurrent_renames_of_their_directory() {
+    isolated(|| {
+        const RENAMES: usize = 30;
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        fs::create_dir(mount.path("d0")).unwrap();
+        let dir = File::open(mount.path("d0")).unwrap();
+        let append = |name: &str, text: &str| -> io::Result<()> {
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND | OFlags::CLOEXEC;
+            let mut file = File::from(openat(&dir, name, flags, 0o644.into())?);
+            file.write_all(text.as_bytes())?;
+            close(file)
+        };
+        let names = ["appended", "only-opened"];
+        let mut expected = names.map(|name| {
+            append(name, "first\n").unwrap();
+            "first\n".to_owned()
+        });
+        thread::scope(|scope| {
+            let renamer = scope.spawn(|| {
+                for index in 0..RENAMES {
+                    let [from, to] = [index, index + 1].map(|n| mount.path(&format!("d{n}")));
+                    fs::rename(from, to).unwrap();
+                }
+            });
+            while !renamer.is_finished() {
+                let line = format!("{}\n", expected[0].len());
+                append(names[0], &line).unwrap();
+                expected[0] += &line;
+                (0..5).for_each(|_| append(names[1], "").unwrap());
+            }
+        });
+        cluster.wait_until_idle();
+        let stored = names.map(|name| cluster.text(&format!("d{RENAMES}/{name}")));
+        assert_eq!(stored, expected);
+    });
+}
+
+#[test]
+fn m11_directory_moved_by_another_host_can_be_moved_again() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        here.shell("mkdir new running done new/job; echo state > new/job/f");
+        fs::rename(other.path("new/job"), other.path("running/job")).unwrap();
+        fs::rename(here.path("running/job"), here.path("done/job")).unwrap();
+        assert_eq!(read(other.path("done/job/f")), "state\n");
+    });
+}
+
+#[test]
+fn m11_close_publishes_into_the_directory_that_another_host_moved() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        fs::create_dir(here.path("run")).unwrap();
+        let mut file = File::create(here.path("run/result")).unwrap();
+        file.write_all(b"old run").unwrap();
+        other.shell("mv run run.old; mkdir run; printf 'new run' > run/result");
+        close(file).unwrap();
+        assert_eq!(read(other.path("run/result")), "new run");
+        assert_eq!(read(other.path("run.old/result")), "old run");
+    });
+}
+
+#[test]
+fn m11_unlinkat_applies_to_the_directory_that_another_host_moved() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        here.shell("mkdir job; printf old > job/state");
+        let dir = File::open(here.path("job")).unwrap();
+        statat(&dir, "state", AtFlags::empty()).unwrap();
+        other.shell("mv job job.old; mkdir job; printf new > job/state");
+        unlinkat(&dir, "state", AtFlags::empty()).unwrap();
+        assert_eq!(read(other.path("job/state")), "new");
+        assert!(!other.path("job.old/state").exists());
+    });
+}
+
+#[test]
+fn m11_directory_moved_into_its_own_former_path_stays_usable() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("d/f", "x");
+        let mount = cluster.mount("mount");
+        mount.limit_memory();
+        let dir = File::open(mount.path("d")).unwrap();
+        let open_listing = Dir::read_from(&dir).unwrap();
+        cluster.cli(&["fs", "mv", "--wait", "/data/d", "/data/t"]);
+        cluster.cli(&["fs", "mkdir", "/data/d"]);
+        cluster.cli(&["fs", "mv", "--wait", "/data/t", "/data/d/v1"]);
+
+        let mut entries = open_listing.map(Result::unwrap);
+        assert!(entries.all(|entry| entry.file_name() != c"v1"));
+        assert_eq!(list(&dir), ["f"]);
+        eventually(|| fs::metadata(mount.path("d/v1/f")));
+        assert_eq!(list(&dir), ["f"]);
+        assert_eq!(read(mount.path("d/v1/f")), "x");
+    });
+}
+
+#[test]
+fn m5_m11_close_in_a_deleted_directory_fails_and_keeps_the_staging_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        fs::create_dir(mount.path("gone")).unwrap();
+        let mut file = File::create(mount.path("gone/f")).unwrap();
+        file.write_all(b"results").unwrap();
+        cluster.cli(&["fs", "rm", "-r", "/data/gone"]);
+        assert_errno(close(file), Errno::STALE);
+        assert_eq!(cluster.keys(""), [""; 0]);
+        mount.assert_staged(b"results");
+        mount.assert_logged("gone/f");
+    });
+}
+
+#[test]
+fn m3_directory_with_an_unpublished_file_is_not_empty() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        fs::create_dir(mount.path("d")).unwrap();
+        let file = File::create(mount.path("d/f")).unwrap();
+        assert_errno(fs::remove_dir(mount.path("d")), Errno::NOTEMPTY);
+        write(mount.path("d/f"), "x").unwrap();
+        close(file).unwrap();
+        assert_eq!(cluster.text("d/f"), "x");
+    });
+}

@@ -1,0 +1,434 @@
+//! A server, an S3 store and mounts for one test, with a blocking API.
+//!
+//! No signal interrupts a system call that waits for a mount. A watchdog therefore kills the mounts
+//! of a test that makes no progress, which fails the call with `ENOTCONN` or `ECONNABORTED`.
+
+use std::fmt::Debug;
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::str::FromStr;
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use arustio_testkit::processes::{self, ACCESS_KEY, Process, SECRET_KEY};
+use arustio_testkit::s3::S3Server;
+pub(crate) use arustio_testkit::test_cluster::BUCKET;
+use arustio_testkit::test_cluster::LIMIT;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit, setrlimit};
+use tokio::runtime::Runtime;
+
+use crate::cli_env::Done;
+use crate::syscalls::close;
+
+pub(crate) const MIB: usize = 1 << 20;
+
+/// Names a directory with the `arustio` and `arustio-server` binaries to test.
+pub(crate) const BIN_DIR: &str = "ARUSTIO_MOUNT_BIN_DIR";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns the value of the environment variable `name`, or `default` if it is not set.
+pub(crate) fn parameter<T: FromStr<Err: Debug>>(name: &str, default: T) -> T {
+    std::env::var(name).map_or(default, |text| text.parse().expect(name))
+}
+
+/// Polls `check` until it succeeds. Panics with its last error after half of [`LIMIT`], before
+/// the watchdog fires.
+#[track_caller]
+pub(crate) fn eventually<T, E: Debug>(mut check: impl FnMut() -> Result<T, E>) -> T {
+    let deadline = Instant::now() + LIMIT / 2;
+    loop {
+        match check() {
+            Ok(value) => return value,
+            Err(error) => assert!(Instant::now() < deadline, "timed out: {error:?}"),
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns `length` pseudorandom bytes.
+pub(crate) fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes
+}
+
+pub(crate) fn open(path: impl AsRef<Path>, flags: OFlags) -> io::Result<File> {
+    Ok(rustix::fs::open(path.as_ref(), flags | OFlags::CLOEXEC, 0o644.into())?.into())
+}
+
+/// Opens a file as the shell's `>>` does.
+pub(crate) fn open_log(path: impl AsRef<Path>) -> io::Result<File> {
+    open(path, OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND)
+}
+
+/// Like [`fs::write`], but also returns the error of `close`.
+pub(crate) fn write(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(bytes.as_ref())?;
+    close(file)
+}
+
+/// Opens, appends to and closes a file.
+pub(crate) fn append(path: impl AsRef<Path>, text: &str) -> io::Result<()> {
+    let mut file = open_log(path)?;
+    file.write_all(text.as_bytes())?;
+    close(file)
+}
+
+#[track_caller]
+pub(crate) fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(path).unwrap()
+}
+
+#[track_caller]
+pub(crate) fn assert_errno<T: Debug>(result: io::Result<T>, expected: Errno) {
+    let error = result.unwrap_err();
+    assert_eq!(Errno::from_io_error(&error), Some(expected), "{error}");
+}
+
+/// Returns all files under `dir`, ignoring entries that disappear during the walk.
+pub(crate) fn files_under(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let files = entries.flat_map(|entry| match entry.path() {
+        path if path.is_dir() => files_under(&path),
+        path => vec![path],
+    });
+    files.collect()
+}
+
+fn binary(name: &str, built: &str) -> PathBuf {
+    std::env::var_os(BIN_DIR).map_or_else(|| built.into(), |dir| Path::new(&dir).join(name))
+}
+
+fn cli_binary() -> PathBuf {
+    binary("arustio", env!("CARGO_BIN_EXE_arustio-under-test"))
+}
+
+/// A server with the test bucket mounted at `/data`.
+pub(crate) struct Cluster {
+    pub(crate) s3: S3Server,
+    address: String,
+    mount_pids: Arc<Mutex<Vec<Pid>>>,
+    progress: mpsc::SyncSender<()>,
+    _server: Process,
+    pub(crate) runtime: Runtime,
+    temp: tempfile::TempDir,
+}
+
+impl Cluster {
+    pub(crate) fn start() -> Self {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        let current = maximum;
+        setrlimit(Resource::Nofile, Rlimit { current, maximum }).unwrap();
+        rustix::process::umask(0o022.into());
+
+        let temp = tempfile::tempdir().unwrap();
+        let runtime = Runtime::new().unwrap();
+        let s3 = S3Server::builder().credentials(ACCESS_KEY, SECRET_KEY);
+        let s3 = runtime.block_on(s3.bucket(BUCKET).start()).unwrap();
+        let built = env!("CARGO_BIN_EXE_arustio-server-under-test");
+        let program = binary("arustio-server", built);
+        let mut command = processes::server_command(&program, &temp.path().join("server"));
+        command.stderr(File::create(temp.path().join("server.log")).unwrap());
+        let started = runtime.block_on(processes::start_daemon(&mut command));
+        let (server, [address, _]) = started.unwrap();
+
+        let mount_pids = Arc::default();
+        let cluster = Self {
+            s3,
+            address,
+            progress: start_watchdog(Arc::clone(&mount_pids)),
+            mount_pids,
+            _server: server,
+            runtime,
+            temp,
+        };
+        cluster.set_session_ttl("60s");
+        cluster.mount_bucket("/data", &[]);
+        cluster
+    }
+
+    /// Sets the lease of all clients that start from now on.
+    pub(crate) fn set_session_ttl(&self, ttl: &str) {
+        // The test store never applies a request late, so `late_request` can be zero.
+        let config = format!(
+            "session_ttl = \"{ttl}\"\nlate_request = \"0s\"\nconnect_timeout = \"60s\"\n\
+             request_timeout = \"60s\"\n"
+        );
+        fs::create_dir_all(self.path("config/arustio")).unwrap();
+        fs::write(self.path("config/arustio/config.toml"), config).unwrap();
+    }
+
+    /// Mounts the bucket at `path` of the namespace, with extra `flags` for `fs mount`.
+    pub(crate) fn mount_bucket(&self, path: &str, flags: &[&str]) {
+        let options = format!(
+            "fs mount -o access_key_id={ACCESS_KEY} -o secret_access_key={SECRET_KEY} \
+             -o endpoint={} {path} s3://{BUCKET}",
+            self.s3.endpoint()
+        );
+        self.cli(&[&options.split(' ').collect::<Vec<_>>(), flags].concat());
+    }
+
+    /// Resets the watchdog.
+    pub(crate) fn report_progress(&self) {
+        let _already_reported = self.progress.try_send(());
+    }
+
+    /// Returns a path in the test's temporary directory.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.temp.path().join(name)
+    }
+
+    fn configure(&self, command: &mut Command) {
+        command.env("ARUSTIO_SERVER", &self.address);
+        command.env("XDG_CONFIG_HOME", self.path("config"));
+        command.stdin(Stdio::null());
+    }
+
+    /// Runs the CLI, asserts that it succeeds, and returns its output.
+    #[track_caller]
+    pub(crate) fn cli(&self, arguments: &[&str]) -> String {
+        let mut command = Command::new(cli_binary());
+        self.configure(command.args(arguments));
+        Done::of(command.output().unwrap()).ok()
+    }
+
+    /// Waits until no write or store operation is pending, so the bucket matches the namespace.
+    #[track_caller]
+    pub(crate) fn wait_until_idle(&self) {
+        eventually(|| match self.cli(&["fs", "pending"]) {
+            pending if pending.is_empty() => Ok(()),
+            pending => Err(pending),
+        });
+    }
+
+    /// Writes an object directly to the bucket.
+    pub(crate) fn put(&self, key: &str, bytes: impl Into<Bytes>) {
+        self.s3.backdoor().put(BUCKET, key, bytes);
+    }
+
+    /// Reads an object directly from the bucket.
+    pub(crate) fn get(&self, key: &str) -> Option<Bytes> {
+        self.s3.backdoor().get(BUCKET, key)
+    }
+
+    /// Writes an object directly to the bucket and refreshes the namespace.
+    pub(crate) fn put_and_sync(&self, key: &str, bytes: impl Into<Bytes>) {
+        self.put(key, bytes);
+        self.cli(&["fs", "sync", "/data"]);
+    }
+
+    /// Reads a text object, which must exist, directly from the bucket.
+    #[track_caller]
+    pub(crate) fn text(&self, key: &str) -> String {
+        let Some(bytes) = self.get(key) else {
+            panic!("{key} is not in the bucket: {:?}", self.keys(""));
+        };
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_for_text(&self, key: &str, expected: &str) {
+        eventually(|| match self.get(key) {
+            Some(bytes) if bytes == expected => Ok(()),
+            other => Err(other),
+        });
+    }
+
+    /// Lists the keys under `prefix` directly in the bucket.
+    pub(crate) fn keys(&self, prefix: &str) -> Vec<String> {
+        self.s3.backdoor().list(BUCKET, prefix)
+    }
+
+    /// Mounts `/data` with default options. Each `name` has its own mount point and cache.
+    pub(crate) fn mount(&self, name: &str) -> Mount {
+        self.mount_with(name, &MountOptions::default())
+    }
+
+    pub(crate) fn mount_with(&self, name: &str, options: &MountOptions<'_>) -> Mount {
+        let (dir, cache) = (self.path(name), self.path(&format!("{name}.cache")));
+        let log = self.path(&format!("{name}.log"));
+        fs::create_dir_all(&dir).unwrap();
+        let mut command = Command::new(cli_binary());
+        if options.pid_namespace {
+            command = Command::new("unshare");
+            command.args(["--pid", "--fork", "--kill-child"]);
+            command.arg(cli_binary());
+        }
+        command.args(["fuse", "mount", "--foreground"]);
+        command.args(options.options.iter().flat_map(|option| ["-o", option]));
+        command.arg(&dir).arg(options.root.unwrap_or("/data"));
+        self.configure(command.env("XDG_CACHE_HOME", &cache));
+        command.stderr(File::create(&log).unwrap());
+        let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
+        self.mount_pids.lock().push(Pid::from_child(&process));
+        let mut banner = String::new();
+        let stdout = process.stdout.as_mut().unwrap();
+        BufReader::new(stdout).read_line(&mut banner).unwrap();
+        let mount = Mount {
+            dir,
+            cache_dir: cache.join("arustio"),
+            banner,
+            log,
+            process,
+            mount_pids: Arc::clone(&self.mount_pids),
+        };
+        assert!(!mount.banner.is_empty(), "the mount did not start");
+        mount
+    }
+}
+
+/// Starts a thread that kills `mounts` after [`LIMIT`] without a message. It exits when the
+/// returned sender is dropped.
+fn start_watchdog(mounts: Arc<Mutex<Vec<Pid>>>) -> mpsc::SyncSender<()> {
+    let (sender, receiver) = mpsc::sync_channel(1);
+    thread::spawn(move || {
+        loop {
+            match receiver.recv_timeout(LIMIT) {
+                Ok(()) => thread::sleep(POLL_INTERVAL),
+                Err(mpsc::RecvTimeoutError::Disconnected) => return,
+                Err(mpsc::RecvTimeoutError::Timeout) => {
+                    eprintln!("no progress for {LIMIT:?}: killing the mounts");
+                    for pid in mounts.lock().iter() {
+                        let _already_exited = kill_process(*pid, Signal::KILL);
+                    }
+                }
+            }
+        }
+    });
+    sender
+}
+
+#[derive(Default)]
+pub(crate) struct MountOptions<'a> {
+    /// The values of `-o`.
+    pub(crate) options: &'a [&'a str],
+    /// The namespace path to mount, if not `/data`.
+    pub(crate) root: Option<&'a str>,
+    /// Runs the mount in a PID namespace where it cannot see its callers. Needs root.
+    pub(crate) pid_namespace: bool,
+}
+
+/// A mount point and the process that serves it. Prints its log if the test fails.
+pub(crate) struct Mount {
+    pub(crate) dir: PathBuf,
+    pub(crate) cache_dir: PathBuf,
+    /// The line that the mount printed at startup.
+    pub(crate) banner: String,
+    log: PathBuf,
+    process: Child,
+    mount_pids: Arc<Mutex<Vec<Pid>>>,
+}
+
+impl Mount {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// Runs a bash script in the mount point, asserts that it succeeds, and returns its output.
+    #[track_caller]
+    pub(crate) fn shell(&self, script: &str) -> String {
+        let mut command = Command::new("bash");
+        command.args(["-euc", script]).current_dir(&self.dir);
+        Done::of(command.output().unwrap()).ok()
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.process), signal).unwrap();
+    }
+
+    pub(crate) fn wait_for_exit(&mut self) {
+        eventually(|| self.process.try_wait().unwrap().ok_or("still running"));
+        let pid = Pid::from_child(&self.process);
+        self.mount_pids.lock().retain(|other| *other != pid);
+    }
+
+    /// Runs `arustio fuse unmount` and waits until the mount has exited.
+    pub(crate) fn unmount(&mut self, cluster: &Cluster) {
+        cluster.cli(&["fuse", "unmount", self.dir.to_str().unwrap()]);
+        self.wait_for_exit();
+    }
+
+    /// Returns a field of `/proc/<pid>/status`, in bytes.
+    fn memory(&self, field: &str) -> usize {
+        let status = read(format!("/proc/{}/status", self.process.id()));
+        let line = status.lines().find(|line| line.starts_with(field)).unwrap();
+        let kib: usize = line.split_whitespace().nth(1).unwrap().parse().unwrap();
+        kib << 10
+    }
+
+    /// Returns the highest resident set size so far, in bytes.
+    pub(crate) fn peak_rss(&self) -> usize {
+        self.memory("VmHWM:")
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_peak_rss_below(&self, bytes: usize) {
+        let peak = self.peak_rss();
+        assert!(peak < bytes, "peak RSS is {} MiB", peak / MIB);
+    }
+
+    /// Lets the mount allocate at most 1 GiB more, so that a runaway loop cannot exhaust the host.
+    pub(crate) fn limit_memory(&self) {
+        let current = Some((self.memory("VmData:") + 1024 * MIB) as u64);
+        let limit = Rlimit {
+            current,
+            maximum: current,
+        };
+        prlimit(Some(Pid::from_child(&self.process)), Resource::Data, limit).unwrap();
+    }
+
+    /// Asserts that a staging file with exactly this content exists.
+    #[track_caller]
+    pub(crate) fn assert_staged(&self, content: &[u8]) {
+        // The mount may be renaming the file during a walk.
+        eventually(|| {
+            let files = files_under(&self.cache_dir.join("staging"));
+            let matches = |path| fs::read(path).is_ok_and(|bytes| bytes == content);
+            files.iter().any(matches).then_some(()).ok_or(files.clone())
+        });
+    }
+
+    /// Waits until the log contains `text`.
+    #[track_caller]
+    pub(crate) fn assert_logged(&self, text: &str) {
+        eventually(|| self.log().contains(text).then_some(()).ok_or(text));
+    }
+
+    fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    /// Prints the last lines of the log.
+    pub(crate) fn print_log(&self) {
+        let log = self.log();
+        let lines: Vec<_> = log.lines().collect();
+        for line in &lines[lines.len().saturating_sub(20)..] {
+            eprintln!("{}: {line}", self.log.file_name().unwrap().display());
+        }
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        let pid = Pid::from_child(&self.process);
+        self.mount_pids.lock().retain(|other| *other != pid);
+        // Kill first, so that no request is left waiting for a response.
+        let _already_exited = self.process.kill();
+        let _status = self.process.wait();
+        let _already_unmounted = arustio_fuse::unmount(&self.dir, true);
+        if thread::panicking() {
+            self.print_log();
+        }
+    }
+}

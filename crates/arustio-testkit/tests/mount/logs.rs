@@ -1,0 +1,205 @@
+//! Appends from several hosts, following a log, and `append.delay`.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+use std::thread;
+
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use rustix::io::Errno;
+
+use crate::fixture::{Cluster, append, assert_errno, eventually, open_log, read};
+use crate::isolation::isolated;
+use crate::syscalls::close;
+
+#[test]
+fn m12_concurrent_appends_from_two_hosts_each_appear_once_and_in_order() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mounts = ["x", "y"].map(|host| (host, cluster.mount(host)));
+        let lines = |host| (0..40).map(move |index| format!("{host}{index}\n"));
+        thread::scope(|scope| {
+            for (host, mount) in &mounts {
+                let log = mount.path("log");
+                scope.spawn(move || lines(host).for_each(|line| append(&log, &line).unwrap()));
+            }
+        });
+        let log = cluster.text("log");
+        for (host, _) in &mounts {
+            let own = log.split_inclusive('\n').filter(|l| l.starts_with(host));
+            assert_eq!(own.collect::<String>(), lines(host).collect::<String>());
+        }
+        assert_eq!(log.lines().count(), 80);
+    });
+}
+
+#[test]
+fn m7_m12_open_log_is_still_published_after_another_host_appends() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let mut log = open_log(here.path("log")).unwrap();
+        log.write_all(b"first\n").unwrap();
+        log.sync_all().unwrap();
+        append(other.path("log"), "note\n").unwrap();
+        log.write_all(b"second\n").unwrap();
+        cluster.wait_for_text("log", "first\nnote\nsecond\n");
+        log.write_all(b"third\n").unwrap();
+        close(log).unwrap();
+        assert_eq!(read(other.path("log")), "first\nnote\nsecond\nthird\n");
+    });
+}
+
+#[test]
+fn m12_append_recreates_a_log_that_another_host_rotated_or_deleted() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let mut log = open_log(here.path("log")).unwrap();
+        let mut append = |line: &str| {
+            log.write_all(line.as_bytes()).unwrap();
+            log.sync_all().unwrap();
+        };
+        append("first\n");
+        fs::rename(other.path("log"), other.path("log.1")).unwrap();
+        append("second\n");
+        assert_eq!(read(other.path("log")), "second\n");
+        fs::remove_file(other.path("log")).unwrap();
+        append("third\n");
+        assert_eq!(read(other.path("log")), "third\n");
+        assert_eq!(read(other.path("log.1")), "first\n");
+    });
+}
+
+#[test]
+fn m12_append_whose_response_is_lost_appears_once() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        append(mount.path("log"), "first\n").unwrap();
+        let lose = FaultRule::new(FaultAction::ApplyThenReset).on(S3Operation::PutObject);
+        let lose = cluster.s3.faults().add(lose.times(1));
+        append(mount.path("log"), "second\n").unwrap();
+        assert_eq!(cluster.s3.faults().hits(lose), 1);
+        assert_eq!(cluster.text("log"), "first\nsecond\n");
+    });
+}
+
+#[test]
+fn m12_tail_on_another_host_prints_each_line_once() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let mut expected = "line 0\n".to_owned();
+        append(here.path("log"), &expected).unwrap();
+        let mut tails = ["-f", "-F"].map(|follow| {
+            let output = cluster.path(&format!("tail{follow}"));
+            let mut command = Command::new("tail");
+            command.args([
+                follow,
+                "-s",
+                "0.05",
+                "--pid",
+                &std::process::id().to_string(),
+            ]);
+            command.arg(other.path("log")).stderr(Stdio::null());
+            let tail = command.stdout(File::create(&output).unwrap()).spawn();
+            (tail.unwrap(), output)
+        });
+        for index in 1..4 {
+            for (_, output) in &tails {
+                eventually(|| match read(output) {
+                    text if text == expected => Ok(()),
+                    text => Err(text),
+                });
+            }
+            let line = format!("line {index}\n");
+            append(here.path("log"), &line).unwrap();
+            expected += &line;
+        }
+        for (tail, _) in &mut tails {
+            tail.kill().unwrap();
+            tail.wait().unwrap();
+        }
+    });
+}
+
+#[test]
+fn m12_repeated_append_to_a_small_file_costs_one_request() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
+        cluster.put("log", "0\n");
+        let mount = cluster.mount("mount");
+        append(mount.path("log"), "1\n").unwrap();
+        cluster.s3.stats().reset();
+        (0..10).for_each(|_| append(mount.path("log"), "2\n").unwrap());
+        let stats = cluster.s3.stats().snapshot();
+        let requests = (
+            stats.requests(S3Operation::PutObject),
+            stats.total().requests,
+        );
+        assert_eq!(requests, (10, 10), "{stats:?}");
+    });
+}
+
+#[test]
+fn m7_failed_background_publish_fails_the_next_write() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
+        cluster.s3.faults().add(deny);
+        let mut log = open_log(mount.path("app.log")).unwrap();
+        log.write_all(b"first\n").unwrap();
+        mount.assert_logged("app.log");
+        let failed = eventually(|| log.write_all(b"more\n").err().ok_or("write succeeded"));
+        assert_errno(Err::<(), _>(failed), Errno::ACCESS);
+    });
+}
+
+#[test]
+fn m13_append_delay_batches_reopened_appends_until_unmount() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "append.delay=10m"]);
+        let mut mount = cluster.mount("mount");
+        cluster.s3.stats().reset();
+        let records: Vec<_> = (0..200).map(|index| format!("{index:042}\n")).collect();
+        for record in &records {
+            append(mount.path("events"), record).unwrap();
+        }
+        assert_eq!(read(mount.path("events")), records.concat());
+        cluster.cli(&["fuse", "unmount", mount.dir.to_str().unwrap()]);
+        assert_eq!(cluster.text("events"), records.concat());
+        mount.wait_for_exit();
+        let stats = cluster.s3.stats().snapshot();
+        assert!(stats.total().requests <= 60, "{stats:?}");
+    });
+}
+
+#[test]
+fn m13_delayed_append_is_published_by_fsync_or_after_the_delay() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "mkdir", "/data/long", "/data/short"]);
+        cluster.cli(&["fs", "set-conf", "/data/long", "append.delay=10m"]);
+        cluster.cli(&["fs", "set-conf", "/data/short", "append.delay=1s"]);
+        let mount = cluster.mount("mount");
+
+        append(mount.path("long/log"), "first\n").unwrap();
+        append(mount.path("long/log"), "second\n").unwrap();
+        assert_ne!(
+            cluster.get("long/log").unwrap_or_default(),
+            "first\nsecond\n"
+        );
+        open_log(mount.path("long/log"))
+            .unwrap()
+            .sync_all()
+            .unwrap();
+        assert_eq!(cluster.text("long/log"), "first\nsecond\n");
+
+        append(mount.path("short/log"), "line\n").unwrap();
+        cluster.wait_for_text("short/log", "line\n");
+    });
+}

@@ -1,0 +1,25 @@
+//! Black-box tests of the FUSE mount: real binaries, real mounts, and an S3 server with injected
+//! faults. `docs/testing.md` lists the environment variables.
+
+#![expect(
+    clippy::panic,
+    clippy::unwrap_used,
+    reason = "test helpers fail by panicking, and clippy only exempts test functions"
+)]
+
+#[path = "../cli/env.rs"]
+#[expect(dead_code, reason = "only `can_mount` and `Done` are used here")]
+mod cli_env;
+mod fixture;
+mod isolation;
+mod syscalls;
+
+mod attributes;
+mod directories;
+mod identity;
+mod interference;
+mod logs;
+mod model;
+mod outages;
+mod publishing;
+mod resources;

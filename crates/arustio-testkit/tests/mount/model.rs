@@ -1,0 +1,220 @@
+//! The concurrent model test: configuration, store faults and failure reports for both modes.
+//!
+//! A seed fixes the random choices of every thread and of the fault rules. It does not fix the
+//! thread interleaving, so a replay may need several runs to hit the same race.
+
+mod one_mount;
+mod snapshot;
+mod two_mounts;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use arustio_testkit::s3::{FaultAction, FaultRule, Faults};
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use crate::fixture::{BIN_DIR, Cluster, Mount, MountOptions, parameter};
+use crate::isolation::{isolated, test_name};
+
+const SEED: &str = "ARUSTIO_MOUNT_SEED";
+const OPS: &str = "ARUSTIO_MOUNT_OPS";
+const CONFIGS: &str = "ARUSTIO_MOUNT_CONFIGS";
+
+const DEFAULT_CONFIGS: &str = "default,names-ttl,no-passthrough,pid-namespace,faults";
+const THREADS: u64 = 4;
+/// Just above the 1 MiB from which the mount uses passthrough.
+const LARGE_BYTES: usize = (1 << 20) + 8192;
+
+#[test]
+fn m3_m6_m10_m11_one_mount_behaves_like_a_local_directory() {
+    isolated(|| run_configs(400, one_mount::run));
+}
+
+#[test]
+fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write() {
+    isolated(|| run_configs(150, two_mounts::run));
+}
+
+/// A combination of features, such as `names-ttl+faults`.
+#[derive(Clone, Copy, Debug, Default)]
+struct Config {
+    names_ttl: bool,
+    no_passthrough: bool,
+    pid_namespace: bool,
+    faults: bool,
+}
+
+impl Config {
+    fn parse(text: &str) -> Self {
+        let mut config = Self::default();
+        for feature in text.split('+') {
+            match feature {
+                "default" => {}
+                "names-ttl" => config.names_ttl = true,
+                "no-passthrough" => config.no_passthrough = true,
+                "pid-namespace" => config.pid_namespace = true,
+                "faults" => config.faults = true,
+                _ => panic!("{CONFIGS}: {feature:?} is not one of {DEFAULT_CONFIGS}"),
+            }
+        }
+        config
+    }
+}
+
+/// One mode in one configuration.
+struct Run {
+    config: Config,
+    seed: u64,
+    target_ops: u64,
+    /// Operations completed through a mount. Setup, verification and bucket access do not count.
+    completed_ops: AtomicU64,
+    mounts: Mutex<Vec<Mount>>,
+    cluster: Cluster,
+}
+
+impl Run {
+    fn new(config: Config, seed: u64, target_ops: u64) -> Self {
+        let cluster = Cluster::start();
+        // A short interval makes syncs with the bucket race with the operations.
+        cluster.cli(&["fs", "set-conf", "/data", "sync.interval=2s"]);
+        if config.names_ttl {
+            cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        }
+        Self {
+            config,
+            seed,
+            target_ops,
+            completed_ops: AtomicU64::new(0),
+            mounts: Mutex::default(),
+            cluster,
+        }
+    }
+
+    /// Starts a mount that lasts until the end of the run, and returns its mount point.
+    fn mount(&self, name: &str) -> std::path::PathBuf {
+        let options = MountOptions {
+            options: match self.config.no_passthrough {
+                true => &["passthrough=no"],
+                false => &[],
+            },
+            pid_namespace: self.config.pid_namespace,
+            ..MountOptions::default()
+        };
+        let mount = self.cluster.mount_with(name, &options);
+        if !self.config.no_passthrough && mount.banner.contains("no passthrough") {
+            eprintln!("passthrough is not tested: {}", mount.banner.trim_end());
+        }
+        let dir = mount.path("");
+        self.mounts.lock().push(mount);
+        dir
+    }
+
+    fn count_op(&self) {
+        self.completed_ops.fetch_add(1, Ordering::Relaxed);
+        self.cluster.report_progress();
+    }
+
+    /// Runs `work`, with store faults if the configuration has them.
+    fn with_faults<T>(&self, seed: u64, work: impl FnOnce() -> T) -> T {
+        if !self.config.faults {
+            return work();
+        }
+        let (stop, stopped) = mpsc::channel();
+        thread::scope(|scope| {
+            let faults = self.cluster.s3.faults();
+            scope.spawn(move || inject_faults(faults, seed, &stopped));
+            let _stop_on_drop = stop;
+            work()
+        })
+    }
+}
+
+/// Fails 8% of the store's requests, and all of them for up to 0.6 s every 1 to 4 s.
+fn inject_faults(faults: &Faults, seed: u64, stopped: &mpsc::Receiver<()>) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    for action in [
+        FaultAction::SlowDown,
+        FaultAction::Reset,
+        FaultAction::ApplyThenReset,
+        FaultAction::TruncateBody,
+    ] {
+        faults.add(FaultRule::new(action).probability(0.02, rng.random()));
+    }
+    let wait = |millis| {
+        stopped.recv_timeout(Duration::from_millis(millis)) == Err(mpsc::RecvTimeoutError::Timeout)
+    };
+    let mut uptime_millis = 200;
+    while wait(uptime_millis) {
+        let action = [FaultAction::SlowDown, FaultAction::Reset][rng.random_range(0..2)];
+        let outage = faults.add(FaultRule::new(action));
+        wait(rng.random_range(300..600));
+        faults.remove(outage);
+        uptime_millis = rng.random_range(1000..4000);
+    }
+    faults.clear();
+}
+
+/// Runs `worker` on [`THREADS`] threads, each with its index and its own RNG, and returns the first
+/// violation. The flag tells a worker that another one has failed.
+fn run_workers(
+    seed: u64,
+    worker: impl Fn(usize, StdRng, &AtomicBool) -> Result<(), String> + Sync,
+) -> Result<(), String> {
+    let mut seeds = StdRng::seed_from_u64(seed);
+    let (failed, first_violation) = (AtomicBool::new(false), Mutex::new(None));
+    thread::scope(|scope| {
+        for index in 0..THREADS as usize {
+            let rng = StdRng::from_rng(&mut seeds);
+            let (worker, failed, first_violation) = (&worker, &failed, &first_violation);
+            scope.spawn(move || {
+                if let Err(violation) = worker(index, rng, failed) {
+                    first_violation.lock().get_or_insert(violation);
+                    failed.store(true, Ordering::Relaxed);
+                }
+            });
+        }
+    });
+    first_violation.into_inner().map_or(Ok(()), Err)
+}
+
+/// Runs `mode` in every selected configuration, and reports each failure with its replay command.
+fn run_configs(default_ops: u64, mode: fn(&Run) -> Result<(), String>) {
+    let (seed, ops) = (parameter(SEED, 1), parameter(OPS, default_ops));
+    let mut failed = Vec::new();
+    for name in parameter(CONFIGS, DEFAULT_CONFIGS.to_owned()).split(',') {
+        let config = Config::parse(name);
+        if config.pid_namespace && !rustix::process::geteuid().is_root() {
+            eprintln!("skipped: {name} needs root");
+            continue;
+        }
+        let (run, started) = (Run::new(config, seed, ops), Instant::now());
+        let result = catch_unwind(AssertUnwindSafe(|| mode(&run)));
+        let summary = format!(
+            "{} operations, {} store faults, {:.1?}",
+            run.completed_ops.load(Ordering::Relaxed),
+            run.cluster.s3.stats().snapshot().total().faults,
+            started.elapsed()
+        );
+        match result.unwrap_or_else(|_| Err("the panic above".to_owned())) {
+            Ok(()) => eprintln!("{name}: seed {seed} passed: {summary}"),
+            Err(violation) => {
+                eprintln!("{name}: seed {seed} FAILED after {summary}\nviolation: {violation}");
+                run.mounts.lock().iter().for_each(Mount::print_log);
+                let binaries = std::env::var(BIN_DIR).map(|dir| format!("{BIN_DIR}={dir} "));
+                eprintln!(
+                    "replay: {}{SEED}={seed} {OPS}={ops} {CONFIGS}={name} \
+                     cargo test --workspace --test mount {}\n",
+                    binaries.unwrap_or_default(),
+                    test_name()
+                );
+                failed.push(name.to_owned());
+            }
+        }
+    }
+    assert!(failed.is_empty(), "violations in {failed:?}");
+}

@@ -1,0 +1,448 @@
+//! Two mounts and a direct bucket writer change the same files. Every write and read is recorded,
+//! and [`History::check`] verifies close-to-open consistency and that no acknowledged write is
+//! lost, duplicated or misplaced.
+//!
+//! The run is split into rounds, each in a new directory, which keeps files and histories small.
+//! A round has one directory that stays in place and two that both mounts rename. The bucket writer
+//! only uses files that are never renamed, because it would otherwise cause the conflicts of U4.
+//!
+//! Threads of the same mount see each other's unpublished writes, so they lock a file against each
+//! other. Only appends that are acknowledged by `fsync` share it. Nothing orders the two mounts.
+
+mod history;
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::{self, File};
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::{Mutex, RwLock};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use rustix::fs::{self as sys, AtFlags, OFlags, RenameFlags};
+use rustix::io::Errno;
+
+use self::history::{Actor, CELL_BYTES, Change, History, Outcome, Read, Write, decode, encode};
+use super::snapshot::Snapshot;
+use super::{LARGE_BYTES, Run, THREADS, run_workers};
+use crate::syscalls::close;
+
+const OPS_PER_ROUND: u64 = 400;
+/// The initial names of a round's directories. The first one is never renamed.
+const DIRS: [&str; 3] = ["fixed", "p0", "p1"];
+/// The names that the other directories move between.
+const MOVING_NAMES: [&str; 3] = ["p0", "p1", "p2"];
+const LARGE_CELLS: usize = LARGE_BYTES / CELL_BYTES;
+/// Enough for one edit per operation.
+const EDITED_CELLS: usize = OPS_PER_ROUND as usize + 1;
+
+type Checked<T = ()> = Result<T, String>;
+
+pub(super) fn run(run: &Run) -> Checked {
+    let mounts = [run.mount("mount0"), run.mount("mount1")];
+    let mut seeds = StdRng::seed_from_u64(run.seed);
+    let clock = AtomicU64::new(0);
+    for number in 0..run.target_ops.div_ceil(OPS_PER_ROUND) {
+        let ops = OPS_PER_ROUND.min(run.target_ops - number * OPS_PER_ROUND);
+        let round = Round::new(run, &mounts, format!("round{number}"), &clock)?;
+        let seed = seeds.random();
+        run.with_faults(seed, || {
+            run_workers(seed, |thread, mut seeds, failed| {
+                for _ in 0..ops.div_ceil(THREADS) {
+                    if failed.load(Ordering::Relaxed) {
+                        break;
+                    }
+                    round.step(thread % 2, &mut StdRng::seed_from_u64(seeds.random()))?;
+                    run.count_op();
+                }
+                Ok(())
+            })
+        })?;
+        round.history.lock().check()?;
+        run.cluster.wait_until_idle();
+        round.read_final_state()?;
+        round.history.lock().check()?;
+    }
+
+    run.cluster.cli(&["fs", "sync", "--recursive", "/data"]);
+    let bucket = Snapshot::of_bucket(&run.cluster);
+    let fresh = run.mount("fresh");
+    for round in fs::read_dir(&fresh).unwrap() {
+        // Warm the cache one round at a time, so that the watchdog sees progress in a long run.
+        Snapshot::of_directory(&round.unwrap().path())?;
+        run.cluster.report_progress();
+    }
+    let snapshot = Snapshot::of_directory(&fresh)?.into_objects();
+    snapshot.check("a fresh mount", &bucket)
+}
+
+/// A file, identified by its directory's index in [`DIRS`] and its name.
+struct Target {
+    dir: usize,
+    name: String,
+}
+
+impl Target {
+    fn new(dir: usize, name: impl Into<String>) -> Self {
+        let name = name.into();
+        Self { dir, name }
+    }
+
+    /// Returns the file's name in the history.
+    fn label(&self) -> String {
+        format!("dir{}/{}", self.dir, self.name)
+    }
+}
+
+/// A per-mount, per-file lock.
+type FileLock = Arc<RwLock<()>>;
+
+struct Round<'a> {
+    run: &'a Run,
+    name: String,
+    /// The round's directory on each mount.
+    roots: [File; 2],
+    /// The directories of [`DIRS`] on each mount. They stay open while they are renamed.
+    dirs: [Vec<File>; 2],
+    /// Provides timestamps and write ids that are unique in the run.
+    clock: &'a AtomicU64,
+    steps: AtomicU64,
+    edits: AtomicU64,
+    locks: Mutex<HashMap<(usize, String), FileLock>>,
+    history: Mutex<History>,
+}
+
+impl<'a> Round<'a> {
+    fn new(
+        run: &'a Run,
+        mounts: &[PathBuf; 2],
+        name: String,
+        clock: &'a AtomicU64,
+    ) -> Checked<Self> {
+        let roots = mounts.each_ref().map(|mount| mount.join(&name));
+        for (index, dir) in DIRS.iter().enumerate() {
+            fs::create_dir_all(roots[0].join(dir)).unwrap();
+            // This file identifies the directory after it has been renamed.
+            fs::write(roots[0].join(dir).join(format!("is-dir{index}")), "").unwrap();
+        }
+        let open_dirs = |root: &PathBuf| DIRS.map(|dir| File::open(root.join(dir)).unwrap()).into();
+        let round = Self {
+            run,
+            name,
+            dirs: roots.each_ref().map(open_dirs),
+            roots: roots.map(|root| File::open(root).unwrap()),
+            clock,
+            steps: AtomicU64::new(0),
+            edits: AtomicU64::new(0),
+            locks: Mutex::default(),
+            history: Mutex::new(History {
+                names_ttl: run.config.names_ttl,
+                ..History::default()
+            }),
+        };
+        round.overwrite(0, &Target::new(1, "edited"), EDITED_CELLS)?;
+        round.overwrite(1, &Target::new(2, "edited-large"), LARGE_CELLS)?;
+        Ok(round)
+    }
+
+    fn tick(&self) -> u64 {
+        self.clock.fetch_add(1, Ordering::SeqCst)
+    }
+
+    fn lock(&self, mount: usize, target: &Target) -> FileLock {
+        let mut locks = self.locks.lock();
+        Arc::clone(locks.entry((mount, target.label())).or_default())
+    }
+
+    /// Runs one operation on `mount`, sometimes after one directly on the bucket.
+    fn step(&self, mount: usize, rng: &mut StdRng) -> Checked {
+        // New names keep appearing, so that all writers race to create them.
+        let generation = self.steps.fetch_add(1, Ordering::Relaxed) / 16;
+        let shared = match rng.random_range(0..3) {
+            0 => Target::new(0, "shared"),
+            _ => Target::new(0, format!("new{generation}")),
+        };
+        let dir = rng.random_range(0..DIRS.len());
+        let (log, rotated) = (Target::new(dir, "log"), Target::new(dir, "rotated"));
+        let replaced = Target::new(dir, "replaced");
+        let large = Target::new(0, "shared-large");
+        let edited = match rng.random_range(0..8) {
+            0 => Target::new(2, "edited-large"),
+            _ => Target::new(1, "edited"),
+        };
+        let cells = rng.random_range(1..20);
+        match rng.random_range(0..200) {
+            0..12 => self.put(&shared, cells)?,
+            12 => self.put(&large, LARGE_CELLS)?,
+            13..50 => self.get(&shared),
+            _ => {}
+        }
+        match rng.random_range(0..100) {
+            0..6 => self.overwrite(mount, &shared, cells),
+            6..14 => self.append(mount, &shared, rng),
+            14..19 => self.touch(mount, &shared),
+            19..28 => self.read(mount, &shared),
+            28..40 => self.append(mount, &log, rng),
+            40..48 => self.read(mount, &log),
+            48..57 => self.append(mount, &rotated, rng),
+            57..60 => self.rotate(mount, &rotated),
+            60..62 => self.read(mount, &rotated),
+            62..67 => self.replace(mount, &replaced, cells),
+            67..69 => self.overwrite(mount, &replaced, cells),
+            69..72 => self.append(mount, &replaced, rng),
+            72..79 => self.read(mount, &replaced),
+            79..87 => self.edit(mount, &edited),
+            87..93 => self.read(mount, &edited),
+            93 => self.overwrite(mount, &large, LARGE_CELLS),
+            94 => self.append(mount, &large, rng),
+            95..97 => self.read(mount, &large),
+            _ => self.rename_directory(mount, rng),
+        }
+    }
+
+    fn open(&self, mount: usize, target: &Target, flags: OFlags) -> io::Result<File> {
+        let (dir, flags) = (&self.dirs[mount][target.dir], flags | OFlags::CLOEXEC);
+        Ok(sys::openat(dir, &target.name, flags, 0o644.into())?.into())
+    }
+
+    fn unexpected(&self, what: &str, target: &Target, error: &io::Error) -> String {
+        let (label, history) = (target.label(), self.history.lock());
+        let writes = history.describe_writes(&label, u64::MAX);
+        format!("{what} of {label} failed: {error}\n{writes}")
+    }
+
+    /// Runs `write` with a new write id and records the result. `rejection` is the errno with which
+    /// this kind of write may lose a race.
+    fn record(
+        &self,
+        (actor, target, change): (Actor, &Target, Change),
+        rejection: Option<Errno>,
+        write: impl FnOnce(u64) -> io::Result<()>,
+    ) -> Checked {
+        let id = self.tick();
+        let result = write(id);
+        let time = id..self.tick();
+        let outcome = match result {
+            Ok(()) => Outcome::Acknowledged,
+            Err(error) => match Errno::from_io_error(&error) {
+                errno @ Some(_) if errno == rejection => Outcome::Rejected,
+                // After a lost response, a concurrent write can hide whether this one committed.
+                Some(Errno::IO) if self.run.config.faults => Outcome::InDoubt,
+                _ => {
+                    let what = format!("{change:?} by {actor:?} at {time:?}");
+                    return Err(self.unexpected(&what, target, &error));
+                }
+            },
+        };
+        self.history.lock().writes.push(Write {
+            id,
+            file: target.label(),
+            actor,
+            change,
+            time,
+            outcome,
+        });
+        Ok(())
+    }
+
+    fn write_whole(&self, mount: usize, target: &Target, bytes: &[u8]) -> io::Result<()> {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC;
+        let mut file = self.open(mount, target, flags)?;
+        file.write_all(bytes)?;
+        close(file)
+    }
+
+    fn overwrite(&self, mount: usize, target: &Target, cells: usize) -> Checked {
+        let lock = self.lock(mount, target);
+        let _exclusive = lock.write();
+        let write = (Actor::Mount(mount), target, Change::Overwrite(cells));
+        self.record(write, None, |id| {
+            self.write_whole(mount, target, &encode(id, cells))
+        })
+    }
+
+    /// Writes a temporary file and renames it over `target`.
+    fn replace(&self, mount: usize, target: &Target, cells: usize) -> Checked {
+        let lock = self.lock(mount, target);
+        let _exclusive = lock.write();
+        let write = (Actor::Mount(mount), target, Change::Overwrite(cells));
+        self.record(write, Some(Errno::BUSY), |id| {
+            let temporary = Target::new(target.dir, format!("temporary{id}"));
+            let dir = &self.dirs[mount][target.dir];
+            let result = (self.write_whole(mount, &temporary, &encode(id, cells)))
+                .and_then(|()| Ok(sys::renameat(dir, &temporary.name, dir, &target.name)?));
+            if result.is_err() {
+                let _maybe_missing = sys::unlinkat(dir, &temporary.name, AtFlags::empty());
+            }
+            result
+        })
+    }
+
+    /// Appends one record that `close` acknowledges, or two that `fsync` acknowledges.
+    fn append(&self, mount: usize, target: &Target, rng: &mut StdRng) -> Checked {
+        let lock = self.lock(mount, target);
+        let write = (Actor::Mount(mount), target, Change::Append);
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::APPEND;
+        if rng.random_bool(0.7) {
+            let _exclusive = lock.write();
+            return self.record(write, None, |id| {
+                let mut file = self.open(mount, target, flags)?;
+                file.write_all(&encode(id, 1))?;
+                close(file)
+            });
+        }
+        let _shared = lock.read();
+        let file = self.open(mount, target, flags);
+        let mut file = file.map_err(|error| self.unexpected("open", target, &error))?;
+        for _ in 0..2 {
+            self.record(write, None, |id| {
+                file.write_all(&encode(id, 1))?;
+                file.sync_all()
+            })?;
+        }
+        match close(file) {
+            // The error of an earlier `fsync` may be reported again.
+            Err(error) if self.run.config.faults && is(&error, Errno::IO) => Ok(()),
+            result => result.map_err(|error| self.unexpected("close", target, &error)),
+        }
+    }
+
+    fn edit(&self, mount: usize, target: &Target) -> Checked {
+        let lock = self.lock(mount, target);
+        let _exclusive = lock.write();
+        let cell = 1 + self.edits.fetch_add(1, Ordering::Relaxed) as usize;
+        let write = (Actor::Mount(mount), target, Change::Edit(cell));
+        self.record(write, Some(Errno::STALE), |id| {
+            let file = self.open(mount, target, OFlags::RDWR)?;
+            file.write_all_at(&encode(id, 1), (cell * CELL_BYTES) as u64)?;
+            close(file)
+        })
+    }
+
+    /// Opens with `O_CREAT` and writes nothing, which must not change an existing file.
+    fn touch(&self, mount: usize, target: &Target) -> Checked {
+        let lock = self.lock(mount, target);
+        let _exclusive = lock.write();
+        let file = self.open(mount, target, OFlags::WRONLY | OFlags::CREATE);
+        match file.and_then(close) {
+            Err(error) if self.run.config.faults && is(&error, Errno::IO) => Ok(()),
+            result => result.map_err(|error| self.unexpected("touch", target, &error)),
+        }
+    }
+
+    /// Renames a log to a unique name, without locking out its writers.
+    fn rotate(&self, mount: usize, target: &Target) -> Checked {
+        let dir = &self.dirs[mount][target.dir];
+        let name = format!("{}.{}", target.name, self.tick());
+        match sys::renameat(dir, &target.name, dir, name) {
+            Ok(()) | Err(Errno::NOENT | Errno::BUSY) => Ok(()),
+            Err(errno) => Err(self.unexpected("rename", target, &errno.into())),
+        }
+    }
+
+    /// Tries random pairs of names until one rename succeeds.
+    fn rename_directory(&self, mount: usize, rng: &mut StdRng) -> Checked {
+        let mut pairs = [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)];
+        pairs.shuffle(rng);
+        let root = &self.roots[mount];
+        for (from, to) in pairs.map(|(from, to)| (MOVING_NAMES[from], MOVING_NAMES[to])) {
+            match sys::renameat_with(root, from, root, to, RenameFlags::NOREPLACE) {
+                Ok(()) => break,
+                // The kernel may still cache a directory that the other mount has moved.
+                Err(Errno::NOENT | Errno::EXIST | Errno::STALE | Errno::BUSY) => {}
+                Err(errno) => return Err(format!("rename of {from} to {to} failed: {errno}")),
+            }
+        }
+        Ok(())
+    }
+
+    fn read(&self, mount: usize, target: &Target) -> Checked {
+        let lock = self.lock(mount, target);
+        let _exclusive = lock.write();
+        let (start, mut bytes) = (self.tick(), Vec::new());
+        let file = self.open(mount, target, OFlags::RDONLY);
+        let parts = match file.and_then(|mut file| file.read_to_end(&mut bytes)) {
+            Ok(_) => vec![decode(&bytes)],
+            Err(error) if is(&error, Errno::NOENT) => Vec::new(),
+            // The old version of a large file may be deleted before it is cached.
+            Err(error) if is(&error, Errno::STALE) && target.name.ends_with("large") => {
+                return Ok(());
+            }
+            Err(error) => return Err(self.unexpected("read", target, &error)),
+        };
+        let read = Read {
+            file: target.label(),
+            actor: Actor::Mount(mount),
+            time: start..self.tick(),
+            parts,
+            complete: target.name != "rotated",
+        };
+        self.history.lock().reads.push(read);
+        Ok(())
+    }
+
+    fn key(&self, target: &Target) -> String {
+        format!("{}/{}/{}", self.name, DIRS[target.dir], target.name)
+    }
+
+    fn put(&self, target: &Target, cells: usize) -> Checked {
+        let write = (Actor::Bucket, target, Change::Overwrite(cells));
+        self.record(write, None, |id| {
+            self.run.cluster.put(&self.key(target), encode(id, cells));
+            Ok(())
+        })
+    }
+
+    fn get(&self, target: &Target) {
+        self.read_objects(target.label(), &[self.key(target)]);
+    }
+
+    fn read_objects(&self, file: String, keys: &[String]) {
+        let start = self.tick();
+        let objects = keys.iter().filter_map(|key| self.run.cluster.get(key));
+        let read = Read {
+            file,
+            actor: Actor::Bucket,
+            parts: objects.map(|bytes| decode(&bytes)).collect(),
+            time: start..self.tick(),
+            complete: true,
+        };
+        self.history.lock().reads.push(read);
+    }
+
+    /// Reads every object of the round from the bucket, and every written file that has no object.
+    fn read_final_state(&self) -> Checked {
+        let keys = self.run.cluster.keys(&format!("{}/", self.name));
+        let paths = keys.iter().map(|key| key.rsplit_once('/').unwrap());
+        let dirs: HashMap<_, _> = (paths.clone())
+            .filter_map(|(dir, name)| Some((dir, name.strip_prefix("is-")?)))
+            .collect();
+        if dirs.len() != DIRS.len() {
+            return Err(format!("directories were lost or duplicated: {keys:?}"));
+        }
+        let mut files: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for write in &self.history.lock().writes {
+            files.entry(write.file.clone()).or_default();
+        }
+        for (dir, name) in paths.filter(|(_, name)| !name.is_empty()) {
+            let key = format!("{dir}/{name}");
+            let stray = || format!("misplaced: {key} is in a directory that no mount created");
+            let dir = dirs.get(dir).ok_or_else(stray)?;
+            let unrotated = name.split('.').next().unwrap();
+            let parts = files.entry(format!("{dir}/{unrotated}")).or_default();
+            parts.push(key);
+        }
+        for (file, keys) in files {
+            self.read_objects(file, &keys);
+        }
+        Ok(())
+    }
+}
+
+fn is(error: &io::Error, errno: Errno) -> bool {
+    Errno::from_io_error(error) == Some(errno)
+}

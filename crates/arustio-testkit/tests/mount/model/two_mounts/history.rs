@@ -1,0 +1,362 @@
+//! The history of one round and its checker. Nothing here does I/O.
+//!
+//! A file is a sequence of fixed-size cells, and each cell names the write that produced it. The
+//! checker can therefore tell from content alone whether a write was lost, duplicated or misplaced.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+pub(super) const CELL_BYTES: usize = 32;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Actor {
+    Mount(usize),
+    Bucket,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    /// Replaces the file with a record that is padded to this many cells.
+    Overwrite(usize),
+    /// Appends a record.
+    Append,
+    /// Writes a record in place at this cell index, which no other edit uses.
+    Edit(usize),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// `close` or `fsync` succeeded.
+    Acknowledged,
+    /// Failed with `ESTALE` or `EBUSY`, and must never take effect.
+    Rejected,
+    /// Failed with `EIO` during a store fault, and may take effect once, at any time.
+    InDoubt,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Write {
+    pub(super) id: u64,
+    pub(super) file: String,
+    pub(super) actor: Actor,
+    pub(super) change: Change,
+    /// From the call to the return, on a logical clock that all threads share.
+    pub(super) time: Range<u64>,
+    pub(super) outcome: Outcome,
+}
+
+impl Write {
+    /// Returns `true` if the write certainly took effect before `time`.
+    fn precedes(&self, time: &Range<u64>) -> bool {
+        self.outcome == Outcome::Acknowledged && self.time.end < time.start
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cell {
+    Record(u64),
+    /// Part of the overwrite with this id.
+    Padding(u64),
+    Garbage,
+}
+
+/// A file's cells, run-length encoded.
+pub(super) type Content = Vec<(Cell, usize)>;
+
+/// Returns the bytes of write `id`: one record and `cells - 1` cells of padding.
+pub(super) fn encode(id: u64, cells: usize) -> Vec<u8> {
+    let padding = format!("padding {id:023}\n").repeat(cells - 1);
+    format!("record  {id:023}\n{padding}").into_bytes()
+}
+
+pub(super) fn decode(bytes: &[u8]) -> Content {
+    let parse = |cell: &[u8]| {
+        let text = str::from_utf8(cell).ok()?.strip_suffix('\n')?;
+        match text.split_at_checked(8)? {
+            ("record  ", id) if id.len() == 23 => id.parse().ok().map(Cell::Record),
+            ("padding ", id) if id.len() == 23 => id.parse().ok().map(Cell::Padding),
+            _ => None,
+        }
+    };
+    let (mut content, mut previous) = (Content::new(), None);
+    for cell in bytes.chunks(CELL_BYTES) {
+        match content.last_mut() {
+            Some((_, count)) if previous == Some(cell) => *count += 1,
+            _ => content.push((parse(cell).unwrap_or(Cell::Garbage), 1)),
+        }
+        previous = Some(cell);
+    }
+    content
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Read {
+    pub(super) file: String,
+    pub(super) actor: Actor,
+    pub(super) time: Range<u64>,
+    /// One content per file: none if it was missing, several for a log and its rotated parts.
+    pub(super) parts: Vec<Content>,
+    /// `false` if records may be in rotated parts that were not read.
+    pub(super) complete: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct History {
+    pub(super) writes: Vec<Write>,
+    pub(super) reads: Vec<Read>,
+    /// With `names.ttl`, a mount is only required to see its own writes.
+    pub(super) names_ttl: bool,
+}
+
+impl History {
+    /// Returns the first violation, with the writes to the affected file.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let by_id: HashMap<_, _> = self.writes.iter().map(|write| (write.id, write)).collect();
+        for read in &self.reads {
+            let result = self.check_read(read, &by_id);
+            result.map_err(|problem| {
+                let writes = self.describe_writes(&read.file, read.time.end);
+                format!("{problem}\nin {read:?}\n{writes}")
+            })?;
+        }
+        for write in &self.writes {
+            if self.is_spurious_conflict(write) {
+                let writes = self.describe_writes(&write.file, write.time.end);
+                return Err(format!("ESTALE without a conflict: {write:?}\n{writes}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists the last writes to `file` that started before `time`.
+    pub(super) fn describe_writes(&self, file: &str, time: u64) -> String {
+        let lines: Vec<_> = (self.writes_to(file))
+            .filter(|write| write.time.start < time)
+            .map(|write| format!("  {write:?}"))
+            .collect();
+        let recent = &lines[lines.len().saturating_sub(30)..];
+        format!("recent writes to {file}:\n{}", recent.join("\n"))
+    }
+
+    fn writes_to(&self, file: &str) -> impl Iterator<Item = &Write> {
+        self.writes.iter().filter(move |write| write.file == file)
+    }
+
+    fn check_read(&self, read: &Read, by_id: &HashMap<u64, &Write>) -> Result<(), String> {
+        let mut seen: Vec<&Write> = Vec::new();
+        for part in &read.parts {
+            for write in check_content(part, read, by_id)? {
+                if seen.iter().any(|other| other.id == write.id) {
+                    return Err(format!("duplicated: {write:?}"));
+                }
+                seen.push(write);
+            }
+        }
+        if !read.complete {
+            return Ok(());
+        }
+        let base = (seen.iter()).find(|write| matches!(write.change, Change::Overwrite(_)));
+        for write in self.writes_to(&read.file) {
+            let overwritten = base.is_some_and(|base| !base.precedes(&write.time));
+            let present = seen.iter().any(|other| other.id == write.id);
+            if self.must_see(read, write) && !present && !overwritten {
+                return Err(format!("lost or stale: {write:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if `read` must reflect `write` or a later overwrite.
+    fn must_see(&self, read: &Read, write: &Write) -> bool {
+        let visible = match (read.actor, write.actor) {
+            (Actor::Bucket, _) => true,
+            // A mount sees changes in the bucket only after `sync.interval`.
+            (Actor::Mount(_), Actor::Bucket) => false,
+            (reader, writer) => reader == writer || !self.names_ttl,
+        };
+        visible && write.precedes(&read.time)
+    }
+
+    /// Returns `true` if an edit was rejected although no other actor wrote concurrently.
+    fn is_spurious_conflict(&self, write: &Write) -> bool {
+        let conflicts = |other: &Write| {
+            other.actor != write.actor
+                && other.outcome != Outcome::Rejected
+                && !other.precedes(&write.time)
+                && other.time.start < write.time.end
+        };
+        matches!(write.change, Change::Edit(_))
+            && write.outcome == Outcome::Rejected
+            && !self.writes_to(&write.file).any(conflicts)
+    }
+}
+
+/// Checks that every cell is where its write put it, and returns those writes in file order.
+fn check_content<'a>(
+    content: &Content,
+    read: &Read,
+    by_id: &HashMap<u64, &'a Write>,
+) -> Result<Vec<&'a Write>, String> {
+    let mut writes: Vec<&Write> = Vec::new();
+    let (mut position, mut base_cells) = (0, 0);
+    for &(cell, count) in content {
+        match cell {
+            Cell::Garbage => return Err(format!("corrupt: cell {position} is not a record")),
+            Cell::Padding(id) => {
+                let of_base = writes.first().is_some_and(|base| base.id == id);
+                if !of_base || position + count > base_cells {
+                    return Err(format!("corrupt: cell {position} is from another version"));
+                }
+            }
+            Cell::Record(id) => {
+                let unknown = || format!("misplaced: record {id} is not from this round");
+                let write = *by_id.get(&id).ok_or_else(unknown)?;
+                let in_position = match write.change {
+                    Change::Overwrite(cells) => {
+                        base_cells = cells;
+                        position == 0
+                    }
+                    Change::Append => position >= base_cells,
+                    Change::Edit(index) => position == index,
+                };
+                // Only appends are ordered by their position.
+                let follows_later_write = write.change == Change::Append
+                    && writes.iter().any(|other| {
+                        !matches!(other.change, Change::Edit(_)) && write.precedes(&other.time)
+                    });
+                let problem = if count > 1 || writes.iter().any(|other| other.id == id) {
+                    Some("duplicated")
+                } else if write.file != read.file || !in_position {
+                    Some("misplaced")
+                } else if write.outcome == Outcome::Rejected {
+                    Some("rejected but visible")
+                } else if write.time.start > read.time.end || follows_later_write {
+                    Some("out of order")
+                } else {
+                    None
+                };
+                if let Some(problem) = problem {
+                    return Err(format!("{problem} at cell {position}: {write:?}"));
+                }
+                writes.push(write);
+            }
+        }
+        position += count;
+    }
+    match position < base_cells {
+        true => Err(format!("truncated: {position} of {base_cells} cells")),
+        false => Ok(writes),
+    }
+}
+
+mod tests {
+    use super::*;
+
+    /// Mount 0 overwrites `f` twice, appends twice and edits it. Write 5 goes to another file.
+    /// The writes do not overlap, and then mount 1 reads `bytes`.
+    fn history(bytes: &[u8]) -> History {
+        let changes = [
+            Change::Overwrite(3),
+            Change::Overwrite(3),
+            Change::Append,
+            Change::Append,
+            Change::Edit(2),
+            Change::Append,
+        ];
+        let writes = (0..).zip(changes).map(|(id, change)| Write {
+            id,
+            file: if id == 5 { "other" } else { "f" }.to_owned(),
+            actor: Actor::Mount(0),
+            change,
+            time: id * 10..id * 10 + 5,
+            outcome: Outcome::Acknowledged,
+        });
+        History {
+            writes: writes.collect(),
+            reads: vec![Read {
+                file: "f".to_owned(),
+                actor: Actor::Mount(1),
+                time: 100..105,
+                parts: vec![decode(bytes)],
+                complete: true,
+            }],
+            names_ttl: false,
+        }
+    }
+
+    /// Returns `cells` cells of the overwrite `base`, followed by `records`.
+    fn file(base: u64, cells: usize, records: &[u64]) -> Vec<u8> {
+        let records = records.iter().flat_map(|id| encode(*id, 1));
+        encode(base, cells).into_iter().chain(records).collect()
+    }
+
+    #[track_caller]
+    fn assert_violation(history: &History, expected: &str) {
+        let violation = history.check().unwrap_err();
+        assert!(violation.starts_with(expected), "{violation}");
+    }
+
+    #[test]
+    fn checker_rejects_doctored_contents() {
+        let correct = file(1, 2, &[4, 2, 3]);
+        history(&correct).check().unwrap();
+        let torn = [&encode(1, 1), &encode(0, 3)[CELL_BYTES..]].concat();
+        for (bytes, expected) in [
+            (file(1, 2, &[4, 2]), "lost"),
+            (file(1, 3, &[2, 3]), "lost"),
+            (file(0, 2, &[4, 2, 3]), "lost"),
+            (Vec::new(), "lost"),
+            (file(1, 2, &[4, 2, 3, 3]), "duplicated"),
+            (file(1, 2, &[4, 2, 3, 2]), "duplicated"),
+            (file(1, 2, &[4, 2, 3, 5]), "misplaced"),
+            (file(1, 2, &[4, 2, 3, 99]), "misplaced"),
+            (file(1, 3, &[4, 2, 3]), "misplaced"),
+            (file(1, 2, &[2, 3]), "misplaced"),
+            (file(1, 2, &[4, 3, 2]), "out of order"),
+            (file(1, 2, &[]), "truncated"),
+            (correct[..correct.len() - 1].to_vec(), "corrupt"),
+            (torn, "corrupt"),
+        ] {
+            assert_violation(&history(&bytes), expected);
+        }
+    }
+
+    #[test]
+    fn checker_rejects_doctored_outcomes() {
+        let mut visible = history(&file(1, 2, &[4, 2, 3]));
+        let mut rotated = visible.clone();
+        rotated.reads[0].parts.push(decode(&encode(3, 1)));
+        assert_violation(&rotated, "duplicated");
+        visible.writes[4].outcome = Outcome::Rejected;
+        assert_violation(&visible, "rejected but visible");
+
+        let mut rejected = history(&file(1, 3, &[2, 3]));
+        rejected.writes[4].outcome = Outcome::Rejected;
+        assert_violation(&rejected, "ESTALE without a conflict");
+        rejected.writes[3].actor = Actor::Mount(1);
+        rejected.writes[3].time.end = 42;
+        rejected.check().unwrap();
+    }
+
+    #[test]
+    fn checker_allows_a_missing_write_only_for_a_documented_reason() {
+        let excuses: [fn(&mut History); 5] = [
+            |history| history.writes[3].outcome = Outcome::InDoubt,
+            |history| history.writes[3].time.end = 101,
+            |history| history.writes[3].actor = Actor::Bucket,
+            |history| history.writes[1].time.end = 31,
+            |history| history.names_ttl = true,
+        ];
+        for excuse in excuses {
+            let mut history = history(&file(1, 2, &[4, 2]));
+            excuse(&mut history);
+            history.check().unwrap();
+        }
+        for reader in [Actor::Mount(0), Actor::Bucket] {
+            let mut history = history(&file(1, 2, &[4, 2]));
+            history.names_ttl = true;
+            history.reads[0].actor = reader;
+            assert_violation(&history, "lost");
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Store outages, dead writers and expired leases.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::symlink;
+use std::thread;
+use std::time::Duration;
+
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use rustix::io::Errno;
+use rustix::process::Signal;
+
+use crate::fixture::{
+    BUCKET, Cluster, MIB, MountOptions, append, assert_errno, eventually, open_log, parameter,
+    random_bytes, read, write,
+};
+use crate::isolation::isolated;
+use crate::syscalls::close;
+
+/// Starts one call of each kind while every store request fails, and checks that all succeed.
+fn assert_calls_outlast(action: FaultAction) {
+    let outage = Duration::from_secs(parameter("ARUSTIO_MOUNT_OUTAGE_SECS", 3));
+    let cluster = Cluster::start();
+    // One directory per call, because the kernel locks a directory while it changes.
+    for dir in "cold unlisted unlink rename mkdir symlink append".split(' ') {
+        cluster.put(&format!("{dir}/f"), "old");
+    }
+    let mount = cluster.mount("mount");
+    mount.shell("ls cold unlink rename mkdir symlink append");
+    let content = random_bytes(0, 17 * MIB);
+    let mut small = File::create(mount.path("small")).unwrap();
+    small.write_all(b"small").unwrap();
+    let mut large = File::create(mount.path("large")).unwrap();
+    large.write_all(&content[..9 * MIB]).unwrap();
+
+    let rule = cluster.s3.faults().add(FaultRule::new(action));
+    thread::scope(|scope| {
+        scope.spawn(|| close(small).unwrap());
+        scope.spawn(|| {
+            large.write_all(&content[9 * MIB..]).unwrap();
+            close(large).unwrap();
+        });
+        scope.spawn(|| assert_eq!(read(mount.path("cold/f")), "old"));
+        scope.spawn(|| assert_eq!(fs::read_dir(mount.path("unlisted")).unwrap().count(), 1));
+        scope.spawn(|| fs::remove_file(mount.path("unlink/f")).unwrap());
+        scope.spawn(|| fs::rename(mount.path("rename/f"), mount.path("rename/g")).unwrap());
+        scope.spawn(|| fs::create_dir(mount.path("mkdir/d")).unwrap());
+        scope.spawn(|| symlink("f", mount.path("symlink/link")).unwrap());
+        scope.spawn(|| append(mount.path("append/f"), " and new").unwrap());
+        thread::sleep(outage);
+        cluster.report_progress();
+        assert!(cluster.s3.faults().remove(rule) > Some(0));
+    });
+
+    cluster.wait_until_idle();
+    assert_eq!(cluster.text("small"), "small");
+    assert!(cluster.get("large").unwrap() == content);
+    assert_eq!(cluster.get("unlink/f"), None);
+    assert_eq!(cluster.get("rename/f"), None);
+    assert_eq!(cluster.text("rename/g"), "old");
+    assert_eq!(cluster.keys("mkdir/d"), ["mkdir/d/"]);
+    assert_eq!(cluster.text("symlink/link"), "f");
+    assert_eq!(cluster.text("append/f"), "old and new");
+    assert_eq!(cluster.s3.backdoor().uploads(BUCKET), []);
+}
+
+#[test]
+fn m14_calls_outlast_a_store_that_responds_503() {
+    isolated(|| assert_calls_outlast(FaultAction::SlowDown));
+}
+
+#[test]
+fn m14_calls_outlast_a_store_that_resets_every_connection() {
+    isolated(|| assert_calls_outlast(FaultAction::Reset));
+}
+
+#[test]
+fn m7_m14_new_log_keeps_its_name_while_its_background_publish_is_retried() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (mount, faults) = (cluster.mount("mount"), cluster.s3.faults());
+        let rule = faults.add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::PutObject));
+        let mut log = open_log(mount.path("log")).unwrap();
+        log.write_all(b"one\n").unwrap();
+        // The store client gives up after three attempts, so a fourth is the mount's retry.
+        eventually(|| (faults.hits(rule) > 3).then_some(()).ok_or("not retried"));
+        assert_eq!(read(mount.path("log")), "one\n");
+        faults.remove(rule);
+        append(mount.path("log"), "two\n").unwrap();
+        log.write_all(b"three\n").unwrap();
+        close(log).unwrap();
+        assert_eq!(cluster.text("log"), "one\ntwo\nthree\n");
+    });
+}
+
+#[test]
+fn m5_m14_close_fails_after_the_timeout_keeps_the_data_and_releases_the_name() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("report", "old");
+        let options = MountOptions {
+            options: &["timeout=5s"],
+            ..MountOptions::default()
+        };
+        let (here, other) = (cluster.mount_with("here", &options), cluster.mount("other"));
+        let mut file = File::create(here.path("report")).unwrap();
+        file.write_all(b"precious").unwrap();
+        cluster.s3.faults().add(FaultRule::new(FaultAction::Reset));
+        assert_errno(close(file), Errno::IO);
+        assert_eq!(cluster.text("report"), "old");
+        here.assert_staged(b"precious");
+        here.assert_logged("report");
+
+        cluster.s3.faults().clear();
+        cluster.wait_until_idle();
+        write(other.path("report"), "other").unwrap();
+        assert_eq!(read(here.path("report")), "other");
+    });
+}
+
+#[test]
+fn m14_upload_that_the_store_lost_restarts_from_the_staging_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (mount, store) = (cluster.mount("mount"), cluster.s3.backdoor());
+        let content = random_bytes(0, 20 * MIB);
+        let mut file = File::create(mount.path("f")).unwrap();
+        file.write_all(&content).unwrap();
+        let upload = eventually(|| store.uploads(BUCKET).pop().ok_or("no upload"));
+        assert!(store.abort_upload(BUCKET, "f", &upload.upload_id));
+        close(file).unwrap();
+        assert!(cluster.get("f").unwrap() == content);
+    });
+}
+
+#[test]
+fn m14_rename_onto_a_dead_writers_name_returns_ebusy_and_unblocks_other_names() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let here = cluster.mount("here");
+        here.shell("mkdir new out x y; echo 1 > new/f; echo 2 > x/f; echo 3 > out/other");
+        // The dead writer's lease outlasts the test.
+        cluster.set_session_ttl("10m");
+        let dead = cluster.mount("dead");
+        let _held = File::create_new(dead.path("out/f")).unwrap();
+        drop(dead);
+        thread::scope(|scope| {
+            let blocked = scope.spawn(|| fs::rename(here.path("new/f"), here.path("out/f")));
+            // These may queue behind the kernel's directory locks until the rename gives up.
+            while !blocked.is_finished() {
+                assert_eq!(read(here.path("out/other")), "3\n");
+                write(here.path("out/new"), "4").unwrap();
+                fs::rename(here.path("x/f"), here.path("y/f")).unwrap();
+                fs::rename(here.path("y/f"), here.path("x/f")).unwrap();
+            }
+            assert_errno(blocked.join().unwrap(), Errno::BUSY);
+        });
+        assert_eq!(read(here.path("new/f")), "1\n");
+    });
+}
+
+#[test]
+fn m14_mount_suspended_beyond_its_lease_resumes_without_overwriting_a_new_lock_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let other = cluster.mount("other");
+        cluster.set_session_ttl("5s");
+        let suspended = cluster.mount("suspended");
+        write(suspended.path("closed"), "acknowledged").unwrap();
+        let content = random_bytes(0, 10 * MIB);
+        let mut upload = File::create(suspended.path("upload")).unwrap();
+        upload.write_all(&content).unwrap();
+        let mut lock = File::create_new(suspended.path("lock")).unwrap();
+        lock.write_all(b"loser").unwrap();
+
+        // No process may start from here on: it would block in `close` of the inherited files.
+        suspended.signal(Signal::STOP);
+        let mut winner = eventually(|| File::create_new(other.path("lock")));
+        winner.write_all(b"winner").unwrap();
+        close(winner).unwrap();
+        suspended.signal(Signal::CONT);
+
+        let lost = close(lock).unwrap_err().kind();
+        use io::ErrorKind::{AlreadyExists, StaleNetworkFileHandle};
+        assert!(
+            matches!(lost, AlreadyExists | StaleNetworkFileHandle),
+            "{lost}"
+        );
+        suspended.assert_logged("/lock");
+        assert_eq!(cluster.text("lock"), "winner");
+        close(upload).unwrap();
+        assert!(cluster.get("upload").unwrap() == content);
+        append(suspended.path("closed"), " twice").unwrap();
+        assert_eq!(read(other.path("closed")), "acknowledged twice");
+    });
+}

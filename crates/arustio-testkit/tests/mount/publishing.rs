@@ -1,0 +1,273 @@
+//! When written data is published, and what it may replace.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::path::Path;
+use std::process::Command;
+use std::thread;
+
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::mount::UnmountFlags;
+use rustix::process::Signal;
+
+use crate::fixture::{Cluster, Mount, MountOptions, assert_errno, open, read, write};
+use crate::isolation::{isolated, isolated_as_root};
+use crate::syscalls::{close, truncate};
+
+#[test]
+fn m4_create_without_truncate_keeps_what_another_host_stored_since_open() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        for (name, flags, text) in [
+            ("touch", OFlags::WRONLY, ""),
+            ("flock", OFlags::RDONLY, ""),
+            ("append", OFlags::WRONLY | OFlags::APPEND, " and more"),
+        ] {
+            let mut file = open(here.path(name), flags | OFlags::CREATE).unwrap();
+            write(other.path(name), "results").unwrap();
+            file.write_all(text.as_bytes()).unwrap();
+            close(file).unwrap();
+            assert_eq!(cluster.text(name), format!("results{text}"), "{name}");
+            assert_eq!(read(here.path(name)), format!("results{text}"), "{name}");
+        }
+
+        let mut file = open(here.path("edit"), OFlags::WRONLY | OFlags::CREATE).unwrap();
+        file.write_all(b"mine").unwrap();
+        write(other.path("edit"), "results").unwrap();
+        assert_errno(close(file), Errno::STALE);
+        assert_eq!(cluster.text("edit"), "results");
+        here.assert_staged(b"mine");
+    });
+}
+
+#[test]
+fn m4_create_without_truncate_keeps_an_object_that_is_not_synced_yet() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "sync.interval=1h"]);
+        let mount = cluster.mount("mount");
+        assert_eq!(mount.shell("ls"), "");
+        cluster.put("touched", "theirs\n");
+        cluster.put("appended", "theirs\n");
+        mount.shell("touch touched; echo more >> appended");
+        assert_eq!(cluster.text("touched"), "theirs\n");
+        assert_eq!(cluster.text("appended"), "theirs\nmore\n");
+    });
+}
+
+#[test]
+fn m4_truncating_open_replaces_any_version_while_an_older_handle_is_open() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        write(here.path("f"), "first").unwrap();
+        let older = open(here.path("f"), OFlags::RDWR).unwrap();
+        let mut file = File::create(here.path("f")).unwrap();
+        file.write_all(b"last").unwrap();
+        write(other.path("f"), "second").unwrap();
+        close(older).unwrap();
+        close(file).unwrap();
+        assert_eq!(cluster.text("f"), "last");
+    });
+}
+
+#[test]
+fn m3_close_publishes_while_a_file_is_open_on_another_mount() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        // Refusing the upload shows that `close` itself waits for it.
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
+        cluster.s3.faults().add(deny.key_prefix("denied"));
+        let mut denied = File::create(here.path("denied")).unwrap();
+        let unrelated = File::create(other.path("unrelated")).unwrap();
+        denied.write_all(b"results").unwrap();
+        assert_errno(close(denied), Errno::ACCESS);
+        close(unrelated).unwrap();
+
+        // The same file has the same inode number on both mounts.
+        write(here.path("f"), "old").unwrap();
+        let same_inode = open(other.path("f"), OFlags::RDWR).unwrap();
+        write(here.path("f"), "new").unwrap();
+        assert_eq!(cluster.text("f"), "new");
+        close(same_inode).unwrap();
+    });
+}
+
+/// Checks that `interrupt` does not publish a half-written file, and that the last close does.
+fn assert_only_last_close_publishes(
+    cluster: &Cluster,
+    mount: &Mount,
+    create: impl Fn(&Path) -> File,
+    interrupt: impl Fn(&Path),
+) {
+    let path = mount.path("f");
+    write(&path, "old and whole").unwrap();
+    let mut file = create(&path);
+    file.write_all(b"half").unwrap();
+    interrupt(&path);
+    // RELEASE is asynchronous. Give a publish that it wrongly started the time to finish.
+    write(mount.path("barrier"), "x").unwrap();
+    assert_eq!(cluster.text("f"), "old and whole");
+    file.write_all(b" and the rest").unwrap();
+    close(file).unwrap();
+    assert_eq!(cluster.text("f"), "half and the rest");
+}
+
+fn create(path: &Path) -> File {
+    File::create(path).unwrap()
+}
+
+fn start_child(_: &Path) {
+    assert!(Command::new("true").status().unwrap().success());
+}
+
+#[test]
+fn m3_only_the_last_close_of_a_process_publishes() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        assert_only_last_close_publishes(&cluster, &mount, create, start_child);
+
+        let in_thread = |path: &Path| thread::scope(|s| s.spawn(|| create(path)).join().unwrap());
+        assert_only_last_close_publishes(&cluster, &mount, in_thread, start_child);
+
+        let reopen = |path: &Path| close(open(path, OFlags::RDWR).unwrap()).unwrap();
+        assert_only_last_close_publishes(&cluster, &mount, create, reopen);
+
+        let many = (0..1100).map(|_| File::open("/dev/null").unwrap());
+        let _many: Vec<_> = many.collect();
+        assert_only_last_close_publishes(&cluster, &mount, create, start_child);
+    });
+}
+
+#[test]
+fn m3_child_in_another_pid_namespace_does_not_publish_its_parents_writes() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let options = MountOptions {
+            pid_namespace: true,
+            ..MountOptions::default()
+        };
+        let mount = cluster.mount_with("mount", &options);
+        assert_only_last_close_publishes(&cluster, &mount, create, start_child);
+    });
+}
+
+fn assert_shutdown_keeps_both_versions(shut_down: impl FnOnce(&Mount)) {
+    let cluster = Cluster::start();
+    cluster.put("f", "old and whole");
+    let mut mount = cluster.mount("mount");
+    let mut file = File::create(mount.path("f")).unwrap();
+    file.write_all(b"half").unwrap();
+    shut_down(&mount);
+    mount.wait_for_exit();
+    assert!(close(file).is_err());
+    assert_eq!(cluster.text("f"), "old and whole");
+    mount.assert_staged(b"half");
+}
+
+#[test]
+fn m3_m5_sigterm_neither_publishes_nor_deletes_an_unclosed_file() {
+    isolated(|| assert_shutdown_keeps_both_versions(|mount| mount.signal(Signal::TERM)));
+}
+
+#[test]
+fn m3_m5_forced_unmount_neither_publishes_nor_deletes_an_unclosed_file() {
+    isolated_as_root(|| {
+        assert_shutdown_keeps_both_versions(|mount| {
+            // This aborts the connection, even though the open file makes it return EBUSY.
+            let _busy = rustix::mount::unmount(&mount.dir, UnmountFlags::FORCE);
+        });
+    });
+}
+
+#[test]
+fn m3_truncate_by_name_is_published_while_a_reader_has_the_file_open() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        let mut file = File::create(mount.path("f")).unwrap();
+        file.write_all(b"header\nsecret\n").unwrap();
+        let reader = File::open(mount.path("f")).unwrap();
+        close(file).unwrap();
+        truncate(&mount.path("f"), 7).unwrap();
+        assert_eq!(cluster.text("f"), "header\n");
+        close(reader).unwrap();
+        assert_eq!(read(mount.path("f")), "header\n");
+    });
+}
+
+#[test]
+fn m3_rename_publishes_unpublished_writes_first() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        let mut file = File::create(here.path("temporary")).unwrap();
+        file.write_all(b"first").unwrap();
+        fs::rename(here.path("temporary"), here.path("final")).unwrap();
+        assert_eq!(read(other.path("final")), "first");
+        file.write_all(b" second").unwrap();
+        close(file).unwrap();
+        assert_eq!(read(other.path("final")), "first second");
+        assert!(!other.path("temporary").exists());
+    });
+}
+
+#[test]
+fn r4_writes_to_an_unlinked_file_are_not_cached_as_its_stored_version() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let content = b"good".repeat(500_000);
+        cluster.put("f", content.clone());
+        let mount = cluster.mount("mount");
+        let mut file = open(mount.path("f"), OFlags::RDWR).unwrap();
+        file.write_all(b"JUNK").unwrap();
+        fs::remove_file(mount.path("f")).unwrap();
+        close(file).unwrap();
+        cluster.wait_until_idle();
+        cluster.put_and_sync("f", content.clone());
+        assert!(fs::read(mount.path("f")).unwrap() == content);
+    });
+}
+
+#[test]
+fn m3_failed_unlink_does_not_discard_writes() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("f", "old");
+        let mount = cluster.mount("mount");
+        let mut file = open(mount.path("f"), OFlags::RDWR).unwrap();
+        file.write_all(b"new").unwrap();
+        let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::DeleteObject);
+        cluster.s3.faults().add(deny.on(S3Operation::DeleteObjects));
+        assert_errno(fs::remove_file(mount.path("f")), Errno::ACCESS);
+        close(file).unwrap();
+        assert_eq!(cluster.text("f"), "new");
+        assert_eq!(read(mount.path("f")), "new");
+    });
+}
+
+#[test]
+fn u5_open_for_writing_fails_where_no_file_can_be_stored() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("old", "old");
+        cluster.mount_bucket("/readonly", &["--readonly"]);
+        let options = MountOptions {
+            root: Some("/"),
+            ..MountOptions::default()
+        };
+        let mount = cluster.mount_with("mount", &options);
+        assert_errno(File::create(mount.path("readonly/new")), Errno::ROFS);
+        for flags in [OFlags::APPEND, OFlags::TRUNC, OFlags::empty()] {
+            let opened = open(mount.path("readonly/old"), OFlags::WRONLY | flags);
+            assert_errno(opened, Errno::ROFS);
+        }
+        File::create(mount.path("outside-every-store")).unwrap_err();
+        assert_eq!(read(mount.path("readonly/old")), "old");
+    });
+}

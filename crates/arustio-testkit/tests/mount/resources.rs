@@ -1,0 +1,256 @@
+//! Bounds on local disk and memory.
+
+use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+
+use arustio_testkit::s3::S3Operation;
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags};
+
+use crate::fixture::{
+    Cluster, MIB, Mount, MountOptions, assert_errno, eventually, files_under, open, parameter,
+    random_bytes, read, write,
+};
+use crate::isolation::{isolated, isolated_as_root};
+use crate::syscalls::close;
+
+const MAX_RSS_BYTES: usize = 512 * MIB;
+
+/// A tmpfs that is unmounted on drop.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    /// Mounts `mib` MiB where the mount named `name` will put its cache.
+    fn for_mount(cluster: &Cluster, name: &str, mib: usize) -> Self {
+        let dir = cluster.path(&format!("{name}.cache"));
+        fs::create_dir(&dir).unwrap();
+        let size = std::ffi::CString::new(format!("size={mib}m")).unwrap();
+        rustix::mount::mount("tmpfs", &dir, "tmpfs", MountFlags::empty(), &*size).unwrap();
+        Self(dir)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ignored = rustix::mount::unmount(&self.0, UnmountFlags::DETACH);
+    }
+}
+
+fn mount_with_cache_size(cluster: &Cluster, mib: usize) -> Mount {
+    let cache_dir = cluster.path("custom-cache");
+    let options = MountOptions {
+        options: &[
+            &format!("cache_dir={}", cache_dir.display()),
+            &format!("cache_size={mib}MiB"),
+        ],
+        ..MountOptions::default()
+    };
+    let mut mount = cluster.mount_with("mount", &options);
+    mount.cache_dir = cache_dir;
+    mount
+}
+
+fn disk_usage(dir: &Path) -> usize {
+    let files = files_under(dir).into_iter();
+    let sizes = files.filter_map(|path| Some(path.metadata().ok()?.blocks() as usize * 512));
+    sizes.sum()
+}
+
+/// Writes 100 MiB to `checkpoint` in order, through a mount with 64 MiB of disk.
+fn write_more_than_fits(mount: &Mount) -> (File, Vec<u8>) {
+    let content = random_bytes(0, 100 * MIB);
+    let mut file = File::create(mount.path("checkpoint")).unwrap();
+    for chunk in content.chunks(MIB) {
+        file.write_all(chunk).unwrap();
+        // Files are not measured at the same instant, and they occupy whole blocks.
+        assert!(disk_usage(&mount.cache_dir) <= 65 * MIB);
+    }
+    (file, content)
+}
+
+#[test]
+fn m15_sequential_file_can_be_larger_than_the_local_disk() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let _disk = SmallDisk::for_mount(&cluster, "mount", 64);
+        cluster.put("checkpoint", "old");
+        let mount = cluster.mount("mount");
+        let (file, content) = write_more_than_fits(&mount);
+        close(file).unwrap();
+        assert!(cluster.get("checkpoint").unwrap() == content);
+        assert!(fs::read(mount.path("checkpoint")).unwrap() == content);
+    });
+}
+
+#[test]
+fn m15_rewriting_a_released_part_fails_and_keeps_the_old_version() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("checkpoint", "old");
+        let mount = mount_with_cache_size(&cluster, 64);
+        let (file, _) = write_more_than_fits(&mount);
+        assert_errno(file.write_all_at(b"header", 0), Errno::IO);
+        close(file).unwrap_err();
+        mount.assert_logged("checkpoint");
+        assert_eq!(cluster.text("checkpoint"), "old");
+    });
+}
+
+#[test]
+fn m15_open_for_writing_downloads_nothing() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("checkpoint", vec![0; 20 * MIB]);
+        let mount = cluster.mount("mount");
+        cluster.s3.stats().reset();
+        close(open(mount.path("checkpoint"), OFlags::RDWR).unwrap()).unwrap();
+        mount.shell("touch checkpoint");
+        let stats = cluster.s3.stats().snapshot();
+        assert_eq!(stats.requests(S3Operation::GetObject), 0, "{stats:?}");
+        assert_eq!(cluster.get("checkpoint").unwrap().len(), 20 * MIB);
+    });
+}
+
+/// Writes 32 MiB backward, so that no part can be released, through a mount with 8 MiB of disk.
+fn assert_full_disk_keeps_the_old_version(cluster: &Cluster, mount: &Mount) {
+    write(mount.path("report"), "old").unwrap();
+    let (file, chunk) = (File::create(mount.path("report")).unwrap(), vec![7; MIB]);
+    let mut offsets = (0..32).rev().map(|index| index * MIB as u64);
+    let written = offsets.try_for_each(|offset| file.write_all_at(&chunk, offset));
+    assert_errno(written, Errno::NOSPC);
+    close(file).unwrap_err();
+    mount.assert_logged("report");
+    assert_eq!(cluster.text("report"), "old");
+    assert_eq!(read(mount.path("report")), "old");
+}
+
+#[test]
+fn m15_full_staging_disk_fails_write_and_close() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        let _disk = SmallDisk::for_mount(&cluster, "mount", 8);
+        assert_full_disk_keeps_the_old_version(&cluster, &cluster.mount("mount"));
+    });
+}
+
+#[test]
+fn m15_exceeding_cache_size_fails_write_and_close() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        assert_full_disk_keeps_the_old_version(&cluster, &mount_with_cache_size(&cluster, 8));
+    });
+}
+
+#[test]
+fn m15_mount_keeps_working_after_its_cache_directory_is_deleted() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        let content = random_bytes(0, 3 * MIB);
+        write(mount.path("cached"), &content).unwrap();
+        let mut file = File::create(mount.path("open")).unwrap();
+        file.write_all(&content[..2 * MIB]).unwrap();
+        eventually(|| fs::remove_dir_all(&mount.cache_dir));
+
+        file.write_all(&content[2 * MIB..]).unwrap();
+        close(file).unwrap();
+        write(mount.path("new"), &content).unwrap();
+        for name in ["cached", "open", "new"] {
+            assert!(cluster.get(name).unwrap() == content, "{name}");
+            assert!(fs::read(mount.path(name)).unwrap() == content, "{name}");
+        }
+    });
+}
+
+#[test]
+fn m15_thousands_of_partly_read_files_use_bounded_memory_and_block_no_writer() {
+    isolated(|| {
+        let count = parameter("ARUSTIO_MOUNT_OPEN_FILES", 1000);
+        let cluster = Cluster::start();
+        // Sparse files in a local store, because the S3 server keeps its objects in memory.
+        let store = cluster.path("store");
+        fs::create_dir(&store).unwrap();
+        for index in 0..count {
+            let file = File::create(store.join(index.to_string())).unwrap();
+            file.set_len(3 * MIB as u64 / 2).unwrap();
+        }
+        let uri = format!("file://{}", store.display());
+        cluster.cli(&["fs", "mount", "/data/shards", &uri]);
+        let mount = cluster.mount("mount");
+
+        let mut files = Vec::new();
+        for index in 0..count {
+            let mut file = File::open(mount.path(&format!("shards/{index}"))).unwrap();
+            file.read_exact(&mut [0; 4096]).unwrap();
+            files.push(file);
+            cluster.report_progress();
+            mount.assert_peak_rss_below(MAX_RSS_BYTES);
+        }
+        write(mount.path("out"), vec![7; 2 * MIB]).unwrap();
+        assert_eq!(cluster.get("out").unwrap().len(), 2 * MIB);
+        let mut rest = Vec::new();
+        files[0].read_to_end(&mut rest).unwrap();
+        assert_eq!(rest.len() + 4096, 3 * MIB / 2);
+        eprintln!(
+            "{count} open files: peak RSS {} MiB",
+            mount.peak_rss() / MIB
+        );
+        mount.assert_peak_rss_below(MAX_RSS_BYTES);
+    });
+}
+
+fn assert_walk_uses_bounded_memory(names_ttl: bool) {
+    let count = parameter("ARUSTIO_MOUNT_WALK_ENTRIES", 3000);
+    let cluster = Cluster::start();
+    for index in 0..count {
+        cluster.put(&format!("{:04}/sample-{index:08}.jpg", index / 1000), "");
+    }
+    if names_ttl {
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+    }
+    let mount = cluster.mount("mount");
+    let mut seen = 0;
+    for dir in fs::read_dir(&mount.dir).unwrap() {
+        for entry in fs::read_dir(dir.unwrap().path()).unwrap() {
+            assert!(entry.unwrap().metadata().unwrap().is_file());
+            seen += 1;
+        }
+        cluster.report_progress();
+    }
+    assert_eq!(seen, count);
+    // Nodes that were evicted during the walk can be looked up again.
+    assert_eq!(read(mount.path("0000/sample-00000000.jpg")), "");
+    eprintln!("{count} entries: peak RSS {} MiB", mount.peak_rss() / MIB);
+    mount.assert_peak_rss_below(MAX_RSS_BYTES);
+}
+
+#[test]
+fn m15_walking_a_large_tree_uses_bounded_memory() {
+    isolated(|| assert_walk_uses_bounded_memory(false));
+}
+
+#[test]
+fn m9_m15_walking_a_large_tree_under_names_ttl_uses_bounded_memory() {
+    isolated(|| assert_walk_uses_bounded_memory(true));
+}
+
+#[test]
+fn m15_idle_files_that_are_being_written_use_bounded_memory() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        let (part, mut files) = (vec![7; 8 * MIB], Vec::new());
+        for index in 0..70 {
+            let mut file = File::create(mount.path(&index.to_string())).unwrap();
+            file.write_all(&part).unwrap();
+            files.push(file);
+            cluster.report_progress();
+        }
+        mount.assert_peak_rss_below(MAX_RSS_BYTES);
+        // Unlinked files are not uploaded when they are closed.
+        mount.shell("rm -- *");
+    });
+}

@@ -1,0 +1,65 @@
+//! System calls that have no safe wrapper in `std` or `rustix`. All unsafe test code is here.
+
+#![expect(unsafe_code, reason = "`close`, `truncate` and `mmap` are under test")]
+
+use std::ffi::{CString, c_char, c_int};
+use std::fs::File;
+use std::io;
+use std::os::fd::{BorrowedFd, IntoRawFd as _};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use rustix::mm::{MapFlags, MsyncFlags, ProtFlags, mmap, msync, munmap};
+
+unsafe extern "C" {
+    #[link_name = "close"]
+    fn libc_close(fd: c_int) -> c_int;
+    #[link_name = "truncate"]
+    fn libc_truncate(path: *const c_char, length: i64) -> c_int;
+}
+
+fn check(status: c_int) -> io::Result<()> {
+    match status {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Closes `file` and returns the error that dropping it would discard.
+pub(crate) fn close(file: File) -> io::Result<()> {
+    // SAFETY: the descriptor is owned and is not used again.
+    check(unsafe { libc_close(file.into_raw_fd()) })
+}
+
+/// Truncates the file at `path` to `length` bytes without opening it.
+pub(crate) fn truncate(path: &Path, length: u64) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
+    // SAFETY: the string is NUL-terminated and outlives the call.
+    check(unsafe { libc_truncate(path.as_ptr(), length.try_into().unwrap()) })
+}
+
+/// Maps the whole file, passes the mapping to `access`, and calls `msync` if it was writable.
+///
+/// An I/O error during `access` raises `SIGBUS`, so only helper processes call this.
+pub(crate) fn with_mapping(
+    file: BorrowedFd<'_>,
+    writable: bool,
+    access: impl FnOnce(&mut [u8]),
+) -> io::Result<()> {
+    let length = usize::try_from(rustix::fs::fstat(file)?.st_size).unwrap();
+    let protection = ProtFlags::READ | ProtFlags::WRITE;
+    let flags = match writable {
+        true => MapFlags::SHARED,
+        false => MapFlags::PRIVATE,
+    };
+    // SAFETY: the slice covers exactly the new mapping and is dropped before `munmap`. Callers
+    // ensure that no other process changes the file in the meantime.
+    unsafe {
+        let address = mmap(std::ptr::null_mut(), length, protection, flags, file, 0)?;
+        access(std::slice::from_raw_parts_mut(address.cast(), length));
+        if writable {
+            msync(address, length, MsyncFlags::SYNC)?;
+        }
+        Ok(munmap(address, length)?)
+    }
+}
