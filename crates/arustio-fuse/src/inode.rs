@@ -272,6 +272,14 @@ impl Inode {
         state.observed = Instant::now();
     }
 
+    /// Copies the size and times of the staging file into the inode. The passthrough readers of an
+    /// unlinked file still need them after its last writer has dropped the staging file.
+    pub(crate) fn keep_local_attributes(&self) {
+        let local = self.attributes();
+        let kept = &mut self.state.lock().attributes;
+        (kept.size, kept.modified, kept.changed) = (local.size, local.modified, local.changed);
+    }
+
     /// Marks the attributes as out of date after a change by this mount.
     pub(crate) fn expire(&self) {
         let mut state = self.state.lock();

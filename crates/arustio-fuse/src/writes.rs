@@ -378,6 +378,9 @@ impl Writes {
                 self.inodes.detach(inode);
             }
         }
+        if inode.is_unlinked() {
+            inode.keep_local_attributes();
+        }
         let mut io = inode.io();
         if io.handles > 0 {
             return;
