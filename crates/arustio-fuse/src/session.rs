@@ -258,6 +258,10 @@ impl Filesystem for Session {
             if set != SetAttributes::default() {
                 files.entries.set_attributes(&inode, set).await?;
             }
+            // The reply only updates the kernel's copy of the requested inode.
+            if !Arc::ptr_eq(&inode, &requested) {
+                files.kernel.invalidate_attributes(inode.number);
+            }
             Ok(requested)
         });
     }

@@ -442,3 +442,33 @@ fn m8_reader_of_a_cached_database_shares_its_locks_with_a_later_writer() {
         }
     });
 }
+
+/// Writes a large file, and opens it for reading once it can use passthrough.
+fn open_cached(mount: &Mount, name: &str) -> File {
+    write(mount.path(name), random_bytes(0, 2 * MIB)).unwrap();
+    // The kernel sends `RELEASE` asynchronously, and only then does the file enter the cache.
+    mount.shell("true");
+    File::open(mount.path(name)).unwrap()
+}
+
+#[test]
+fn m6_m16_passthrough_reader_shares_its_attributes_with_a_later_writer() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let mount = cluster.mount("mount");
+        let reader = open_cached(&mount, "f");
+        let writer = open(mount.path("f"), OFlags::RDWR).unwrap();
+        assert_ne!(mode(&mount, "f"), 0o700);
+        reader
+            .set_permissions(Permissions::from_mode(0o700))
+            .unwrap();
+        assert_eq!(mode(&mount, "f"), 0o700);
+
+        fs::remove_file(mount.path("f")).unwrap();
+        writer.set_len(7).unwrap();
+        close(writer).unwrap();
+        mount.shell("true");
+        assert_eq!(reader.metadata().unwrap().len(), 7);
+    });
+}
