@@ -284,7 +284,10 @@ impl WritePath {
             id: options.id,
             replaces: options.replaces,
             attributes: AttributeChange {
-                mode: options.mode.or(options.attributes.mode),
+                mode: options
+                    .mode
+                    .filter(|_| replaced.is_none())
+                    .or(options.attributes.mode),
                 ..options.attributes.clone()
             },
         };
