@@ -394,7 +394,12 @@ async fn a_move_says_once_that_the_store_follows() {
     }
     let done = env.line("fs mv /data/a /data/b /data/c /data/to/").await;
     assert_eq!(done.err.matches("the store follows").count(), 1, "{done:?}");
-    assert_eq!(done.err.lines().count(), 1, "{done:?}");
+    // A slow machine also prints that it is waiting for the new directory's marker.
+    let notices = done
+        .err
+        .lines()
+        .filter(|line| !line.starts_with("waiting for"));
+    assert_eq!(notices.count(), 1, "{done:?}");
     done.ok();
     let quiet = env.line("-q fs mv /data/d /data/to/").await;
     assert_eq!(quiet.err, "");
