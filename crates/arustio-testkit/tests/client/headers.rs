@@ -34,6 +34,7 @@ async fn edit(fs: &ArustioFileSystem, path: &str, bytes: &str) -> Result<Committ
     let options = CreateOptions {
         overwrite: true,
         replaces: status.content_id(),
+        length: Some(bytes.len() as u64),
         ..CreateOptions::default()
     };
     let mut writer = fs.create(&p(path), options).await?;
