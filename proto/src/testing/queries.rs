@@ -56,7 +56,7 @@ pub fn query() -> impl Strategy<Value = Query> {
     ]
 }
 
-/// Any answer.
+/// Generates an arbitrary query response.
 pub fn answer() -> impl Strategy<Value = Answer> {
     prop_oneof![name_answer(), table_answer()]
 }
@@ -189,7 +189,7 @@ fn table_answer() -> impl Strategy<Value = Answer> {
     ]
 }
 
-/// Any question about whose turn it is.
+/// Generates an arbitrary turn request.
 pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
     (inode(), of(NAME), of(duration()), of(any::<u64>())).prop_map(|(dir, name, max_age, keep)| {
         SyncRequest {
@@ -200,7 +200,7 @@ pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
     })
 }
 
-/// Any answer to it.
+/// Generates an arbitrary turn response.
 pub fn sync_turn() -> impl Strategy<Value = SyncTurn> {
     prop_oneof![
         timestamp().prop_map(|checked_at| SyncTurn::Fresh { checked_at }),

@@ -264,11 +264,7 @@ fn m9_m16_offsets_stay_valid_when_the_kernel_shares_a_cached_listing() {
 fn m15_scattered_writes_are_charged_by_the_blocks_that_they_use() {
     isolated(|| {
         let cluster = Cluster::start();
-        let options = MountOptions {
-            options: &["cache_size=4MiB"],
-            ..MountOptions::default()
-        };
-        let mount = cluster.mount_with("mount", &options);
+        let mount = mount_with_option(&cluster, "cache_size=4MiB");
         let file = File::create(mount.path("sparse")).unwrap();
         let written = (1..2_000).try_for_each(|block| file.write_all_at(b"x", block * 8_192));
         assert_errno(written, Errno::NOSPC);
@@ -279,11 +275,7 @@ fn m15_scattered_writes_are_charged_by_the_blocks_that_they_use() {
 fn m15_chmod_while_parts_are_released_never_corrupts_the_file() {
     isolated(|| {
         let cluster = Cluster::start();
-        let options = MountOptions {
-            options: &["cache_size=12MiB"],
-            ..MountOptions::default()
-        };
-        let mount = cluster.mount_with("mount", &options);
+        let mount = mount_with_option(&cluster, "cache_size=12MiB");
         let content = random_bytes(0, 40 * MIB);
         let file = File::create(mount.path("f")).unwrap();
         (&file).write_all(&content[..10 * MIB]).unwrap();

@@ -40,7 +40,7 @@ impl Move<'_> {
     }
 }
 
-/// What stands at the destination of a rename.
+/// The state of a rename's destination.
 enum Destination {
     Ours(ObjectVersion),
     AsExpected,
@@ -61,7 +61,7 @@ impl Settler {
 
     /// Copies the object. `resumed` means that an earlier attempt may have left a copy or an upload.
     async fn try_rename(&self, step: &Move<'_>, resumed: bool) -> Step<Option<Source>> {
-        // Where nobody can have begun, the condition on the destination is look enough.
+        // If no earlier attempt can have started, the destination's precondition is sufficient.
         let mut looks = resumed;
         if looks {
             match self.abort_uploads(step).await {
@@ -222,7 +222,7 @@ impl Settler {
         let effect = self.effect;
         self.record(Command::DropRename { effect }).await?;
         if step.is_marker() {
-            // A marker says nothing that the directory does not know, and what lies in it moves by itself.
+            // A marker carries no data, and the directory's entries are moved separately.
             return Ok(None);
         }
         let message = format!(
@@ -241,8 +241,8 @@ impl Settler {
         self.undo(step, self.failed(error)).await
     }
 
-    /// The old name returns, unless nobody would hear of it: a move that has succeeded is not
-    /// undone behind the back of who asked for it.
+    /// Restores the old name, unless no caller would be notified: a rename that has returned
+    /// success is never undone silently.
     async fn undo<T>(&self, step: &Move<'_>, why: FsError) -> Step<T> {
         if !self.origin.awaited {
             let message = format!(
