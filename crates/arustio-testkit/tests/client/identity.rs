@@ -190,14 +190,19 @@ async fn move_directory_at_every_step(
             assert!(step > 0, "{key} sent no RPC");
             return result.unwrap();
         }
-        other.mv(&dir, &away).await.unwrap();
-        if replace {
-            other.write(&format!("{dir}/f"), "other").await.unwrap();
-            other.write(&format!("{dir}/sub/g"), "other").await.unwrap();
-        }
-        let before = other.tree(&format!("/data/{key}")).await;
-        client.resume();
-        match within(sending).await {
+        let interference = async {
+            other.mv(&dir, &away).await.unwrap();
+            if replace {
+                other.write(&format!("{dir}/f"), "other").await.unwrap();
+                other.write(&format!("{dir}/sub/g"), "other").await.unwrap();
+            }
+            let before = other.tree(&format!("/data/{key}")).await;
+            client.resume();
+            before
+        };
+        // A store request may be in flight during the pause, and times out unless it is polled.
+        let (result, before) = within(futures::future::join(sending, interference)).await;
+        match result {
             Err(error) => assert_eq!(error.kind(), ErrorKind::Moved, "{key}: {error}"),
             Ok(()) => assert!(
                 matches!(request, Request::Stat | Request::Refresh | Request::List),
