@@ -9,8 +9,8 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arustio_types::Timestamp;
@@ -50,17 +50,6 @@ pub struct UnpublishedFile {
 pub(crate) struct DiskFile {
     pub(crate) path: PathBuf,
     pub(crate) space: Reservation,
-    alive: Arc<()>,
-    /// The file was in the read cache. A passthrough mapping of it can outlive every handle, so it must
-    /// never receive the data of another file.
-    may_be_mapped: bool,
-}
-
-impl DiskFile {
-    /// Returns a reference that dies when neither the read cache nor a staging file owns this file.
-    pub(crate) fn owner(&self) -> Weak<()> {
-        Arc::downgrade(&self.alive)
-    }
 }
 
 impl Drop for DiskFile {
@@ -153,7 +142,6 @@ impl CacheDir {
 
     /// Turns a file of the read cache into the staging file for `target`.
     pub(crate) fn move_to_staging(&self, disk: &mut DiskFile, target: &str) -> io::Result<()> {
-        disk.may_be_mapped = true;
         self.move_to(disk, &self.path)?;
         self.record(disk, target)
     }
@@ -166,7 +154,7 @@ impl CacheDir {
     /// Deletes a staging file, or saves it for reuse if nothing else has it open.
     pub(crate) fn recycle(&self, mut disk: DiskFile, file: &Arc<File>) {
         let is_wanted = Arc::strong_count(file) == 1 && self.spare.lock().len() < MAX_SPARE_FILES;
-        if is_wanted && !disk.may_be_mapped && file.set_len(0).is_ok() {
+        if is_wanted && file.set_len(0).is_ok() {
             disk.space.set(0);
             self.spare.lock().push((disk, Arc::clone(file)));
         }
@@ -216,15 +204,7 @@ impl CacheDir {
             created => created?,
         };
         let space = self.space.empty();
-        Ok((
-            DiskFile {
-                path,
-                space,
-                alive: Arc::default(),
-                may_be_mapped: false,
-            },
-            Arc::new(file),
-        ))
+        Ok((DiskFile { path, space }, Arc::new(file)))
     }
 
     fn recreate(&self) -> io::Result<()> {

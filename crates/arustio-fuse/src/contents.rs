@@ -211,30 +211,24 @@ impl Contents {
 
     /// Adds to the backing file of a passthrough inode what has been appended to the stored version. The
     /// caller holds the inode's open lock.
-    pub(crate) async fn extend_backing(&self, inode: &Arc<Inode>) -> Result<(), FsError> {
+    pub(crate) async fn extend_backing(&self, inode: &Inode) -> Result<(), FsError> {
         let cached = {
             let io = inode.io();
             io.cached.clone().filter(|_| io.backing.is_some())
         };
-        let latest = inode.latest();
-        let (Some(mut cached), Some(version)) = (cached, latest.version()) else {
+        let (Some(mut cached), Some(version)) = (cached, inode.version()) else {
             return Ok(());
         };
-        // With no data, this only checks that the file may be written.
-        let is_behind = version.id == cached.id && version.size > cached.size;
-        if !is_behind || !self.cache.extend(&mut cached, &[]).map_err(disk_error)? {
+        if version.id != cached.id || version.size <= cached.size {
             return Ok(());
         }
         let missing = cached.size..version.size;
-        let append = |offset, bytes: Bytes| {
-            if offset == cached.size
-                && self.cache.extend(&mut cached, &bytes).map_err(disk_error)?
-            {
-                inode.io().cached = Some(cached.clone());
-            }
+        let append = |_offset, bytes: Bytes| {
+            self.cache.extend(&mut cached, &bytes).map_err(disk_error)?;
+            inode.io().cached = Some(cached.clone());
             Ok(())
         };
-        self.copy(&latest, &version, missing, NameLock::NotHeld, append)
+        self.copy(inode, &version, missing, NameLock::NotHeld, append)
             .await
     }
 

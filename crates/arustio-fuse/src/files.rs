@@ -26,8 +26,10 @@ use crate::staging::state::{Scope, State, WriteMode};
 use crate::staging::{Change, Record, Staging};
 use crate::writes::{self, Writes};
 
-/// How many milliseconds a writer waits for the `RELEASE` of a passthrough handle that was just closed.
-const RELEASE_WAIT_MILLIS: u32 = 20;
+/// How long a writer waits for the passthrough readers of a file. `RELEASE` is asynchronous, so a reader
+/// that has closed the file can still count as open.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The arguments of `open` and `create`.
 #[derive(Debug, Clone, Copy)]
@@ -68,6 +70,8 @@ pub(crate) struct Files {
     pub(crate) contents: Arc<Contents>,
     pub(crate) writes: Arc<Writes>,
     pub(crate) kernel: Arc<Kernel>,
+    /// Whether to use passthrough for files in writable stores, too.
+    pub(crate) passthrough_if_writable: bool,
     /// Files whose data was fetched by a lookup, and when.
     pub(crate) prefetched: Mutex<Vec<(Instant, Arc<Inode>)>>,
 }
@@ -104,9 +108,9 @@ impl Files {
         self.entries.validate(&inode, mode.is_some()).await?;
         if mode.is_some() {
             inode.settings().writable.then_some(()).ok_or(Errno::ROFS)?;
-            // Without this wait, `cat f; echo >> f` could give the file a new inode.
-            for _ in (0..RELEASE_WAIT_MILLIS).take_while(|_| inode.io().backing.is_some()) {
-                sleep(Duration::from_millis(1)).await;
+            let deadline = Instant::now() + RELEASE_TIMEOUT;
+            while inode.io().backing.is_some() && Instant::now() < deadline {
+                sleep(RELEASE_POLL_INTERVAL).await;
             }
         }
         let _open = inode.open_lock.lock().await;
@@ -114,11 +118,13 @@ impl Files {
             return Err(self.retry_with_new_inode(&inode));
         }
         if mode.is_some() && inode.io().backing.is_some() {
-            // The staging file takes over the backing file only if it is complete.
-            let _readers_catch_up_later = self.contents.extend_backing(&inode).await;
-            self.contents.cache.disable_passthrough(inode.id());
-            self.inodes.hand_over(&inode);
-            return Err(self.retry_with_new_inode(&inode));
+            let path = inode.entry().map(|entry| entry.display());
+            tracing::warn!(
+                "cannot open {} for writing while a process reads it with passthrough; close the \
+                 reader, or mount with `-o passthrough=no`",
+                path.as_deref().unwrap_or("a deleted file")
+            );
+            return Err(Errno::TXTBSY);
         }
         // Under the name lock, an unlink either sees this handle or has already finished.
         let name = match inode.is_unpublished() {
@@ -159,17 +165,21 @@ impl Files {
         let Some(version) = inode.version().filter(|v| v.size > SMALL_FILE_BYTES) else {
             return;
         };
+        let settings = inode.settings();
+        let allows_passthrough =
+            self.passthrough_if_writable || settings.confirmed && !settings.writable;
         let mut io = inode.io();
         if io.staging.is_some() || io.cached.is_some() {
             return;
         }
         io.cached = self.contents.cache.open(version.id, version.size);
-        if io.handles == 0 && self.kernel.has_passthrough() {
-            let cached = io
-                .cached
-                .as_ref()
-                .filter(|cached| cached.passthrough && !cached.is_database());
-            io.backing = cached.map(|cached| Arc::new(Backing::new(Arc::clone(&cached.file))));
+        if let Some(cached) = &io.cached
+            && io.handles == 0
+            && allows_passthrough
+            && self.kernel.has_passthrough()
+        {
+            self.contents.cache.mark_as_backing_file(cached);
+            io.backing = Some(Arc::new(Backing::new(Arc::clone(&cached.file))));
         }
     }
 
@@ -184,7 +194,7 @@ impl Files {
             // The page cache splits a write at a page boundary, and a publish could come in between.
             Some(WriteMode::Append) => true,
             // Pages that are read during a direct write may stay in the cache, so do not mix the two.
-            _ if io.direct_writers > 0 => io.backing.is_none(),
+            _ if io.direct_writers > 0 => true,
             // The staging file has the pages already. Direct writes also carry their lock owner.
             Some(_) => request.is_write_only() && io.buffered == 0,
             None => io.cached.is_none() && io.staging.is_none() && io.pattern.should_bypass(size),
@@ -362,10 +372,7 @@ impl Files {
 
     /// Publishes the file, whichever handle has written to it.
     pub(crate) async fn fsync(&self, inode: &Arc<Inode>) -> Result<()> {
-        self.writes
-            .publisher
-            .publish(&inode.latest(), Scope::All)
-            .await?;
+        self.writes.publisher.publish(inode, Scope::All).await?;
         inode.io().failed_write.map_or(Ok(()), Err)
     }
 
@@ -434,12 +441,7 @@ impl Files {
 
     /// Refreshes the attributes of an inode, and lets its passthrough handles see appended data.
     pub(crate) async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
-        let latest = inode.latest();
-        match self.entries.refresh(&latest).await {
-            // The readers of `inode` keep their file open even if it has been replaced.
-            Err(Errno::STALE) if !Arc::ptr_eq(&latest, inode) => {}
-            refreshed => refreshed?,
-        }
+        self.entries.refresh(inode).await?;
         if inode.io().backing.is_some() {
             let _open = inode.open_lock.lock().await;
             let extended = self.contents.extend_backing(inode).await;

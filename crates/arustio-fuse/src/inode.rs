@@ -112,8 +112,6 @@ struct State {
     lookups: u64,
     /// No lookup returns this inode again, because its pages may differ from every stored version.
     detached: bool,
-    /// The inode that took over this file for a writer, while this one serves passthrough readers.
-    successor: Option<Arc<Inode>>,
 }
 
 /// The open handles of a file and their data sources.
@@ -180,20 +178,18 @@ impl Inode {
         self.io().staging.clone()
     }
 
-    /// Returns the staging file, calling `create` with the stored version if there is none. The second
-    /// value is `true` if it was created.
+    /// Returns the staging file. If there is none, calls `create` with the stored version and the
+    /// inode's copy in the read cache, which it may take. The second value is `true` in that case.
     pub(crate) fn staging_or_create<E>(
         &self,
-        create: impl FnOnce(Option<Arc<FileStatus>>) -> Result<Staging, E>,
+        create: impl FnOnce(Option<Arc<FileStatus>>, &mut Option<CachedFile>) -> Result<Staging, E>,
     ) -> Result<(Arc<Staging>, bool), E> {
         let state = self.state.lock();
         let mut io = self.io();
         if let Some(staging) = &io.staging {
             return Ok((Arc::clone(staging), false));
         }
-        // The staging file may take over the cached copy and modify it.
-        io.cached = None;
-        let staging = Arc::new(create(state.version.clone())?);
+        let staging = Arc::new(create(state.version.clone(), &mut io.cached)?);
         if state.entry.is_none() {
             staging.record().state.orphan();
         }
@@ -213,18 +209,6 @@ impl Inode {
 
     pub(crate) fn is_unlinked(&self) -> bool {
         self.number != ROOT && self.state.lock().entry.is_none()
-    }
-
-    /// Returns the inode that holds the attributes and the unpublished data of this file.
-    pub(crate) fn latest(self: &Arc<Self>) -> Arc<Self> {
-        let mut inode = Arc::clone(self);
-        loop {
-            let successor = inode.state.lock().successor.clone();
-            match successor {
-                Some(successor) => inode = successor,
-                None => return inode,
-            }
-        }
     }
 
     pub(crate) fn is_detached(&self) -> bool {
@@ -270,14 +254,6 @@ impl Inode {
         state.attributes.permissions = permissions;
         state.attributes.modified = modified.unwrap_or(state.attributes.modified);
         state.observed = Instant::now();
-    }
-
-    /// Copies the size and times of the staging file into the inode. The passthrough readers of an
-    /// unlinked file still need them after its last writer has dropped the staging file.
-    pub(crate) fn keep_local_attributes(&self) {
-        let local = self.attributes();
-        let kept = &mut self.state.lock().attributes;
-        (kept.size, kept.modified, kept.changed) = (local.size, local.modified, local.changed);
     }
 
     /// Marks the attributes as out of date after a change by this mount.

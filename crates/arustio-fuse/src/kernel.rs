@@ -3,9 +3,8 @@
 //! With passthrough, the kernel reads a file in the read cache directly. It imposes three rules:
 //!
 //! - An inode has one backing file for as long as any passthrough handle is open.
-//! - An inode cannot have passthrough handles and ordinary handles at the same time. A process that
-//!   opens such a file for writing is therefore sent to a new inode, whose staging file is the backing
-//!   file, so the readers still see its writes.
+//! - An inode cannot have passthrough handles and ordinary handles at the same time. Writes through a
+//!   passthrough mapping would go unnoticed, so opening such a file for writing fails with `ETXTBSY`.
 //! - Reads continue to the end of the backing file, whatever size the inode reports.
 
 use std::ffi::OsStr;

@@ -108,6 +108,19 @@ pub enum MountPoint {
     Device(OwnedFd),
 }
 
+/// Which files the kernel reads directly from the read cache. Passthrough requires `CAP_SYS_ADMIN` and
+/// Linux 6.9, and is off without them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Passthrough {
+    /// No files.
+    Never,
+    /// Files that this mount cannot modify, because it or their store is read-only.
+    #[default]
+    ReadOnly,
+    /// All files. Opening a file for writing fails with `ETXTBSY` while it is read with passthrough.
+    Always,
+}
+
 /// The options of a mount.
 #[derive(Debug, Clone)]
 pub struct MountConfig {
@@ -129,8 +142,8 @@ pub struct MountConfig {
     pub gid: u32,
     /// Permission bits that are hidden from every file.
     pub umask: u32,
-    /// Lets the kernel read files in the read cache directly. Requires `CAP_SYS_ADMIN` and Linux 6.9.
-    pub passthrough: bool,
+    /// Which files the kernel reads directly from the read cache.
+    pub passthrough: Passthrough,
     /// Prefetches the other small files of a directory after many of them were read.
     pub read_ahead: bool,
     /// How long an operation is retried while the metadata service or the store is unavailable, before
@@ -150,7 +163,7 @@ impl MountConfig {
             uid: rustix::process::geteuid().as_raw(),
             gid: rustix::process::getegid().as_raw(),
             umask: 0,
-            passthrough: true,
+            passthrough: Passthrough::default(),
             read_ahead: true,
             timeout: Duration::from_secs(60),
         }
@@ -312,7 +325,7 @@ fn compose(
         streams: Arc::new(tokio::sync::Semaphore::new(publish::MAX_STREAMS)),
         is_exiting: false.into(),
     });
-    let backing_dir = config.passthrough.then(|| dir.path().to_owned());
+    let backing_dir = (config.passthrough != Passthrough::Never).then(|| dir.path().to_owned());
     let writes = Arc::new(Writes {
         inodes: Arc::clone(&inodes),
         contents: Arc::clone(&contents),
@@ -336,6 +349,7 @@ fn compose(
         contents,
         writes,
         kernel,
+        passthrough_if_writable: config.read_only || config.passthrough == Passthrough::Always,
         prefetched: parking_lot::Mutex::default(),
     });
     Session {

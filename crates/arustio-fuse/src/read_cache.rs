@@ -1,9 +1,9 @@
 //! The read cache: complete copies of large files on the local disk.
 //!
-//! Block nodes store files in blocks, but passthrough needs one file with the same bytes from start to
-//! end. A file is added after it was read or written completely through this mount. The least recently
-//! used file that is not open is evicted first. The cache ends with the mount, so it needs no checksums
-//! or crash recovery.
+//! A file is added after it was read or written completely through this mount. It can then be read
+//! without a block node, modified without a download, and used for passthrough. The least recently used
+//! file that is not open is evicted first. The cache ends with the mount, so it needs no checksums or
+//! crash recovery.
 //!
 //! The key is the file id. All versions with one id share their common prefix, so an entry is valid up
 //! to its size for every one of them.
@@ -19,7 +19,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
-use crate::cache_dir::{CacheDir, DiskFile, free_space, read_at, write_at};
+use crate::cache_dir::{CacheDir, DiskFile, free_space, write_at};
 
 /// Without `-o cache_size`, the read cache uses at most this fraction of the free disk space.
 const FREE_SPACE_DIVISOR: u64 = 4;
@@ -47,7 +47,9 @@ struct Entry {
     size: u64,
     last_used: u64,
     open: Weak<File>,
-    passthrough: bool,
+    /// The kernel was given the file for passthrough. A mapping of it can outlive every handle, so its
+    /// bytes must never change.
+    may_be_mapped: bool,
 }
 
 /// An open file of the read cache. It is not evicted while it is open.
@@ -56,20 +58,6 @@ pub(crate) struct CachedFile {
     pub(crate) id: FileId,
     pub(crate) size: u64,
     pub(crate) file: Arc<File>,
-    /// See [`DiskFile::owner`].
-    pub(crate) owner: Weak<()>,
-    /// Whether to use passthrough. It is off for files that are likely to be modified in place.
-    pub(crate) passthrough: bool,
-}
-
-impl CachedFile {
-    /// Returns whether this is a SQLite or DuckDB database. Their readers rely on locks, which a writer
-    /// does not share with a passthrough reader (M8). The signatures are from the formats' specifications.
-    pub(crate) fn is_database(&self) -> bool {
-        read_at(&self.file, 0, 16).is_ok_and(|header| {
-            header.starts_with(b"SQLite format 3\0") || header.get(8..12) == Some(b"DUCK")
-        })
-    }
 }
 
 impl ReadCache {
@@ -88,30 +76,37 @@ impl ReadCache {
         let now = index.clock;
         let entry = index.entries.get_mut(&id).filter(|e| e.size == size)?;
         entry.last_used = now;
-        let (passthrough, owner) = (entry.passthrough, entry.disk.owner());
+
         let Some(file) = entry.open() else {
             index.remove(id);
             return None;
         };
-        Some(CachedFile {
-            owner,
-            id,
-            size,
-            file,
-            passthrough,
-        })
+        Some(CachedFile { id, size, file })
     }
 
-    /// Turns off passthrough for later opens of a file.
-    pub(crate) fn disable_passthrough(&self, id: FileId) {
-        if let Some(entry) = self.index.lock().entries.get_mut(&id) {
-            entry.passthrough = false;
+    /// Records that the kernel is given `cached` for passthrough.
+    pub(crate) fn mark_as_backing_file(&self, cached: &CachedFile) {
+        if let Some(entry) = self.index.lock().entry_of(cached) {
+            entry.may_be_mapped = true;
         }
     }
 
-    /// Removes the copy of a version and returns it, so that the caller can modify it.
-    pub(crate) fn take(&self, id: FileId, size: u64) -> Option<(DiskFile, Arc<File>)> {
-        let mut entry = self.index.lock().remove(id).filter(|e| e.size == size)?;
+    /// Removes the copy of a version and returns it, so that the caller can modify it. Returns `None` if
+    /// anything other than `own` may still read it.
+    pub(crate) fn take(
+        &self,
+        id: FileId,
+        size: u64,
+        own: Option<&CachedFile>,
+    ) -> Option<(DiskFile, Arc<File>)> {
+        let mut index = self.index.lock();
+        let own_references =
+            usize::from(own.is_some_and(|own| own.id == id && index.entry_of(own).is_some()));
+        let entry = index.entries.get(&id).filter(|entry| entry.size == size)?;
+        if entry.may_be_mapped || entry.open.strong_count() > own_references {
+            return None;
+        }
+        let mut entry = index.remove(id)?;
         let file = entry.open()?;
         Some((entry.disk, file))
     }
@@ -137,7 +132,7 @@ impl ReadCache {
             size: cached.size,
             last_used: index.clock,
             open: Arc::downgrade(&cached.file),
-            passthrough: cached.passthrough,
+            may_be_mapped: false,
         };
         index.entries.insert(cached.id, entry);
         drop(index);
@@ -146,36 +141,27 @@ impl ReadCache {
         while self.bytes() > capacity && self.evict_oldest() {}
     }
 
-    /// Appends `data` to an open copy whose file has grown. Returns `false` if a staging file owns the
-    /// copy now, and must be left alone.
-    pub(crate) fn extend(&self, cached: &mut CachedFile, data: &[u8]) -> io::Result<bool> {
+    /// Appends `data` to an open copy whose file has grown.
+    pub(crate) fn extend(&self, cached: &mut CachedFile, data: &[u8]) -> io::Result<()> {
         let length = data.len() as u64;
         self.make_room(length);
         let mut index = self.index.lock();
-        let entry = index.entries.get_mut(&cached.id);
-        let entry = entry.filter(|entry| entry.open.as_ptr() == Arc::as_ptr(&cached.file));
-        let Some(entry) = entry else {
-            drop(index);
-            if cached.owner.strong_count() > 0 {
-                return Ok(false);
+        let mut growth = 0;
+        // Without an entry, the file is deleted and only its readers have it.
+        if let Some(entry) = index.entry_of(cached) {
+            // Another inode of the same file may have appended these bytes already.
+            growth = (cached.size + length).saturating_sub(entry.size);
+            if !entry.disk.space.try_grow(growth) {
+                return Err(Errno::NOSPC.into());
             }
-            // Only the readers have this file now.
-            write_at(&cached.file, cached.size, data)?;
-            cached.size += length;
-            return Ok(true);
-        };
-        // A growing file will be opened for writing sooner or later.
-        entry.passthrough = false;
-        // Another inode of the same file may have appended these bytes already.
-        let growth = (cached.size + length).saturating_sub(entry.size);
-        if !entry.disk.space.try_grow(growth) {
-            return Err(Errno::NOSPC.into());
         }
         write_at(&cached.file, cached.size, data)?;
         cached.size += length;
-        entry.size += growth;
-        index.bytes += growth;
-        Ok(true)
+        if let Some(entry) = index.entry_of(cached) {
+            entry.size += growth;
+            index.bytes += growth;
+        }
+        Ok(())
     }
 
     /// Returns whether a file of `size` bytes fits into the cache.
@@ -204,18 +190,11 @@ impl ReadCache {
             return None;
         }
         let (disk, file) = self.dir.create_cached().ok()?;
-        let owner = disk.owner();
         Some(Fill {
             cache: Arc::clone(self),
             disk: Mutex::new(Some(disk)),
             written: AtomicU64::new(0),
-            cached: CachedFile {
-                owner,
-                id,
-                size,
-                file,
-                passthrough: true,
-            },
+            cached: CachedFile { id, size, file },
         })
     }
 
@@ -233,6 +212,12 @@ impl ReadCache {
 }
 
 impl Index {
+    /// Returns the entry of an open file, unless it has been replaced.
+    fn entry_of(&mut self, cached: &CachedFile) -> Option<&mut Entry> {
+        let entry = self.entries.get_mut(&cached.id)?;
+        (entry.open.as_ptr() == Arc::as_ptr(&cached.file)).then_some(entry)
+    }
+
     fn remove(&mut self, id: FileId) -> Option<Entry> {
         let entry = self.entries.remove(&id)?;
         self.bytes -= entry.size;

@@ -238,8 +238,7 @@ impl Filesystem for Session {
             _ => None,
         };
         self.reply_attr(reply, async move {
-            let requested = inode?;
-            let inode = requested.latest();
+            let inode = inode?;
             if let Some(size) = size {
                 files
                     .truncate(&inode, handle.as_deref(), size, user)
@@ -258,11 +257,7 @@ impl Filesystem for Session {
             if set != SetAttributes::default() {
                 files.entries.set_attributes(&inode, set).await?;
             }
-            // The reply only updates the kernel's copy of the requested inode.
-            if !Arc::ptr_eq(&inode, &requested) {
-                files.kernel.invalidate_attributes(inode.number);
-            }
-            Ok(requested)
+            Ok(inode)
         });
     }
 

@@ -103,8 +103,7 @@ pub(crate) struct Record {
     pub(crate) stream_permit: Option<OwnedSemaphorePermit>,
     /// The generation whose failure was logged.
     pub(crate) logged: Option<u64>,
-    /// The file was written once from start to end, so it is unlikely to be modified again.
-    written_once: bool,
+
     retired: bool,
 }
 
@@ -116,8 +115,7 @@ pub(crate) struct LocalFile {
     pub(crate) file: Arc<File>,
     /// Added to an offset in the contents, with wraparound, gives the offset in `file`.
     shift: u64,
-    /// Passthrough readers may have `file` open.
-    shared: bool,
+
     /// The length of `file`, which bounds the space that it can use.
     length: u64,
     /// The bytes that were charged since the last recount.
@@ -143,7 +141,6 @@ pub(crate) struct Staging {
 impl Record {
     pub(crate) fn new(state: State, base: Option<Arc<FileStatus>>, now: Timestamp) -> Self {
         Self {
-            written_once: true,
             modified: base.as_ref().map_or(now, |base| base.modified),
             changed: base.as_ref().map_or(now, |base| base.changed),
             state,
@@ -200,14 +197,13 @@ impl LocalFile {
     /// Creates an empty file whose first byte is at `offset` in the contents.
     pub(crate) fn create(dir: &CacheDir, label: &str, offset: u64) -> io::Result<Self> {
         let (disk, file) = dir.create_staging(label)?;
-        Ok(Self::new(disk, file, offset, false))
+        Ok(Self::new(disk, file, offset))
     }
 
-    fn new(disk: DiskFile, file: Arc<File>, offset: u64, shared: bool) -> Self {
+    fn new(disk: DiskFile, file: Arc<File>, offset: u64) -> Self {
         let length = disk.space.bytes();
         Self {
             disk: Some(disk),
-            shared,
             file,
             shift: offset.wrapping_neg(),
             uncounted: 0,
@@ -269,18 +265,22 @@ impl Staging {
         Ok(Self::with_file(dir, label, file, record))
     }
 
-    /// Creates the staging file of a stored version. Takes over its copy in `cache` if there is one.
+    /// Creates the staging file of a stored version. Takes over its copy in `cache` unless another
+    /// reader uses it. `own` is the caller's reference to that copy, and is cleared if it is taken over.
     pub(crate) fn of_version(
         dir: &Arc<CacheDir>,
         cache: &ReadCache,
         version: Arc<FileStatus>,
+        own: &mut Option<CachedFile>,
     ) -> io::Result<Self> {
         let (label, size) = (version.path.as_str(), version.size);
-        let cached = cache.take(version.id, size).and_then(|(mut disk, file)| {
-            dir.move_to_staging(&mut disk, label).ok()?;
-            let shared = Arc::strong_count(&file) > 1;
-            Some(LocalFile::new(disk, file, 0, shared))
-        });
+        let cached = cache
+            .take(version.id, size, own.as_ref())
+            .and_then(|(mut disk, file)| {
+                dir.move_to_staging(&mut disk, label).ok()?;
+                *own = None;
+                Some(LocalFile::new(disk, file, 0))
+            });
         let state = State::existing(size, cached.is_some());
         let record = Record::new(state, Some(Arc::clone(&version)), version.modified);
         match cached {
@@ -341,7 +341,7 @@ impl Staging {
             Change::Zero(start, _) if start >= size => return Ok(size),
             Change::Zero(start, end) => Edit::Write(start..end.min(size)),
         };
-        let is_first_pass = record.state.base_size() == 0 || !record.state.extends_base();
+
         record
             .state
             .start_edit(&edit, mode)
@@ -378,10 +378,7 @@ impl Staging {
             record.timer.record_append(Instant::now());
         }
         Ok(match edit {
-            Edit::Write(range) => {
-                record.written_once &= range.start == size && is_first_pass;
-                range.start
-            }
+            Edit::Write(range) => range.start,
             Edit::Resize(size) => size,
         })
     }
@@ -457,7 +454,6 @@ impl Staging {
         let range = self.record().state.releasable();
         let start = local.position(range.start);
         if range.is_empty()
-            || local.shared
             || fallocate(&local.file, PUNCH_HOLE, start, range.end - range.start).is_err()
         {
             return false;
@@ -490,7 +486,7 @@ impl Staging {
         record.retired
     }
 
-    /// Moves a published file into the read cache if it is complete, and large or still being read.
+    /// Moves a published file into the read cache if it is complete and large.
     pub(crate) fn move_to_cache(&self, cache: &ReadCache) {
         let mut local = self.file.lock();
         let record = self.record();
@@ -498,18 +494,14 @@ impl Staging {
         let Some(base) = record.base.as_ref().filter(|_| is_complete) else {
             return;
         };
-        let Some(owner) = local.disk.as_ref().map(DiskFile::owner) else {
-            return;
-        };
+
         let cached = CachedFile {
-            owner,
             id: base.id,
             size: base.size,
             file: Arc::clone(&local.file),
-            passthrough: record.written_once && !local.shared,
         };
         drop(record);
-        if (cached.size > SMALL_FILE_BYTES || local.shared)
+        if cached.size > SMALL_FILE_BYTES
             && local.recount().is_ok()
             && let Some(mut disk) = local.disk.take()
             && self.dir.move_to_read_cache(&mut disk).is_ok()

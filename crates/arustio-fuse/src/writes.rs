@@ -130,11 +130,11 @@ impl Writes {
 
     /// Returns the staging file of an inode, and creates it on the first modification.
     fn staging(&self, inode: &Arc<Inode>) -> Result<Arc<Staging>, FsError> {
-        let (staging, created) = inode.staging_or_create(|version| {
+        let (staging, created) = inode.staging_or_create(|version, cached| {
             let unpublished = || FsError::new(ErrorKind::Stale, "the file was never published");
             let version = version.ok_or_else(unpublished)?;
             let cache = &self.contents.cache;
-            self.with_room(|| Staging::of_version(&self.dir, cache, Arc::clone(&version)))
+            self.with_room(|| Staging::of_version(&self.dir, cache, Arc::clone(&version), cached))
         })?;
         let failed_write = inode.io().failed_write;
         if let Some(errno) = failed_write.filter(|_| created) {
@@ -378,9 +378,7 @@ impl Writes {
                 self.inodes.detach(inode);
             }
         }
-        if inode.is_unlinked() {
-            inode.keep_local_attributes();
-        }
+
         let mut io = inode.io();
         if io.handles > 0 {
             return;

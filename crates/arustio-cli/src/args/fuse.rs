@@ -44,7 +44,7 @@ pub struct FuseMountArgs {
     #[arg(long)]
     pub umask: Option<String>,
     /// Mount options: ro, allow_other, server=HOST:PORT, token=@FILE, timeout=1m, cache_dir=DIR,
-    /// cache_size=20GiB, uid=, gid=, umask=, passthrough=no, read_ahead=no
+    /// cache_size=20GiB, uid=, gid=, umask=, passthrough=yes|no, read_ahead=no
     #[arg(short = 'o', value_name = "OPTION", value_delimiter = ',')]
     pub options: Vec<String>,
     /// Serve this inherited /dev/fuse descriptor, which the parent process has mounted at DIR

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use arustio_client::FsError;
 use arustio_fuse::{
-    Mount, MountConfig, MountPoint, background, has_died, inherited_device, is_mounted,
-    publish_delayed_appends, unmount,
+    Mount, MountConfig, MountPoint, Passthrough, background, has_died, inherited_device,
+    is_mounted, publish_delayed_appends, unmount,
 };
 use arustio_types::unit::parse_duration;
 use arustio_types::{ByteSize, ErrorKind};
@@ -174,6 +174,7 @@ async fn serve(
     let mut ended = signal(SignalKind::terminate()).map_err(at)?;
     let (path, cache_dir) = (config.path.clone(), config.cache_dir.clone());
     let is_ours = matches!(point, MountPoint::Directory(_));
+    let is_passthrough_limited = config.passthrough == Passthrough::ReadOnly && !config.read_only;
     let mount = Mount::start(Arc::new(connection.client()), point, config).await;
     let mount = mount.map_err(|error| match error {
         arustio_fuse::MountError::Namespace(error) => error,
@@ -190,6 +191,7 @@ async fn serve(
         );
     }
     let passthrough = match mount.passthrough_disabled() {
+        None if is_passthrough_limited => "passthrough for read-only stores".to_owned(),
         None => "passthrough enabled".to_owned(),
         Some(why) => format!("no passthrough: {why}"),
     };
@@ -342,8 +344,8 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
         }
         Some(("uid", uid)) => config.uid = number(uid)?,
         Some(("gid", gid)) => config.gid = number(gid)?,
-        Some(("passthrough", "yes")) => config.passthrough = true,
-        Some(("passthrough", "no")) => config.passthrough = false,
+        Some(("passthrough", "yes")) => config.passthrough = Passthrough::Always,
+        Some(("passthrough", "no")) => config.passthrough = Passthrough::Never,
         Some(("read_ahead", "yes")) => config.read_ahead = true,
         Some(("read_ahead", "no")) => config.read_ahead = false,
         Some(("umask", umask)) => config.umask = octal(umask)?,
@@ -351,7 +353,7 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
         _ => {
             return Err(refuse(
                 "unknown option; the options are ro, allow_other, server=HOST:PORT (several \
-                 joined by +), token=@FILE, timeout=, cache_dir=, cache_size=, uid=, gid=, umask=, passthrough=no and read_ahead=no",
+                 joined by +), token=@FILE, timeout=, cache_dir=, cache_size=, uid=, gid=, umask=, passthrough=yes|no and read_ahead=no",
             ));
         }
     }

@@ -76,16 +76,3 @@ fn a_retained_file_counts_against_the_limit_until_it_is_deleted() {
     dir.reclaim_retained();
     assert_eq!(dir.space.available(), 100);
 }
-
-/// A passthrough mapping of the file would show the next file's data to another user.
-#[test]
-fn m16_a_file_from_the_read_cache_is_never_reused() {
-    let base = tempfile::tempdir().unwrap();
-    let (dir, _) = open(base.path(), "first", SystemClock.now());
-    let (mut disk, file) = dir.create_cached().unwrap();
-    let mapping = file.try_clone().unwrap();
-    dir.move_to_staging(&mut disk, "/data/public").unwrap();
-    dir.recycle(disk, &file);
-    retain(&dir, "/data/private", b"secret");
-    assert_eq!(read_at(&mapping, 0, 6).unwrap(), "");
-}

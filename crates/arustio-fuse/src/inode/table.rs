@@ -90,8 +90,7 @@ struct Index {
     contended: HashMap<NameKey, Instant>,
     /// The names that this mount has removed most recently, for directory offsets that refer to them.
     removed: VecDeque<NameKey>,
-    /// Passthrough inodes that get the next inode with their id as a successor.
-    handed_over: HashMap<FileId, Arc<Inode>>,
+
     memory: Reservation,
 }
 
@@ -116,7 +115,7 @@ impl InodeTable {
                 written: HashMap::new(),
                 contended: HashMap::new(),
                 removed: VecDeque::new(),
-                handed_over: HashMap::new(),
+
                 memory: memory.empty(),
             }),
         }
@@ -325,20 +324,7 @@ impl InodeTable {
 
     /// Makes later lookups return a new inode instead of this one.
     pub(crate) fn detach(&self, inode: &Arc<Inode>) {
-        self.detach_in(&mut self.index.lock(), inode);
-    }
-
-    /// Detaches an inode with passthrough handles, and makes it report the attributes of the inode that
-    /// the next lookup returns for the same file.
-    pub(crate) fn hand_over(&self, inode: &Arc<Inode>) {
         let mut index = self.index.lock();
-        if !inode.is_detached() {
-            index.handed_over.insert(inode.id(), Arc::clone(inode));
-        }
-        self.detach_in(&mut index, inode);
-    }
-
-    fn detach_in(&self, index: &mut Index, inode: &Arc<Inode>) {
         if index.remove_name(inode) {
             self.invalidate_entry(inode);
         }
@@ -398,7 +384,10 @@ impl InodeTable {
     pub(crate) fn forget(&self, number: u64, count: u64) {
         let mut index = self.index.lock();
         if let Some(inode) = index.by_number.get(&number).cloned() {
-            index.forget(&inode, count);
+            let mut state = inode.state.lock();
+            state.lookups = state.lookups.saturating_sub(count);
+            drop(state);
+            index.remove_if_unused(&inode);
         }
     }
 
@@ -486,9 +475,6 @@ impl Index {
         if inode.kind != Kind::Directory {
             self.by_id.insert(id, Arc::clone(&inode));
         }
-        if let Some(predecessor) = self.handed_over.remove(&id) {
-            predecessor.state.lock().successor = Some(referenced(&inode));
-        }
         self.memory.set(self.by_number.len() as u64 * INODE_BYTES);
         inode
     }
@@ -548,13 +534,6 @@ impl Index {
         }
     }
 
-    fn forget(&mut self, inode: &Arc<Inode>, count: u64) {
-        let mut state = inode.state.lock();
-        state.lookups = state.lookups.saturating_sub(count);
-        drop(state);
-        self.remove_if_unused(inode);
-    }
-
     fn remove_if_unused(&mut self, inode: &Arc<Inode>) {
         let lookups = inode.state.lock().lookups;
         let io = inode.io();
@@ -566,12 +545,6 @@ impl Index {
             self.remove_id(inode);
             self.by_number.remove(&inode.number);
             self.memory.set(self.by_number.len() as u64 * INODE_BYTES);
-            if inode.is_detached() {
-                self.handed_over
-                    .retain(|_, other| !Arc::ptr_eq(other, inode));
-            }
-            let successor = inode.state.lock().successor.take();
-            successor.inspect(|successor| self.forget(successor, 1));
         }
     }
 }
@@ -597,7 +570,6 @@ impl Inode {
             child_created: None,
             lookups: 0,
             detached: false,
-            successor: None,
         };
         Arc::new(Self {
             number,

@@ -3,6 +3,7 @@
 use arustio_types::Timestamp;
 
 use super::*;
+use crate::cache_dir::read_at;
 
 fn cache(limit: u64) -> (tempfile::TempDir, Arc<ReadCache>) {
     let base = tempfile::tempdir().unwrap();
@@ -48,19 +49,33 @@ fn the_least_recently_used_closed_file_is_evicted() {
 }
 
 #[test]
-fn a_file_that_is_taken_or_extended_is_shared_with_its_readers() {
+fn a_file_is_not_taken_while_another_reader_has_it() {
+    let (_base, cache) = cache(100);
+    let id = FileId::new(2);
+    add(&cache, 2, "ab").unwrap();
+    let (own, other) = (cache.open(id, 2).unwrap(), cache.open(id, 2).unwrap());
+    assert!(cache.take(id, 2, Some(&own)).is_none());
+    drop(other);
+    assert!(cache.take(id, 2, None).is_none());
+    assert!(cache.take(id, 2, Some(&own)).is_some());
+    assert!(cache.open(id, 2).is_none());
+}
+
+/// A staging file is reused, so a mapping of it would show another user's data.
+#[test]
+fn m16_a_backing_file_can_grow_but_is_never_taken() {
     let (_base, cache) = cache(100);
     let id = FileId::new(2);
     add(&cache, 2, "ab").unwrap();
     let mut reader = cache.open(id, 2).unwrap();
+    cache.mark_as_backing_file(&reader);
     cache.extend(&mut reader, b"c").unwrap();
-    let (disk, file) = cache.take(id, 3).unwrap();
-    write_at(&file, 0, b"X").unwrap();
-    assert_eq!(read_at(&reader.file, 0, 9).unwrap(), "Xbc");
-    assert!(cache.open(id, 3).is_none());
-    assert!(!cache.extend(&mut reader, b"d").unwrap());
-    drop(disk);
-    assert!(cache.extend(&mut reader, b"d").unwrap());
+    drop(reader);
+    assert!(cache.take(id, 3, None).is_none());
+    assert_eq!(
+        read_at(&cache.open(id, 3).unwrap().file, 0, 9).unwrap(),
+        "abc"
+    );
 }
 
 #[test]

@@ -57,13 +57,12 @@ pub(super) fn user(request: &Request) -> User {
 }
 
 /// Returns the attributes of `inode` without the mode bits in `umask`.
-pub(super) fn file_attr(inode: &Arc<Inode>, umask: u32) -> FileAttr {
-    let latest = inode.latest();
-    let mut attr = convert(inode.number, &latest.attributes());
+pub(super) fn file_attr(inode: &Inode, umask: u32) -> FileAttr {
+    let mut attr = convert(inode.number, &inode.attributes());
     attr.perm &= !umask as u16;
     // Applications that lock a file check that it is still linked. For a directory, 1 means that the
     // number of subdirectories is unknown.
-    attr.nlink = u32::from(!latest.is_unlinked());
+    attr.nlink = u32::from(!inode.is_unlinked());
     attr
 }
 

@@ -279,38 +279,6 @@ async fn m6_a_file_that_is_replaced_all_the_time_is_always_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_file_that_rests_is_read_without_the_process_that_serves_the_mount() {
-    if !can_mount() {
-        return;
-    }
-    let env = TestEnv::mounted().await;
-    let (one, other) = (env.fuse("one").await, env.fuse("other").await);
-    if one.first.contains("no passthrough") {
-        eprintln!("skipped: {}", one.first);
-        return;
-    }
-    let sum = one
-        .says("head -c 5000001 /dev/urandom > f; sha256sum < f")
-        .await;
-    // What is read from beginning to end is kept, too, a moment later.
-    let kept = env.path("cache/arustio/staging").display().to_string();
-    let read = format!(
-        "sha256sum < f; until [ $(find {kept} -path '*/read-cache/*' -not -name '*.part' | wc -l) = 2 ]; \
-         do sleep 0.01; done"
-    );
-    assert_eq!(other.says(&read).await, sum);
-    for mount in [&one, &other] {
-        let id = mount.process.id().unwrap();
-        // Without the pages that the kernel has of it.
-        let reads = format!(
-            "exec 5< f; dd iflag=nocache count=0 status=none <&5; kill -STOP {id}; sha256sum <&5; \
-             kill -CONT {id}"
-        );
-        assert_eq!(mount.says(&reads).await, sum);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn m3_who_reads_a_large_file_sees_what_others_write_into_it() {
     if !can_mount() {
         return;

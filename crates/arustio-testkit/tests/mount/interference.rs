@@ -1,7 +1,7 @@
 //! Another host changes a file or directory while this one has it open or cached.
 
 use std::fs::{self, File, Permissions};
-use std::io::{Read as _, Seek as _, Write as _};
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::thread;
 use std::time::Duration;
@@ -69,34 +69,6 @@ fn m11_writer_follows_a_local_rename_after_another_host_moved_its_directory() {
         file.write_all(b"2").unwrap();
         close(file).unwrap();
         assert_eq!(other.shell("ls e; cat e/g"), "g\n12");
-    });
-}
-
-#[test]
-fn m12_passthrough_reader_sees_appends_from_both_hosts() {
-    isolated(|| {
-        let cluster = Cluster::start();
-        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
-        for (name, order) in [
-            ("a", [&here, &other, &here]),
-            ("b", [&other, &here, &other]),
-        ] {
-            write(here.path(name), random_bytes(0, 2 * MIB)).unwrap();
-            // The kernel sends `RELEASE` asynchronously, and only then does the file enter the cache.
-            here.shell("true");
-            let mut reader = File::open(here.path(name)).unwrap();
-            reader.seek(std::io::SeekFrom::End(0)).unwrap();
-            let (mut expected, mut seen) = (String::new(), String::new());
-            for (line, mount) in ["1\n", "2\n", "3\n"].into_iter().zip(order) {
-                append(mount.path(name), line).unwrap();
-                expected.push_str(line);
-                eventually(|| {
-                    reader.metadata().unwrap();
-                    reader.read_to_string(&mut seen).unwrap();
-                    (seen == expected).then_some(()).ok_or(seen.clone())
-                });
-            }
-        }
     });
 }
 
@@ -410,57 +382,5 @@ fn m13_every_close_that_succeeds_before_sigterm_ends_the_mount_is_published() {
         let closed = 1 + (0..1_000_000).take_while(|_| append_one().is_ok()).count();
         mount.wait_for_exit();
         assert!(cluster.text("log").len() >= closed);
-    });
-}
-
-#[test]
-fn m8_reader_of_a_cached_database_shares_its_locks_with_a_later_writer() {
-    isolated(|| {
-        let cluster = Cluster::start();
-        let mount = cluster.mount("mount");
-        for (name, header) in [("sqlite", "SQLite format 3\0"), ("duckdb", "checksumDUCK")] {
-            write(
-                mount.path(name),
-                [header.as_bytes(), &[0; 2 * MIB]].concat(),
-            )
-            .unwrap();
-            // The kernel sends `RELEASE` asynchronously, and only then does the file enter the cache.
-            mount.shell("true");
-            let reader = File::open(mount.path(name)).unwrap();
-            flock(&reader, FlockOperation::LockShared).unwrap();
-            let writer = open(mount.path(name), OFlags::RDWR).unwrap();
-            let locked = flock(&writer, FlockOperation::NonBlockingLockExclusive);
-            assert_eq!(locked, Err(Errno::WOULDBLOCK), "{name}");
-        }
-    });
-}
-
-/// Writes a large file, and opens it for reading once it can use passthrough.
-fn open_cached(mount: &Mount, name: &str) -> File {
-    write(mount.path(name), random_bytes(0, 2 * MIB)).unwrap();
-    // The kernel sends `RELEASE` asynchronously, and only then does the file enter the cache.
-    mount.shell("true");
-    File::open(mount.path(name)).unwrap()
-}
-
-#[test]
-fn m6_m16_passthrough_reader_shares_its_attributes_with_a_later_writer() {
-    isolated(|| {
-        let cluster = Cluster::start();
-        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
-        let mount = cluster.mount("mount");
-        let reader = open_cached(&mount, "f");
-        let writer = open(mount.path("f"), OFlags::RDWR).unwrap();
-        assert_ne!(mode(&mount, "f"), 0o700);
-        reader
-            .set_permissions(Permissions::from_mode(0o700))
-            .unwrap();
-        assert_eq!(mode(&mount, "f"), 0o700);
-
-        fs::remove_file(mount.path("f")).unwrap();
-        writer.set_len(7).unwrap();
-        close(writer).unwrap();
-        mount.shell("true");
-        assert_eq!(reader.metadata().unwrap().len(), 7);
     });
 }

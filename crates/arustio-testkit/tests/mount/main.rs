@@ -21,5 +21,6 @@ mod interference;
 mod logs;
 mod model;
 mod outages;
+mod passthrough;
 mod publishing;
 mod resources;

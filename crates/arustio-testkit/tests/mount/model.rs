@@ -25,7 +25,7 @@ const SEED: &str = "ARUSTIO_MOUNT_SEED";
 const OPS: &str = "ARUSTIO_MOUNT_OPS";
 const CONFIGS: &str = "ARUSTIO_MOUNT_CONFIGS";
 
-const DEFAULT_CONFIGS: &str = "default,names-ttl,no-passthrough,pid-namespace,faults";
+const DEFAULT_CONFIGS: &str = "default,names-ttl,passthrough,pid-namespace,faults";
 const THREADS: u64 = 4;
 /// Just above the 1 MiB from which the mount uses passthrough.
 const LARGE_BYTES: usize = (1 << 20) + 8192;
@@ -44,7 +44,8 @@ fn m1_m4_m12_two_mounts_and_a_bucket_writer_lose_no_acknowledged_write() {
 #[derive(Clone, Copy, Debug, Default)]
 struct Config {
     names_ttl: bool,
-    no_passthrough: bool,
+    /// Without it, the mounts do not use passthrough, because their store is writable.
+    passthrough: bool,
     pid_namespace: bool,
     faults: bool,
 }
@@ -56,7 +57,7 @@ impl Config {
             match feature {
                 "default" => {}
                 "names-ttl" => config.names_ttl = true,
-                "no-passthrough" => config.no_passthrough = true,
+                "passthrough" => config.passthrough = true,
                 "pid-namespace" => config.pid_namespace = true,
                 "faults" => config.faults = true,
                 _ => panic!("{CONFIGS}: {feature:?} is not one of {DEFAULT_CONFIGS}"),
@@ -98,15 +99,15 @@ impl Run {
     /// Starts a mount that lasts until the end of the run, and returns its mount point.
     fn mount(&self, name: &str) -> std::path::PathBuf {
         let options = MountOptions {
-            options: match self.config.no_passthrough {
-                true => &["passthrough=no"],
+            options: match self.config.passthrough {
+                true => &["passthrough=yes"],
                 false => &[],
             },
             pid_namespace: self.config.pid_namespace,
             ..MountOptions::default()
         };
         let mount = self.cluster.mount_with(name, &options);
-        if !self.config.no_passthrough && mount.banner.contains("no passthrough") {
+        if self.config.passthrough && mount.banner.contains("no passthrough") {
             eprintln!("passthrough is not tested: {}", mount.banner.trim_end());
         }
         let dir = mount.path("");

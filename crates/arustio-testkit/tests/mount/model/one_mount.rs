@@ -29,6 +29,8 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use rustix::fs::{self as sys, AtFlags, FileType, Mode, OFlags, RenameFlags, Stat};
 
+use rustix::io::Errno;
+
 use super::snapshot::{Snapshot, summarize};
 use super::{LARGE_BYTES, Run, THREADS, run_workers};
 use crate::isolation::{fill_mapped, isolated};
@@ -51,7 +53,10 @@ type Checked<T = ()> = Result<T, String>;
 pub(super) fn run(run: &Run) -> Checked {
     let (mount, oracle) = (run.mount("mount"), run.cluster.path("oracle"));
     fs::create_dir(&oracle).unwrap();
-    let model = Model::new([mount.clone(), oracle.clone()]);
+    let model = Model {
+        passthrough: run.config.passthrough,
+        ..Model::new([mount.clone(), oracle.clone()])
+    };
     run.with_faults(run.seed, || {
         model.run(run.seed, run.target_ops, &|| run.count_op())
     })?;
@@ -115,6 +120,7 @@ struct Model {
     /// Indexed by the oracle's inode number.
     file_locks: Vec<Mutex<()>>,
     history: Mutex<VecDeque<String>>,
+    passthrough: bool,
 }
 
 impl Model {
@@ -141,6 +147,7 @@ impl Model {
             entries: entries.collect(),
             file_locks: (0..FILE_LOCKS).map(|_| Mutex::new(())).collect(),
             history: Mutex::default(),
+            passthrough: false,
         }
     }
 
@@ -292,9 +299,14 @@ impl<'a> Worker<'a> {
         mut call: impl FnMut(usize) -> Result<T, E>,
     ) -> Checked<Option<T>> {
         let mut call = |side| call(side).map_err(|error| error.into().to_string());
-        let (found, expected) = (call(MOUNT), call(ORACLE));
+        let found = call(MOUNT);
         let line = format!("{what} -> {found:?}");
         self.model.record(format!("thread {}: {line}", self.thread));
+        // A passthrough reader keeps writers out. The call must then have had no effect.
+        if self.model.passthrough && found == Err(io::Error::from(Errno::TXTBSY).to_string()) {
+            return Ok(None);
+        }
+        let expected = call(ORACLE);
         match found == expected {
             true => Ok(found.ok()),
             false => Err(self.violation(&format!("{line}, expected {expected:?}"))),

@@ -206,7 +206,13 @@ impl<'a> Round<'a> {
 
     fn open(&self, mount: usize, target: &Target, flags: OFlags) -> io::Result<File> {
         let (dir, flags) = (&self.dirs[mount][target.dir], flags | OFlags::CLOEXEC);
-        Ok(sys::openat(dir, &target.name, flags, 0o644.into())?.into())
+        loop {
+            match sys::openat(dir, &target.name, flags, 0o644.into()) {
+                // A reader has closed the file, but its `RELEASE` is late.
+                Err(Errno::TXTBSY) if self.run.config.passthrough => {}
+                opened => return Ok(opened?.into()),
+            }
+        }
     }
 
     fn unexpected(&self, what: &str, target: &Target, error: &io::Error) -> String {

@@ -1,0 +1,139 @@
+//! Readers of files in the read cache, with and without passthrough.
+
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use rustix::fs::{Advice, FlockOperation, OFlags, fadvise, flock};
+use rustix::io::Errno;
+use rustix::process::Signal;
+
+use crate::fixture::{
+    Cluster, MIB, Mount, MountOptions, append, assert_errno, eventually, files_under, open,
+    random_bytes, read, write,
+};
+use crate::isolation::isolated;
+use crate::syscalls::close;
+
+/// Mounts the whole namespace. Returns `None` if this machine does not support passthrough.
+fn mount_with_passthrough(cluster: &Cluster, options: &[&str]) -> Option<Mount> {
+    let options = MountOptions {
+        options,
+        root: Some("/"),
+        ..MountOptions::default()
+    };
+    let mount = cluster.mount_with("mount", &options);
+    if mount.banner.contains("no passthrough") {
+        eprintln!("skipped: {}", mount.banner.trim_end());
+        return None;
+    }
+    Some(mount)
+}
+
+/// Reads a file until a new descriptor of it can be read while the mount's process is stopped.
+fn open_with_passthrough(mount: &Mount, name: &str) -> File {
+    eventually(|| {
+        std::fs::read(mount.path(name)).unwrap();
+        // The copy enters the cache, and the handle is released, in the background.
+        thread::sleep(Duration::from_millis(50));
+        let file = File::open(mount.path(name)).unwrap();
+        fadvise(&file, 0, None, Advice::DontNeed).unwrap();
+        mount.signal(Signal::STOP);
+        // The signal is asynchronous.
+        thread::sleep(Duration::from_millis(50));
+        let (done, is_done) = mpsc::channel();
+        let result = thread::scope(|scope| {
+            scope.spawn(|| done.send(file.read_exact_at(&mut [0; 1], MIB as u64).unwrap()));
+            let result = is_done.recv_timeout(Duration::from_secs(1));
+            mount.signal(Signal::CONT);
+            result
+        });
+        result.map(|()| file)
+    })
+}
+
+#[test]
+fn m12_passthrough_reader_of_a_read_only_mount_sees_appends() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("log", random_bytes(0, 2 * MIB));
+        let Some(mount) = mount_with_passthrough(&cluster, &["ro"]) else {
+            return;
+        };
+        let other = cluster.mount("other");
+        let mut reader = open_with_passthrough(&mount, "data/log");
+        reader.seek(SeekFrom::End(0)).unwrap();
+        let (mut expected, mut seen) = (String::new(), String::new());
+        for line in ["1\n", "2\n"] {
+            append(other.path("log"), line).unwrap();
+            expected.push_str(line);
+            eventually(|| {
+                reader.metadata().unwrap();
+                reader.read_to_string(&mut seen).unwrap();
+                (seen == expected).then_some(()).ok_or(seen.clone())
+            });
+        }
+    });
+}
+
+#[test]
+fn m8_read_only_store_uses_passthrough_on_a_writable_mount() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("f", random_bytes(0, 2 * MIB));
+        cluster.mount_bucket("/readonly", &["--readonly"]);
+        if let Some(mount) = mount_with_passthrough(&cluster, &[]) {
+            let _reader = open_with_passthrough(&mount, "readonly/f");
+            assert_errno(open(mount.path("readonly/f"), OFlags::RDWR), Errno::ROFS);
+        }
+    });
+}
+
+#[test]
+fn m8_forced_passthrough_rejects_writers_until_the_reader_closes_the_file() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let content = random_bytes(0, 2 * MIB);
+        cluster.put("f", content.clone());
+        let Some(mount) = mount_with_passthrough(&cluster, &["passthrough=yes"]) else {
+            return;
+        };
+        let reader = open_with_passthrough(&mount, "data/f");
+        assert_errno(write(mount.path("data/f"), "new"), Errno::TXTBSY);
+        mount.assert_logged("while a process reads it with passthrough");
+        assert!(cluster.get("f").unwrap() == content);
+        drop(reader);
+        eventually(|| write(mount.path("data/f"), "new"));
+        assert_eq!(read(mount.path("data/f")), "new");
+    });
+}
+
+#[test]
+fn m8_m10_reader_of_a_cached_file_shares_its_inode_with_a_later_writer() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mount = cluster.mount("mount");
+        write(mount.path("f"), random_bytes(0, 2 * MIB)).unwrap();
+        eventually(|| {
+            let files = files_under(&mount.cache_dir);
+            let is_cached =
+                |path: &std::path::PathBuf| path.iter().any(|name| name == "read-cache");
+            files.iter().any(is_cached).then_some(()).ok_or(files)
+        });
+        let mut reader = File::open(mount.path("f")).unwrap();
+        flock(&reader, FlockOperation::LockShared).unwrap();
+        let writer = open(mount.path("f"), OFlags::RDWR).unwrap();
+        let locked = flock(&writer, FlockOperation::NonBlockingLockExclusive);
+        assert_eq!(locked, Err(Errno::WOULDBLOCK));
+        let number = |file: &File| file.metadata().unwrap().ino();
+        assert_eq!(number(&reader), number(&writer));
+
+        writer.set_len(3).unwrap();
+        close(writer).unwrap();
+        write(mount.path("f"), "rewritten").unwrap();
+        assert_eq!(std::io::read_to_string(&mut reader).unwrap(), "rewritten");
+    });
+}
