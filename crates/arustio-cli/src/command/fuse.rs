@@ -348,6 +348,7 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
         Some(("passthrough", "no")) => config.passthrough = Passthrough::Never,
         Some(("read_ahead", "yes")) => config.read_ahead = true,
         Some(("read_ahead", "no")) => config.read_ahead = false,
+        Some(("passthrough" | "read_ahead", _)) => return Err(refuse("expected yes or no")),
         Some(("umask", umask)) => config.umask = octal(umask)?,
         Some((name, _)) if name.starts_with("x-") => {}
         _ => {
