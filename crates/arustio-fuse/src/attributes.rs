@@ -34,6 +34,34 @@ pub(crate) struct User {
     pub(crate) gid: u32,
 }
 
+/// The access to a file that the kernel has granted to one `open`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Grant {
+    pub(crate) user: User,
+    /// The supplementary groups of the process, or `None` if they are unknown.
+    pub(crate) groups: Option<Vec<u32>>,
+    pub(crate) reads: bool,
+    pub(crate) writes: bool,
+    /// The permissions of the file at that time.
+    pub(crate) checked: Permissions,
+}
+
+impl Grant {
+    /// Returns whether the same `open` would certainly be allowed for a file with `permissions`. The owner
+    /// is always allowed, because they can change the mode.
+    pub(crate) fn is_allowed_by(&self, permissions: Permissions) -> bool {
+        let Permissions { mode, uid, gid } = permissions;
+        let bits = match &self.groups {
+            _ if self.user.uid == 0 || self.user.uid == uid => return true,
+            _ if self.user.gid == gid => mode >> 3,
+            Some(groups) if groups.contains(&gid) => mode >> 3,
+            Some(_) => mode,
+            None => mode & mode >> 3,
+        };
+        (!self.reads || bits & 0o4 != 0) && (!self.writes || bits & 0o2 != 0)
+    }
+}
+
 /// The mode bits and the owner of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Permissions {
@@ -52,18 +80,6 @@ impl Permissions {
             }
         }
         self
-    }
-
-    /// Returns whether `user` may certainly read and write the file.
-    pub(crate) fn allow_read_write(self, user: User) -> bool {
-        let bits = match user {
-            User { uid: 0, .. } => return true,
-            User { uid, .. } if uid == self.uid => self.mode >> 6,
-            User { gid, .. } if gid == self.gid => self.mode >> 3,
-            // The user may be in the group through a supplementary group.
-            _ => self.mode & self.mode >> 3,
-        };
-        bits & 0o6 == 0o6
     }
 
     /// Returns the attributes to store for a new inode.

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::io::{self, Seek as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -166,7 +166,8 @@ impl CacheDir {
             return Ok(());
         }
         let (mut copy, output) = self.create_staging(target)?;
-        // All other I/O on these files is positional, so both cursors are at the start.
+        (&mut &*file).rewind()?;
+        (&mut &*output).rewind()?;
         io::copy(&mut &*file, &mut &*output)?;
         std::mem::swap(&mut disk.path, &mut copy.path);
         Ok(())

@@ -57,6 +57,14 @@ fn is_writable(thread: u32, descriptor: &CStr, inode: u64) -> Option<bool> {
     Some(is_same && (access == OFlags::WRONLY || access == OFlags::RDWR))
 }
 
+/// Returns the supplementary groups of a thread, or `None` if `/proc` does not show it.
+pub(crate) fn groups_of(thread: u32) -> Option<Vec<u32>> {
+    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let groups = field(&status, "Groups:")?.split_whitespace();
+    groups.map(|group| group.parse().ok()).collect()
+}
+
 /// Returns the device number of the mount that a `/dev/fuse` descriptor serves (Linux 6.16).
 pub(crate) fn fuse_device(descriptor: i32) -> Option<u64> {
     let header = read_header(&format!("/proc/self/fdinfo/{descriptor}"))?;

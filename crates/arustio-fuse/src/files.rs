@@ -14,8 +14,9 @@ use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 use tokio::time::{Instant, sleep};
 
-use crate::attributes::{Attributes, Kind, Permissions, User};
+use crate::attributes::{Attributes, Grant, Kind, Permissions, User};
 use crate::contents::{Contents, is_gone};
+use crate::descriptors;
 use crate::entries::Entries;
 use crate::errno::{self, Result, disk_error};
 use crate::handles::{FileHandle, HandleTable};
@@ -47,6 +48,22 @@ impl OpenRequest {
 
     fn is_write_only(self) -> bool {
         self.flags & OFlags::ACCMODE == OFlags::WRONLY
+    }
+
+    /// Returns the access that the kernel has granted to a file with `checked` permissions.
+    fn grant(self, checked: Permissions) -> Grant {
+        let writes = self.write_mode().is_some();
+        // Reading `/proc` would slow down the most common opens, which rarely depend on a group.
+        let needs_groups = self.user.uid != 0 && (writes || self.user.uid != checked.uid);
+        Grant {
+            user: self.user,
+            groups: needs_groups
+                .then(|| descriptors::groups_of(self.thread))
+                .flatten(),
+            reads: !self.is_write_only(),
+            writes,
+            checked,
+        }
     }
 
     fn write_mode(self) -> Option<WriteMode> {
@@ -105,6 +122,7 @@ impl Files {
             return Err(Errno::ISDIR);
         }
         let mode = request.write_mode();
+        let grant = request.grant(inode.attributes().permissions);
         self.entries.validate(&inode, mode.is_some()).await?;
         if mode.is_some() {
             inode.settings().writable.then_some(()).ok_or(Errno::ROFS)?;
@@ -135,18 +153,16 @@ impl Files {
             self.attach_cached_copy(&inode);
         }
         let direct = self.should_bypass_page_cache(&inode, request);
-        let handle = FileHandle::open(
-            Arc::clone(&inode),
-            mode,
-            direct,
-            request.thread,
-            request.user,
-        );
+        let handle = FileHandle::open(Arc::clone(&inode), mode, direct, request.thread, grant);
         if mode.is_some() {
             self.inodes.add_written(&inode);
         }
         drop(name);
-        if let Err(errno) = self.prepare(&inode, request).await {
+        let prepared = match inode.confirms(&handle.grant) {
+            true => self.prepare(&inode, request).await,
+            false => Err(Errno::ACCESS),
+        };
+        if let Err(errno) = prepared {
             handle.release();
             self.writes.finish(&inode).await;
             return Err(errno);
@@ -275,7 +291,13 @@ impl Files {
         // Closing must publish the new file even if it was opened read-only.
         let mode = request.write_mode().unwrap_or(WriteMode::Edit);
         let direct = self.should_bypass_page_cache(&inode, request);
-        let handle = FileHandle::open(inode, Some(mode), direct, request.thread, request.user);
+        let handle = FileHandle::open(
+            inode,
+            Some(mode),
+            direct,
+            request.thread,
+            request.grant(permissions),
+        );
         if mode == WriteMode::Append {
             staging.record().timer.record_append(Instant::now());
             self.writes.start_timer(&handle.inode, &staging);

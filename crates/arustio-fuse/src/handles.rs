@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 use rustix::io::Errno;
 
-use crate::attributes::User;
+use crate::attributes::Grant;
 use crate::descriptors;
 use crate::errno::Result;
 use crate::inode::Inode;
@@ -69,6 +69,7 @@ pub(crate) struct FileHandle {
     pub(crate) inode: Arc<Inode>,
     /// `None` for a handle that only reads.
     pub(crate) mode: Option<WriteMode>,
+    pub(crate) grant: Grant,
     /// Whether the handle bypasses the page cache.
     pub(crate) direct: bool,
     /// The inode's count of remote appends when this handle was opened.
@@ -85,13 +86,11 @@ impl FileHandle {
         mode: Option<WriteMode>,
         direct: bool,
         thread: u32,
-        user: User,
+        grant: Grant,
     ) -> Self {
         let remote_appends = {
             let mut io = inode.io();
-            if !io.users.contains(&user) {
-                io.users.push(user);
-            }
+            io.grants.push(grant.clone());
             io.remote_appends
         };
         let is_visible_writer = mode.is_some() && thread != 0;
@@ -99,6 +98,7 @@ impl FileHandle {
         let handle = Self {
             inode,
             mode,
+            grant,
             direct,
             opener: process.flatten().map(|process| (thread, process)),
             unflushed_owners: Mutex::default(),
@@ -110,6 +110,12 @@ impl FileHandle {
 
     pub(crate) fn release(&self) {
         self.count(-1);
+        let io = &mut *self.inode.io();
+        let mut equal = (0..io.grants.len()).filter(|index| io.grants[*index] == self.grant);
+        // One grant of each writer remains while the file may have that writer's unpublished data.
+        if let Some(index) = equal.nth(usize::from(self.mode.is_some())) {
+            io.grants.swap_remove(index);
+        }
     }
 
     fn count(&self, step: i32) {

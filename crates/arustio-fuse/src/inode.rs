@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::Instant;
 
-use crate::attributes::{Attributes, Kind, Permissions, User};
+use crate::attributes::{Attributes, Grant, Kind, Permissions};
 use crate::kernel::Backing;
 use crate::locks::{NameGuard, NameKey, NameLocks};
 use crate::read_cache::CachedFile;
@@ -121,8 +121,13 @@ pub(crate) struct IoState {
     pub(crate) writers: u32,
     /// Counts the times that another host's appends were added to the open file.
     pub(crate) remote_appends: u64,
-    /// The users that have opened the file since it was last idle.
-    pub(crate) users: Vec<User>,
+    /// The grants of the open handles, and of the writers since the file was last idle.
+    pub(crate) grants: Vec<Grant>,
+    /// A conflict has given the inode the contents of a file with other permissions. The kernel may have
+    /// checked an `open` against the previous ones, so the mount checks it too.
+    pub(crate) verifies_access: bool,
+    /// The permissions of that file, until a publish makes them the inode's.
+    pub(crate) base_permissions: Option<Permissions>,
     /// Handles that use the page cache.
     pub(crate) buffered: u32,
     /// Writers that bypass the page cache.
@@ -209,6 +214,14 @@ impl Inode {
 
     pub(crate) fn is_unlinked(&self) -> bool {
         self.number != ROOT && self.state.lock().entry.is_none()
+    }
+
+    /// Returns `false` if the kernel may have granted this access based on outdated permissions.
+    pub(crate) fn confirms(&self, grant: &Grant) -> bool {
+        let state = self.state.lock();
+        let io = self.io();
+        let permissions = io.base_permissions.unwrap_or(state.attributes.permissions);
+        !io.verifies_access || grant.is_allowed_by(permissions)
     }
 
     pub(crate) fn is_detached(&self) -> bool {

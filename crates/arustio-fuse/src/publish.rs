@@ -21,7 +21,7 @@ use arustio_types::{FileId, FsPath};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::attributes::Attributes;
+use crate::attributes::{Attributes, Grant};
 use crate::contents::is_gone;
 use crate::errno::{self, Result};
 use crate::failures::Failures;
@@ -281,20 +281,29 @@ impl Publisher {
         let newest = self.namespace.stat(entry, is_gone(error)).await?;
         let may_access = newest
             .as_ref()
-            .is_none_or(|newest| self.may_access(inode, newest));
+            .is_none_or(|newest| self.may_access(inode, staging, newest));
         conflict::resolve(staging, newest.map(Arc::new), may_access)
     }
 
-    /// Returns whether the users of `inode` could have opened `other`. The kernel has only checked their
-    /// access to the file that they did open.
-    fn may_access(&self, inode: &Inode, other: &FileStatus) -> bool {
+    /// Returns whether every process that uses `inode` could have opened `other` in the same way. The
+    /// kernel has only checked their access to the file that they did open.
+    fn may_access(&self, inode: &Inode, staging: &Staging, other: &FileStatus) -> bool {
+        // As on a local disk, an open file stays accessible after a `chmod`.
+        if inode.id() == other.id {
+            return true;
+        }
         let permissions = Attributes::of(other, &self.inodes.owners).permissions;
-        permissions == inode.attributes().permissions
-            || inode
-                .io()
-                .users
-                .iter()
-                .all(|user| permissions.allow_read_write(*user))
+        let is_different = permissions != inode.attributes().permissions;
+        let exposes_other = staging.record().state.mode() == WriteMode::Append;
+        let mut io = inode.io();
+        let is_allowed =
+            |grant: &Grant| grant.checked == permissions || grant.is_allowed_by(permissions);
+        let may_access = io.grants.iter().all(is_allowed);
+        if may_access && exposes_other {
+            io.verifies_access |= is_different;
+            io.base_permissions = Some(permissions);
+        }
+        may_access
     }
 
     /// Applies the pending attributes, such as the time from `touch`, to a version that is already stored.

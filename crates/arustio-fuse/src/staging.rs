@@ -23,7 +23,7 @@ use arustio_types::meta::command::AttributeChange;
 use arustio_types::{ContentId, FileId, Timestamp};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use rustix::fs::{FallocateFlags, fallocate};
+use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use rustix::io::Errno;
 use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
@@ -232,6 +232,18 @@ impl LocalFile {
         offset.wrapping_add(self.shift)
     }
 
+    /// Returns the first range of the contents from `offset` on that is not a hole.
+    fn next_data(&self, offset: u64) -> io::Result<Option<Range<u64>>> {
+        let start = match seek(&self.file, SeekFrom::Data(self.position(offset))) {
+            Err(Errno::NXIO) => return Ok(None),
+            start => start?,
+        };
+        let end = seek(&self.file, SeekFrom::Hole(start))?;
+        Ok(Some(
+            start.wrapping_sub(self.shift)..end.wrapping_sub(self.shift),
+        ))
+    }
+
     fn reserve(&mut self, bytes: u64) -> bool {
         let Some(disk) = &mut self.disk else {
             return false;
@@ -421,13 +433,12 @@ impl Staging {
         drop(record);
         // The file may have been truncated during the download.
         download.file.set_len(local_from)?;
-        for offset in (local_from..size).step_by(COPY_BYTES as usize) {
-            let length = COPY_BYTES.min(size - offset);
-            let bytes = read_exact(&local.file, local.position(offset), length)?;
-            // Keep a sparse file sparse.
-            if bytes.iter().any(|byte| *byte != 0) {
-                download.write(offset, &bytes)?;
-            }
+        let mut offset = local_from;
+        // Skip holes: a sparse file can have terabytes of them.
+        while let Some(data) = local.next_data(offset)?.filter(|data| data.start < size) {
+            offset = data.end.min(size).min(data.start + COPY_BYTES);
+            let bytes = read_exact(&local.file, local.position(data.start), offset - data.start)?;
+            download.write(data.start, &bytes)?;
         }
         download.file.set_len(size)?;
         self.record().state.base_downloaded();
@@ -460,6 +471,23 @@ impl Staging {
         }
         self.record().state.release();
         local.recount().is_ok()
+    }
+
+    /// Frees the local bytes that the base version has too. Returns `false` if there are none. The caller
+    /// holds `upload`.
+    pub(crate) fn drop_stored_prefix(&self) -> bool {
+        let mut local = self.file.lock();
+        let mut record = self.record();
+        let range = record.state.stored_prefix();
+        // A retired file may be in the read cache.
+        if range.is_empty() || record.retired {
+            return false;
+        }
+        record.state.local_bytes_dropped();
+        drop(record);
+        let start = local.position(range.start);
+        fallocate(&local.file, PUNCH_HOLE, start, range.end - range.start).is_ok()
+            && local.recount().is_ok()
     }
 
     /// Frees the local bytes of a published file unless they are a complete copy. The caller holds
@@ -517,10 +545,18 @@ impl Staging {
         if !record.is_worth_retaining() {
             return "the incomplete data is discarded".to_owned();
         }
-        let first = local.shift.wrapping_neg().min(record.state.local_from());
+        let local_from = record.state.local_from();
         drop(record);
+        let (first, position) = (
+            local.shift.wrapping_neg().min(local_from),
+            local.position(local_from),
+        );
         let path = self.restored_path(&mut local);
         match first {
+            _ if local_from > 0 && position > 0 => format!(
+                "the data from offset {local_from} on starts at offset {position} of {}",
+                path.display()
+            ),
             0 => format!("the unpublished data is in {}", path.display()),
             _ => format!("the data from offset {first} on is in {}", path.display()),
         }

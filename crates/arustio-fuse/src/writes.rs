@@ -162,8 +162,8 @@ impl Writes {
         self.dir.space.available() > available || self.contents.cache.evict_oldest()
     }
 
-    /// Frees disk space: from the read cache first, then from uploaded parts of staging files, starting
-    /// with the one that needs the space.
+    /// Frees disk space: from the read cache first, then from the stored or uploaded parts of staging
+    /// files, starting with the one that needs the space.
     async fn make_room(&self, requester: &Arc<Inode>) -> Result<(), FsError> {
         if self.evict() {
             return Ok(());
@@ -181,6 +181,12 @@ impl Writes {
             if is_uploading {
                 drop(staging.upload.lock().await);
                 return Ok(());
+            }
+            if !staging.record().state.stored_prefix().is_empty() {
+                let _upload = staging.upload.lock().await;
+                if staging.drop_stored_prefix() {
+                    return Ok(());
+                }
             }
             // Delayed appends are never released, because their `close` has already succeeded.
             let has_delayed = staging.record().state.has_acknowledged();
@@ -385,7 +391,7 @@ impl Writes {
         }
         let sources = (io.reader.take(), io.backing.take(), io.cached.take());
         let staging = io.staging.take();
-        io.users.clear();
+        io.grants.clear();
         io.pattern.closed();
         drop(io);
         drop(sources);

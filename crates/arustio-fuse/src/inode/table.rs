@@ -269,7 +269,9 @@ impl InodeTable {
         state.update(status, attributes, Observed::now());
         let detached = state.detached;
         drop(state);
-        inode.io().was_read = false;
+        let mut io = inode.io();
+        (io.was_read, io.base_permissions) = (false, None);
+        drop(io);
         let current = index.by_name.get(&entry.key()).cloned();
         if let Some(other) = current.filter(|current| !Arc::ptr_eq(current, inode)) {
             if other.is_unpublished() {
@@ -353,7 +355,11 @@ impl InodeTable {
     pub(crate) fn lease(&self, inode: &Inode, source: Source) -> Lease {
         let index = self.index.lock();
         let mut state = inode.state.lock();
-        let attributes = state.remaining_ttl();
+        // Only `GETATTR` adds appended data to a backing file, so the kernel must send one.
+        let attributes = match inode.io().backing {
+            Some(_) => Duration::ZERO,
+            None => state.remaining_ttl(),
+        };
         if inode.kind == Kind::Directory {
             let entry = attributes;
             return Lease { attributes, entry };

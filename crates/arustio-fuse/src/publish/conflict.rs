@@ -48,10 +48,10 @@ pub(super) fn resolve(
     }
     let state = &record.state;
     let is_regular = newest.as_deref().is_none_or(|n| Kind::of(n) == Kind::File);
-    let may_write = may_access || is_same_file(&record, newest.as_deref());
+
     match state.mode() {
         WriteMode::Append if !record.in_doubt.is_empty() => Err(append_in_doubt()),
-        WriteMode::Append if is_regular && may_write && !state.is_released() => {
+        WriteMode::Append if is_regular && may_access && !state.is_released() => {
             let is_empty = state.publish_size() == state.base_size();
             rebase_attributes(&mut record, newest.as_deref(), is_empty);
             drop(record);
@@ -60,8 +60,13 @@ pub(super) fn resolve(
                 .filter(|_| is_empty)
                 .map_or(Resolution::Rebased, Resolution::Adopted))
         }
-        WriteMode::Replace if is_regular && may_write && state.local_from() == 0 => {
+        WriteMode::Replace if is_regular && may_access && state.local_from() == 0 => {
             keep_own_permissions(&mut record, newest.as_deref());
+            if record.base.is_none() {
+                // A new file of the default owner has no stored owner, and must not inherit one.
+                record.pending.owner.get_or_insert_default();
+                record.pending.group.get_or_insert_default();
+            }
             record
                 .state
                 .base_replaced(newest.as_ref().map_or(0, |n| n.size));

@@ -279,9 +279,18 @@ impl State {
         self.local_from = 0;
     }
 
-    /// Records that a clean file has no local bytes anymore.
+    /// Returns the range of local bytes that can be read from the base version instead.
+    pub(crate) fn stored_prefix(&self) -> Range<u64> {
+        let is_stored = self.phase != Phase::Orphaned && !self.released && self.extends_base();
+        match is_stored {
+            true => self.local_from..self.base_size.max(self.local_from),
+            false => 0..0,
+        }
+    }
+
+    /// Records that the bytes of the base version are no longer on the local disk.
     pub(crate) fn local_bytes_dropped(&mut self) {
-        self.local_from = self.size;
+        self.local_from = self.base_size;
     }
 
     /// Returns the number of new bytes that can be uploaded before the file is closed.

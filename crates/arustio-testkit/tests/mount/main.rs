@@ -14,6 +14,7 @@ mod fixture;
 mod isolation;
 mod syscalls;
 
+mod access;
 mod attributes;
 mod directories;
 mod identity;

@@ -46,12 +46,12 @@ fn open_with_passthrough(mount: &Mount, name: &str) -> File {
         thread::sleep(Duration::from_millis(50));
         let (done, is_done) = mpsc::channel();
         let result = thread::scope(|scope| {
-            scope.spawn(|| done.send(file.read_exact_at(&mut [0; 1], MIB as u64).unwrap()));
+            scope.spawn(|| done.send(file.read_exact_at(&mut [0; 1], MIB as u64)));
             let result = is_done.recv_timeout(Duration::from_secs(1));
             mount.signal(Signal::CONT);
             result
         });
-        result.map(|()| file)
+        result.map(Result::unwrap).map(|()| file)
     })
 }
 
@@ -71,7 +71,8 @@ fn m12_passthrough_reader_of_a_read_only_mount_sees_appends() {
             append(other.path("log"), line).unwrap();
             expected.push_str(line);
             eventually(|| {
-                reader.metadata().unwrap();
+                // A lookup renews the kernel's attributes.
+                std::fs::metadata(mount.path("data/log")).unwrap();
                 reader.read_to_string(&mut seen).unwrap();
                 (seen == expected).then_some(()).ok_or(seen.clone())
             });

@@ -254,3 +254,42 @@ fn m15_idle_files_that_are_being_written_use_bounded_memory() {
         mount.shell("rm -- *");
     });
 }
+
+#[test]
+fn m15_published_bytes_are_dropped_when_space_runs_out() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let options = MountOptions {
+            options: &["cache_size=4MiB"],
+            ..MountOptions::default()
+        };
+        let mount = cluster.mount_with("mount", &options);
+        let content = random_bytes(0, 6 * MIB);
+        let file = File::create(mount.path("f")).unwrap();
+        for part in content.chunks(MIB) {
+            (&file).write_all(part).unwrap();
+            file.sync_all().unwrap();
+        }
+        assert!(fs::read(mount.path("f")).unwrap() == content);
+        close(file).unwrap();
+        assert!(cluster.get("f").unwrap() == content);
+    });
+}
+
+#[test]
+fn m15_overwriting_the_start_of_a_huge_sparse_file_skips_its_holes() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put("f", "data");
+        let mount = cluster.mount("mount");
+        let file = open(mount.path("f"), OFlags::RDWR).unwrap();
+        file.write_all_at(b"end", 1 << 40).unwrap();
+        file.write_all_at(b"D", 0).unwrap();
+        let mut end = [0; 3];
+        file.read_exact_at(&mut end, 1 << 40).unwrap();
+        assert_eq!(&end, b"end");
+        file.set_len(5).unwrap();
+        close(file).unwrap();
+        assert_eq!(cluster.text("f"), "Data\0");
+    });
+}

@@ -1,0 +1,132 @@
+//! A conflict with another host never gives a user more access than `open` would.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::thread;
+
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use rustix::fs::OFlags;
+use rustix::io::Errno;
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
+
+use crate::fixture::{Cluster, Mount, MountOptions, assert_errno, eventually, open_log, write};
+use crate::isolation::isolated;
+use crate::syscalls::close;
+
+const USER: u32 = 61_234;
+/// A supplementary group of [`USER`].
+const GROUP: u32 = 61_235;
+const APPEND: OFlags = OFlags::RDWR.union(OFlags::APPEND);
+
+/// Runs `test` with two mounts of a directory in which every user can create files.
+fn with_two_hosts(test: fn(&Cluster, &Mount, &Mount)) {
+    isolated(move || {
+        if !geteuid().is_root() {
+            return eprintln!("skipped: switching users needs root");
+        }
+        let cluster = Cluster::start();
+        let options = MountOptions {
+            options: &["allow_other"],
+            ..MountOptions::default()
+        };
+        let (here, other) = (cluster.mount_with("here", &options), cluster.mount("other"));
+        here.shell("mkdir -m 777 d");
+        test(&cluster, &here, &other);
+    });
+}
+
+/// Opens `d/f` as [`USER`].
+fn open_as_user(mount: &Mount, flags: OFlags) -> io::Result<File> {
+    let directory = File::open(mount.path("d"))?;
+    let open = move || {
+        set_thread_groups(&[Gid::from_raw(GROUP)])?;
+        set_thread_gid(Gid::from_raw(USER))?;
+        set_thread_uid(Uid::from_raw(USER))?;
+        let file = rustix::fs::openat(&directory, "f", flags | OFlags::CLOEXEC, 0o666.into());
+        Ok(file?.into())
+    };
+    thread::spawn(open).join().unwrap()
+}
+
+/// Renames a new file of root and [`GROUP`] over `d/f`.
+fn replace(mount: &Mount, text: &str, mode: u32) {
+    let new = mount.path("d/new");
+    write(&new, text).unwrap();
+    chown(&new, None, Some(GROUP)).unwrap();
+    fs::set_permissions(&new, Permissions::from_mode(mode)).unwrap();
+    fs::rename(new, mount.path("d/f")).unwrap();
+}
+
+#[test]
+fn m4_new_file_keeps_its_owner_and_excludes_descriptors_of_the_file_that_it_replaces() {
+    with_two_hosts(|cluster, here, other| {
+        let mut private = File::create(other.path("d/f")).unwrap();
+        private
+            .set_permissions(Permissions::from_mode(0o600))
+            .unwrap();
+        private.write_all(b"secret").unwrap();
+        let mut older = open_as_user(here, APPEND | OFlags::CREATE).unwrap();
+        older.sync_all().unwrap();
+        close(private).unwrap();
+        assert_eq!(fs::metadata(other.path("d/f")).unwrap().uid(), 0);
+        older.write_all(b"more").unwrap();
+        assert_errno(close(older), Errno::STALE);
+        assert_eq!(cluster.text("d/f"), "secret");
+    });
+}
+
+#[test]
+fn m4_descriptor_from_before_a_chmod_has_no_access_to_the_next_private_file() {
+    with_two_hosts(|cluster, here, other| {
+        replace(other, "public", 0o666);
+        let mut older = open_as_user(here, APPEND).unwrap();
+        other.shell("chmod 600 d/f");
+        eventually(|| {
+            let mode = older.metadata().unwrap().mode() & 0o777;
+            (mode == 0o600).then_some(()).ok_or(mode)
+        });
+        replace(other, "secret", 0o600);
+        cluster.wait_until_idle();
+        older.write_all(b"more").unwrap();
+        assert_errno(close(older), Errno::STALE);
+        assert_eq!(cluster.text("d/f"), "secret");
+    });
+}
+
+#[test]
+fn m16_log_that_is_being_rebased_onto_a_private_file_cannot_be_opened() {
+    with_two_hosts(|cluster, here, other| {
+        replace(other, "public", 0o644);
+        let mut log = open_log(here.path("d/f")).unwrap();
+        // A reader that has closed the file does not prevent the rebase.
+        drop(open_as_user(here, OFlags::RDONLY).unwrap());
+        replace(other, "a longer secret", 0o600);
+        cluster.wait_until_idle();
+        let faults = cluster.s3.faults();
+        let rule = faults.add(FaultRule::new(FaultAction::SlowDown).on(S3Operation::PutObject));
+        log.write_all(b"!").unwrap();
+        thread::scope(|scope| {
+            let closing = scope.spawn(|| close(log));
+            eventually(|| (faults.hits(rule) > 0).then_some(()).ok_or("no PUT"));
+            let opened = open_as_user(here, OFlags::RDONLY);
+            faults.remove(rule);
+            assert_errno(opened, Errno::ACCESS);
+            closing.join().unwrap().unwrap();
+        });
+        assert_eq!(cluster.text("d/f"), "a longer secret!");
+    });
+}
+
+#[test]
+fn m12_append_follows_a_new_file_that_a_supplementary_group_may_write() {
+    with_two_hosts(|cluster, here, other| {
+        replace(other, "old", 0o666);
+        let mut log = open_as_user(here, APPEND).unwrap();
+        replace(other, "new", 0o660);
+        log.write_all(b" line").unwrap();
+        close(log).unwrap();
+        assert_eq!(cluster.text("d/f"), "new line");
+    });
+}
