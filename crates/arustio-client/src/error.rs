@@ -72,6 +72,19 @@ impl FsError {
         error
     }
 
+    /// Converts an error of a mounted store.
+    ///
+    /// A missing bucket or root directory becomes `Unavailable`. Callers take `NotFound` to mean
+    /// that a path was deleted, and would treat the whole store as empty.
+    pub(crate) fn from_store(cause: UfsError) -> Self {
+        let is_root_missing = cause.is_root_missing();
+        let mut error = Self::caused_by(cause);
+        if is_root_missing {
+            error.0.kind = ErrorKind::Unavailable;
+        }
+        error
+    }
+
     /// Names the operation, unless one is named already; a verb such as `open`.
     #[must_use]
     pub fn during(mut self, operation: &'static str) -> Self {

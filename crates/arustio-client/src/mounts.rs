@@ -152,11 +152,12 @@ impl MountTable {
 
     /// Opens a store without keeping it.
     pub(crate) fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
+        self.open_store(request).map_err(FsError::caused_by)
+    }
+
+    fn open_store(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>, UfsError> {
         let here = self.seen_from_here(request);
-        let opened = self
-            .registry
-            .open(here.as_ref())
-            .map_err(FsError::caused_by)?;
+        let opened = self.registry.open(here.as_ref())?;
         self.tally.watch(opened.metrics);
         Ok(opened.ufs)
     }
@@ -226,7 +227,7 @@ impl MountTable {
         request.secrets = Some(secrets_of(&entry, &secrets, &self.metadata));
         request.for_others = !self.lends(&request.uri);
         Ok(Mounted {
-            ufs: self.open(&request)?,
+            ufs: self.open_store(&request).map_err(FsError::from_store)?,
             entry,
             round_trip: Mutex::default(),
             parts: OnceLock::new(),
@@ -302,10 +303,11 @@ impl MountTable {
         if matches!(
             error.kind(),
             ErrorKind::Unauthenticated | ErrorKind::PermissionDenied
-        ) {
+        ) || error.is_root_missing()
+        {
             self.forget(mounted.entry.id);
         }
-        FsError::caused_by(error)
+        FsError::from_store(error)
     }
 }
 

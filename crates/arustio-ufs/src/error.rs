@@ -311,6 +311,14 @@ impl UfsError {
         }
     }
 
+    /// Returns whether the bucket or the root directory of the store does not exist.
+    pub fn is_root_missing(&self) -> bool {
+        match self {
+            Self::Exhausted { last, .. } => last.is_root_missing(),
+            _ => matches!(self, Self::RootMissing { .. }),
+        }
+    }
+
     /// What was asked for, where the error is about a place.
     pub fn place(&self) -> Option<&KeyLocation> {
         match self {

@@ -46,7 +46,7 @@ fn findings(
     let pages = mounted.ufs.list(UfsListOptions::all(prefix.as_str()));
     let mut shadows = Shadows::default();
     let found = pages.map(move |page| {
-        let page = page.map_err(|error| FsError::caused_by(error).at(&path))?;
+        let page = page.map_err(|error| FsError::from_store(error).at(&path))?;
         let found = of_page(&mounted, &mut shadows, page);
         Ok::<_, FsError>(futures::stream::iter(found.into_iter().map(Ok)))
     });

@@ -81,6 +81,18 @@ impl Tree {
         })
     }
 
+    /// Fails with `RootMissing` if the root directory was deleted after it was opened. Its
+    /// descriptor would otherwise list as an empty directory.
+    pub(super) fn check_root(&self) -> Result<()> {
+        match self.stat(&UfsKey::default(), &self.root)?.st_nlink {
+            0 => Err(UfsError::RootMissing {
+                ufs: Arc::clone(&self.text),
+                what: "the root directory".to_owned(),
+            }),
+            _ => Ok(()),
+        }
+    }
+
     /// How long ago something happened.
     pub(super) fn age(&self, time: Timestamp) -> Duration {
         self.clock.now().since(time)

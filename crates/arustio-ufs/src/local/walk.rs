@@ -153,6 +153,7 @@ impl Walk {
 
     /// The directory that holds everything with the prefix, and its own marker.
     fn start(&self, tree: &Tree, page: &mut ListPage) -> Result<Vec<Level>> {
+        tree.check_root()?;
         let prefix = self.options.prefix.as_str();
         let folder = match prefix.rfind('/') {
             Some(slash) => &prefix[..=slash],

@@ -66,7 +66,15 @@ impl Listing {
                 .context(&self.options.prefix, false, Lost::Stale);
             let before = self.token.clone();
             let asked = self.ask().await;
-            let (page, truncated) = asked.map_err(|fault| context.clone().explain(fault))?;
+            let (page, truncated) =
+                asked.map_err(|fault| match context.clone().explain(fault) {
+                    // An empty prefix is listed with status 200, so any 404 is about the bucket.
+                    UfsError::NotFound { at } => UfsError::RootMissing {
+                        ufs: at.ufs,
+                        what: format!("the bucket {:?}", context.route.bucket),
+                    },
+                    error => error,
+                })?;
             // Everything on it was behind the start: nothing is said about the rest yet.
             if page.names() == 0 && truncated {
                 if before.is_some() && before == self.token {
