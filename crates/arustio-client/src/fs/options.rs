@@ -86,6 +86,8 @@ pub struct ListOptions {
     /// Accept what the nearest metadata server knows, however old; the under file system
     /// is not asked, not even for a directory of which nothing is known yet.
     pub stale_ok: bool,
+    /// In a recursive listing, returns nested mount points but not their contents.
+    pub skip_mounts: bool,
     /// Returns only entries whose name sorts after this one. Fails with `InvalidArgument` in a
     /// recursive listing.
     pub start_after: Option<String>,

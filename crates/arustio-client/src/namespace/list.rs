@@ -14,6 +14,8 @@
 //! before it reads the one that came: the service makes it while this one is read and
 //! taken. A whole page stays packed until then: its entries become statuses one by one,
 //! where they are used.
+//!
+//! Open directories are stored in a `Vec`, so that stack use does not depend on the depth of the tree.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,9 +26,8 @@ use arustio_types::meta::query::MAX_LISTED;
 use arustio_types::meta::sync::SyncTarget;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ErrorKind, FsPath};
-use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio::time::Instant;
@@ -36,7 +37,8 @@ use super::{Knowledge, NamespaceOps};
 use crate::error::{FsError, Result};
 use crate::fs::ListOptions;
 use crate::metadata::ArrivedPage;
-use crate::ufs_sync::listing::{DirWalk, Reach, Walked};
+use crate::ufs_sync::listing::{DirWalk, Reach};
+use crate::ufs_sync::tree::gone;
 use crate::ufs_sync::{LookDir, Ticket};
 
 /// Parts between the task that lists and whoever takes them: one is enough to ask for the
@@ -67,6 +69,7 @@ impl NamespaceOps {
                 began: Instant::now(),
                 sender,
                 recursive: options.recursive,
+                skip_mounts: options.skip_mounts,
                 knowledge: match options.stale_ok {
                     true => Knowledge::Stale,
                     false => Knowledge::Fresh,
@@ -99,6 +102,7 @@ struct Lister<'a> {
     began: Instant,
     sender: mpsc::Sender<Result<Part>>,
     recursive: bool,
+    skip_mounts: bool,
     knowledge: Knowledge,
     /// Only set if the listing is not recursive.
     start_after: Option<String>,
@@ -106,7 +110,95 @@ struct Lister<'a> {
     guards: Vec<Guard>,
 }
 
-impl Lister<'_> {
+/// A directory that is being listed.
+struct Frame {
+    path: FsPath,
+    cursor: Cursor,
+    /// The index in [`Traversal::walks`] of the store listing that covers this directory.
+    walk: Option<usize>,
+    /// Whether that listing was started for this directory and ends with it.
+    owns_walk: bool,
+    /// The sync lock, until the listing that this directory owns is complete.
+    ticket: Option<Ticket>,
+    /// The rest of the current page.
+    entries: Part,
+    /// The next entries, each with its first page if that was requested early.
+    ahead: VecDeque<(FileStatus, Option<ComingPage>)>,
+    /// The number of subdirectories that needed a store listing of their own.
+    synced_children: usize,
+}
+
+/// The source of a directory's next page.
+enum Cursor {
+    /// The store listing is still inside the directory.
+    Syncing {
+        /// The last name that was returned.
+        after: Option<String>,
+        /// All names below this one were returned.
+        done_below: String,
+    },
+    /// The namespace has all entries. `None` after the last page.
+    Pages(Option<ComingPage>),
+}
+
+impl Cursor {
+    fn syncing(after: Option<String>) -> Self {
+        let done_below = String::new();
+        Self::Syncing { after, done_below }
+    }
+}
+
+impl Frame {
+    fn new(path: FsPath, cursor: Cursor, walk: Option<usize>) -> Self {
+        Self {
+            path,
+            cursor,
+            walk,
+            owns_walk: false,
+            ticket: None,
+            entries: Box::new(std::iter::empty()),
+            ahead: VecDeque::new(),
+            synced_children: 0,
+        }
+    }
+}
+
+/// The open directories and store listings, outermost first.
+#[derive(Default)]
+struct Traversal<'a> {
+    frames: Vec<Frame>,
+    walks: Vec<DirWalk<'a>>,
+}
+
+impl Traversal<'_> {
+    /// Closes the innermost directory.
+    async fn pop(&mut self) {
+        let Some(frame) = self.frames.pop() else {
+            return;
+        };
+        if frame.owns_walk {
+            self.walks.pop();
+        }
+        if let Some(ticket) = frame.ticket {
+            ticket.give_back(false).await;
+        }
+    }
+
+    /// Handles an error in a subdirectory of the innermost directory. A deleted subdirectory is
+    /// skipped. Any other error closes directories up to one that can continue, or is returned.
+    async fn skip_deleted(&mut self, error: FsError) -> Result<()> {
+        while let Some(parent) = self.frames.last() {
+            let walk_failed = parent.walk.is_some_and(|at| self.walks[at].has_failed());
+            if gone(&error) && !walk_failed {
+                return Ok(());
+            }
+            self.pop().await;
+        }
+        Err(error)
+    }
+}
+
+impl<'a> Lister<'a> {
     async fn run(&mut self, path: &FsPath) -> Result<()> {
         if self.recursive && self.start_after.is_some() {
             let message = "start_after cannot be used in a recursive listing";
@@ -126,39 +218,106 @@ impl Lister<'_> {
         if !self.guards.is_empty() && !self.guards.contains(&own) {
             self.guards.push(own);
         }
-        let listed = self.directory(status).await;
+        let listed = self.traverse(status).await;
         listed.map_err(|error| error.unguarded(&self.guards))
     }
 
-    /// Shows a directory that is looked at by itself, if at all.
-    fn directory(&self, dir: FileStatus) -> BoxFuture<'_, Result<()>> {
-        async move {
-            match self.turn(&dir, false).await? {
-                Some((look, ticket)) => self.looking(look, ticket).await,
-                None => {
-                    self.show_rest(&dir.path, self.start_after.clone(), None)
-                        .await
+    async fn traverse(&self, top: FileStatus) -> Result<()> {
+        let mut open = Traversal::default();
+        let sync = self.turn(&top, false).await?;
+        self.push(&mut open, top.path, sync).await?;
+        while let Some(frame) = open.frames.last_mut() {
+            let walk = frame.walk.map(|at| &mut open.walks[at]);
+            let result = match self.next_directory(frame, walk).await {
+                Ok(Some((dir, first))) => self.enter(&mut open, dir, first).await,
+                ended => {
+                    open.pop().await;
+                    ended.map(drop)
                 }
+            };
+            if let Err(error) = result {
+                open.skip_deleted(error).await?;
             }
         }
-        .boxed()
+        Ok(())
     }
 
-    /// The same for one of several in a directory that is not looked at, after so many `looks`.
-    async fn one_of(&self, dir: FileStatus, looks: &mut usize) -> Result<()> {
+    /// Opens a subdirectory of the innermost directory.
+    async fn enter(
+        &self,
+        open: &mut Traversal<'a>,
+        dir: FileStatus,
+        first: Option<ComingPage>,
+    ) -> Result<()> {
+        let Some(parent) = open.frames.last_mut() else {
+            return Ok(());
+        };
+        let walk = parent.walk;
+        let cursor = match (first, walk) {
+            (Some(first), _) => Cursor::Pages(Some(first)),
+            (None, Some(at)) if open.walks[at].settled(&dir.path).is_some() => {
+                Cursor::syncing(None)
+            }
+            (None, Some(_)) => {
+                let sync = self.turn(&dir, false).await?;
+                return self.push(open, dir.path, sync).await;
+            }
+            (None, None) => {
+                let sync = self.sibling_turn(&dir, &mut parent.synced_children).await?;
+                return self.push(open, dir.path, sync).await;
+            }
+        };
+        open.frames.push(Frame::new(dir.path, cursor, walk));
+        Ok(())
+    }
+
+    /// Opens a directory that no store listing covers, and starts one if `sync` is set.
+    async fn push(
+        &self,
+        open: &mut Traversal<'a>,
+        path: FsPath,
+        sync: Option<(LookDir, Ticket)>,
+    ) -> Result<()> {
+        let after = self.start_after.clone();
+        let Some((look, ticket)) = sync else {
+            let cursor = Cursor::Pages(Some(self.ask(&path, after)));
+            open.frames.push(Frame::new(path, cursor, None));
+            return Ok(());
+        };
+        let reach = match self.recursive {
+            true => Reach::Tree,
+            false => Reach::Entries,
+        };
+        let walk = DirWalk::begin(&self.namespace.ufs_sync, look, reach).await?;
+        open.frames.push(Frame {
+            owns_walk: true,
+            ticket: Some(ticket),
+            ..Frame::new(path, Cursor::syncing(after), Some(open.walks.len()))
+        });
+        open.walks.push(walk);
+        Ok(())
+    }
+
+    /// Like [`turn`](Self::turn), for a subdirectory of a directory that needs no sync. `looks`
+    /// counts the siblings that needed one. At [`BY_THEMSELVES`], the parent is synced as a tree.
+    async fn sibling_turn(
+        &self,
+        dir: &FileStatus,
+        looks: &mut usize,
+    ) -> Result<Option<(LookDir, Ticket)>> {
         let together = *looks >= BY_THEMSELVES;
-        let Some((look, ticket)) = self.turn(&dir, together).await? else {
-            return self.show_rest(&dir.path, None, None).await;
+        let Some((look, ticket)) = self.turn(dir, together).await? else {
+            return Ok(None);
         };
         // Another mount is no part of the tree around it.
         *looks += usize::from(!together && !dir.mount_point);
         let enough = !together && *looks == BY_THEMSELVES;
         let Some(parent) = dir.path.parent().filter(|_| enough) else {
-            return self.looking(look, ticket).await;
+            return Ok(Some((look, ticket)));
         };
         ticket.give_back(false).await;
         self.namespace.ufs_sync.load_tree(&parent).await?;
-        self.show_rest(&dir.path, None, None).await
+        Ok(None)
     }
 
     /// Whether the store has to be asked, and whether that is up to us. What was known well enough
@@ -201,69 +360,84 @@ impl Lister<'_> {
         Ok(Some((look, ticket)))
     }
 
-    async fn looking(&self, look: LookDir, ticket: Ticket) -> Result<()> {
-        let listed = self.walk(look).await;
-        let looked = listed.as_ref().map(Walked::looked);
-        ticket.give_back_after(looked.unwrap_or_default()).await;
-        listed.map(drop)
+    /// Sends entries up to and including the next subdirectory to enter, and returns that. Returns
+    /// `None` at the end of the directory.
+    async fn next_directory(
+        &self,
+        frame: &mut Frame,
+        mut walk: Option<&mut DirWalk<'a>>,
+    ) -> Result<Option<(FileStatus, Option<ComingPage>)>> {
+        let mut few = Vec::new();
+        loop {
+            while frame.ahead.len() < LOOKED_AHEAD
+                && let Some(entry) = frame.entries.next()
+            {
+                let told = walk.as_deref().is_some_and(|walk| walk.has_told(&entry));
+                let first = told.then(|| self.ask(&entry.path, None));
+                frame.ahead.push_back((entry, first));
+            }
+            let Some((entry, first)) = frame.ahead.pop_front() else {
+                if !few.is_empty() {
+                    self.hand_on_few(std::mem::take(&mut few)).await?;
+                }
+                match self.next_page(frame, walk.as_deref_mut()).await? {
+                    None => return Ok(None),
+                    Some(page) if self.recursive && page.has_directories() => {
+                        frame.entries = Box::new(page.into_iter());
+                    }
+                    Some(page) => self.hand_on(Box::new(page.into_iter())).await?,
+                }
+                continue;
+            };
+            let is_skipped = self.skip_mounts && entry.mount_point;
+            let dir = (entry.is_dir() && !is_skipped).then(|| entry.clone());
+            few.push(entry);
+            if dir.is_some() || few.len() == FEW {
+                self.hand_on_few(std::mem::take(&mut few)).await?;
+            }
+            if let Some(dir) = dir {
+                return Ok(Some((dir, first)));
+            }
+        }
     }
 
-    async fn walk(&self, look: LookDir) -> Result<Walked> {
-        let path = look.path.clone();
-        let reach = match self.recursive {
-            true => Reach::Tree,
-            false => Reach::Entries,
+    /// Returns the next entries of a directory, or `None` at its end.
+    async fn next_page(
+        &self,
+        frame: &mut Frame,
+        walk: Option<&mut DirWalk<'a>>,
+    ) -> Result<Option<Entries>> {
+        let dir = &frame.path;
+        if let (Cursor::Syncing { after, done_below }, Some(walk)) = (&mut frame.cursor, walk) {
+            while let Some(below) = walk.settled(dir).map(str::to_owned) {
+                if *done_below < below && after.as_ref().is_none_or(|after| *after < below) {
+                    let (entries, is_last) = self.page_below(dir, after, &below).await?;
+                    if is_last {
+                        *done_below = below;
+                    }
+                    return Ok(Some(entries));
+                }
+                if walk.next().await?.is_none() {
+                    break;
+                }
+            }
+            if frame.owns_walk {
+                let walked = walk.finish().await?;
+                if let Some(ticket) = frame.ticket.take() {
+                    ticket.give_back_after(walked.looked()).await;
+                }
+            }
+            frame.cursor = Cursor::Pages(Some(self.ask(dir, after.take())));
+        }
+        let Cursor::Pages(coming) = &mut frame.cursor else {
+            return Ok(None);
         };
-        let mut walk = DirWalk::begin(&self.namespace.ufs_sync, look, reach).await?;
-        let shown = self.show_along(&path, &mut walk).await?;
-        let walked = walk.finish().await?;
-        self.show_rest(&path, shown, Some(&mut walk)).await?;
-        Ok(walked)
-    }
-
-    /// Hands on names of a directory as a walk settles them, until it has come to the end of the
-    /// directory. Returns the last one.
-    async fn show_along(&self, dir: &FsPath, walk: &mut DirWalk<'_>) -> Result<Option<String>> {
-        let mut shown = self.start_after.clone();
-        while let Some(below) = walk.settled(dir).map(str::to_owned) {
-            if !below.is_empty() {
-                self.show_below(dir, &mut shown, &below, walk).await?;
-            }
-            // What was shown may have taken the walk further.
-            let is_there = walk.settled(dir) == Some(below.as_str());
-            if is_there && walk.next().await?.is_none() {
-                break;
-            }
-        }
-        Ok(shown)
-    }
-
-    /// Hands on what the namespace has behind what was handed on.
-    async fn show_rest(
-        &self,
-        dir: &FsPath,
-        after: Option<String>,
-        walk: Option<&mut DirWalk<'_>>,
-    ) -> Result<()> {
-        self.show_pages(dir, self.ask(dir, after), walk).await
-    }
-
-    /// Hands on a page and all behind it.
-    async fn show_pages(
-        &self,
-        dir: &FsPath,
-        first: ComingPage,
-        mut walk: Option<&mut DirWalk<'_>>,
-    ) -> Result<()> {
-        let (mut coming, mut looks) = (Some(first), 0);
-        while let Some(page) = coming.take() {
-            let page = page.await.map_err(|error| ended(&error))??;
-            let next = page.next.clone();
-            coming = next.map(|after| self.ask(dir, Some(after)));
-            self.entries(page.entries()?, walk.as_deref_mut(), &mut looks)
-                .await?;
-        }
-        Ok(())
+        let Some(page) = coming.take() else {
+            return Ok(None);
+        };
+        let page = page.await.map_err(|error| ended(&error))??;
+        *coming = page.next.clone().map(|after| self.ask(dir, Some(after)));
+        page.entries().map(Some)
     }
 
     /// Asks for a page beside this task.
@@ -279,107 +453,25 @@ impl Lister<'_> {
         }))
     }
 
-    /// Hands on what the namespace has up to an exclusive name. Later pages of the store may
-    /// still add names behind it.
-    async fn show_below(
+    /// Returns a page of the names between `after` and `below`, both exclusive, and whether it is
+    /// the last one. Advances `after`.
+    async fn page_below(
         &self,
         dir: &FsPath,
-        shown: &mut Option<String>,
+        after: &mut Option<String>,
         below: &str,
-        walk: &mut DirWalk<'_>,
-    ) -> Result<()> {
-        while shown.as_deref().is_none_or(|after| after < below) {
-            let consistency = self.knowledge.consistency();
-            let page = self.namespace.metadata.page_guarded(
-                dir,
-                shown.clone(),
-                MAX_LISTED,
-                consistency,
-                &self.guards,
-            );
-            let mut page = page.await?;
-            let settled = page.entries.iter().take_while(|e| e.name < below).count();
-            let last = settled < page.entries.len() || page.next.is_none();
-            page.entries.truncate(settled);
-            if let Some(entry) = page.entries.iter().next_back() {
-                *shown = Some(entry.name.to_owned());
-            }
-            self.entries(page.entries, Some(walk), &mut 0).await?;
-            if last {
-                break;
-            }
+    ) -> Result<(Entries, bool)> {
+        let consistency = self.knowledge.consistency();
+        let metadata = &self.namespace.metadata;
+        let page = metadata.page_guarded(dir, after.clone(), MAX_LISTED, consistency, &self.guards);
+        let mut page = page.await?;
+        let settled = page.entries.iter().take_while(|e| e.name < below).count();
+        let is_last = settled < page.entries.len() || page.next.is_none();
+        page.entries.truncate(settled);
+        if let Some(entry) = page.entries.iter().next_back() {
+            *after = Some(entry.name.to_owned());
         }
-        Ok(())
-    }
-
-    async fn entries(
-        &self,
-        entries: Entries,
-        mut walk: Option<&mut DirWalk<'_>>,
-        looks: &mut usize,
-    ) -> Result<()> {
-        if !self.recursive || !entries.has_directories() {
-            return self.hand_on(Box::new(entries.into_iter())).await;
-        }
-        let mut entries = entries.into_iter();
-        let (mut ahead, mut few) = (VecDeque::new(), Vec::new());
-        loop {
-            while ahead.len() < LOOKED_AHEAD
-                && let Some(entry) = entries.next()
-            {
-                let told = walk.as_deref().is_some_and(|walk| walk.has_told(&entry));
-                let first = told.then(|| self.ask(&entry.path, None));
-                ahead.push_back((entry, first));
-            }
-            let Some((entry, first)) = ahead.pop_front() else {
-                break;
-            };
-            let dir = entry.is_dir().then(|| entry.clone());
-            few.push(entry);
-            if dir.is_some() || few.len() == FEW {
-                self.hand_on_few(std::mem::take(&mut few)).await?;
-            }
-            if let Some(dir) = dir {
-                self.below(dir, first, walk.as_deref_mut(), looks).await?;
-            }
-        }
-        self.hand_on_few(few).await
-    }
-
-    fn below<'f, 'a: 'f>(
-        &'f self,
-        dir: FileStatus,
-        first: Option<ComingPage>,
-        mut walk: Option<&'f mut DirWalk<'a>>,
-        looks: &'f mut usize,
-    ) -> BoxFuture<'f, Result<()>> {
-        async move {
-            let path = &dir.path;
-            let is_open = |walk: &DirWalk<'_>| walk.settled(path).is_some();
-            let is_open = walk.as_deref().is_some_and(is_open);
-            let shown = match (first, walk.as_deref_mut()) {
-                (Some(first), walk) => self.show_pages(path, first, walk).await,
-                (None, Some(walk)) if is_open => self.show_told(path, walk).await,
-                (None, Some(_)) => self.directory(dir).await,
-                (None, None) => self.one_of(dir, looks).await,
-            };
-            match shown {
-                // It went while its parent was being listed.
-                Err(error)
-                    if error.kind() == ErrorKind::NotFound
-                        && !walk.is_some_and(|walk| walk.has_failed()) =>
-                {
-                    Ok(())
-                }
-                shown => shown,
-            }
-        }
-        .boxed()
-    }
-
-    async fn show_told(&self, dir: &FsPath, walk: &mut DirWalk<'_>) -> Result<()> {
-        let shown = self.show_along(dir, walk).await?;
-        self.show_rest(dir, shown, Some(walk)).await
+        Ok((page.entries, is_last))
     }
 
     async fn hand_on_few(&self, few: Vec<FileStatus>) -> Result<()> {
