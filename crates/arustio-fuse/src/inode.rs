@@ -147,6 +147,16 @@ pub(crate) struct IoState {
     pub(crate) append_closes: u32,
 }
 
+impl Drop for Inode {
+    /// Drops unreferenced ancestors in a loop. The default would recurse once per directory level.
+    fn drop(&mut self) {
+        let mut entry = self.state.get_mut().entry.take();
+        while let Some(mut parent) = entry.and_then(|entry| Arc::into_inner(entry.parent)) {
+            entry = parent.state.get_mut().entry.take();
+        }
+    }
+}
+
 impl Inode {
     pub(crate) fn io(&self) -> MutexGuard<'_, IoState> {
         self.io.lock()

@@ -660,3 +660,39 @@ impl State {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn t5_dropping_a_deep_chain_of_inodes_does_not_recurse() {
+        let attributes = Attributes {
+            kind: Kind::Directory,
+            size: 0,
+            permissions: crate::attributes::Permissions {
+                mode: 0o755,
+                uid: 0,
+                gid: 0,
+            },
+            modified: Default::default(),
+            changed: Default::default(),
+        };
+        let id = arustio_types::InodeId::new(1).into();
+        let root = Inode::new(ROOT, None, id, attributes);
+        let deepest = (2..2050).fold(Arc::clone(&root), |parent, number| {
+            Inode::new(
+                number,
+                Some(Entry {
+                    parent,
+                    name: "a".into(),
+                }),
+                id,
+                attributes,
+            )
+        });
+        let thread = std::thread::Builder::new().stack_size(64 << 10);
+        thread.spawn(|| drop(deepest)).unwrap().join().unwrap();
+        assert_eq!(Arc::strong_count(&root), 1);
+    }
+}
