@@ -5,7 +5,7 @@
 
 use std::ffi::OsString;
 
-use arustio_client::{FileSystem, FsError, ListOptions, Usage, UsageOptions};
+use arustio_client::{ErrorKind, FileSystem, FsError, ListOptions, Usage, UsageOptions};
 use arustio_types::FsPath;
 use arustio_types::meta::status::FileStatus;
 use futures::TryStreamExt;
@@ -48,29 +48,53 @@ async fn each_entry(
     path: &FsPath,
     look: DiskUse,
 ) -> Result<(), FsError> {
-    let deeper = DiskUse {
-        depth: look.depth - 1,
-        ..look
-    };
-    let options = ListOptions {
-        stale_ok: look.stale_ok,
-        ..ListOptions::default()
-    };
-    let mut entries = fs.list(path, options);
-    while let Some(entry) = entries.try_next().await? {
-        if entry.path == *path {
-            continue;
-        }
-        if entry.is_dir() && deeper.depth > 0 {
-            Box::pin(each_entry(fs, out, &entry.path, deeper)).await?;
-        }
-        let found = match entry.is_dir() {
-            true => below(fs, &entry.path, look).await?,
-            false => of_file(fs, &entry, look).await?,
+    let list = |path: &FsPath| {
+        let options = ListOptions {
+            stale_ok: look.stale_ok,
+            ..ListOptions::default()
         };
-        du_line(out, &entry.path, &found, look)?;
+        (path.clone(), fs.list(path, options))
+    };
+    let mut stack = vec![list(path)];
+    loop {
+        let depth = stack.len();
+        let Some((dir, entries)) = stack.last_mut() else {
+            return Ok(());
+        };
+        let finished = match entries.try_next().await {
+            Ok(Some(entry)) if entry.path == *dir => continue,
+            Ok(Some(entry)) if !entry.is_dir() => {
+                du_line(out, &entry.path, &of_file(fs, &entry, look).await?, look)?;
+                continue;
+            }
+            Ok(Some(entry)) if depth < look.depth.into() => {
+                stack.push(list(&entry.path));
+                continue;
+            }
+            Ok(Some(entry)) => entry.path,
+            // The caller prints the total of the top directory.
+            Ok(None) if depth == 1 => return Ok(()),
+            Ok(None) => {
+                let dir = dir.clone();
+                stack.pop();
+                dir
+            }
+            Err(error) if depth > 1 && is_deleted(&error) => {
+                stack.pop();
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+        match below(fs, &finished, look).await {
+            Err(error) if is_deleted(&error) => {}
+            found => du_line(out, &finished, &found?, look)?,
+        }
     }
-    Ok(())
+}
+
+/// Returns whether a directory was deleted or replaced after its parent was listed.
+fn is_deleted(error: &FsError) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
 /// What lies at and below a path, and what of it is cached.
