@@ -26,7 +26,7 @@ use crate::fs::{
 };
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
-use crate::ufs_sync::tree::Depth;
+use crate::ufs_sync::tree::{Depth, gone};
 use crate::ufs_sync::{SyncOutcome, UfsSync};
 
 /// Looks at one path before an operation gives up: every component may need some.
@@ -270,7 +270,17 @@ impl NamespaceOps {
             guards: options.guards.clone(),
             proofs,
         };
-        match self.execute_at(path, |_| false, make).await? {
+        let mut executed = self.execute_at(path, |_| false, make).await?;
+        if let (Outcome::DirectoryMade { status, effects }, _) = &executed
+            && effects.is_empty()
+        {
+            // The namespace already has the directory, but it may have been deleted in the store.
+            let checked = self.ufs_sync.check_version(status).await;
+            if checked.map_err(|error| error.unguarded(&options.guards))? != SyncOutcome::Nothing {
+                executed = self.execute_at(path, |_| false, make).await?;
+            }
+        }
+        match executed {
             (Outcome::DirectoryMade { status, effects }, session) => {
                 // One that was there keeps its own attributes. What is made in a mount owes a marker.
                 let made = !options.exist_ok || !effects.is_empty();
@@ -584,10 +594,17 @@ impl NamespaceOps {
             }
             looked => looked?,
         };
-        let mut summary = match status.is_dir() && status.mount.is_some() {
-            true if options.recursive => self.ufs_sync.load_tree(path).await?.summary,
-            true => self.ufs_sync.sync_one(path).await?,
-            false => SyncSummary::default(),
+        let synced = match status.is_dir() && status.mount.is_some() {
+            true if options.recursive => {
+                self.ufs_sync.load_tree(path).await.map(|tree| tree.summary)
+            }
+            true => self.ufs_sync.sync_one(path).await,
+            false => Ok(SyncSummary::default()),
+        };
+        let mut summary = match synced {
+            // Another client deleted the directory during the sync.
+            Err(error) if gone(&error) => return Ok(SyncSummary::default()),
+            synced => synced?,
         };
         match known {
             None => summary.added += 1,

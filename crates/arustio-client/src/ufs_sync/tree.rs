@@ -93,7 +93,7 @@ impl UfsSync {
     }
 
     async fn walk_tree(&self, look: LookDir) -> Result<Walked> {
-        let mount = look.mount;
+        let (mount, root) = (look.mount, look.path.clone());
         let round_trip = *self.mounts.mounted(mount).await?.round_trip.lock();
         let is_distant = round_trip.is_none_or(|time| time >= self.config.distant);
         let whole = DirWalk::begin(self, look, Reach::Tree).await?;
@@ -106,7 +106,7 @@ impl UfsSync {
             while running.len() < self.config.parallel
                 && let Some(part) = waiting.pop()
             {
-                running.push(self.go_on(part, mount));
+                running.push(self.go_on(part, mount, &root));
             }
             match running.next().await.transpose()? {
                 None if left.is_empty() => return Ok(all),
@@ -146,7 +146,12 @@ impl UfsSync {
     }
 
     /// Tells the next page of a part.
-    async fn go_on<'a>(&'a self, part: Part<'a>, mount: MountId) -> Result<Went<'a>> {
+    async fn go_on<'a>(
+        &'a self,
+        part: Part<'a>,
+        mount: MountId,
+        root: &FsPath,
+    ) -> Result<Went<'a>> {
         let mut walk = match part {
             Part::Rest(walk) => walk,
             Part::Below(path) => match self.look_dir(&path).await {
@@ -158,9 +163,16 @@ impl UfsSync {
                 _ => return Ok(Went::ToTheEnd(Walked::default())),
             },
         };
-        match walk.next().await? {
-            Some(covered) => Ok(Went::On(walk, covered)),
-            None => walk.finish().await.map(Went::ToTheEnd),
+        let is_root = walk.path() == *root;
+        let step = match walk.next().await {
+            Ok(Some(covered)) => Ok(Went::On(walk, covered)),
+            Ok(None) => walk.finish().await.map(Went::ToTheEnd),
+            Err(error) => Err(error),
+        };
+        match step {
+            // Another client deleted this subdirectory while it was being listed.
+            Err(error) if !is_root && gone(&error) => Ok(Went::ToTheEnd(Walked::default())),
+            step => step,
         }
     }
 
@@ -189,14 +201,20 @@ impl UfsSync {
             let full = match self.look_dir(&path).await {
                 Ok(look) if look.mount == holder.mount => {
                     let walk = DirWalk::begin(self, look, Reach::Entries);
-                    walk.await?.full().await?
+                    walk.await?.full().await
                 }
-                Ok(_) => Vec::new(),
+                other => other.map(|_| Vec::new()),
+            };
+            let full = match full {
                 Err(error) if gone(&error) => Vec::new(),
-                Err(error) => return Err(error),
+                full => full?,
             };
             if full.is_empty() {
-                self.look_up(dir, name).await?;
+                if let Err(error) = self.look_up(dir, name).await
+                    && !gone(&error)
+                {
+                    return Err(error);
+                }
                 waiting.pop();
             } else {
                 waiting.extend(full.into_iter().map(|name| (path.clone(), name, 0)));
