@@ -12,6 +12,7 @@
 pub mod copy;
 pub mod local;
 pub mod mirror;
+mod modes;
 mod names;
 pub mod pattern;
 pub mod place;
@@ -26,7 +27,7 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use self::place::Place;
+use self::place::{Place, Stores};
 use crate::error::{FsError, Result};
 use crate::fs::{
     DeleteOptions, DeleteSummary, FileSystem, ListOptions, ReadStats, StatOptions, SyncFinding,
@@ -333,7 +334,18 @@ impl<'a> TreeRunner<'a> {
     /// The same of the source of a copy.
     fn not_copied(&self, from: &Place) -> BoxStream<'_, FsError> {
         match from {
-            Place::Namespace(path) => self.left_out(path.clone(), "it was not copied"),
+            Place::Namespace(path) => {
+                let (from, top) = (from.clone(), path.clone());
+                let in_all_mounts = async move {
+                    match Stores::of(self.fs).await {
+                        Ok(stores) => stream::iter([top].into_iter().chain(stores.nested(&from)))
+                            .flat_map(|path| self.left_out(path, "it was not copied"))
+                            .boxed(),
+                        Err(error) => stream::iter([error]).boxed(),
+                    }
+                };
+                stream::once(in_all_mounts).flatten().boxed()
+            }
             Place::Local(_) => stream::empty().boxed(),
         }
     }

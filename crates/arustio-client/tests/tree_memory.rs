@@ -171,7 +171,7 @@ impl FileSystem for Endless {
         never()
     }
     async fn sync(&self, _: &FsPath, _: SyncOptions) -> Result<SyncSummary> {
-        never()
+        Ok(SyncSummary::default())
     }
     fn sync_report(&self, _: &FsPath) -> BoxStream<'static, Result<SyncFinding>> {
         stream::empty().boxed()

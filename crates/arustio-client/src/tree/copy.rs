@@ -9,6 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
 use super::local::{LocalSource, LocalTarget, link as local_link, make_directory, make_link};
+use super::modes::DirectoryModes;
 use super::place::{Place, TreeEntry, TreeKind, is_below};
 use super::plan::{Planned, Target, refused};
 use super::{FileDone, TreeEvent, TreeRunner, TreeSummary};
@@ -62,12 +63,14 @@ impl TreeRunner<'_> {
         summary: &mut TreeSummary,
     ) -> Result<()> {
         let planned = self.plan(sources, target, options.recursive).await?;
+        let modes = DirectoryModes::new(&target.place, !self.links);
         let steps = planned.flat_map(|one| match one {
-            Ok(one) => self.steps(one),
+            Ok(one) => self.steps(one, &target.place, &modes),
             Err(error) => stream::iter([Err(error)]).boxed(),
         });
-        let step = |step| self.step(step, options.overwrite);
+        let step = |step| self.step(step, options.overwrite, self.links);
         self.each(steps, summary, step).await;
+        modes.finish(self, summary).await;
         Ok(())
     }
 
@@ -108,7 +111,12 @@ impl TreeRunner<'_> {
         Ok(())
     }
 
-    fn steps(&self, planned: Planned) -> BoxStream<'_, Result<CopyStep>> {
+    fn steps<'s>(
+        &'s self,
+        planned: Planned,
+        target: &Place,
+        modes: &'s DirectoryModes<'_>,
+    ) -> BoxStream<'s, Result<CopyStep>> {
         let Planned { from, to, source } = planned;
         if source.kind != TreeKind::Directory {
             let size = (source.kind == TreeKind::File).then_some(source.size);
@@ -122,6 +130,14 @@ impl TreeRunner<'_> {
             };
             return stream::iter([Ok(step)]).boxed();
         }
+        let top = match to == *target {
+            true => Ok(String::new()),
+            false => from.name(),
+        };
+        let top = match top.and_then(|top| modes.visit(&top, &source, false).map(|()| top)) {
+            Ok(top) => top,
+            Err(error) => return stream::iter([Err(error)]).boxed(),
+        };
         let entries = from.walk(self.fs, self.links);
         let left_out = self.not_copied(&from);
         let mut empty = EmptyDirectories::new(to.clone());
@@ -133,6 +149,11 @@ impl TreeRunner<'_> {
                 None => steps.extend(empty.end().map(Ok)),
                 Some(Err(error)) => steps.push(Err(error)),
                 Some(Ok(entry)) => {
+                    if entry.kind == TreeKind::Directory {
+                        let name = format!("{top}/{}", entry.path);
+                        let visited = modes.visit(name.trim_start_matches('/'), &entry, false);
+                        steps.extend(visited.err().map(Err));
+                    }
                     steps.extend(empty.pass(&entry, &to).transpose());
                     if entry.kind != TreeKind::Directory {
                         steps.push(file_step(&from, &to, &entry, false));
@@ -145,7 +166,13 @@ impl TreeRunner<'_> {
         stream::select(steps, left_out.map(Err)).boxed()
     }
 
-    pub(super) async fn step(&self, step: CopyStep, overwrite: bool) -> Result<FileDone> {
+    /// Executes one step. With `keep_links`, no symbolic link in a local target is followed.
+    pub(super) async fn step(
+        &self,
+        step: CopyStep,
+        overwrite: bool,
+        keep_links: bool,
+    ) -> Result<FileDone> {
         let (from, to, size, replaces, link) = match step {
             CopyStep::File {
                 from,
@@ -155,13 +182,13 @@ impl TreeRunner<'_> {
                 link,
                 depth,
             } => {
-                if let Place::Local(path) = &to {
+                if keep_links && let Place::Local(path) = &to {
                     self.prepare(path.parent(), depth)?;
                 }
                 (from, to, size, replaces, link)
             }
             CopyStep::Directory { place, depth } => {
-                if let Place::Local(path) = &place {
+                if keep_links && let Place::Local(path) = &place {
                     self.prepare(Some(path), depth)?;
                 }
                 self.make_directory(&place).await?;
@@ -177,7 +204,7 @@ impl TreeRunner<'_> {
         let is_tried = overwrite && !replaces && size.is_some();
         let copy = async |overwrite| match &link {
             Some(target) => self.link(&from, &to, target, overwrite).await,
-            None => self.copy_file(&from, &to, overwrite).await,
+            None => self.copy_file(&from, &to, overwrite, keep_links).await,
         };
         match copy(overwrite && !is_tried).await {
             Err(error) if is_tried && error.kind() == ErrorKind::AlreadyExists => copy(true).await,
@@ -200,11 +227,17 @@ impl TreeRunner<'_> {
         })
     }
 
-    async fn copy_file(&self, from: &Place, to: &Place, overwrite: bool) -> Result<FileDone> {
+    async fn copy_file(
+        &self,
+        from: &Place,
+        to: &Place,
+        overwrite: bool,
+        keep_links: bool,
+    ) -> Result<FileDone> {
         let mut source = self.open(from).await?;
         let about = source.about();
         let mut target = match to {
-            Place::Local(path) => Writing::Local(LocalTarget::create(path, overwrite, self.links)?),
+            Place::Local(path) => Writing::Local(LocalTarget::create(path, overwrite, keep_links)?),
             Place::Namespace(path) => Writing::create(self.fs, path, &about, overwrite).await?,
         };
         let mut bytes = 0;
@@ -270,7 +303,7 @@ impl TreeRunner<'_> {
     /// Where links are kept, makes the directories of a local tree that a file is to lie in, unless one of
     /// them is a link: it may have been made by this very copy, and lead anywhere.
     fn prepare(&self, directory: Option<&Path>, depth: usize) -> Result<()> {
-        let Some(directory) = directory.filter(|_| self.links && depth > 0) else {
+        let Some(directory) = directory.filter(|_| depth > 0) else {
             return Ok(());
         };
         let _alone = self.linking.lock();
@@ -371,7 +404,7 @@ pub(super) enum Source {
 }
 
 impl Source {
-    fn about(&self) -> TreeEntry {
+    pub(super) fn about(&self) -> TreeEntry {
         match self {
             Self::Local(source) => source.about().clone(),
             Self::Namespace { reader, .. } => TreeEntry::named(String::new(), &reader.status()),

@@ -5,6 +5,7 @@
 //! the work early drops it, and with it the temporary name. What is no regular file, such as a pipe or
 //! `/dev/null`, is read to its end and written into, and never replaced.
 
+mod root;
 mod source;
 mod target;
 mod walk;
@@ -20,11 +21,12 @@ use tokio::task::spawn_blocking;
 
 pub use target::LocalFile;
 
+pub(super) use root::LocalRoot;
 pub(super) use source::LocalSource;
 pub(super) use target::{LocalTarget, make_directory, make_link};
 use walk::LocalWalk;
 
-use super::place::{TreeEntry, TreeKind};
+use super::place::{Scope, TreeEntry};
 use crate::error::{FsError, Result};
 
 /// Entries that a walk hands on together.
@@ -78,16 +80,6 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-/// Removes a file or a directory; one that is not empty only with `recursive`.
-pub(super) fn remove(path: &Path, kind: TreeKind, recursive: bool) -> Result<()> {
-    let removed = match kind {
-        TreeKind::Directory if recursive => std::fs::remove_dir_all(path),
-        TreeKind::Directory => std::fs::remove_dir(path),
-        TreeKind::File | TreeKind::Stream => std::fs::remove_file(path),
-    };
-    removed.map_err(|error| local_error("remove", path, &error))
-}
-
 /// What stands there if it is a symbolic link. Standard input is one, and never meant as such.
 pub(super) fn link(path: &Path) -> Result<Option<TreeEntry>> {
     match std::fs::symlink_metadata(path) {
@@ -113,11 +105,11 @@ fn link_target(path: &Path) -> Result<String> {
 }
 
 /// Everything below a directory. Links are kept, or followed; then one that leads back is an error.
-pub(super) fn walk(top: PathBuf, links: bool) -> BoxStream<'static, Result<TreeEntry>> {
+pub(super) fn walk(top: PathBuf, scope: Scope) -> BoxStream<'static, Result<TreeEntry>> {
     let (sender, mut receiver) = mpsc::channel(WAITING);
     // It ends when nobody takes its entries any more.
     spawn_blocking(move || {
-        let mut entries = LocalWalk::new(top, links);
+        let mut entries = LocalWalk::new(top, scope);
         loop {
             let together: Vec<_> = entries.by_ref().take(TOGETHER).collect();
             if together.is_empty() || sender.blocking_send(together).is_err() {

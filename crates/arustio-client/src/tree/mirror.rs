@@ -4,24 +4,31 @@
 //! the names that are to be removed (`NameList`). Nothing is removed before everything was copied, and nothing at all where a part
 //! of the source could not be read, or the source is empty: that is what a disk looks like that is not
 //! mounted.
+//!
+//! Both sides are synced with their stores first. The walk of the target never follows a symbolic
+//! link or enters another mount, and nothing is written or deleted behind either.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 
-use arustio_types::ErrorKind;
+use arustio_types::meta::Guard;
+use arustio_types::meta::command::AttributeChange;
+use arustio_types::{ErrorKind, FsPath};
 use futures::stream::{self, BoxStream, Peekable};
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 
-use super::copy::{CopyStep, EmptyDirectories, file_step};
-use super::local;
+use super::copy::{CopyStep, EmptyDirectories, Source, file_step};
+use super::local::LocalRoot;
+use super::modes::DirectoryModes;
 use super::names::NameList;
 use super::pattern::Filter;
-use super::place::{Place, Stores, TreeEntry, TreeKind, into_itself, nothing};
+use super::place::{Place, Scope, Stores, TreeEntry, TreeKind, into_itself, is_below, nothing};
 use super::plan::refused;
 use super::{FileDone, TreeEvent, TreeRunner, TreeSummary};
-use crate::error::Result;
-use crate::fs::DeleteOptions;
+use crate::error::{FsError, Result};
+use crate::fs::{DeleteOptions, SyncOptions};
+use crate::ufs_sync::tree::gone;
 
 /// How one tree is made like another.
 #[derive(Debug, Clone, Default)]
@@ -45,7 +52,11 @@ type Walk = std::pin::Pin<Box<Peekable<BoxStream<'static, Result<TreeEntry>>>>>;
 enum Difference {
     Copy(CopyStep),
     /// Both sides have a file of this size, and their bytes decide.
-    Compare(CopyStep),
+    Compare {
+        step: CopyStep,
+        /// The relative path, if the target's times should be updated when the bytes are equal.
+        touch: Option<String>,
+    },
 }
 
 /// What the comparison leaves for the time after it.
@@ -57,6 +68,20 @@ struct Seen {
     files: u64,
     /// Of these, the ones that the target has, too.
     unchanged: u64,
+    /// A mount in the source is empty, but its copy in the target is not.
+    empty_mount: bool,
+}
+
+/// The target of a mirror.
+struct TargetSide<'a> {
+    place: &'a Place,
+    /// Set for a local directory that existed when the mirror started.
+    root: Option<LocalRoot>,
+    /// The mount points below a target in the namespace. They and their ancestors are not deleted.
+    mounts: Vec<FsPath>,
+    /// Extra directories are deleted recursively. This requires a target in the namespace with no
+    /// filter and no nested mount.
+    delete_trees: bool,
 }
 
 /// Two walks side by side.
@@ -70,6 +95,13 @@ struct Comparison<'a> {
     ready: VecDeque<Result<Difference>>,
     seen: &'a Mutex<Seen>,
     options: &'a MirrorOptions,
+    modes: &'a DirectoryModes<'a>,
+    /// Extra directories are deleted recursively instead of entry by entry.
+    delete_trees: bool,
+    /// The last entry of the source, if it is a mount point.
+    source_mount: Option<String>,
+    /// A source directory that is a link or a mount in the target, and the error to report once.
+    blocked: Option<(String, Option<FsError>)>,
 }
 
 impl Comparison<'_> {
@@ -80,6 +112,9 @@ impl Comparison<'_> {
             }
             let source = self.source.as_mut().peek().await;
             let target = self.target.as_mut().peek().await;
+            let mount = self.source_mount.as_deref();
+            let empty_mount = mount
+                .filter(|mount| !matches!(source, Some(Ok(next)) if is_below(&next.path, mount)));
             let order = match (source, target) {
                 (None, None) => {
                     let last = self.empty.as_mut().and_then(EmptyDirectories::end);
@@ -101,11 +136,14 @@ impl Comparison<'_> {
                 (Err(error), _) | (_, Err(error)) => return Some(Err(error)),
                 (Ok(None), Ok(Some(_))) if !self.options.delete => {}
                 (Ok(None), Ok(Some(target))) => {
-                    // A directory stands for all that is in it, unless some of that takes no part.
-                    let whole = self.options.filter.takes_all();
-                    let extra = &mut self.seen.lock().extra;
-                    if !(whole && extra.is_in_last(&target.path)) {
-                        extra.push(&target.path, target.kind);
+                    let mut seen = self.seen.lock();
+                    let is_included = target.kind == TreeKind::Directory
+                        || self.options.filter.takes(&target.path);
+                    let is_covered = self.delete_trees && seen.extra.is_in_last(&target.path);
+                    if is_included && !is_covered && !target.mount_point {
+                        seen.empty_mount |=
+                            empty_mount.is_some_and(|dir| is_below(&target.path, dir));
+                        seen.extra.push(&target.path, target.kind);
                     }
                 }
                 (Ok(Some(source)), Ok(target)) => self.compare(&source, target.as_ref()),
@@ -114,12 +152,58 @@ impl Comparison<'_> {
         }
     }
 
+    /// Returns whether `source` is at or below a link or a mount point of the target. The first
+    /// entry that would have to be written there queues an error.
+    fn is_blocked(&mut self, source: &TreeEntry, target: Option<&TreeEntry>) -> bool {
+        let is_dir = source.kind == TreeKind::Directory;
+        if let Some(target) = target
+            && is_dir
+            && (target.mount_point || target.target.is_some())
+        {
+            let (kind, message) = match target.mount_point {
+                true => (
+                    ErrorKind::Unsupported,
+                    "it is another mount; mirror into it separately",
+                ),
+                false => (
+                    ErrorKind::NotADirectory,
+                    "it is a symbolic link, and nothing is written through it; remove it first",
+                ),
+            };
+            let place = self.to.join(&target.path);
+            let error = place.map_or_else(|error| error, |place| refused(kind, &place, message));
+            self.blocked = Some((source.path.clone(), Some(error)));
+            if target.mount_point {
+                return true;
+            }
+        }
+        match &mut self.blocked {
+            Some((dir, error)) if *dir == source.path || is_below(&source.path, dir) => {
+                if !is_dir || self.options.filter.takes_all() {
+                    self.ready.extend(error.take().map(Err));
+                }
+                true
+            }
+            _ => false,
+        }
+    }
+
     fn compare(&mut self, source: &TreeEntry, target: Option<&TreeEntry>) {
+        self.source_mount = source.mount_point.then(|| source.path.clone());
+        let is_blocked = self.is_blocked(source, target);
+        if is_blocked && source.kind != TreeKind::Directory {
+            return;
+        }
+        if !self.options.dry_run && !is_blocked {
+            let lazy = !self.options.filter.takes_all();
+            let visited = self.modes.visit(&source.path, source, lazy);
+            self.ready.extend(visited.err().map(Err));
+        }
         if let Some(empty) = &mut self.empty {
             let step = empty.pass(source, self.to).transpose();
             self.ready
                 .extend(step.map(|step| step.map(Difference::Copy)));
-            if target.is_some() {
+            if target.is_some() || is_blocked {
                 empty.is_there();
             }
         }
@@ -131,14 +215,15 @@ impl Comparison<'_> {
         let step = file_step(self.from, self.to, source, target.is_some());
         match target {
             Some(target) if is_alike(source, target) => {
-                if source.target.is_some() {
+                let is_current = is_current(source, target);
+                if source.target.is_some() || (is_current && !self.options.checksum) {
                     seen.unchanged += 1;
-                } else if self.options.checksum {
-                    self.ready.push_back(step.map(Difference::Compare));
-                } else if is_as_new(source, target) {
-                    seen.unchanged += 1;
-                } else {
+                } else if target.modified < source.modified && !self.options.checksum {
                     self.ready.push_back(step.map(Difference::Copy));
+                } else {
+                    let touch = (!is_current).then(|| source.path.clone());
+                    self.ready
+                        .push_back(step.map(|step| Difference::Compare { step, touch }));
                 }
             }
             _ => self.ready.push_back(step.map(Difference::Copy)),
@@ -152,14 +237,10 @@ fn is_alike(source: &TreeEntry, target: &TreeEntry) -> bool {
     form(source) == form(target) && source.target == target.target
 }
 
-/// Whether two files of the same size are taken for the same. Where the time of the source was not kept,
-/// the target shows when it was written, which is later.
-fn is_as_new(source: &TreeEntry, target: &TreeEntry) -> bool {
-    match target.modified.cmp(&source.modified) {
-        Ordering::Less => false,
-        Ordering::Equal => true,
-        Ordering::Greater => !target.time_is_kept,
-    }
+/// Returns whether the times show that `target` is a copy of the current `source`. The ctime detects
+/// a file with the same mtime that was moved into place after the copy.
+fn is_current(source: &TreeEntry, target: &TreeEntry) -> bool {
+    target.modified == source.modified && target.changed > source.changed
 }
 
 /// The order of a walk: a directory before what is in it, and names by their bytes.
@@ -176,66 +257,137 @@ impl TreeRunner<'_> {
         to: &Place,
         options: &MirrorOptions,
     ) -> Result<TreeSummary> {
-        match from.look(self.fs).await? {
-            Some(found) if found.kind == TreeKind::Directory => {}
+        let stores = Stores::of(self.fs).await?;
+        let source_mounts = stores.nested(from);
+        let mounts = source_mounts.iter().cloned().map(Place::Namespace);
+        let overlaps = |from: Place| stores.contains(&from, to) || stores.contains(to, &from);
+        if mounts.chain([from.clone()]).any(overlaps) {
+            return Err(into_itself(from, to));
+        }
+        for side in [from, to] {
+            if let Place::Namespace(path) = side {
+                self.refresh(path).await?;
+            }
+        }
+        let top = match from.look(self.fs).await? {
+            Some(found) if found.kind == TreeKind::Directory => found,
             Some(_) => {
                 let message = "it is no directory; a single file is copied";
                 return Err(refused(ErrorKind::NotADirectory, from, message));
             }
             None => return Err(refused(ErrorKind::NotFound, from, "no such directory")),
-        }
-        let target = match to.look(self.fs).await? {
-            Some(found) if found.kind == TreeKind::Directory => to.walk(self.fs, self.links),
-            Some(_) => {
+        };
+        let (target, root) = match (to.look(self.fs).await?, to) {
+            (Some(found), _) if found.kind != TreeKind::Directory => {
                 let message = "it is no directory";
                 return Err(refused(ErrorKind::NotADirectory, to, message));
             }
-            None => nothing(),
+            (Some(_), Place::Local(path)) => (
+                to.walk_with(self.fs, Scope::SameMount),
+                Some(LocalRoot::open(path)?),
+            ),
+            (Some(_), Place::Namespace(_)) => (to.walk_with(self.fs, Scope::SameMount), None),
+            (None, _) => (nothing(), None),
         };
-        let stores = Stores::of(self.fs).await?;
-        if stores.contains(from, to) || stores.contains(to, from) {
-            return Err(into_itself(from, to));
-        }
         let mut summary = TreeSummary::default();
+        for mount in &source_mounts {
+            if let Err(error) = self.refresh(mount).await {
+                summary.fail(error);
+            }
+        }
+        let takes_all = options.filter.takes_all();
+        let modes = DirectoryModes::new(to, false);
+        if !options.dry_run {
+            modes.visit("", &top, !takes_all)?;
+        }
+        let mounts = stores.nested(to);
+        let side = TargetSide {
+            place: to,
+            delete_trees: takes_all && root.is_none() && mounts.is_empty(),
+            mounts,
+            root,
+        };
         let seen = Mutex::new(Seen::default());
         let comparison = Comparison {
             from,
             to,
             source: filtered(from.walk(self.fs, self.links), &options.filter),
-            target: filtered(target, &options.filter),
-            empty: (options.filter.takes_all()).then(|| EmptyDirectories::new(to.clone())),
+            // Not filtered: an excluded link still blocks writes below it.
+            target: Box::pin(target.peekable()),
+            empty: takes_all.then(|| EmptyDirectories::new(to.clone())),
             ready: VecDeque::new(),
             seen: &seen,
             options,
+            modes: &modes,
+            delete_trees: side.delete_trees,
+            source_mount: None,
+            blocked: None,
         };
         let differences = stream::unfold(comparison, |mut comparison| async move {
             let next = comparison.next().await?;
             Some((next, comparison))
         });
-        let work = |difference| self.even_out(difference, options, &seen);
+        let work = |difference| self.even_out(difference, &side, options, &seen);
         let left_out = self.not_copied(from).map(Err);
         self.each(differences.chain(left_out), &mut summary, work)
             .await;
         let seen = seen.into_inner();
         summary.unchanged = seen.unchanged;
         if seen.extra.count() > 0 {
-            self.remove_extra(to, seen, options, &mut summary).await;
+            self.remove_extra(&side, seen, options, &mut summary).await;
         }
+        modes.finish(self, &mut summary).await;
         Ok(summary)
+    }
+
+    /// Syncs a tree with its store, regardless of `sync.interval`. The path need not exist.
+    async fn refresh(&self, path: &FsPath) -> Result<()> {
+        match self.fs.sync(path, SyncOptions { recursive: true }).await {
+            Err(error) if !gone(&error) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives a target file the mtime of its identical source, so that the next run need not read
+    /// either. Errors are ignored because they only cost that comparison.
+    async fn touch(&self, side: &TargetSide<'_>, name: &str, source: &Source, target: &Source) {
+        let modified = source.about().modified;
+        if let Source::Namespace { reader, .. } = target {
+            let status = reader.status();
+            let change = AttributeChange {
+                modified: Some(modified),
+                ..AttributeChange::default()
+            };
+            let guard = Guard {
+                path: status.path.clone(),
+                id: status.id,
+            };
+            let _ = self
+                .fs
+                .update_attributes(&status.path, change, vec![guard])
+                .await;
+        } else if let Some(root) = &side.root {
+            let _ = root.set_modified(name, modified);
+        }
     }
 
     async fn even_out(
         &self,
         difference: Difference,
+        side: &TargetSide<'_>,
         options: &MirrorOptions,
         seen: &Mutex<Seen>,
     ) -> Result<FileDone> {
         let step = match difference {
             Difference::Copy(step) => step,
-            Difference::Compare(step) => {
+            Difference::Compare { step, touch } => {
                 if let CopyStep::File { from, to, size, .. } = &step {
                     let _permit = self.admit(*size).await;
-                    if self.same_bytes(from, to).await? {
+                    let (mut source, mut target) = (self.open(from).await?, self.open(to).await?);
+                    if Self::same_bytes(&mut source, &mut target).await? {
+                        if let Some(name) = touch.filter(|_| !options.dry_run) {
+                            self.touch(side, &name, &source, &target).await;
+                        }
                         seen.lock().unchanged += 1;
                         return Ok(FileDone {
                             uncounted: true,
@@ -247,7 +399,7 @@ impl TreeRunner<'_> {
             }
         };
         if !options.dry_run {
-            return self.step(step, true).await;
+            return self.step(step, true, true).await;
         }
         if let CopyStep::File { to, size, .. } = &step {
             (self.watch)(TreeEvent::Copied {
@@ -262,9 +414,7 @@ impl TreeRunner<'_> {
         })
     }
 
-    async fn same_bytes(&self, one: &Place, other: &Place) -> Result<bool> {
-        let mut one = self.open(one).await?;
-        let mut other = self.open(other).await?;
+    async fn same_bytes(one: &mut Source, other: &mut Source) -> Result<bool> {
         let (mut left, mut right) = (bytes::Bytes::new(), bytes::Bytes::new());
         loop {
             if left.is_empty() {
@@ -286,13 +436,17 @@ impl TreeRunner<'_> {
     /// Removes what only the target has, unless a part of the source is not known.
     async fn remove_extra(
         &self,
-        to: &Place,
+        side: &TargetSide<'_>,
         seen: Seen,
         options: &MirrorOptions,
         summary: &mut TreeSummary,
     ) {
+        let to = side.place;
         let kept = match (summary.failed, seen.files) {
             (0, 0) if !options.force => "the source is empty; use --force if it shall be",
+            (0, _) if seen.empty_mount && !options.force => {
+                "a mount in the source is empty; use --force if that is intended"
+            }
             (0, _) => "",
             _ => "a part of the source was not read or not copied",
         };
@@ -306,7 +460,7 @@ impl TreeRunner<'_> {
         let stay = &Mutex::new(TreeSummary::default());
         let remove = |(name, kind): (String, TreeKind)| async move {
             let place = to.join(&name)?;
-            let is_gone = options.dry_run || self.remove_one(&place, kind, options, stay).await?;
+            let is_gone = options.dry_run || self.remove_one(side, &name, kind, stay).await?;
             if is_gone {
                 (self.watch)(TreeEvent::Removed(&place.to_string()));
             }
@@ -315,7 +469,7 @@ impl TreeRunner<'_> {
                 ..FileDone::default()
             })
         };
-        if options.filter.takes_all() {
+        if side.delete_trees {
             let names = stream::iter(seen.extra.iter().map(Ok));
             self.each(names, &mut removed, remove).await;
         } else {
@@ -346,15 +500,19 @@ impl TreeRunner<'_> {
     /// Returns whether it is gone: where something takes no part, a directory may have to stay.
     async fn remove_one(
         &self,
-        place: &Place,
+        side: &TargetSide<'_>,
+        name: &str,
         kind: TreeKind,
-        options: &MirrorOptions,
         stay: &Mutex<TreeSummary>,
     ) -> Result<bool> {
-        let recursive = kind == TreeKind::Directory && options.filter.takes_all();
-        let removed = match place {
-            Place::Local(path) => local::remove(path, kind, recursive),
-            Place::Namespace(path) => {
+        let recursive = kind == TreeKind::Directory && side.delete_trees;
+        let removed = match (&side.place.join(name)?, &side.root) {
+            (Place::Local(_), Some(root)) => root.remove(name, kind),
+            (Place::Local(_), None) => return Ok(false),
+            (Place::Namespace(path), _) if side.mounts.iter().any(|at| at.starts_with(path)) => {
+                return Ok(false);
+            }
+            (Place::Namespace(path), _) => {
                 let options = DeleteOptions {
                     recursive,
                     ..DeleteOptions::default()
@@ -365,6 +523,7 @@ impl TreeRunner<'_> {
         };
         match removed {
             Err(error) if error.kind() == ErrorKind::NotEmpty && !recursive => Ok(false),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
             removed => removed.map(|()| true),
         }
     }
@@ -381,8 +540,6 @@ fn filtered(walk: BoxStream<'static, Result<TreeEntry>>, filter: &Filter) -> Wal
 
 #[cfg(test)]
 mod tests {
-    use arustio_types::Timestamp;
-
     use super::*;
 
     #[test]
@@ -390,25 +547,5 @@ mod tests {
         let mut names = ["a.b", "a/x", "a", "b", "a/x/y", "a-"];
         names.sort_by(|one, other| in_order(one, other));
         assert_eq!(names, ["a", "a/x", "a/x/y", "a-", "a.b", "b"]);
-    }
-
-    #[test]
-    fn a_target_that_is_newer_is_the_same_unless_it_has_kept_the_time() {
-        let file = |modified, time_is_kept| TreeEntry {
-            path: "f".to_owned(),
-            kind: TreeKind::File,
-            size: 1,
-            modified: Timestamp::from_millis(modified),
-            mode: 0o644,
-            time_is_kept,
-            target: None,
-        };
-        let source = file(5, false);
-        let as_new = |modified, kept| is_as_new(&source, &file(modified, kept));
-        assert_eq!(
-            [as_new(4, false), as_new(5, true), as_new(9, false)],
-            [false, true, true]
-        );
-        assert!(!as_new(9, true), "an older version was put back");
     }
 }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::mount::MountEntry;
-use arustio_types::meta::status::Content;
 use arustio_types::{ErrorKind, FsPath, Timestamp};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -44,6 +43,17 @@ pub enum TreeKind {
     Stream,
 }
 
+/// What a walk enters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// Local symbolic links and other mounts.
+    All,
+    /// Other mounts, but no symbolic links.
+    NoLinks,
+    /// Neither symbolic links nor other mounts.
+    SameMount,
+}
+
 /// A name of a tree.
 #[derive(Debug, Clone)]
 pub struct TreeEntry {
@@ -57,8 +67,10 @@ pub struct TreeEntry {
     pub modified: Timestamp,
     /// Permission bits.
     pub mode: u32,
-    /// The time is that of the file from which this one was copied, and not that of the copying.
-    pub time_is_kept: bool,
+    /// The ctime: the last change of content, attributes or name.
+    pub changed: Timestamp,
+    /// Another mount starts here. For local directories, only the walk of a mirror target sets it.
+    pub mount_point: bool,
     /// It is a symbolic link, and leads here.
     pub target: Option<String>,
 }
@@ -77,7 +89,8 @@ impl TreeEntry {
             size: found.len(),
             modified: Timestamp::from_millis(modified),
             mode: found.mode() & 0o777,
-            time_is_kept: false,
+            changed: Timestamp::from_millis(found.ctime() * 1000 + found.ctime_nsec() / 1_000_000),
+            mount_point: false,
             target: None,
         }
     }
@@ -92,7 +105,8 @@ impl TreeEntry {
             size: status.size,
             modified: status.modified,
             mode: status.mode & 0o777,
-            time_is_kept: matches!(status.content, Content::Named(_)),
+            changed: status.changed,
+            mount_point: status.mount_point,
             target: status.target.clone(),
         }
     }
@@ -128,12 +142,22 @@ impl Place {
     /// bytes. What cannot be seen is an error, and the walk goes on behind it. Links of the local disk are
     /// followed, unless they are to be kept.
     pub fn walk(&self, fs: &dyn FileSystem, links: bool) -> BoxStream<'static, Result<TreeEntry>> {
+        self.walk_with(fs, if links { Scope::NoLinks } else { Scope::All })
+    }
+
+    /// Like [`walk`](Self::walk), but enters only what `scope` allows.
+    pub(super) fn walk_with(
+        &self,
+        fs: &dyn FileSystem,
+        scope: Scope,
+    ) -> BoxStream<'static, Result<TreeEntry>> {
         let top = match self {
-            Self::Local(path) => return local::walk(path.clone(), links),
+            Self::Local(path) => return local::walk(path.clone(), scope),
             Self::Namespace(path) => path.clone(),
         };
         let options = ListOptions {
             recursive: true,
+            skip_mounts: scope == Scope::SameMount,
             ..ListOptions::default()
         };
         let entries = fs.list(&top, options);
@@ -177,6 +201,16 @@ pub(super) struct Stores(Vec<MountEntry>);
 impl Stores {
     pub(super) async fn of(fs: &dyn FileSystem) -> Result<Self> {
         fs.mounts().await.map(Self)
+    }
+
+    /// Returns the mount points strictly below a place of the namespace.
+    pub(super) fn nested(&self, place: &Place) -> Vec<FsPath> {
+        let Place::Namespace(top) = place else {
+            return Vec::new();
+        };
+        let paths = self.0.iter().map(|entry| &entry.spec.path);
+        let nested = paths.filter(|path| *path != top && path.starts_with(top));
+        nested.cloned().collect()
     }
 
     /// Whether `inner` lies in `outer`, or is it.

@@ -28,7 +28,23 @@ const AT_ONCE: usize = 256 << 10;
 
 /// Makes a directory with everything above it.
 pub(in crate::tree) fn make_directory(path: &Path) -> Result<()> {
-    fs::create_dir_all(path).map_err(|error| local_error("create", path, &error))
+    // `create_dir_all` recurses once per missing level.
+    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.is_dir();
+    let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
+    for dir in missing.into_iter().rev() {
+        match fs::create_dir(dir) {
+            Err(_) if dir.is_dir() => {}
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir != path => {
+                return Err(local_error(
+                    "create",
+                    path,
+                    &io::ErrorKind::NotADirectory.into(),
+                ));
+            }
+            created => created.map_err(|error| local_error("create", path, &error))?,
+        }
+    }
+    Ok(())
 }
 
 /// Makes a symbolic link; what has the name, another link included, is replaced with `overwrite`.
@@ -316,7 +332,8 @@ mod tests {
             size: 0,
             modified: Timestamp::from_millis(1_000_000_123),
             mode,
-            time_is_kept: false,
+            changed: Timestamp::default(),
+            mount_point: false,
             target: None,
         }
     }

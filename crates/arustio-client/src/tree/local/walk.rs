@@ -12,17 +12,20 @@ use std::path::PathBuf;
 
 use arustio_types::ErrorKind;
 use arustio_ufs::least::Least;
+use rustix::fs::{AtFlags, CWD};
 
+use super::root::mount_id;
 use super::{link_target, local_error, not_utf8};
 use crate::error::{FsError, Result};
-use crate::tree::place::{TreeEntry, TreeKind};
+use crate::tree::place::{Scope, TreeEntry, TreeKind};
 
 /// A walk under way.
 #[derive(Debug)]
 pub(super) struct LocalWalk {
     top: PathBuf,
-    /// Symbolic links are kept as such.
-    links: bool,
+    scope: Scope,
+    /// The mount that the top directory is on.
+    mount: Option<u64>,
     /// Directories that are being walked, the innermost last.
     open: Vec<OpenFolder>,
     /// Names of all of them that are held.
@@ -50,21 +53,22 @@ enum Rest {
 }
 
 impl LocalWalk {
-    pub(super) fn new(top: PathBuf, links: bool) -> Self {
+    pub(super) fn new(top: PathBuf, scope: Scope) -> Self {
         let id = std::fs::metadata(&top).ok().as_ref().map(id);
         Self {
             open: vec![OpenFolder::new(top.clone(), id)],
+            mount: mount_id(CWD, &top, AtFlags::empty()).ok(),
             top,
-            links,
+            scope,
             least: Least::beside,
         }
     }
 
     /// What stands under a name; a directory is gone into next.
     fn look(&mut self, path: PathBuf) -> Result<TreeEntry> {
-        let found = match self.links {
-            true => std::fs::symlink_metadata(&path),
-            false => std::fs::metadata(&path),
+        let found = match self.scope {
+            Scope::NoLinks | Scope::SameMount => std::fs::symlink_metadata(&path),
+            Scope::All => std::fs::metadata(&path),
         };
         let found = found.map_err(|error| local_error("copy", &path, &error))?;
         let relative = path.strip_prefix(&self.top).unwrap_or(&path);
@@ -77,8 +81,14 @@ impl LocalWalk {
             let error = FsError::new(kind, message).during("copy");
             Err(error.at_text(&path.to_string_lossy()))
         };
+        if self.scope == Scope::SameMount && entry.kind == TreeKind::Directory {
+            let mount = mount_id(CWD, &path, AtFlags::SYMLINK_NOFOLLOW);
+            let mount = mount.map_err(|error| local_error("copy", &path, &error))?;
+            entry.mount_point = Some(mount) != self.mount;
+        }
         match entry.kind {
             TreeKind::File => {}
+            TreeKind::Directory if entry.mount_point => {}
             TreeKind::Stream => {
                 let message = "it is a pipe, a socket or a device; name it by itself to copy what \
                                comes out of it";
@@ -184,7 +194,7 @@ mod tests {
         symlink("..", top.join("a/up")).unwrap();
         symlink("a.b", top.join("link")).unwrap();
         let (mut seen, mut failed) = (Vec::new(), Vec::new());
-        for entry in LocalWalk::new(top.to_owned(), false) {
+        for entry in LocalWalk::new(top.to_owned(), Scope::All) {
             match entry {
                 Ok(entry) => seen.push((entry.path, entry.kind == TreeKind::Directory)),
                 Err(error) => failed.push((error.kind(), error.to_string())),
@@ -205,7 +215,7 @@ mod tests {
         assert!(failed[0].1.contains("a/up"), "{failed:?}");
         assert_eq!(failed[1].0, ErrorKind::NotFound);
         assert!(failed[1].1.contains("dangling"), "{failed:?}");
-        let kept = LocalWalk::new(top.to_owned(), true).map(Result::unwrap);
+        let kept = LocalWalk::new(top.to_owned(), Scope::NoLinks).map(Result::unwrap);
         let links = kept.filter_map(|entry| Some((entry.path, entry.target?)));
         let expected = [("a/up", ".."), ("dangling", "nowhere"), ("link", "a.b")];
         let expected = expected.map(|(path, target)| (path.to_owned(), target.to_owned()));
@@ -225,10 +235,10 @@ mod tests {
             let entries = walk.map(|entry| entry.unwrap().path);
             entries.collect::<Vec<_>>()
         };
-        let whole = paths(LocalWalk::new(folder.path().to_owned(), false));
+        let whole = paths(LocalWalk::new(folder.path().to_owned(), Scope::All));
         assert_eq!(whole.len(), 67);
         assert!(whole.is_sorted());
-        let mut some = LocalWalk::new(folder.path().to_owned(), false);
+        let mut some = LocalWalk::new(folder.path().to_owned(), Scope::All);
         some.least = |_| Least::of(2);
         assert_eq!(paths(some), whole);
     }
