@@ -126,6 +126,11 @@ impl Backdoor {
         deleted.unwrap_or(false)
     }
 
+    /// Deletes an empty bucket. Returns whether it was deleted.
+    pub fn delete_bucket(&self, bucket: &str) -> bool {
+        self.store.delete_bucket(bucket).is_ok()
+    }
+
     /// The keys that start with `prefix`, in byte order.
     #[must_use]
     pub fn list(&self, bucket: &str, prefix: &str) -> Vec<String> {

@@ -15,6 +15,7 @@ mod fuse;
 mod getting_started;
 mod kills;
 mod main_job;
+mod mirror;
 mod nodes;
 mod restarts;
 mod strangers;

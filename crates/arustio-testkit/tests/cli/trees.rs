@@ -16,17 +16,17 @@ use super::env::{Done, TestEnv};
 const PARTLY: i32 = 11;
 
 impl TestEnv {
-    fn objects(&self) -> Vec<String> {
+    pub(crate) fn objects(&self) -> Vec<String> {
         self.s3.backdoor().list(BUCKET, "")
     }
 
-    fn object(&self, key: &str) -> String {
+    pub(crate) fn object(&self, key: &str) -> String {
         let bytes = self.s3.backdoor().get(BUCKET, key);
         String::from_utf8(bytes.unwrap_or_default().to_vec()).unwrap()
     }
 
     /// Runs a line; words are parted by single spaces, and `@` is the folder of the test.
-    async fn line(&self, line: &str) -> Done {
+    pub(crate) async fn line(&self, line: &str) -> Done {
         let folder = self.folder.path().to_str().unwrap();
         let words: Vec<String> = line
             .split(' ')
@@ -40,7 +40,7 @@ impl TestEnv {
 impl Done {
     /// Only a part was done; what was not is named with these words, one line each.
     #[track_caller]
-    fn did_a_part(&self, failed: &[&str]) {
+    pub(crate) fn did_a_part(&self, failed: &[&str]) {
         assert_eq!(self.code, PARTLY, "{self:?}");
         let errors = self.err.lines().filter(|line| line.starts_with("error["));
         let errors: Vec<&str> = errors.collect();

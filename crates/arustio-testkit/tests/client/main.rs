@@ -12,6 +12,7 @@
 
 mod blocks;
 mod clients;
+mod deep_trees;
 mod errors;
 mod headers;
 mod herd;
@@ -31,6 +32,7 @@ mod requests;
 mod rights;
 mod stores;
 mod takeover;
+mod tree_changes;
 mod trees;
 mod unanswered;
 mod writes;

@@ -1,0 +1,216 @@
+//! Tree commands must not lose or expose data.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::time::{Duration, UNIX_EPOCH};
+
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, eventually};
+
+use super::env::TestEnv;
+
+#[tokio::test]
+async fn t1_mirror_does_not_follow_links_in_the_target() {
+    let env = TestEnv::mounted().await;
+    env.s3.backdoor().put(BUCKET, "v2/model", "model");
+    env.file("outside/thesis", b"mine");
+    env.line("fs mirror /data local:@/to").await.ok();
+    symlink("../outside", env.path("to/home")).unwrap();
+    symlink("v2", env.path("to/latest")).unwrap();
+    env.line("fs mirror --delete --exclude *.tmp /data local:@/to")
+        .await
+        .ok();
+    assert_eq!(fs::read_dir(env.path("to")).unwrap().count(), 1);
+    assert!(env.path("to/v2/model").exists());
+
+    env.s3.backdoor().put(BUCKET, "logs/today", "log");
+    symlink("../outside", env.path("to/logs")).unwrap();
+    for filter in ["", " --include today"] {
+        let line = format!("fs mirror --delete{filter} /data local:@/to");
+        let done = env.line(&line).await;
+        assert!(
+            done.code != 0 && done.err.contains("symbolic link"),
+            "{done:?}"
+        );
+    }
+    assert_eq!(fs::read_dir(env.path("outside")).unwrap().count(), 1);
+    assert!(env.path("outside/thesis").exists());
+}
+
+#[tokio::test]
+async fn t1_mirror_does_not_enter_a_mount_in_the_target() {
+    let env = TestEnv::mounted().await;
+    env.file("src/f", b"x");
+    env.file("disk/kept", b"x");
+    env.put("/data/d/extra", b"x").await;
+    env.line("fs mount /data/d/disk file://@/disk").await.ok();
+    for filter in [" --exclude *.tmp", ""] {
+        let line = format!("fs mirror --delete{filter} local:@/src /data");
+        env.line(&line).await.ok();
+        assert!(env.path("disk/kept").exists());
+        assert_eq!(env.objects(), ["f"]);
+    }
+    env.file("src/d/disk/new", b"x");
+    env.line("fs mirror --delete local:@/src /data")
+        .await
+        .did_a_part(&["another mount"]);
+    assert!(!env.path("disk/new").exists());
+}
+
+#[tokio::test]
+async fn t2_a_missing_store_is_not_an_empty_directory() {
+    let env = TestEnv::start().await;
+    env.s3.backdoor().put(BUCKET, "k", "x");
+    env.mount("/all/bucket", "s3://test-bucket").await.ok();
+    for name in ["disk", "home"] {
+        env.file(&format!("{name}/f"), b"x");
+        env.line(&format!("fs mount /all/{name} file://@/{name}"))
+            .await
+            .ok();
+    }
+    env.line("fs set-conf /all sync.interval=0").await.ok();
+    env.line("fs mirror /all local:@/copy").await.ok();
+    let mirror = "fs mirror --delete /all local:@/copy";
+    let all_fail = async || {
+        for line in [
+            mirror,
+            "fs ls -R /all",
+            "fs find /all",
+            "fs copy-to-local -r -f /all @/other",
+        ] {
+            let done = env.line(line).await;
+            assert!(
+                done.code != 0 && done.err.contains("[Unavailable]"),
+                "{line}: {done:?}"
+            );
+        }
+    };
+    fs::rename(env.path("disk"), env.path("away")).unwrap();
+    all_fail().await;
+    // An unmounted disk leaves an empty directory.
+    fs::create_dir(env.path("disk")).unwrap();
+    env.line(mirror).await.did_a_part(&["--force"]);
+    env.s3.backdoor().delete(BUCKET, "k");
+    assert!(env.s3.backdoor().delete_bucket(BUCKET));
+    all_fail().await;
+    env.line("fs sync -r /all/bucket")
+        .await
+        .fails("Unavailable", 7, &[BUCKET]);
+    assert!(env.path("copy/disk/f").exists() && env.path("copy/bucket/k").exists());
+}
+
+#[tokio::test]
+async fn t3_mirror_detects_changes_that_keep_the_size() {
+    let env = TestEnv::mounted().await;
+    for (name, seconds) in [("current", 2000), ("older", 1000), ("sibling", 1000)] {
+        let file = File::open(env.file("f", &name.as_bytes()[..5])).unwrap();
+        file.set_modified(UNIX_EPOCH + Duration::from_secs(seconds))
+            .unwrap();
+        env.line(&format!("fs copy-from-local @/f /data/m/{name}"))
+            .await
+            .ok();
+    }
+    let mirror = async || {
+        env.line("fs mirror --delete /data/m local:@/copy")
+            .await
+            .ok();
+        fs::read_to_string(env.path("copy/current")).unwrap()
+    };
+    assert_eq!(mirror().await, "curre");
+    // First an older mtime, then the same one.
+    for name in ["older", "sibling"] {
+        env.line(&format!("fs mv -f --wait /data/m/{name} /data/m/current"))
+            .await
+            .ok();
+        assert_eq!(mirror().await, name[..5]);
+    }
+    env.file("copy/current", b"edits");
+    env.file("copy/new", b"n");
+    env.s3.backdoor().put(BUCKET, "m/new", "n");
+    assert_eq!(mirror().await, "sibli");
+    assert!(env.path("copy/new").exists());
+
+    env.s3.backdoor().put(BUCKET, "m/current", "edits");
+    env.line("fs mirror local:@/copy /data/m").await.ok();
+    assert_eq!(env.object("m/current"), "sibli");
+}
+
+#[tokio::test]
+async fn t4_directory_modes_are_copied_and_temporary_files_are_private() {
+    let env = TestEnv::mounted().await;
+    let chmod = |name: &str, mode| {
+        fs::set_permissions(env.path(name), Permissions::from_mode(mode)).unwrap()
+    };
+    let mode = |name: &str| fs::metadata(env.path(name)).unwrap().mode() & 0o777;
+    env.file("src/private/f", b"secret");
+    fs::create_dir(env.path("src/readonly")).unwrap();
+    let modes = [("", 0o750), ("private", 0o700), ("readonly", 0o555)];
+    for (name, bits) in modes {
+        chmod(&format!("src/{name}"), bits);
+    }
+    env.line("fs copy-from-local -r @/src /data/a").await.ok();
+    env.line("fs mirror /data/a /data/b").await.ok();
+    env.line("fs copy-to-local -r /data/b @/copy").await.ok();
+    env.line("fs mirror --include f /data/b local:@/part")
+        .await
+        .ok();
+    assert_eq!(mode("part/private"), 0o700);
+    for (name, bits) in modes {
+        assert_eq!(mode(&format!("copy/{name}")), bits, "{name}");
+    }
+
+    env.s3
+        .faults()
+        .add(FaultRule::new(FaultAction::Hang).on(S3Operation::GetObject));
+    let target = format!("local:{}", env.path("stuck").display());
+    let _mirror = env.spawn(&["fs", "mirror", "--no-cache", "/data/b", &target]);
+    let temporary = eventually(async || {
+        let mut entries = fs::read_dir(env.path("stuck/private")).map_err(|_| "no directory")?;
+        entries.next().ok_or("no temporary file")
+    });
+    let temporary = temporary.await.unwrap().metadata().unwrap();
+    assert_eq!(
+        (temporary.mode() & 0o777, mode("stuck/private")),
+        (0o600, 0o700)
+    );
+}
+
+#[tokio::test]
+async fn t2_du_skips_a_directory_that_is_deleted_after_it_was_listed() {
+    let env = TestEnv::mounted().await;
+    for key in ["d/gone/f", "d/kept/f"] {
+        env.s3.backdoor().put(BUCKET, key, "x");
+    }
+    for depth in [1, 2] {
+        env.s3.backdoor().put(BUCKET, "d/gone/f", "x");
+        env.line("fs sync /data/d").await.ok();
+        // The listing of the parent is cached, but the directory's own entry is revalidated.
+        env.line("fs set-conf /data/d/gone sync.interval=0")
+            .await
+            .ok();
+        env.s3.backdoor().delete(BUCKET, "d/gone/f");
+        let out = env
+            .line(&format!("fs du --no-cached -d {depth} /data/d"))
+            .await
+            .ok();
+        assert!(out.ends_with("1\t/data/d/kept\n1\t/data/d\n"), "{out}");
+    }
+}
+
+#[tokio::test]
+async fn t5_du_prints_its_maximum_depth_on_a_small_stack() {
+    let env = TestEnv::mounted().await;
+    env.s3
+        .backdoor()
+        .put(BUCKET, &format!("{}f", "a/".repeat(255)), "x");
+    env.line("fs sync -r /data").await.ok();
+    let mut command = tokio::process::Command::new("sh");
+    command.args([
+        "-c",
+        "ulimit -s 1024 && exec \"$0\" fs du --no-cached --stale-ok -d 255 /data",
+    ]);
+    command
+        .arg(env!("CARGO_BIN_EXE_arustio-under-test"))
+        .envs(env.environment());
+    assert_eq!(env.finish(command).await.ok().lines().count(), 256);
+}

@@ -1,0 +1,108 @@
+//! Recursive operations on very deep trees, with client and server on a small stack.
+
+use arustio_client::tree::copy::CopyOptions;
+use arustio_client::tree::mirror::MirrorOptions;
+use arustio_client::tree::place::Place;
+use arustio_client::tree::plan::Target;
+use arustio_client::tree::{TreeRunner, TreeSummary, pattern};
+use arustio_client::{FileSystem as _, ListOptions, LoadOptions, UsageOptions};
+use arustio_testkit::test_cluster::{TestCluster, p};
+use arustio_types::meta::command::AttributeChange;
+use futures::TryStreamExt as _;
+
+use crate::clients::FileSystemExt as _;
+
+/// Half the default for threads. An unoptimized build needs more than 512 KiB even for a flat tree.
+const STACK_BYTES: usize = 1 << 20;
+
+fn on_small_stack<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
+    let thread = std::thread::Builder::new()
+        .name("small stack".to_owned())
+        .stack_size(STACK_BYTES);
+    let run = || {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.thread_stack_size(STACK_BYTES).enable_all().build();
+        runtime.unwrap().block_on(Box::pin(test()));
+    };
+    thread.spawn(run).unwrap().join().unwrap();
+}
+
+#[test]
+fn t5_recursive_operations_work_on_a_deep_bucket() {
+    on_small_stack(async || {
+        // Each metadata request resolves its whole path, so the time grows with the square of this.
+        let depth = 160;
+        let (cluster, fs) = TestCluster::mounted().await;
+        cluster.put(&format!("t/{}f", "a/".repeat(depth)), "x");
+        let top = p("/data/t");
+        let recursive = ListOptions {
+            recursive: true,
+            ..ListOptions::default()
+        };
+        let entries: Vec<_> = fs.list(&top, recursive).try_collect().await.unwrap();
+        assert_eq!(entries.len(), depth + 1);
+        fs.sync_all("/data/t").await;
+        assert_eq!(
+            fs.usage(&top, UsageOptions::default()).await.unwrap().files,
+            1
+        );
+        assert_eq!(pattern::expand(&fs, "/data/t/**/f").await.unwrap().len(), 1);
+        let load = fs.load(vec![top.clone()], LoadOptions::default());
+        load.try_collect::<Vec<_>>().await.unwrap();
+        assert_eq!(fs.free(&top).await.unwrap().files, 1);
+
+        let runner = TreeRunner::new(&fs, None, &|_| ());
+        let change = AttributeChange {
+            mode: Some(0o755),
+            ..AttributeChange::default()
+        };
+        let changed = runner
+            .set_attributes(vec![top.clone()], &change, true)
+            .await;
+        assert_eq!(changed.failed, 0, "{changed:?}");
+        let target = Target {
+            place: Place::Namespace(p("/data/u")),
+            is_directory: false,
+        };
+        let options = CopyOptions {
+            recursive: true,
+            overwrite: false,
+        };
+        let mut copied = TreeSummary::default();
+        let copy = runner.copy(vec![Place::Namespace(top)], &target, options, &mut copied);
+        copy.await.unwrap();
+        assert_eq!((copied.done, copied.failed), (1, 0), "{copied:?}");
+        fs.mv("/data/u", "/data/v").await.unwrap();
+        fs.rm_r("/data/v").await.unwrap();
+        assert_eq!(cluster.keys().len(), 1);
+    });
+}
+
+#[test]
+fn t5_a_local_tree_is_mirrored_and_deleted_at_the_maximum_depth() {
+    on_small_stack(async || {
+        let (_cluster, fs) = TestCluster::mounted().await;
+        let dir = tempfile::tempdir().unwrap();
+        let [from, to, empty] = ["f", "t", "e"].map(|name| dir.path().join(name));
+        std::fs::create_dir(&empty).unwrap();
+        // Leaves room for the name of a temporary file within PATH_MAX.
+        let mut deepest = from.clone();
+        while deepest.as_os_str().len() < 4050 {
+            std::fs::create_dir(&deepest).unwrap();
+            deepest.push("a");
+        }
+        std::fs::write(deepest, "x").unwrap();
+        let runner = TreeRunner::new(&fs, None, &|_| ());
+        let options = MirrorOptions {
+            delete: true,
+            force: true,
+            ..MirrorOptions::default()
+        };
+        for (from, to, copied) in [(&from, &to, 1), (&empty, &to, 0), (&empty, &from, 0)] {
+            let (from, to) = (Place::Local(from.clone()), Place::Local(to.clone()));
+            let summary = runner.mirror(&from, &to, &options).await.unwrap();
+            assert_eq!((summary.done, summary.failed), (copied, 0), "{summary:?}");
+        }
+        assert_eq!(std::fs::read_dir(to).unwrap().count(), 0);
+    });
+}
