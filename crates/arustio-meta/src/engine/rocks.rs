@@ -132,12 +132,14 @@ impl RocksEngine {
         let lock = folder.lock()?;
         let known = folder.check_mark()?;
         folder.finish_restore()?;
+        // Scan first: an open database compacts in the background and deletes tables.
+        let table_format = newest_table_format(&path.join("db"))?;
         let db = open_db(kind, path, &config, !known)?;
         if !known {
             folder.write_mark()?;
         }
         let engine = Self::with(kind, path, config, db, Some(lock));
-        if newest_table_format(&path.join("db"))? > TABLE_FORMAT {
+        if table_format > TABLE_FORMAT {
             engine.rewrite_tables()?;
         }
         Ok(engine)
@@ -539,12 +541,16 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     options
 }
 
-/// The highest format among the tables of a database; 0 where there are none.
+/// Returns the highest format among the tables of a closed database, or 0 if it has no tables.
 ///
 /// A table ends with its format and a word that makes it known as one, whatever its release.
 fn newest_table_format(db: &Path) -> Result<i32, EngineError> {
+    let entries = match fs::read_dir(db) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+        entries => entries.map_err(io_error("list the tables", db))?,
+    };
     let mut newest = 0;
-    for entry in fs::read_dir(db).map_err(io_error("list the tables", db))? {
+    for entry in entries {
         let path = entry.map_err(io_error("list the tables", db))?.path();
         if path.extension().is_none_or(|ext| ext != "sst") {
             continue;

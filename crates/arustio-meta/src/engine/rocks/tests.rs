@@ -182,6 +182,26 @@ fn a_database_that_is_gone_is_not_replaced_by_an_empty_one() {
     assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
 }
 
+/// Each open flushes the write-ahead log to a new table, so every fourth one starts a compaction.
+#[test]
+fn open_does_not_race_with_the_compaction_that_it_starts() {
+    let scratch = tempfile::tempdir().unwrap();
+    let db = scratch.path().join("db");
+    // RocksDB ignores these names. They lengthen a scan of the tables, which widens the race.
+    fs::create_dir(&db).unwrap();
+    for number in 0..2_000 {
+        fs::write(db.join(format!("padding-{number}.sst")), [0; 12]).unwrap();
+    }
+    for round in 0..24_u8 {
+        let engine = open(EngineKind::Log, scratch.path()).unwrap();
+        let previous = round.checked_sub(1).map(|round| vec![round]);
+        assert_eq!(engine.get(Family::Meta, b"round").unwrap(), previous);
+        let mut batch = Batch::new();
+        batch.put(Family::Meta, "round", [round]);
+        engine.write(batch, Durability::Synced).unwrap();
+    }
+}
+
 #[test]
 fn compaction_leaves_what_is_there_and_nothing_else() {
     let scratch = tempfile::tempdir().unwrap();
