@@ -28,6 +28,7 @@
 //! breaks the library's bookkeeping; the borrow in [`Begun`] does not prevent it, the
 //! single caller does.
 
+mod activity;
 #[cfg(any(test, feature = "testing"))]
 mod early;
 mod group;
@@ -148,7 +149,7 @@ pub struct MemberProgress {
     pub matched: LogIndex,
     /// It is being sent a snapshot.
     pub snapshot: bool,
-    /// It has answered lately.
+    /// It has responded to the leader within the last two election timeouts.
     pub active: bool,
 }
 
@@ -162,6 +163,7 @@ pub(crate) struct Peer {
     timeout: usize,
     seen: Option<(u64, StateRole, u64)>,
     stamps: stamps::Stamps,
+    activity: activity::MemberActivity,
     /// As of the last entry that was given out to be applied.
     members: Arc<Membership>,
     promote_lag: u64,
@@ -224,6 +226,7 @@ impl Peer {
             timeout: election_ticks,
             seen: None,
             stamps,
+            activity: activity::MemberActivity::new(election_ticks),
             members,
             promote_lag: config.promote_lag,
             rules: Mutations::default(),
@@ -237,6 +240,7 @@ impl Peer {
     /// One beat of the group's clock.
     pub(crate) fn tick(&mut self) {
         self.node.tick();
+        self.activity.tick();
         self.leave_joint();
         self.randomize_election_timeout();
     }
@@ -270,6 +274,7 @@ impl Peer {
         let message = codec::decode_message(bytes, self.identity.member)?;
         self.guard(&message)?;
         let from = message.from;
+        self.activity.observe(&message, self.node.raft.term);
         let result = self.node.step(message);
         self.keep_next_above_matched(from);
         self.randomize_election_timeout();

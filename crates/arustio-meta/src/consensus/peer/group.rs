@@ -1,5 +1,6 @@
 //! Changes of the group as the leader's peer checks, proposes and follows them.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use arustio_types::{ErrorKind, LogIndex, NodeId};
@@ -75,7 +76,7 @@ impl Peer {
         let last = self.node.raft.raft_log.last_index();
         let progress = self.node.raft.prs().get(id.get());
         let matched = progress.map_or(0, |progress| progress.matched);
-        let active = progress.is_some_and(|progress| progress.recent_active);
+        let active = self.activity.is_active(id);
         if active && matched > 0 && last - matched <= self.promote_lag {
             return Ok(());
         }
@@ -115,8 +116,7 @@ impl Peer {
     }
 
     fn answers(&self, id: NodeId) -> bool {
-        let progress = self.node.raft.prs().get(id.get());
-        id == self.identity.member || progress.is_some_and(|progress| progress.recent_active)
+        id == self.identity.member || self.activity.is_active(id)
     }
 
     /// Starts to hand leadership over: to this voter, or to the one that is closest. Says
@@ -145,7 +145,7 @@ impl Peer {
         let others = self.progress().into_iter();
         let voters = others.filter(|other| other.active && self.members.is_voter(other.id));
         voters
-            .max_by_key(|other| other.matched)
+            .max_by_key(|other| (other.matched, Reverse(self.activity.idle_ticks(other.id))))
             .map(|other| other.id)
     }
 
@@ -166,7 +166,7 @@ impl Peer {
                 id: NodeId::new(*id),
                 matched: LogIndex::new(progress.matched),
                 snapshot: progress.state == ProgressState::Snapshot,
-                active: progress.recent_active,
+                active: self.activity.is_active(NodeId::new(*id)),
             })
             .collect();
         others.sort_by_key(|other| other.id);

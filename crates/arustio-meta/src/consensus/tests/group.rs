@@ -235,6 +235,68 @@ fn what_would_stop_the_group_is_refused() {
     assert!(reason.contains("does not answer"), "{reason}");
 }
 
+/// Returns the number of members that the leader reports as active.
+fn active_members(world: &World, leader: usize) -> usize {
+    let progress = world.nodes[leader].member.peer().progress();
+    progress.iter().filter(|member| member.active).count()
+}
+
+/// Ticks only the leader and delivers nothing, which shows its state before any response arrives.
+fn tick_leader(world: &mut World, leader: usize) {
+    let member = &mut world.nodes[leader].member;
+    member.tick();
+    member.run(world.now).unwrap();
+}
+
+#[test]
+fn a_member_is_reported_active_until_it_stops_responding() {
+    let mut world = World::new(20);
+    let leader = world.await_leader();
+    world.beats(4);
+    let election_ticks = world.config.election_ticks as usize;
+    for tick in 0..3 * election_ticks {
+        tick_leader(&mut world, leader);
+        assert_eq!(active_members(&world, leader), 2, "tick {tick}");
+        if tick % 5 == 0 {
+            world.beat();
+        }
+    }
+    world.cut_off.push((leader + 1) % 3);
+    world.beats(2 * election_ticks);
+    assert_eq!(active_members(&world, leader), 1);
+    world.cut_off.clear();
+    world.beats(4);
+    assert_eq!(active_members(&world, leader), 2);
+}
+
+#[test]
+fn promote_and_remove_succeed_at_every_phase_of_the_quorum_check() {
+    for phase in 0..MetaConfig::default().election_ticks as usize {
+        for promotes in [true, false] {
+            let mut world = World::new(21);
+            let leader = world.await_leader();
+            let learner = world.add(&[]);
+            change(&mut world, add(learner))
+                .try_recv()
+                .unwrap()
+                .unwrap();
+            world.beats(20 + phase);
+            tick_leader(&mut world, leader);
+            let follower = id(((leader + 1) % 3) as u64 + 1);
+            let request = match promotes {
+                true => promote(learner, None),
+                false => MembershipChange::Remove { id: follower },
+            };
+            let (notice, mut changed) = oneshot::channel();
+            let member = &mut world.nodes[leader].member;
+            member.take(Input::MembershipChange(request, notice));
+            member.run(world.now).unwrap();
+            world.beats(8);
+            changed.try_recv().unwrap().unwrap();
+        }
+    }
+}
+
 #[test]
 fn leadership_is_handed_over() {
     let mut world = World::new(15);
