@@ -155,6 +155,10 @@ impl Server {
             self.serving
                 .spawn("frames", frames::serve(frames, endpoint, stop));
         }
+        if let Some(token) = &self.token {
+            let task = Arc::clone(token).maintain_files(self.serving.stopping());
+            self.serving.spawn("token", task);
+        }
         let shown = Shown {
             metrics: self.metrics.clone(),
             readiness: Arc::clone(&self.readiness),

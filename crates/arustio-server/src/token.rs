@@ -4,6 +4,9 @@
 //! and writes it where its own user can read it, or the group of a service:
 //! [`arustio_client::token`] says which folders that are, and reads it there. Without `--insecure`
 //! every port asks for it, but for health and metrics; members of a cluster prove its key instead.
+//!
+//! The system deletes a user's runtime directory at logout, while the server may keep running. The
+//! server therefore writes the same token again when one of its files is missing.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write as _};
@@ -11,23 +14,34 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use arustio_client::token::{SHARED, check_folder, file_name, own_folders};
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
+use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
+use tokio_util::sync::CancellationToken;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 use crate::data_dir::write_whole;
 use crate::error::ServerError;
 use crate::random::random;
+use crate::tasks::blocking;
+
+/// How often the server checks that its token files exist.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Removes its files when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Token {
     secret: Secret,
-    files: Vec<PathBuf>,
+    addresses: Vec<SocketAddr>,
+    /// Candidate directories in order of preference, each with the mode of its token files.
+    directories: Vec<(PathBuf, u32)>,
+    /// The files that clients read, one per address.
+    files: Mutex<Vec<PathBuf>>,
 }
 
 /// Never shown.
@@ -57,15 +71,46 @@ impl Token {
         addresses: &[SocketAddr],
     ) -> Result<Self, ServerError> {
         let secret: [u8; 32] = random()?;
-        let mut token = Self {
+        let token = Self {
             secret: Secret(hex::encode(secret)),
-            files: Vec::new(),
+            addresses: addresses.to_vec(),
+            directories: folders.into_iter().collect(),
+            files: Mutex::default(),
         };
+        token.ensure_files()?;
+        Ok(token)
+    }
+
+    /// Writes the token to the first usable directory, unless all of its files exist.
+    ///
+    /// A file with different contents does not count as missing. It belongs to another server with
+    /// the same address, and the two would overwrite each other's token indefinitely.
+    fn ensure_files(&self) -> Result<(), ServerError> {
+        let mut files = self.files.lock();
+        let exists = |file: &PathBuf| {
+            file.is_file() && file.parent().is_some_and(|dir| check_folder(dir).is_ok())
+        };
+        if !files.is_empty() && files.iter().all(exists) {
+            return Ok(());
+        }
         let mut reasons = Vec::new();
-        for (folder, mode) in folders {
-            match token.keep(&folder, mode, addresses) {
-                Ok(()) => return Ok(token),
-                Err(error) => reasons.push(error.to_string()),
+        for (directory, mode) in &self.directories {
+            let paths = self
+                .addresses
+                .iter()
+                .map(|address| directory.join(file_name(*address)));
+            let paths: Vec<PathBuf> = paths.collect();
+            match self.write_files(directory, *mode, &paths) {
+                Ok(()) => {
+                    files.retain(|file| !paths.contains(file));
+                    self.remove_files(&files);
+                    *files = paths;
+                    return Ok(());
+                }
+                Err(error) => {
+                    self.remove_files(&paths);
+                    reasons.push(error.to_string());
+                }
             }
         }
         Err(ServerError::NoToken {
@@ -73,12 +118,33 @@ impl Token {
         })
     }
 
-    fn keep(
-        &mut self,
-        folder: &Path,
-        mode: u32,
-        addresses: &[SocketAddr],
-    ) -> Result<(), ServerError> {
+    /// Restores missing token files periodically until `stop` is cancelled.
+    pub(crate) async fn maintain_files(self: Arc<Self>, stop: CancellationToken) {
+        let mut was_failing = false;
+        let interval = || tokio::time::sleep(FILE_CHECK_INTERVAL);
+        while stop.run_until_cancelled(interval()).await.is_some() {
+            let token = Arc::clone(&self);
+            let result = blocking(move || token.ensure_files()).await;
+            if let Err(error) = &result
+                && !was_failing
+            {
+                tracing::warn!("the token file was deleted and cannot be restored: {error}");
+            }
+            was_failing = result.is_err();
+        }
+    }
+
+    /// Removes those of `files` that contain this token. Another server may have replaced the rest.
+    fn remove_files(&self, files: &[PathBuf]) {
+        for file in files {
+            let trusted = file.parent().is_some_and(|dir| check_folder(dir).is_ok());
+            if trusted && fs::read_to_string(file).is_ok_and(|text| text.trim() == self.secret.0) {
+                let _ = fs::remove_file(file);
+            }
+        }
+    }
+
+    fn write_files(&self, folder: &Path, mode: u32, paths: &[PathBuf]) -> Result<(), ServerError> {
         match DirBuilder::new().mode(0o700).create(folder) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(ServerError::io("make the folder", folder)(error));
@@ -86,15 +152,13 @@ impl Token {
             Ok(()) | Err(_) => {}
         }
         check_folder(folder).map_err(ServerError::io("use the folder", folder))?;
-        for address in addresses {
-            let path = folder.join(file_name(*address));
-            write_whole(&path, 0o600, |file| {
+        for path in paths {
+            write_whole(path, 0o600, |file| {
                 // A service has a mask that would keep its group out.
                 let opened = file.get_ref().set_permissions(Permissions::from_mode(mode));
                 let written = opened.and_then(|()| writeln!(file, "{}", self.secret.0));
-                written.map_err(ServerError::io("write", &path))
+                written.map_err(ServerError::io("write", path))
             })?;
-            self.files.push(path);
         }
         Ok(())
     }
@@ -104,7 +168,10 @@ impl Token {
         if bool::from(shown.ct_eq(self.secret.0.as_bytes())) {
             return Ok(());
         }
-        let file = self.files.first().cloned().unwrap_or_default();
+        // Clients retry once after a rejection, so restoring the files now hides their deletion
+        // from the owner. `maintain_files` logs a failure.
+        let _ = self.ensure_files();
+        let file = self.files.lock().first().cloned().unwrap_or_default();
         let how = if file.starts_with(SHARED) {
             "do this as root, or have root let you in with `usermod --append --groups arustio NAME`, \
              from your next login on"
@@ -126,13 +193,7 @@ impl Token {
 
 impl Drop for Token {
     fn drop(&mut self) {
-        for file in &self.files {
-            // By now another server may listen there.
-            let own = fs::read_to_string(file).is_ok_and(|text| text.trim() == self.secret.0);
-            if own {
-                let _ = fs::remove_file(file);
-            }
-        }
+        self.remove_files(&self.files.lock());
     }
 }
 
@@ -194,7 +255,9 @@ mod tests {
         let refused = |folder: &str| {
             let token = Token {
                 secret: Secret("right".to_owned()),
-                files: vec![Path::new(folder).join("127.0.0.1:7411.token")],
+                addresses: Vec::new(),
+                directories: Vec::new(),
+                files: Mutex::new(vec![Path::new(folder).join("127.0.0.1:7411.token")]),
             };
             token.check(b"wrong").unwrap_err().message
         };
@@ -217,6 +280,47 @@ mod tests {
         }
         let good = home.path().join("good");
         let token = write(&[&missing, &open, &link, &good]).unwrap();
-        assert!(token.files.iter().all(|file| file.starts_with(&good)));
+        assert!(
+            token
+                .files
+                .lock()
+                .iter()
+                .all(|file| file.starts_with(&good))
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deleted_files_are_restored_in_the_first_usable_directory() {
+        let home = tempfile::tempdir().unwrap();
+        let session = home.path().join("session");
+        fs::create_dir(&session).unwrap();
+        let (preferred, fallback) = (session.join("arustio"), home.path().join("fallback"));
+        let token = Arc::new(write(&[&preferred, &fallback]).unwrap());
+        let stop = CancellationToken::new();
+        let task = tokio::spawn(Arc::clone(&token).maintain_files(stop.clone()));
+        for (deleted, expected) in [(&preferred, &preferred), (&session, &fallback)] {
+            fs::remove_dir_all(deleted).unwrap();
+            tokio::time::sleep(2 * FILE_CHECK_INTERVAL).await;
+            for address in ADDRESSES {
+                let file = expected.join(format!("{address}.token"));
+                assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
+                assert_eq!(fs::read_to_string(file).unwrap().trim(), token.secret.0);
+            }
+        }
+        stop.cancel();
+        task.await.unwrap();
+        drop(token);
+        assert_eq!(fs::read_dir(&fallback).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn the_token_of_another_server_is_not_overwritten() {
+        let home = tempfile::tempdir().unwrap();
+        let directory = home.path().join("arustio");
+        let first = write(&[&directory]).unwrap();
+        let second = write(&[&directory]).unwrap();
+        first.ensure_files().unwrap();
+        let text = fs::read_to_string(&first.files.lock()[0]).unwrap();
+        assert_eq!(text.trim(), second.secret.0);
     }
 }

@@ -38,3 +38,18 @@ async fn a_server_answers_its_own_user_and_tells_others_what_to_do() {
         .await
         .fails("Unauthenticated", 5, &[folder]);
 }
+
+#[tokio::test]
+async fn the_owner_keeps_access_after_the_runtime_directory_is_emptied() {
+    let runtime = tempfile::tempdir().unwrap();
+    let directory: &'static str = runtime.path().to_str().unwrap().to_owned().leak();
+    let env = TestEnv::with(vec![("XDG_RUNTIME_DIR", directory)].leak()).await;
+    // A rename is atomic, so it cannot race with the server restoring its files.
+    std::fs::rename(runtime.path().join("arustio"), runtime.path().join("old")).unwrap();
+    let mut command = env.command();
+    command.env("XDG_RUNTIME_DIR", directory);
+    command.args(["fs", "ls", "/"]);
+    env.finish(command).await.ok();
+    let other_user = env.run(&["fs", "ls", "/"]).await;
+    other_user.fails("Unauthenticated", 5, &[directory]);
+}
