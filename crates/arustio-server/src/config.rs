@@ -12,10 +12,11 @@ pub(crate) mod args;
 mod cluster;
 mod load;
 mod print;
+mod source_address;
 #[cfg(test)]
 mod tests;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -83,7 +84,8 @@ pub struct ProcessConfig {
     /// Where gRPC is served, `host:port`.
     pub listen: String,
     /// The address that others reach gRPC at. Unset: its address in `cluster.members`, else
-    /// the one that is listened on.
+    /// the one that is listened on. A block-only node that listens on all interfaces uses the local
+    /// address of its route to the metadata servers.
     pub advertise: Option<String>,
     /// Allows listening beyond loopback without TLS, and answers everybody who reaches a port.
     pub insecure: bool,
@@ -354,6 +356,9 @@ pub struct CheckedServer {
     /// Where frames are spoken; `None` for a process that speaks none.
     pub(crate) frames: Option<SocketAddr>,
     pub(crate) cluster: CheckedCluster,
+    /// The address that a block-only node advertises if it listens on all interfaces and the
+    /// settings name none.
+    detected_ip: Option<IpAddr>,
 }
 
 impl ServerConfig {
@@ -401,7 +406,12 @@ impl ServerConfig {
         };
         let grpc = address("server.listen", &self.server.listen, self.server.insecure)?;
         let http = address("http.listen", &self.http.listen, self.server.insecure)?;
-        if cluster.has_others() && grpc.ip().is_unspecified() && self.address(&cluster).is_none() {
+        let needs_address = grpc.ip().is_unspecified() && self.address(&cluster).is_none();
+        let detected_ip = match needs_address && !self.has(Role::Metadata) {
+            true => Some(source_address::detect(grpc.ip(), &cluster.metadata)?),
+            false => None,
+        };
+        if needs_address && self.has(Role::Metadata) && cluster.has_others() {
             let reason = "the other metadata servers need an address at which they reach this \
                           one: --advertise HOST:PORT";
             return Err(refuse("server.advertise", reason));
@@ -417,6 +427,7 @@ impl ServerConfig {
             http,
             frames,
             cluster,
+            detected_ip,
         })
     }
 
@@ -500,7 +511,13 @@ impl CheckedServer {
     /// Where others reach gRPC, given where it listens.
     pub(crate) fn advertised(&self, listening: SocketAddr) -> String {
         let address = self.settings.address(&self.cluster);
-        address.unwrap_or_else(|| listening.to_string())
+        address.unwrap_or_else(|| self.with_detected_ip(listening).to_string())
+    }
+
+    /// Returns `listening` with a wildcard IP address replaced by the detected one, if any.
+    fn with_detected_ip(&self, listening: SocketAddr) -> SocketAddr {
+        let detected = self.detected_ip.filter(|_| listening.ip().is_unspecified());
+        detected.map_or(listening, |ip| SocketAddr::new(ip, listening.port()))
     }
 
     /// Where others reach frames, given where they are spoken: at the host that they reach
@@ -517,7 +534,7 @@ impl CheckedServer {
             .and_then(|address| address.rsplit_once(':'));
         match host {
             Some((host, _)) if anywhere => format!("{host}:{}", listening.port()),
-            _ => listening.to_string(),
+            _ => self.with_detected_ip(listening).to_string(),
         }
     }
 }

@@ -27,7 +27,7 @@ const CHOSEN: [(&str, &str); 8] = [
     ("frames.socket", "block.sock in the data folder"),
     (
         "server.advertise",
-        "its address in cluster.members, else the address that gRPC listens on",
+        "its address in cluster.members, else the address that gRPC listens on or is routed from",
     ),
 ];
 

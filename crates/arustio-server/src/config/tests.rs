@@ -248,6 +248,39 @@ fn frames_are_spoken_beside_grpc_unless_told_otherwise() {
 }
 
 #[test]
+fn a_block_node_on_all_interfaces_advertises_its_route_to_the_metadata_servers() {
+    let validate = |flags: &[&str]| {
+        let shared = [
+            "--data-dir",
+            "/tmp",
+            "--insecure",
+            "--listen",
+            "0.0.0.0:7411",
+        ];
+        let config = load(&args(&[&shared, flags].concat()), &env(&[]))
+            .unwrap()
+            .config;
+        config.validate()
+    };
+    let advertised = |flags: &[&str]| {
+        let checked = validate(&[&["--role", "block"], flags].concat()).unwrap();
+        let frames = checked.advertised_frames(checked.frames.unwrap());
+        [checked.advertised(checked.grpc), frames]
+    };
+    let detected = ["127.0.0.1:7411", "127.0.0.1:7412"];
+    assert_eq!(advertised(&["--members", "1=127.0.0.1:9"]), detected);
+    assert_eq!(advertised(&["--metadata", "127.0.0.1:9"]), detected);
+    let explicit = ["--members", "1=127.0.0.1:9", "--advertise", "cache1:7411"];
+    assert_eq!(advertised(&explicit), ["cache1:7411", "cache1:7412"]);
+    // An IPv4 listener has no usable address on an IPv6 route.
+    let error = validate(&["--role", "block", "--metadata", "[::1]:9"]).unwrap_err();
+    assert!(error.to_string().contains("--advertise"), "{error}");
+    // The address of a new metadata server is replicated, so it must be explicit.
+    let error = validate(&["--member", "4", "--members", "1=127.0.0.1:9"]).unwrap_err();
+    assert!(error.to_string().contains("--advertise"), "{error}");
+}
+
+#[test]
 fn a_long_data_folder_has_its_socket_where_the_user_has_short_names() {
     let long = format!("/{}", "a".repeat(100));
     let flags = args(&["--data-dir", &long]);
