@@ -209,6 +209,18 @@ impl Image {
         self.runs.sort_by_key(|run| run.first);
     }
 
+    /// Returns whether this image has every chunk of `other`.
+    pub(crate) fn contains(&self, other: &Image) -> bool {
+        self.is_complete() || self.news_in(other).is_ok_and(|news| news.is_empty())
+    }
+
+    /// Adds the chunks of `other` that are missing here. Does nothing if the two disagree.
+    pub(crate) fn merge(&mut self, other: &Image) {
+        if let Ok(news) = self.news_in(other) {
+            self.add(news);
+        }
+    }
+
     /// Only what touches `range`; for handing out of a lock.
     pub(crate) fn touching(&self, range: &Range<u64>) -> Image {
         let chunks = chunk::touched(&clip(range, self.block_len));

@@ -108,7 +108,19 @@ pub(crate) struct Unsaved {
     pub(crate) wanted: bool,
 }
 
-/// Where such blocks go when they have to go.
+/// What has to happen before a block may leave memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WriteBack {
+    /// Nothing: the block is already on disk, or there is no disk tier.
+    NotNeeded,
+    /// It is written to disk if the disk keeps up.
+    BestEffort,
+    /// It is written to disk even if other writes have to wait for that.
+    Required,
+}
+
+/// Receives evicted dirty blocks. It runs under the tier's lock, so that a block is never missing
+/// from both the tier and the receiver, and must not call a method that takes that lock.
 pub(crate) type Overflow<'a> = &'a (dyn Fn(Unsaved) + Sync);
 
 impl MemoryTier {
@@ -126,7 +138,13 @@ impl MemoryTier {
     /// tier) and keeps as much again free, since such things grow by doubling.
     pub(crate) fn count_aside(&self, bytes: u64, overflow: Overflow<'_>) {
         self.budget.aside.store(bytes, Ordering::Relaxed);
-        while self.budget.used() > self.budget.capacity() && self.evict_one(overflow) {}
+        while !self.budget.fits_after_draining(0) && self.evict_one(overflow) {}
+    }
+
+    /// Sets the number of bytes that evicted blocks will release once they are written to disk.
+    /// The tier does not evict other blocks to free the same bytes again.
+    pub(crate) fn set_draining(&self, bytes: u64) {
+        self.budget.draining.store(bytes, Ordering::Relaxed);
     }
 
     /// What is there of the chunks that `range` touches.
@@ -155,19 +173,28 @@ impl MemoryTier {
         })
     }
 
-    /// Keeps an image. `dirty` says whether it is nowhere else on this node; what has to
-    /// go for it and is nowhere else is handed to `overflow`.
-    pub(crate) fn keep(&self, image: &Image, dirty: bool, overflow: Overflow<'_>) -> WriteOutcome {
-        let kept = self.try_keep(image, dirty, overflow);
+    /// Stores an image, and passes the dirty blocks that it evicts to `overflow`.
+    ///
+    /// Returns [`Rejection::Busy`] if the image will fit once the draining bytes are released. That
+    /// is not counted as a rejection, because the caller is expected to retry.
+    pub(crate) fn keep(
+        &self,
+        image: &Image,
+        write_back: WriteBack,
+        overflow: Overflow<'_>,
+    ) -> WriteOutcome {
+        let kept = self.try_keep(image, write_back, overflow);
         let outcome = kept.unwrap_or_else(WriteOutcome::Rejected);
-        self.counters.wrote(outcome);
+        if outcome != WriteOutcome::Rejected(Rejection::Busy) {
+            self.counters.wrote(outcome);
+        }
         outcome
     }
 
     fn try_keep(
         &self,
         image: &Image,
-        dirty: bool,
+        write_back: WriteBack,
         overflow: Overflow<'_>,
     ) -> Result<WriteOutcome, Rejection> {
         let runs = self.news(image)?;
@@ -178,10 +205,10 @@ impl MemoryTier {
             runs,
             ..image.clone()
         };
-        if let Some(kept) = self.keep_whole(&news, dirty, overflow) {
+        if let Some(kept) = self.keep_whole(&news, write_back, overflow) {
             return kept;
         }
-        let kept = self.keep_runs(&news, dirty, overflow)?;
+        let kept = self.keep_runs(&news, write_back, overflow)?;
         if kept == WriteOutcome::Stored {
             self.settle(image.key, overflow);
         }
@@ -191,16 +218,11 @@ impl MemoryTier {
     fn keep_runs(
         &self,
         news: &Image,
-        dirty: bool,
+        write_back: WriteBack,
         overflow: Overflow<'_>,
     ) -> Result<WriteOutcome, Rejection> {
         let cost = ENTRY_COST + news.runs.iter().map(run_cost).sum::<u64>();
-        let Some(mut reserved) = self.make_room(cost, overflow) else {
-            return Err(match cost > self.budget.capacity() {
-                true => Rejection::TooLarge,
-                false => Rejection::NoSpace,
-            });
-        };
+        let mut reserved = self.make_room(cost, overflow)?;
         let entry_cost = reserved.split(ENTRY_COST);
         let copies = Image {
             runs: news
@@ -210,7 +232,7 @@ impl MemoryTier {
                 .collect(),
             ..news.clone()
         };
-        self.insert(copies, None, entry_cost, dirty)
+        self.insert(copies, None, entry_cost, write_back)
     }
 
     /// A block of which nothing was here and which is here now gets its memory file at once.
@@ -218,21 +240,25 @@ impl MemoryTier {
     fn keep_whole(
         &self,
         news: &Image,
-        dirty: bool,
+        write_back: WriteBack,
         overflow: Overflow<'_>,
     ) -> Option<Result<WriteOutcome, Rejection>> {
         if !news.is_complete() {
             return None;
         }
         let cost = self.memfds.cost(news)?;
-        let mut reserved = self.make_room(ENTRY_COST + cost, overflow)?;
+        let mut reserved = match self.make_room(ENTRY_COST + cost, overflow) {
+            Ok(reserved) => reserved,
+            Err(Rejection::Busy) => return Some(Err(Rejection::Busy)),
+            Err(_) => return None,
+        };
         let entry_cost = reserved.split(ENTRY_COST);
         let memfd = self.memfds.make(news, reserved)?;
         let whole = Image {
             runs: vec![memfd.run(news)],
             ..news.clone()
         };
-        Some(self.insert(whole, Some(memfd), entry_cost, dirty))
+        Some(self.insert(whole, Some(memfd), entry_cost, write_back))
     }
 
     /// Gives a block that has become complete its memory file, if it gets one.
@@ -241,7 +267,7 @@ impl MemoryTier {
             return;
         };
         let cost = self.memfds.cost(&image);
-        let reserved = cost.and_then(|cost| self.make_room(cost, overflow));
+        let reserved = cost.and_then(|cost| self.make_room(cost, overflow).ok());
         let memfd = reserved.and_then(|reserved| self.memfds.make(&image, reserved));
         self.end_settling(&image, id, memfd);
     }
@@ -292,7 +318,7 @@ impl MemoryTier {
         offered: Image,
         memfd: Option<Arc<MemfdBlock>>,
         cost: Reserved,
-        dirty: bool,
+        write_back: WriteBack,
     ) -> Result<WriteOutcome, Rejection> {
         let mut state = self.state.lock();
         if state.closed {
@@ -320,7 +346,8 @@ impl MemoryTier {
             }
             None => entry.image.add(news),
         }
-        entry.dirty |= dirty;
+        entry.dirty |= write_back != WriteBack::NotNeeded;
+        entry.wanted |= write_back == WriteBack::Required;
         let weight = weight(&entry);
         entry.reweigh(weight);
         Ok(WriteOutcome::Stored)
@@ -361,38 +388,42 @@ impl MemoryTier {
         })
     }
 
-    /// Reserves bytes, evicting until they fit; `None` if they never will.
-    fn make_room(&self, bytes: u64, overflow: Overflow<'_>) -> Option<Reserved> {
+    /// Reserves `bytes`, evicting no more blocks than needed.
+    ///
+    /// A dirty victim occupies memory until it is written to disk. Once such victims cover the
+    /// request, this returns [`Rejection::Busy`]: evicting further would empty the tier.
+    fn make_room(&self, bytes: u64, overflow: Overflow<'_>) -> Result<Reserved, Rejection> {
         if bytes > self.budget.capacity() {
-            return None;
+            return Err(Rejection::TooLarge);
         }
         loop {
             if let Some(reserved) = self.budget.reserve(bytes) {
-                return Some(reserved);
+                return Ok(reserved);
+            }
+            let is_draining = self.budget.draining.load(Ordering::Relaxed) > 0;
+            if is_draining && self.budget.fits_after_draining(bytes) {
+                return Err(Rejection::Busy);
             }
             if !self.evict_one(overflow) {
-                return None;
+                return Err(Rejection::NoSpace);
             }
         }
-    }
-
-    /// Bytes that can be taken without evicting.
-    pub(crate) fn free(&self) -> u64 {
-        self.budget.capacity().saturating_sub(self.budget.used())
     }
 
     /// Evicts a block; false if all are pinned. Its bytes count until nobody holds them.
-    pub(crate) fn evict_one(&self, overflow: Overflow<'_>) -> bool {
-        let victim = self.state.lock().blocks.pop_victim();
-        let Some((_, entry, weight)) = victim else {
+    fn evict_one(&self, overflow: Overflow<'_>) -> bool {
+        let mut state = self.state.lock();
+        let Some((_, entry, weight)) = state.blocks.pop_victim() else {
             return false;
         };
-        self.budget.release(ENTRY_COST);
-        self.counters.evictions.add(1);
-        self.counters.evicted_bytes.add(weight);
         if let Some(block) = entry.unsaved() {
             overflow(block);
         }
+        // Unlock before `entry` is dropped: unmapping its memory is slow.
+        drop(state);
+        self.budget.release(ENTRY_COST);
+        self.counters.evictions.add(1);
+        self.counters.evicted_bytes.add(weight);
         true
     }
 
@@ -421,10 +452,10 @@ impl MemoryTier {
         dirty.map(|(key, _)| *key).collect()
     }
 
-    /// The block has reached the disk with this many chunks.
-    pub(crate) fn mark_clean(&self, key: BlockKey, chunks: u32) {
-        if let Some(mut entry) = self.state.lock().blocks.place(key) {
-            entry.dirty &= entry.image.present_chunks() > chunks;
+    /// Marks the block as clean if `written`, which is now on disk, contains all of its chunks.
+    pub(crate) fn mark_clean(&self, written: &Image) {
+        if let Some(mut entry) = self.state.lock().blocks.place(written.key) {
+            entry.dirty &= !written.contains(&entry.image);
         }
     }
 
@@ -483,7 +514,7 @@ impl BlockStore for MemoryTier {
 
     async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError> {
         match Image::of_write(&write)? {
-            Ok(image) => Ok(self.keep(&image, false, &|_| {})),
+            Ok(image) => Ok(self.keep(&image, WriteBack::NotNeeded, &|_| {})),
             Err(reason) => {
                 self.counters.rejected.add(1);
                 Ok(WriteOutcome::Rejected(reason))

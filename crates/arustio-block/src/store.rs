@@ -112,7 +112,8 @@ pub struct BlockWrite {
     /// The memory file in which `payload` lies, if it lies in one and is all of it: a store
     /// may keep the file of a whole block instead of a copy.
     pub sealed: Option<Sealed>,
-    /// It is part of a load, which would rather wait for the disk than have blocks forgotten.
+    /// Applies the eviction hint [`Regard::Wanted`] together with the write, so that the block cannot
+    /// be dropped before a separate hint arrives.
     pub wanted: bool,
 }
 

@@ -5,8 +5,11 @@
 //!   background, in a quiet moment (`later`); a partial block goes there when memory needs
 //!   its space, merged with what is on disk already.
 //! - What is on its way to disk is bounded in bytes. Beyond it blocks stay in memory,
-//!   or are forgotten if memory needs their space. A write waits for the disk only when
-//!   memory has no room for it at all, or when it is part of a load and memory is full.
+//!   or are forgotten if memory needs their space. A write goes directly to disk when
+//!   memory has no room for it at all.
+//! - An evicted block with the hint [`Regard::Wanted`] is not dropped. It *drains*: it occupies
+//!   memory until it is on disk, and any write that needs that memory waits. If the disk stalls,
+//!   such blocks are dropped like others until it completes a write.
 //! - The second half of that room is for *proven* blocks: read since they came, or back
 //!   soon after a tier had given them up. So when the disk cannot keep up, what is read
 //!   once is what does not get there.
@@ -14,8 +17,8 @@
 //! - Removing also stops what is on its way. A write that runs at the same moment may
 //!   leave its block behind; its bytes are right all the same.
 //!
-//! Locks: the table of spills and what waits are each taken with no other lock held, and the
-//! other way round.
+//! Lock order: the memory tier's lock, then the table of spills or the disk index. No other lock is
+//! held together with the write-back queue's.
 
 mod later;
 #[cfg(test)]
@@ -30,14 +33,14 @@ use std::time::Duration;
 use arustio_types::{BlockKey, BlockSelector, Regard};
 use async_trait::async_trait;
 use parking_lot::Mutex;
-use tokio::sync::{MutexGuard, Notify, watch};
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::disk::Disks;
 use crate::error::BlockError;
 use crate::image::Image;
-use crate::memory::{MemoryTier, Unsaved};
+use crate::memory::{MemoryTier, Unsaved, WriteBack};
 use crate::metrics::TierMetrics;
 use crate::store::{
     BlockStore, BlockSummary, BlockWrite, Borrowed, Parts, Presence, Rejection, Removed, TierUsage,
@@ -46,8 +49,11 @@ use crate::store::{
 
 use later::{Due, WriteBackQueue};
 
-/// How long a block of a load waits for the disk, which may hang: less than its lease lasts by default.
-const LOAD_PATIENCE: Duration = Duration::from_secs(2);
+/// The disk counts as stalled when a write has waited this long and no spill has completed.
+const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a write competes for freed memory before it goes directly to disk. Together with
+/// [`DISK_STALL_TIMEOUT`] this does not exceed the default duration of a fill lease.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(1);
 
 /// A memory tier over a disk tier.
 #[derive(Debug)]
@@ -66,8 +72,6 @@ struct Inner {
     hurried: Notify,
     /// Something has reached the disk, or will not.
     arrived: Notify,
-    /// Held by the block of a load that makes room, until it has taken that room.
-    loading: tokio::sync::Mutex<()>,
     limit: u64,
     tasks: TaskTracker,
     closed: AtomicBool,
@@ -78,9 +82,18 @@ struct Inner {
 struct Spills {
     under_way: HashMap<BlockKey, Spill>,
     bytes: u64,
+    /// The sum of [`Spill::draining`].
+    draining: u64,
+    /// A write timed out waiting for the disk, and no spill has completed since.
+    stalled: bool,
 }
 
 impl Spills {
+    /// Reports the draining bytes to the memory tier. A stalled disk releases none.
+    fn report_draining(&self, memory: &MemoryTier) {
+        memory.set_draining(if self.stalled { 0 } else { self.draining });
+    }
+
     /// One block always fits, however large.
     fn fits(&self, bytes: u64, room: u64) -> bool {
         self.bytes == 0 || self.bytes.saturating_add(bytes) <= room
@@ -89,10 +102,23 @@ impl Spills {
 
 #[derive(Debug)]
 struct Spill {
+    /// Grows if more of the block is evicted while the spill is in flight.
     image: Image,
+    wanted: bool,
+    /// Bytes of wanted, evicted chunks that are released when this spill completes.
+    draining: u64,
     cancelled: bool,
     /// Goes with it: whoever waits for its end hears that.
     end: watch::Sender<()>,
+}
+
+/// Why a block is written to disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum SpillCause {
+    /// It stays in memory, and its disk copy is due.
+    WriteBack,
+    /// It has left the memory tier.
+    Eviction,
 }
 
 impl TieredStore {
@@ -106,7 +132,6 @@ impl TieredStore {
             later: Mutex::default(),
             hurried: Notify::new(),
             arrived: Notify::new(),
-            loading: tokio::sync::Mutex::default(),
             tasks: TaskTracker::new(),
             closed: AtomicBool::new(false),
         });
@@ -133,31 +158,30 @@ impl Inner {
     /// The index of the disk tier lives in memory, so it counts there.
     fn count_index(self: &Arc<Self>) {
         let bytes = self.disk.index_memory();
-        self.memory.count_aside(bytes, &|victim| self.spill(victim));
+        self.memory
+            .count_aside(bytes, &|victim| self.spill(victim, SpillCause::Eviction));
     }
 
     /// Sends a block to disk in the background, if there is room on the way.
-    fn spill(self: &Arc<Self>, block: Unsaved) {
-        if !self.depart(&block) {
+    fn spill(self: &Arc<Self>, block: Unsaved, cause: SpillCause) {
+        if !self.depart(&block, cause) {
             return;
         }
-        let (image, wanted) = (block.image, block.wanted);
         let inner = Arc::clone(self);
         self.tasks.spawn(async move {
             inner.disk.recovered().await;
-            let (key, chunks, bytes) = (image.key, image.present_chunks(), image.present_bytes());
-            let outcome = if inner.is_cancelled(key) {
-                WriteOutcome::Rejected(Rejection::Busy)
-            } else {
-                inner.disk.put(image).await
-            };
-            if !matches!(outcome, WriteOutcome::Rejected(_)) {
-                inner.memory.mark_clean(key, chunks);
-                if wanted {
-                    inner.disk.regard(key, Regard::Wanted);
+            let mut next = Some(block.image);
+            while let Some(image) = next {
+                let outcome = if inner.is_cancelled(image.key) {
+                    WriteOutcome::Rejected(Rejection::Busy)
+                } else {
+                    inner.disk.put(image.clone()).await
+                };
+                if !matches!(outcome, WriteOutcome::Rejected(_)) {
+                    inner.memory.mark_clean(&image);
                 }
+                next = inner.arrive(image).await;
             }
-            inner.arrive(key, bytes).await;
         });
     }
 
@@ -186,7 +210,7 @@ impl Inner {
                 Due::Now(key) => {
                     self.room_on_the_way(key).await;
                     if let Some(block) = self.memory.dirty(key) {
-                        self.spill(block);
+                        self.spill(block, SpillCause::WriteBack);
                     }
                 }
             }
@@ -214,16 +238,23 @@ impl Inner {
         }
     }
 
-    fn depart(&self, block: &Unsaved) -> bool {
+    /// Adds a block to the spills, if it is admitted. Returns `true` if no spill of the block was in
+    /// flight, in which case the caller must start one.
+    fn depart(&self, block: &Unsaved, cause: SpillCause) -> bool {
         let image = &block.image;
-        let bytes = image.present_bytes();
         let proven = block.proven || block.wanted || self.disk.remembers(image.key);
         let room = if proven { self.limit } else { self.limit / 2 };
         let mut spills = self.spills.lock();
-        if spills.under_way.contains_key(&image.key) {
-            return false;
-        }
-        if !spills.fits(bytes, room) {
+        let news = match spills.under_way.get(&image.key) {
+            Some(spill) if spill.cancelled => return false,
+            Some(spill) => spill.image.news_in(image).unwrap_or_default(),
+            None => image.runs.clone(),
+        };
+        let bytes: u64 = news.iter().map(|run| run.bytes.len() as u64).sum();
+        // Draining blocks may exceed the limit: the memory tier stops evicting once they cover its
+        // need, and they still count against its capacity.
+        let drains = block.wanted && cause == SpillCause::Eviction && !spills.stalled;
+        if !drains && bytes > 0 && !spills.fits(bytes, room) {
             let full = !spills.fits(bytes, self.limit);
             let counters = self.disk.counters();
             match full {
@@ -232,48 +263,42 @@ impl Inner {
             }
             return false;
         }
-        spills.bytes += bytes;
-        let spill = Spill {
-            image: image.clone(),
+        let is_new = !spills.under_way.contains_key(&image.key);
+        let spill = spills.under_way.entry(image.key).or_insert_with(|| Spill {
+            image: Image::empty(image.key, image.mount, image.block_len),
+            wanted: false,
+            draining: 0,
             cancelled: false,
             end: watch::Sender::new(()),
-        };
-        spills.under_way.insert(image.key, spill);
-        true
+        });
+        let draining = if drains { image.present_bytes() } else { 0 };
+        spill.image.add(news);
+        spill.wanted |= block.wanted;
+        spill.draining += draining;
+        spills.bytes += bytes;
+        spills.draining += draining;
+        spills.report_draining(&self.memory);
+        is_new
     }
 
-    /// A complete block that is on its way, whether memory still has it or not.
-    fn under_way(&self, key: BlockKey) -> Option<Image> {
+    /// Returns `image` extended by the chunks in `range` that are being written to disk.
+    fn with_spilled(
+        &self,
+        key: BlockKey,
+        image: Option<Image>,
+        range: &Range<u64>,
+    ) -> Option<Image> {
         let spills = self.spills.lock();
-        let spill = spills.under_way.get(&key)?;
-        (!spill.cancelled && spill.image.is_complete()).then(|| spill.image.clone())
-    }
-
-    /// Makes room for a block at the pace of the disk.
-    ///
-    /// A victim takes up memory until it has reached the disk. So memory by itself evicts on until the
-    /// way there is full and one is forgotten, which for a load is one that it has brought.
-    async fn room_for_load(self: &Arc<Self>, image: &Image) -> Option<MutexGuard<'_, ()>> {
-        // A block that comes in parts is copied once more, and the index of the disk may double meanwhile.
-        let needed = 3 * image.block_len + 2 * self.disk.index_memory();
-        let is_roomy = self.memory.free() >= needed.saturating_add(self.limit);
-        if is_roomy || needed > self.memory.capacity() / 2 {
-            return None;
-        }
-        let turn = self.loading.lock().await;
-        loop {
-            let arrived = self.arrived.notified();
-            if self.memory.free() >= needed {
-                return Some(turn);
-            }
-            let victim = image.key.size.bytes();
-            let is_open = self.spills.lock().fits(victim, self.limit);
-            if !is_open {
-                arrived.await;
-            } else if !self.memory.evict_one(&|victim| self.spill(victim)) {
-                return Some(turn);
-            }
-        }
+        let spill = spills.under_way.get(&key).filter(|spill| !spill.cancelled);
+        let spilled = spill.map(|spill| spill.image.touching(range));
+        drop(spills);
+        image
+            .into_iter()
+            .chain(spilled)
+            .reduce(|mut image, spilled| {
+                image.merge(&spilled);
+                image
+            })
     }
 
     fn is_cancelled(&self, key: BlockKey) -> bool {
@@ -281,19 +306,33 @@ impl Inner {
         spills.under_way.get(&key).is_some_and(|s| s.cancelled)
     }
 
-    /// A block that was removed while it was on its way is removed again.
-    async fn arrive(self: &Arc<Self>, key: BlockKey, bytes: u64) {
+    /// Completes a spill after `written` was offered to the disk. Returns the image to write next if
+    /// the spill has grown since. A block that was removed in flight is removed from disk again.
+    async fn arrive(self: &Arc<Self>, written: Image) -> Option<Image> {
+        let (key, chunks) = (written.key, written.present_chunks());
+        drop(written);
         let spill = {
             let mut spills = self.spills.lock();
-            spills.bytes -= bytes;
-            spills.under_way.remove(&key)
+            let spill = spills.under_way.get(&key)?;
+            if !spill.cancelled && spill.image.present_chunks() > chunks {
+                return Some(spill.image.clone());
+            }
+            let spill = spills.under_way.remove(&key)?;
+            spills.bytes -= spill.image.present_bytes();
+            spills.draining -= spill.draining;
+            spills.stalled = false;
+            spills.report_draining(&self.memory);
+            spill
         };
-        if spill.as_ref().is_some_and(|spill| spill.cancelled) {
+        if spill.cancelled {
             self.disk.forget(BlockSelector::Block(key)).await;
+        } else if spill.wanted {
+            self.disk.regard(key, Regard::Wanted);
         }
         drop(spill);
         self.count_index();
         self.arrived.notify_waiters();
+        None
     }
 
     /// Those that are on their way are not to stay; what ends with each of them.
@@ -309,39 +348,68 @@ impl Inner {
         ends
     }
 
-    fn keep(self: &Arc<Self>, image: &Image, dirty: bool) -> WriteOutcome {
+    fn keep(self: &Arc<Self>, image: &Image, write_back: WriteBack) -> WriteOutcome {
         self.count_index();
-        let kept = self.memory.keep(image, dirty, &|victim| self.spill(victim));
+        let overflow = |victim| self.spill(victim, SpillCause::Eviction);
+        let kept = self.memory.keep(image, write_back, &overflow);
         if kept == WriteOutcome::Stored && self.memory.is_due(image.key) {
             self.spill_later(image);
         }
         kept
     }
 
-    async fn write(self: &Arc<Self>, image: Image, wanted: bool) -> WriteOutcome {
+    async fn write(self: &Arc<Self>, image: Image, write_back: WriteBack) -> WriteOutcome {
         let on_disk = self.disk.known(image.key);
         if on_disk.is_some_and(|presence| presence.is_complete()) {
             return self.disk.put(image).await;
         }
-        let turn = match wanted {
-            true => timeout(LOAD_PATIENCE, self.room_for_load(&image))
-                .await
-                .ok(),
-            false => None,
-        };
-        let kept = self.keep(&image, true);
-        drop(turn);
-        match kept {
-            WriteOutcome::Rejected(Rejection::TooLarge | Rejection::NoSpace) => {
-                self.disk.put(image).await
+        let deadline = Instant::now() + MAX_MEMORY_WAIT;
+        loop {
+            let arrived = self.arrived.notified();
+            match self.keep(&image, write_back) {
+                WriteOutcome::Rejected(Rejection::Busy) => {}
+                WriteOutcome::Rejected(Rejection::TooLarge | Rejection::NoSpace) => break,
+                outcome => return outcome,
             }
-            outcome => outcome,
+            if timeout(DISK_STALL_TIMEOUT, arrived).await.is_err() {
+                let mut spills = self.spills.lock();
+                spills.stalled = true;
+                spills.report_draining(&self.memory);
+            } else if Instant::now() >= deadline {
+                break;
+            }
         }
+        self.disk.put(image).await
+    }
+
+    /// Returns how much of a block the node has. A block that was evicted while it was being filled
+    /// is split between memory, a spill and the disk.
+    async fn presence(&self, key: BlockKey) -> Option<Presence> {
+        let in_memory = self.memory.presence(key);
+        if in_memory.is_some_and(|presence| presence.is_complete()) {
+            return in_memory;
+        }
+        let dirty = self.memory.dirty(key).map(|block| block.image);
+        let mut unsaved = self.with_spilled(key, dirty, &(0..key.size.bytes()));
+        if let Some(image) = unsaved.as_ref().filter(|image| image.is_complete()) {
+            return Some(image.presence());
+        }
+        let on_disk = self.disk.presence(key).await;
+        // The disk index has no chunk map, so read the file, but only if it may complete the block.
+        if let (Some(image), Some(on_disk)) = (&mut unsaved, on_disk)
+            && !on_disk.is_complete()
+            && image.present_bytes() + on_disk.present >= on_disk.block_len
+            && let Some(stored) = self.disk.load(key, 0..on_disk.block_len).await
+        {
+            image.merge(&stored);
+        }
+        let candidates = [in_memory, unsaved.map(|image| image.presence()), on_disk];
+        candidates.into_iter().flatten().max_by_key(|p| p.present)
     }
 
     async fn read(self: &Arc<Self>, key: BlockKey, range: &Range<u64>) -> Parts {
         let in_memory = self.memory.lookup(key, range);
-        let in_memory = in_memory.or_else(|| Some(self.under_way(key)?.touching(range)));
+        let in_memory = self.with_spilled(key, in_memory, range);
         let parts = self.memory.parts(in_memory.as_ref(), range);
         self.memory.count_read(&parts, range);
         let gaps = parts.missing(range);
@@ -353,16 +421,14 @@ impl Inner {
             self.disk.counters().read(false, 0);
             return parts;
         };
-        self.keep(&from_disk, false);
+        self.keep(&from_disk, WriteBack::NotNeeded);
         let lower = from_disk.parts(&hull).unwrap_or_default();
         let counters = self.disk.counters();
         counters.read(lower.covers(&hull), lower.len());
         let Some(mut both) = in_memory.filter(|_| !parts.is_empty()) else {
             return from_disk.parts(range).unwrap_or_default();
         };
-        if let Ok(news) = both.news_in(&from_disk) {
-            both.add(news);
-        }
+        both.merge(&from_disk);
         self.memory.parts(Some(&both), range)
     }
 
@@ -420,19 +486,15 @@ impl BlockStore for TieredStore {
         if self.inner.closed.load(Ordering::Acquire) {
             return Ok(WriteOutcome::Rejected(Rejection::Closed));
         }
-        Ok(self.inner.write(image, write.wanted).await)
+        let write_back = match write.wanted {
+            true => WriteBack::Required,
+            false => WriteBack::BestEffort,
+        };
+        Ok(self.inner.write(image, write_back).await)
     }
 
     async fn contains(&self, key: BlockKey) -> Result<Option<Presence>, BlockError> {
-        let memory = self.inner.memory.presence(key);
-        if memory.is_some_and(|presence| presence.is_complete()) {
-            return Ok(memory);
-        }
-        if let Some(image) = self.inner.under_way(key) {
-            return Ok(Some(image.presence()));
-        }
-        let disk = self.inner.disk.presence(key).await;
-        Ok(memory.into_iter().chain(disk).max_by_key(|p| p.present))
+        Ok(self.inner.presence(key).await)
     }
 
     async fn remove(&self, selector: BlockSelector) -> Result<Removed, BlockError> {

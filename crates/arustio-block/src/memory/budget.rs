@@ -11,6 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) struct Budget {
     pub(super) total: u64,
     pub(super) aside: AtomicU64,
+    /// The part of `used` that evicted blocks will release once they are written to disk.
+    pub(super) draining: AtomicU64,
     used: AtomicU64,
 }
 
@@ -19,6 +21,7 @@ impl Budget {
         Self {
             total,
             aside: AtomicU64::new(0),
+            draining: AtomicU64::new(0),
             used: AtomicU64::new(0),
         }
     }
@@ -31,6 +34,12 @@ impl Budget {
 
     pub(super) fn used(&self) -> u64 {
         self.used.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether `bytes` more will fit once the draining bytes are released.
+    pub(super) fn fits_after_draining(&self, bytes: u64) -> bool {
+        let draining = self.draining.load(Ordering::Relaxed);
+        self.used().saturating_sub(draining).saturating_add(bytes) <= self.capacity()
     }
 
     pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Option<Reserved> {

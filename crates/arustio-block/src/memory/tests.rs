@@ -76,20 +76,57 @@ async fn what_others_hold_is_taken_from_the_blocks() {
 async fn evicted_blocks_that_are_nowhere_else_are_handed_over() {
     let tier = tier(150 << 10);
     let handed = Mutex::new(Vec::new());
-    let keep = |index, dirty| {
-        let image = Image::of_write(&whole(index)).unwrap().unwrap();
-        tier.keep(&image, dirty, &|block| {
+    let keep = |index, write_back| {
+        tier.keep(&image_of(&whole(index)), write_back, &|block| {
             handed.lock().push(block.image.key.index)
         });
     };
-    keep(0, false);
-    keep(1, true);
-    keep(2, true);
+    keep(0, WriteBack::NotNeeded);
+    keep(1, WriteBack::BestEffort);
+    keep(2, WriteBack::BestEffort);
     assert!(handed.lock().is_empty(), "the first was clean");
-    keep(3, true);
+    keep(3, WriteBack::BestEffort);
     assert_eq!(*handed.lock(), [1]);
-    tier.mark_clean(small_key(1, 2), 2);
+    tier.mark_clean(&image_of(&whole(2)));
     assert_eq!(tier.dirty_keys(), [small_key(1, 3)]);
+}
+
+fn image_of(write: &BlockWrite) -> Image {
+    Image::of_write(write).unwrap().unwrap()
+}
+
+#[test]
+fn eviction_stops_once_draining_victims_cover_the_request() {
+    let tier = tier(750 << 10);
+    let victims = Mutex::new(Vec::new());
+    let keep = |index| {
+        tier.keep(&image_of(&whole(index)), WriteBack::Required, &|block| {
+            let mut victims = victims.lock();
+            victims.push(block.image);
+            tier.set_draining(victims.iter().map(Image::present_bytes).sum());
+        })
+    };
+    let rejected = (0..20)
+        .find(|index| keep(*index) != WriteOutcome::Stored)
+        .unwrap();
+    assert_eq!(keep(rejected), WriteOutcome::Rejected(Rejection::Busy));
+    assert_eq!(victims.lock().len(), 1);
+    victims.lock().clear();
+    tier.set_draining(0);
+    assert_eq!(keep(rejected), WriteOutcome::Stored);
+    assert!(victims.lock().is_empty());
+}
+
+#[test]
+fn writing_other_chunks_to_disk_leaves_a_block_dirty() {
+    let tier = tier(150 << 10);
+    let [first, second] =
+        [0..32 << 10, 32 << 10..64 << 10].map(|range| image_of(&part_of(&whole(0), range)));
+    tier.keep(&second, WriteBack::BestEffort, &|_| {});
+    tier.mark_clean(&first);
+    assert_eq!(tier.dirty_keys(), [second.key]);
+    tier.mark_clean(&second);
+    assert!(tier.dirty_keys().is_empty());
 }
 
 /// The file of a block, if it has one.

@@ -319,13 +319,66 @@ async fn a_load_that_is_larger_than_memory_and_faster_than_the_disk_loses_nothin
     }
 }
 
+/// Interleaved fills make the tier evict blocks that are still incomplete.
+#[tokio::test(start_paused = true)]
+async fn concurrent_loads_lose_nothing_however_small_memory_is() {
+    for memory_blocks in [1, 2, 3, 5, 8] {
+        for write_behind_blocks in [1, 16] {
+            let memory = memory_blocks * LEN;
+            let (store, _) = slow_store(&MemDisk::new(), memory, write_behind_blocks).await;
+            let store = Arc::new(store);
+            let keys = || (0..24).map(|index| small_key(1, index));
+            for part in [0..CHUNK, CHUNK..LEN] {
+                let mut writes = tokio::task::JoinSet::new();
+                for key in keys() {
+                    let store = Arc::clone(&store);
+                    let wanted = BlockWrite {
+                        wanted: true,
+                        ..write(key, part.clone())
+                    };
+                    writes.spawn(async move { store.write(wanted).await });
+                }
+                for outcome in writes.join_all().await {
+                    assert_eq!(outcome.unwrap(), WriteOutcome::Stored);
+                }
+            }
+            let case = format!("memory {memory_blocks}, write-behind {write_behind_blocks}");
+            for key in keys() {
+                let presence = store.contains(key).await.unwrap();
+                assert_eq!(presence.map(|it| it.present), Some(LEN), "{key}, {case}");
+            }
+            for key in keys() {
+                assert_eq!(there(&store, key, 0..LEN).await, LEN, "{key}, {case}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ordinary_writes_do_not_displace_loaded_blocks_before_they_are_on_disk() {
+    let (store, _) = slow_store(&MemDisk::new(), 10 * LEN, 1).await;
+    for index in 0..8 {
+        load(&store, small_key(1, index), 1).await;
+    }
+    for index in 0..30 {
+        put(&store, small_key(2, index), 0..LEN).await;
+        // Reading moves the block to the main queue, where it competes with the loaded ones.
+        for _ in 0..4 {
+            store.try_read_memory(small_key(2, index), 0..LEN);
+        }
+    }
+    for index in 0..8 {
+        assert_eq!(there(&store, small_key(1, index), 0..LEN).await, LEN);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_load_goes_on_beside_a_disk_that_hangs_and_what_is_on_its_way_there_is_found() {
     let (store, faulty) = slow_store(&MemDisk::new(), 10 * LEN, 4).await;
     let _stall = faulty.stall();
     for index in 0..40 {
         // A paused clock does not go on by itself while a thread of the disk works.
-        let time = tokio::time::advance(2 * LOAD_PATIENCE);
+        let time = tokio::time::advance(2 * DISK_STALL_TIMEOUT);
         tokio::join!(biased; load(&store, small_key(1, index), 1), time);
     }
     let first = small_key(1, 0);
