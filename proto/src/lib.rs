@@ -17,6 +17,7 @@
 pub mod convert;
 #[cfg(feature = "grpc")]
 pub mod failure;
+pub mod forwarding;
 pub mod frame;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzz;

@@ -36,7 +36,7 @@ const LOOK: &str = "look with: arustio admin raft list,";
 /// The metadata servers, as an operator speaks to them.
 #[derive(Debug)]
 pub struct Admin {
-    route: LeaderRouter,
+    route: Arc<LeaderRouter>,
     client: u128,
     entropy: Arc<Entropy>,
     timeout: Duration,

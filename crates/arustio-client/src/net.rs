@@ -35,6 +35,17 @@ pub struct Channel {
     token: Option<Arc<Token>>,
 }
 
+impl Channel {
+    /// Returns the same connection, but its requests do not carry the server's token.
+    #[must_use]
+    pub fn without_token(self) -> Self {
+        Self {
+            token: None,
+            ..self
+        }
+    }
+}
+
 fn token_of(endpoint: &Endpoint, named: Option<&Path>) -> Option<Arc<Token>> {
     Token::of(endpoint.uri().authority()?.as_str(), named)
 }
@@ -57,7 +68,7 @@ impl Service<Request<Body>> for Channel {
 }
 
 /// A connection that is made when it is first used, and again after it was lost.
-pub(crate) fn channel(endpoint: &Endpoint, token_file: Option<&Path>) -> Channel {
+pub fn channel(endpoint: &Endpoint, token_file: Option<&Path>) -> Channel {
     let token = token_of(endpoint, token_file);
     let connector = token.clone();
     let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
@@ -76,6 +87,19 @@ pub async fn channel_now(endpoint: &Endpoint) -> Result<Channel, Error> {
     let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
     let inner = endpoint.connect_with_connector(connector).await?;
     Ok(Channel { inner, token })
+}
+
+/// Returns whether a request failed because no connection could be established, which proves that
+/// it was not sent.
+pub fn is_connect_error(status: &tonic::Status) -> bool {
+    let mut cause = std::error::Error::source(status);
+    while let Some(error) = cause {
+        if error.is::<tonic::ConnectError>() {
+            return true;
+        }
+        cause = error.source();
+    }
+    false
 }
 
 /// Speaks to a peer on this machine with the cubic congestion control; other peers are

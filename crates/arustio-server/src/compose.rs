@@ -27,6 +27,7 @@ use crate::recovery;
 use crate::registration::{self, Announcement};
 use crate::server::{MetadataPart, Server};
 use crate::services::admin::Copies;
+use crate::services::forward::Forwarder;
 use crate::services::{self, Services, admin, metadata, node, raft};
 use crate::tasks::{Tasks, blocking};
 use crate::token::Token;
@@ -171,19 +172,28 @@ impl Server {
         let part = self.metadata.as_ref()?;
         let settings = &self.settings.metadata;
         let (late, metrics) = (&part.late, &self.metrics);
+        let forwarder = Arc::new(Forwarder::new(
+            Arc::clone(late),
+            self.token.is_some(),
+            metrics.clone(),
+            self.serving.stopping(),
+        ));
         Some(Services {
             metadata: metadata::Metadata {
                 late: Arc::clone(late),
+                forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),
                 stop: self.serving.stopping(),
             },
             node: node::Nodes {
                 late: Arc::clone(late),
+                forwarder: Arc::clone(&forwarder),
                 heartbeat: settings.nodes.heartbeat,
                 metrics: metrics.clone(),
             },
             admin: admin::Admin {
                 late: Arc::clone(late),
+                forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),
                 copies: Copies::new(settings.raft.snapshot_rate, self.serving.clone()),
             },

@@ -213,7 +213,8 @@ pub(crate) async fn connect(address: &str) -> Result<Channel, Failure> {
     }
 }
 
-fn endpoint(address: &str) -> Result<Endpoint, Failure> {
+/// Returns the connection settings for another server, or `InvalidArgument` for a malformed address.
+pub(crate) fn endpoint(address: &str) -> Result<Endpoint, Failure> {
     let odd = |error: tonic::transport::Error| {
         let message = format!("{address:?} is no address: {error}");
         Failure::new(ErrorKind::InvalidArgument, message)

@@ -4,6 +4,7 @@
 //! is counted.
 
 pub(crate) mod admin;
+pub(crate) mod forward;
 pub(crate) mod intake;
 pub(crate) mod metadata;
 pub(crate) mod node;

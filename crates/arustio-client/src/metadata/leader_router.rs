@@ -11,6 +11,10 @@
 //! that look. A leader that does not answer is given longer each time, because it may be
 //! slow and not gone.
 //!
+//! If the leader is unreachable, requests go to a follower that forwards them (ADR 0044). A
+//! forwarded response starts a background probe, so the client returns to the direct route as soon
+//! as there is one, and no request waits for that check.
+//!
 //! Invariant: a request is *undecided* from the first try that may have reached a server
 //! and was not answered with a plain no; nothing that comes later undoes that.
 
@@ -20,12 +24,14 @@ use std::time::Duration;
 
 use arustio_proto::convert::COMMAND_FORMAT;
 use arustio_proto::failure::Failure;
+use arustio_proto::forwarding::FORWARDED_TO_MEMBER;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
-use arustio_types::{Backoff, Classify, ClusterId, ErrorKind, Incarnation};
+use arustio_types::{Backoff, Classify, ClusterId, ErrorKind, Incarnation, NodeId};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ClusterIdentity;
@@ -34,7 +40,7 @@ use super::trouble::{ConnectError, Failed, Troubles, plain};
 use crate::config::ClientConfig;
 use crate::entropy::Entropy;
 use crate::error::Result as FsResult;
-use crate::net::Channel;
+use crate::net::{Channel, is_connect_error};
 
 const PAUSES: Backoff = Backoff {
     first: Duration::from_millis(50),
@@ -53,7 +59,7 @@ const MOST_HOPS: u32 = 3;
 /// Which server will do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Want {
-    /// The one that leads.
+    /// The leader, directly or through a follower.
     Leader,
     /// The one that leads, or else any that can find out what is newest.
     Newest,
@@ -114,6 +120,8 @@ pub(crate) struct LeaderRouter {
     /// The last look, and when it ended. Locked by whoever looks around: the others wait for
     /// what is seen.
     looked: tokio::sync::Mutex<Option<(Instant, Arc<Seen>)>>,
+    /// The background probe for a direct route to the leader. It ends within the connect timeout.
+    probe: Mutex<JoinSet<()>>,
 }
 
 /// In the transport's words about an answer of something that does not speak gRPC.
@@ -125,6 +133,8 @@ struct Seen {
     leader: Option<String>,
     /// Answered, and do not lead.
     others: Vec<String>,
+    /// Those of `others` that know a leader and forward requests to it.
+    relays: Vec<String>,
     /// Does not answer whoever this is.
     refusal: Option<Failure>,
     troubles: Troubles,
@@ -248,15 +258,16 @@ impl LeaderRouter {
     ///
     /// # Errors
     /// `InvalidArgument` for an address that cannot be one.
-    pub(crate) fn new(config: &ClientConfig, entropy: Arc<Entropy>) -> FsResult<Self> {
+    pub(crate) fn new(config: &ClientConfig, entropy: Arc<Entropy>) -> FsResult<Arc<Self>> {
         let chance = usize::try_from(entropy.bits() >> 96).unwrap_or_default();
-        Ok(Self {
+        Ok(Arc::new(Self {
             servers: Mutex::new(ServerDirectory::new(config, chance)?),
             connect_timeout: config.connect_timeout,
             entropy,
             repeats: AtomicU64::new(0),
             looked: tokio::sync::Mutex::default(),
-        })
+            probe: Mutex::default(),
+        }))
     }
 
     /// How often a request was tried again, since a server did not answer or was not able to.
@@ -281,7 +292,7 @@ impl LeaderRouter {
 
     /// Asks until there is an answer that repeating does not change, or the time is over.
     pub(crate) async fn call<T, F>(
-        &self,
+        self: &Arc<Self>,
         call: Call,
         request: impl Fn(Channel, Duration) -> F + Send + Sync,
     ) -> Result<Answered<T>, Failed>
@@ -303,10 +314,10 @@ impl LeaderRouter {
             };
             let limit = run.limit(self.patience(&server));
             match self.attempt(&server, limit, &request).await {
-                Ok(value) => {
-                    self.served(call.want, &server);
+                Ok(response) => {
+                    self.served(call.want, &server, forwarded_to(&response));
                     return Ok(Answered {
-                        value,
+                        value: response.into_inner(),
                         attempts: run.undecided + 1,
                         server,
                     });
@@ -316,7 +327,8 @@ impl LeaderRouter {
         }
     }
 
-    /// Asks this server, once: for what only it can answer.
+    /// Sends a request that only `server` can execute, without retries. If that server is
+    /// unreachable, sends the request to another one, which forwards it by its member ID.
     pub(crate) async fn one<T, F>(
         &self,
         server: &str,
@@ -328,10 +340,19 @@ impl LeaderRouter {
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
         let mut run = Run::new(Call::new(Want::Any, Repeat::Undone, timeout));
-        let tried = match self.attempt(server, timeout, &request).await {
-            Ok(value) => return Ok(value),
+        let mut tried = match self.attempt(server, timeout, &request).await {
+            Ok(response) => return Ok(response.into_inner()),
             Err(tried) => tried,
         };
+        let relay = self.remembered(Want::Leader);
+        if let Some(relay) = relay.filter(|relay| tried.unsent && relay != server) {
+            match self.attempt(&relay, run.left(), &request).await {
+                Ok(response) => return Ok(response.into_inner()),
+                Err(relayed) if relayed.is_last_word() => tried = relayed,
+                // The direct error is more useful: it names the server that is unreachable.
+                Err(_) => {}
+            }
+        }
         run.undecided = u32::from(tried.is_undecided());
         run.troubles.note(server, tried.trouble());
         let answered = tried.failure.answered.then_some(tried.failure);
@@ -376,18 +397,38 @@ impl LeaderRouter {
             return false;
         }
         servers.follows(server);
+        servers.drop_relay(server);
         let leader = failure.leader.as_deref();
         let worth = leader.filter(|leader| servers.hint(server, leader, now));
         worth.inspect(|leader| servers.leads(leader)).is_some()
     }
 
-    /// A server did what was asked of it.
-    fn served(&self, want: Want, server: &str) {
+    /// Records a successful response from `server`, which may have forwarded the request.
+    fn served(self: &Arc<Self>, want: Want, server: &str, forwarded_to: Option<NodeId>) {
         let mut servers = self.servers.lock();
         servers.answered(server);
-        if want == Want::Leader {
-            servers.leads(server);
+        let Some(leader) = forwarded_to else {
+            if want == Want::Leader {
+                servers.leads(server);
+            }
+            return;
+        };
+        if servers.record_forwarded(server, leader, Instant::now()) {
+            drop(servers);
+            self.probe_for_leader();
         }
+    }
+
+    /// Searches for a direct route to the leader in the background, and cancels an earlier search.
+    fn probe_for_leader(self: &Arc<Self>) {
+        let router = Arc::clone(self);
+        let mut probe = JoinSet::new();
+        probe.spawn(async move {
+            router
+                .look_around(router.connect_timeout + FIRST_ANSWER)
+                .await;
+        });
+        *self.probe.lock() = probe;
     }
 
     fn patience(&self, server: &str) -> Duration {
@@ -424,7 +465,7 @@ impl LeaderRouter {
     fn remembered(&self, want: Want) -> Option<String> {
         let servers = self.servers.lock();
         match want {
-            Want::Leader | Want::Newest => servers.leader(),
+            Want::Leader | Want::Newest => servers.leader_or_relay(),
             Want::Any => servers.usual(),
         }
     }
@@ -432,15 +473,21 @@ impl LeaderRouter {
     /// Looks around for a server that will do.
     async fn found(&self, run: &mut Run) -> Option<String> {
         let seen = self.look(run).await?;
-        if seen.leader.is_some() || run.call.want == Want::Leader {
+        if seen.leader.is_some() {
             return seen.leader.clone();
         }
+        let candidates = match run.call.want {
+            // A mutation that times out is in doubt, so do not send one just before the deadline.
+            Want::Leader if run.left() <= FIRST_ANSWER => return None,
+            Want::Leader => &seen.relays,
+            Want::Newest | Want::Any => &seen.others,
+        };
         // Each of them once, then all again.
-        let fresh = seen.others.iter().find(|other| !run.asked.contains(other));
+        let fresh = candidates.iter().find(|other| !run.asked.contains(other));
         if fresh.is_none() {
             run.asked.clear();
         }
-        fresh.or_else(|| seen.others.first()).cloned()
+        fresh.or_else(|| candidates.first()).cloned()
     }
 
     /// Asks every server who it is; one look serves everybody who waits for it.
@@ -474,9 +521,14 @@ impl LeaderRouter {
                     seen.leader = Some(server);
                     return seen;
                 }
-                Ok(wire::HelloResponse { leader, .. }) => {
+                Ok(wire::HelloResponse {
+                    leader, forwards, ..
+                }) => {
                     until = until.min(Instant::now() + GRACE);
                     seen.others.push(server.clone());
+                    if forwards && !leader.is_empty() {
+                        seen.relays.push(server.clone());
+                    }
                     let hinted = || self.servers.lock().hint(&server, &leader, Instant::now());
                     if !asked.contains(&leader) && hinted() {
                         hellos.push(self.hello(leader.clone(), limit));
@@ -497,6 +549,9 @@ impl LeaderRouter {
         if !seen.others.is_empty() {
             seen.refusal = None;
         }
+        if let Some(relay) = seen.relays.first() {
+            self.servers.lock().offer_relay(relay);
+        }
         seen
     }
 
@@ -515,7 +570,7 @@ impl LeaderRouter {
             service.hello(request(hello, left)).await
         };
         let said = self.attempt(&server, limit, &say).await;
-        let said = said.and_then(|hello| self.greeted(&server, hello));
+        let said = said.and_then(|hello| self.greeted(&server, hello.into_inner()));
         if said.is_err() {
             self.servers.lock().failed(&server, Instant::now());
         }
@@ -553,7 +608,7 @@ impl LeaderRouter {
         server: &str,
         limit: Duration,
         request: &(impl Fn(Channel, Duration) -> F + Send + Sync),
-    ) -> Result<T, FailedTry>
+    ) -> Result<tonic::Response<T>, FailedTry>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
@@ -563,9 +618,9 @@ impl LeaderRouter {
             unsent: true,
         })?;
         let once = async || match timeout(limit, request(channel.clone(), limit)).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(status)) => Err(FailedTry {
-                unsent: never_left(&status),
+                unsent: is_connect_error(&status),
                 failure: Failure::from(&status),
             }),
             Err(_) => {
@@ -591,14 +646,8 @@ pub(crate) fn request<T>(message: T, deadline: Duration) -> tonic::Request<T> {
     request
 }
 
-/// Whether a request certainly did not leave: there was no connection.
-fn never_left(status: &tonic::Status) -> bool {
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+/// Returns the member that executed the request, if the server forwarded it.
+fn forwarded_to<T>(response: &tonic::Response<T>) -> Option<NodeId> {
+    let member = response.metadata().get(FORWARDED_TO_MEMBER)?;
+    member.to_str().ok()?.parse().ok().map(NodeId::new)
 }

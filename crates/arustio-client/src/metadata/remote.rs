@@ -69,7 +69,7 @@ struct Proposal {
 pub struct RemoteMetadata {
     /// For what goes on when nobody waits.
     this: Weak<Self>,
-    route: LeaderRouter,
+    route: Arc<LeaderRouter>,
     /// Questions about names, each with its deadline.
     stats: RequestBatcher<(Query, Instant), Answer>,
     /// Commands of the session.

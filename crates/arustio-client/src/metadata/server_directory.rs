@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use arustio_types::ErrorKind;
+use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 use tonic::transport::Endpoint;
 
@@ -26,6 +26,8 @@ use crate::net::{self, Channel};
 const MOST_LEARNT: usize = 16;
 /// How long an address that led nowhere is not followed when a hint names it.
 const DOUBT: Duration = Duration::from_secs(5);
+/// How often a client whose requests are forwarded checks whether it can reach the leader directly.
+const LEADER_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What is known of the servers, and the connections to them.
 #[derive(Debug, Default)]
@@ -33,6 +35,10 @@ pub(super) struct ServerDirectory {
     configured: Vec<String>,
     learnt: VecDeque<String>,
     leader: Option<String>,
+    /// A follower that forwards requests to the leader. It is used only while `leader` is unknown.
+    relay: Option<String>,
+    /// The member ID of the leader that the last probe was for, and when that probe started.
+    last_probe: Option<(NodeId, Instant)>,
     /// Answers whoever accepts old answers, until it fails.
     usual: Option<String>,
     doubted: HashMap<String, Instant>,
@@ -79,6 +85,36 @@ impl ServerDirectory {
         self.leader.clone()
     }
 
+    /// Returns the server for requests that need the leader: the leader itself, or else a follower
+    /// that forwards to it.
+    pub(super) fn leader_or_relay(&self) -> Option<String> {
+        self.leader().or_else(|| self.relay.clone())
+    }
+
+    /// Selects a follower as the relay, unless there already is one.
+    pub(super) fn offer_relay(&mut self, address: &str) {
+        self.relay.get_or_insert_with(|| address.to_owned());
+    }
+
+    /// Stops using a server as the relay.
+    pub(super) fn drop_relay(&mut self, address: &str) {
+        self.relay.take_if(|relay| relay == address);
+    }
+
+    /// Records that the server at `address` forwarded a request to `leader`. Returns `true` if the
+    /// caller should probe for a direct route: immediately for a new leader, and then periodically.
+    pub(super) fn record_forwarded(&mut self, address: &str, leader: NodeId, now: Instant) -> bool {
+        self.follows(address);
+        self.relay = Some(address.to_owned());
+        let probed_recently = self
+            .last_probe
+            .is_some_and(|(probed, at)| probed == leader && now < at + LEADER_PROBE_INTERVAL);
+        if !probed_recently {
+            self.last_probe = Some((leader, now));
+        }
+        !probed_recently
+    }
+
     /// Whom to ask where any server will do: always the same one while it answers, and
     /// not the same one for all clients.
     pub(super) fn usual(&self) -> Option<String> {
@@ -105,6 +141,7 @@ impl ServerDirectory {
     /// A server could not be reached, or did not answer in time.
     pub(super) fn failed(&mut self, address: &str, now: Instant) {
         self.follows(address);
+        self.drop_relay(address);
         self.usual.take_if(|usual| usual == address);
         self.proven.remove(address);
         self.doubted.retain(|_, until| *until > now);
@@ -218,6 +255,24 @@ mod tests {
         assert!(!book.hint("b:1", "inside:1", Instant::now()));
         tokio::time::advance(DOUBT).await;
         assert!(book.hint("b:1", "inside:1", Instant::now()));
+    }
+
+    #[test]
+    fn a_relay_is_used_only_until_the_leader_is_reachable() {
+        let (mut directory, now) = (book(), Instant::now());
+        let [old, new] = [1, 2].map(NodeId::new);
+        directory.leads("c:1");
+        assert!(directory.record_forwarded("c:1", old, now));
+        assert_eq!(directory.leader(), None);
+        assert_eq!(directory.leader_or_relay().as_deref(), Some("c:1"));
+        assert!(!directory.record_forwarded("c:1", old, now));
+        assert!(directory.record_forwarded("c:1", new, now));
+        assert!(directory.record_forwarded("c:1", new, now + LEADER_PROBE_INTERVAL));
+        directory.leads("b:1");
+        assert_eq!(directory.leader_or_relay().as_deref(), Some("b:1"));
+        directory.failed("b:1", now);
+        directory.failed("c:1", now);
+        assert_eq!(directory.leader_or_relay(), None);
     }
 
     #[tokio::test]

@@ -1,7 +1,8 @@
 //! What operators ask: how the group of metadata servers is, and to change it.
 //!
 //! Each request is one call of the consensus; what it refuses, and why, is decided there.
-//! Only the leader takes changes: another server says who leads, and the client follows.
+//! Only the leader takes changes: a follower forwards them, and any server forwards a request that
+//! names another member.
 //! A change that was taken goes on when its caller stops waiting, so nothing here is
 //! repeated on anybody's behalf.
 //!
@@ -20,6 +21,7 @@ use arustio_meta::Consensus;
 use arustio_meta::consensus::{GroupStatus, Membership, MembershipChange};
 use arustio_meta::namespace::Namespace;
 use arustio_proto::admin::v1 as wire;
+use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_proto::admin::v1::admin_server::Admin as AdminService;
 use arustio_proto::admin::v1::change_group_request::Change as Asked;
 use arustio_proto::failure::Failure;
@@ -29,6 +31,7 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use copies::Copies;
 
+use super::forward::{Destination, Forwarder};
 use super::{answer, from_store, given_or};
 use crate::config::is_address;
 use crate::late::Deferred;
@@ -47,6 +50,7 @@ const SHOWN: usize = 259;
 #[derive(Debug)]
 pub(crate) struct Admin {
     pub(crate) late: Arc<Deferred<MetadataNode>>,
+    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) metrics: Metrics,
     pub(crate) copies: Copies,
 }
@@ -55,8 +59,17 @@ pub(crate) struct Admin {
 impl AdminService for Admin {
     async fn get_group(
         &self,
-        _: Request<wire::GetGroupRequest>,
+        request: Request<wire::GetGroupRequest>,
     ) -> Result<Response<wire::GetGroupResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).get_group(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         let work = async {
             let store = self.store()?;
             Ok(group(&from_store(store, store.group().await)?))
@@ -68,6 +81,12 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::ChangeGroupRequest>,
     ) -> Result<Response<wire::ChangeGroupResponse>, Status> {
+        let destination = Destination::LeaderWithoutRetry;
+        let send =
+            |channel, request| async move { AdminClient::new(channel).change_group(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
         let request = request.into_inner();
         let work = async {
             let change = change(request.change)?;
@@ -92,6 +111,13 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::TransferLeadershipRequest>,
     ) -> Result<Response<wire::TransferLeadershipResponse>, Status> {
+        let destination = Destination::LeaderWithoutRetry;
+        let send = |channel, request| async move {
+            AdminClient::new(channel).transfer_leadership(request).await
+        };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
         let request = request.into_inner();
         let work = async {
             let deadline = bounded(request.deadline_millis);
@@ -125,6 +151,13 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::BackUpStateRequest>,
     ) -> Result<Response<Self::BackUpStateStream>, Status> {
+        let destination = Destination::member(request.get_ref().member);
+        let send = |channel, request| async move {
+            AdminClient::new(channel).back_up_state(request).await
+        };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result.map(|response| self.forwarder.relay_stream(response));
+        }
         let request = request.into_inner();
         answer(&self.metrics, "back_up_state", self.back_up(request)).await
     }
@@ -135,6 +168,12 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::DumpStateRequest>,
     ) -> Result<Response<Self::DumpStateStream>, Status> {
+        let destination = Destination::member(request.get_ref().member);
+        let send =
+            |channel, request| async move { AdminClient::new(channel).dump_state(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result.map(|response| self.forwarder.relay_stream(response));
+        }
         let request = request.into_inner();
         answer(&self.metrics, "dump_state", self.dump(request)).await
     }
@@ -145,6 +184,12 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::VerifyStateRequest>,
     ) -> Result<Response<Self::VerifyStateStream>, Status> {
+        let destination = Destination::member(request.get_ref().member);
+        let send =
+            |channel, request| async move { AdminClient::new(channel).verify_state(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result.map(|response| self.forwarder.relay_stream(response));
+        }
         let request = request.into_inner();
         let work = async { self.verify(request) };
         answer(&self.metrics, "verify_state", work).await
@@ -154,6 +199,15 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::TakeMarkRequest>,
     ) -> Result<Response<wire::TakeMarkResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).take_mark(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         let request = request.into_inner();
         answer(&self.metrics, "take_mark", self.mark_taken(request)).await
     }
@@ -162,14 +216,29 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::GetMarkRequest>,
     ) -> Result<Response<wire::GetMarkResponse>, Status> {
+        let destination = Destination::member(request.get_ref().member);
+        let send =
+            |channel, request| async move { AdminClient::new(channel).get_mark(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
         let request = request.into_inner();
         answer(&self.metrics, "get_mark", self.mark_got(request)).await
     }
 
     async fn list_nodes(
         &self,
-        _: Request<wire::ListNodesRequest>,
+        request: Request<wire::ListNodesRequest>,
     ) -> Result<Response<wire::ListNodesResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).list_nodes(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         answer(&self.metrics, "list_nodes", self.nodes()).await
     }
 
@@ -177,14 +246,32 @@ impl AdminService for Admin {
         &self,
         request: Request<wire::ChangeNodeRequest>,
     ) -> Result<Response<wire::ChangeNodeResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).change_node(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         let request = request.into_inner();
         answer(&self.metrics, "change_node", self.decide(request)).await
     }
 
     async fn get_summary(
         &self,
-        _: Request<wire::GetSummaryRequest>,
+        request: Request<wire::GetSummaryRequest>,
     ) -> Result<Response<wire::GetSummaryResponse>, Status> {
+        let send =
+            |channel, request| async move { AdminClient::new(channel).get_summary(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         answer(&self.metrics, "get_summary", self.summary()).await
     }
 }

@@ -5,12 +5,13 @@
 //! turn to look at a UFS is given (L4) and the age of knowledge written into answers
 //! (R3); a view of the cluster names only the nodes that live.
 //!
-//! Turns, ages and signs of life are soft state of the leader: another server that is asked
-//! for a turn or for the view says who leads.
+//! Sync locks, ages and heartbeats are soft state of the leader: a follower forwards every
+//! request to the leader, except for `Hello` and reads that accept stale data.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use arustio_client::net::Channel;
 use arustio_meta::MetadataStore;
 use arustio_meta::consensus::MonotonicClock;
 use arustio_meta::state_machine::StateMachine as _;
@@ -19,6 +20,7 @@ use arustio_meta::sync_table::Moment;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
+use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::meta::v1::metadata_service_server::MetadataService;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
@@ -35,8 +37,9 @@ use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use super::forward::{Destination, Forwarder};
 use super::node::unrivalled;
-use super::{answer, from_store, given, leading, unless_stopped};
+use super::{ENVELOPE, answer, from_store, given, leading, unless_stopped};
 use crate::error::failure;
 use crate::late::Deferred;
 use crate::metadata_node::MetadataNode;
@@ -49,6 +52,7 @@ const LONGEST: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone)]
 pub(crate) struct Metadata {
     pub(crate) late: Arc<Deferred<MetadataNode>>,
+    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) metrics: Metrics,
     /// Who waits for other members does so until the server stops.
     pub(crate) stop: CancellationToken,
@@ -68,6 +72,14 @@ impl MetadataService for Metadata {
         &self,
         request: Request<wire::ProposeRequest>,
     ) -> Result<Response<wire::ProposeResponse>, Status> {
+        let send = |channel, request| async move { client(channel).propose(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         let request = request.into_inner();
         let work = async {
             let node = self.late.there()?;
@@ -80,6 +92,11 @@ impl MetadataService for Metadata {
         &self,
         request: Request<wire::QueryRequest>,
     ) -> Result<Response<wire::QueryResponse>, Status> {
+        let destination = query_destination(request.get_ref());
+        let send = |channel, request| async move { client(channel).query(request).await };
+        if let Some(result) = self.forwarder.forward(destination, &request, send).await {
+            return result;
+        }
         let request = request.into_inner();
         let work = async {
             let node = self.late.there()?;
@@ -92,6 +109,14 @@ impl MetadataService for Metadata {
         &self,
         request: Request<wire::BeginSyncRequest>,
     ) -> Result<Response<wire::BeginSyncResponse>, Status> {
+        let send = |channel, request| async move { client(channel).begin_sync(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         let request = request.into_inner();
         let work = async { self.late.there()?.begin_sync(request).await };
         answer(&self.metrics, "begin_sync", work).await
@@ -101,6 +126,14 @@ impl MetadataService for Metadata {
         &self,
         request: Request<wire::EndSyncRequest>,
     ) -> Result<Response<wire::EndSyncResponse>, Status> {
+        let send = |channel, request| async move { client(channel).end_sync(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         let request = request.into_inner();
         let work = async {
             // A turn of a server that led before has passed on, and its ticket names none
@@ -119,6 +152,14 @@ impl MetadataService for Metadata {
         &self,
         request: Request<wire::TellUsedRequest>,
     ) -> Result<Response<wire::TellUsedResponse>, Status> {
+        let send = |channel, request| async move { client(channel).tell_used(request).await };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         let work = async {
             // Answered by the leader, so that it alone has the sum.
             leading(&self.late.there()?.store)?;
@@ -145,6 +186,7 @@ impl MetadataNode {
             applied: status.applied.get(),
             leading: status.role == RaftRole::Leader,
             leader: leader.unwrap_or_default().to_owned(),
+            forwards: true,
         }
     }
 
@@ -355,6 +397,22 @@ impl MetadataNode {
         Ok(wire::BeginSyncResponse {
             turn: Some((&turn).into()),
         })
+    }
+}
+
+/// Returns a client that accepts the largest response of this service.
+fn client(channel: Channel) -> MetadataServiceClient<Channel> {
+    MetadataServiceClient::new(channel).max_decoding_message_size(convert::MAX_OUTCOME + ENVELOPE)
+}
+
+/// Returns the server that executes a query. Any server can serve a stale read, but only the leader
+/// knows which block nodes are alive and when the metadata was last synced.
+fn query_destination(request: &wire::QueryRequest) -> Destination {
+    let kind = request.query.as_ref().and_then(|query| query.kind.as_ref());
+    let is_view = matches!(kind, Some(wire::query::Kind::ClusterView(_)));
+    match request.consistency.map(Consistency::try_from) {
+        Some(Ok(Consistency::Stale)) if !is_view => Destination::Local,
+        _ => Destination::Leader,
     }
 }
 

@@ -8,6 +8,7 @@ use arustio_meta::store::ReadOptions;
 use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_proto::failure::Failure;
 use arustio_proto::node::v1 as wire;
+use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_proto::node::v1::node_service_server::NodeService;
 use arustio_types::cluster::{ClusterView, NodeEntry};
 use arustio_types::meta::{Answer, Consistency, Query};
@@ -17,6 +18,7 @@ use async_trait::async_trait;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::forward::{Destination, Forwarder};
 use super::{answer, from_store, leading};
 use crate::late::Deferred;
 use crate::liveness::{LastHeartbeat, Liveness, Rival};
@@ -32,6 +34,7 @@ const MOST_NAME: usize = 32;
 #[derive(Debug)]
 pub(crate) struct Nodes {
     pub(crate) late: Arc<Deferred<MetadataNode>>,
+    pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) heartbeat: Duration,
     pub(crate) metrics: Metrics,
 }
@@ -42,6 +45,16 @@ impl NodeService for Nodes {
         &self,
         request: Request<wire::HeartbeatRequest>,
     ) -> Result<Response<wire::HeartbeatResponse>, Status> {
+        let send = |channel, request| async move {
+            NodeServiceClient::new(channel).heartbeat(request).await
+        };
+        if let Some(result) = self
+            .forwarder
+            .forward(Destination::Leader, &request, send)
+            .await
+        {
+            return result;
+        }
         let request = request.into_inner();
         answer(&self.metrics, "heartbeat", self.beat(request)).await
     }

@@ -5,7 +5,7 @@ use arustio_testkit::test_cluster::{TestCluster, free_address};
 use arustio_types::meta::{Answer, Consistency};
 use arustio_types::{Classify as _, ErrorKind};
 
-use crate::client::{Client, eventually, mkdir, propose, query, readyz, sees, stat};
+use crate::client::{Client, eventually, query, readyz, sees, stat};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_servers_found_one_cluster_and_all_of_them_answer() {
@@ -146,35 +146,6 @@ async fn a_server_without_a_majority_waits_says_so_and_can_be_stopped() {
     cluster.servers[0].stop().await;
     cluster.start_all().await;
     sees(&cluster.servers[0], "/before").await;
-    cluster.stop_all().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_lead_says_who_does() {
-    let mut cluster = TestCluster::founded(3).await;
-    Client::of(&cluster).mkdir("/a").await;
-    let follower = cluster.follower().await;
-    let address = &cluster.servers[follower].address();
-    let context = arustio_types::meta::RequestContext {
-        deadline: std::time::Duration::from_secs(5),
-        ..Default::default()
-    };
-    let failure = eventually("a hint", async || {
-        let refused = propose(address, &context, &mkdir("/b")).await;
-        refused.err().filter(|failure| failure.leader.is_some())
-    })
-    .await;
-    assert!(failure.not_leader && !failure.undecided);
-    let leader = cluster.leader().await;
-    let leads = &cluster.servers[leader];
-    assert_eq!(failure.leader.as_deref(), Some(leads.address().as_str()));
-    assert_eq!(failure.leader_member.unwrap().get(), leads.number());
-    let view = query(
-        address,
-        arustio_types::meta::Query::ClusterView,
-        Consistency::Stale,
-    );
-    assert!(view.await.unwrap_err().not_leader);
     cluster.stop_all().await;
 }
 

@@ -5,6 +5,7 @@
 
 mod client;
 mod forming;
+mod forwarding;
 mod group;
 mod members;
 mod state;
