@@ -42,15 +42,16 @@ pub(crate) struct Grant {
     pub(crate) groups: Option<Vec<u32>>,
     pub(crate) reads: bool,
     pub(crate) writes: bool,
-    /// The permissions of the file at that time.
-    pub(crate) checked: Permissions,
+    /// The permission bits that the mount hides.
+    pub(crate) umask: u32,
 }
 
 impl Grant {
     /// Returns whether the same `open` would certainly be allowed for a file with `permissions`. The owner
     /// is always allowed, because they can change the mode.
     pub(crate) fn is_allowed_by(&self, permissions: Permissions) -> bool {
-        let Permissions { mode, uid, gid } = permissions;
+        let Permissions { uid, gid, .. } = permissions;
+        let mode = permissions.mode & !self.umask;
         let bits = match &self.groups {
             _ if self.user.uid == 0 || self.user.uid == uid => return true,
             _ if self.user.gid == gid => mode >> 3,

@@ -28,6 +28,8 @@ pub(crate) struct SetAttributes {
     pub(crate) uid: Option<u32>,
     pub(crate) gid: Option<u32>,
     pub(crate) modified: Option<Timestamp>,
+    /// The caller's uid, if only the owner or root may make this change.
+    pub(crate) claimed_owner: Option<u32>,
 }
 
 /// The operations on names.
@@ -168,6 +170,12 @@ impl Entries {
             return self.update_directory(inode, change).await;
         }
         let _name = inode.lock_exclusive(&self.locks).await;
+        if let Some((current, caller)) = inode.permissions_to_verify().zip(set.claimed_owner)
+            && caller != 0
+            && caller != current.uid
+        {
+            return Err(Errno::PERM);
+        }
         let old = inode.attributes().permissions;
         let permissions = Permissions {
             mode: set.mode.unwrap_or(old.mode),

@@ -50,11 +50,11 @@ impl OpenRequest {
         self.flags & OFlags::ACCMODE == OFlags::WRONLY
     }
 
-    /// Returns the access that the kernel has granted to a file with `checked` permissions.
-    fn grant(self, checked: Permissions) -> Grant {
+    /// Returns the access that the kernel has granted to a file of `owner`.
+    fn grant(self, owner: u32, umask: u32) -> Grant {
         let writes = self.write_mode().is_some();
         // Reading `/proc` would slow down the most common opens, which rarely depend on a group.
-        let needs_groups = self.user.uid != 0 && (writes || self.user.uid != checked.uid);
+        let needs_groups = self.user.uid != 0 && (writes || self.user.uid != owner);
         Grant {
             user: self.user,
             groups: needs_groups
@@ -62,7 +62,7 @@ impl OpenRequest {
                 .flatten(),
             reads: !self.is_write_only(),
             writes,
-            checked,
+            umask,
         }
     }
 
@@ -89,6 +89,7 @@ pub(crate) struct Files {
     pub(crate) kernel: Arc<Kernel>,
     /// Whether to use passthrough for files in writable stores, too.
     pub(crate) passthrough_if_writable: bool,
+    pub(crate) umask: u32,
     /// Files whose data was fetched by a lookup, and when.
     pub(crate) prefetched: Mutex<Vec<(Instant, Arc<Inode>)>>,
 }
@@ -122,7 +123,7 @@ impl Files {
             return Err(Errno::ISDIR);
         }
         let mode = request.write_mode();
-        let grant = request.grant(inode.attributes().permissions);
+        let grant = request.grant(inode.attributes().permissions.uid, self.umask);
         self.entries.validate(&inode, mode.is_some()).await?;
         if mode.is_some() {
             inode.settings().writable.then_some(()).ok_or(Errno::ROFS)?;
@@ -158,7 +159,8 @@ impl Files {
             self.inodes.add_written(&inode);
         }
         drop(name);
-        let prepared = match inode.confirms(&handle.grant) {
+        let to_verify = inode.permissions_to_verify();
+        let prepared = match to_verify.is_none_or(|current| handle.grant.is_allowed_by(current)) {
             true => self.prepare(&inode, request).await,
             false => Err(Errno::ACCESS),
         };
@@ -296,7 +298,7 @@ impl Files {
             Some(mode),
             direct,
             request.thread,
-            request.grant(permissions),
+            request.grant(permissions.uid, self.umask),
         );
         if mode == WriteMode::Append {
             staging.record().timer.record_append(Instant::now());
@@ -411,7 +413,7 @@ impl Files {
         inode: &Arc<Inode>,
         handle: Option<&FileHandle>,
         size: u64,
-        user: User,
+        (thread, user): (u32, User),
     ) -> Result<()> {
         let change = Change::Resize(size);
         if let Some(handle) = handle.filter(|handle| handle.mode.is_some()) {
@@ -422,7 +424,7 @@ impl Files {
         }
         let request = OpenRequest {
             flags: OFlags::WRONLY,
-            thread: 0,
+            thread,
             user,
         };
         let handle = self.open(Arc::clone(inode), request).await?;

@@ -226,12 +226,13 @@ impl Inode {
         self.number != ROOT && self.state.lock().entry.is_none()
     }
 
-    /// Returns `false` if the kernel may have granted this access based on outdated permissions.
-    pub(crate) fn confirms(&self, grant: &Grant) -> bool {
+    /// Returns the permissions that the mount must check itself, because the kernel may have used
+    /// outdated ones.
+    pub(crate) fn permissions_to_verify(&self) -> Option<Permissions> {
         let state = self.state.lock();
         let io = self.io();
         let permissions = io.base_permissions.unwrap_or(state.attributes.permissions);
-        !io.verifies_access || grant.is_allowed_by(permissions)
+        io.verifies_access.then_some(permissions)
     }
 
     pub(crate) fn is_detached(&self) -> bool {

@@ -350,6 +350,7 @@ fn compose(
         writes,
         kernel,
         passthrough_if_writable: config.read_only || config.passthrough == Passthrough::Always,
+        umask: config.umask,
         prefetched: parking_lot::Mutex::default(),
     });
     Session {

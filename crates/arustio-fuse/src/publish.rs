@@ -21,7 +21,7 @@ use arustio_types::{FileId, FsPath};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::attributes::{Attributes, Grant};
+use crate::attributes::Attributes;
 use crate::contents::is_gone;
 use crate::errno::{self, Result};
 use crate::failures::Failures;
@@ -296,9 +296,10 @@ impl Publisher {
         let is_different = permissions != inode.attributes().permissions;
         let exposes_other = staging.record().state.mode() == WriteMode::Append;
         let mut io = inode.io();
-        let is_allowed =
-            |grant: &Grant| grant.checked == permissions || grant.is_allowed_by(permissions);
-        let may_access = io.grants.iter().all(is_allowed);
+        let may_access = io
+            .grants
+            .iter()
+            .all(|grant| grant.is_allowed_by(permissions));
         if may_access && exposes_other {
             io.verifies_access |= is_different;
             io.base_permissions = Some(permissions);

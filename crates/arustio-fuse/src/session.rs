@@ -230,7 +230,9 @@ impl Filesystem for Session {
     ) {
         let (files, inode) = (Arc::clone(&self.files), self.inode(inode));
         let handle = handle.and_then(|handle| files.handles.get(handle.0).ok());
-        let user = convert::user(request);
+        let (thread, user) = (request.pid(), convert::user(request));
+        let needs_owner = mode.or(uid).or(gid).is_some() && size.is_none()
+            || matches!(modified, Some(TimeOrNow::SpecificTime(_)));
         let modified = match modified {
             Some(TimeOrNow::SpecificTime(time)) => Some(time.into()),
             // Truncating sets the time by itself.
@@ -241,7 +243,7 @@ impl Filesystem for Session {
             let inode = inode?;
             if let Some(size) = size {
                 files
-                    .truncate(&inode, handle.as_deref(), size, user)
+                    .truncate(&inode, handle.as_deref(), size, (thread, user))
                     .await?;
             }
             let mut mode = mode.map(|mode| mode & 0o7777);
@@ -253,6 +255,7 @@ impl Filesystem for Session {
                 uid,
                 gid,
                 modified,
+                claimed_owner: needs_owner.then_some(user.uid),
             };
             if set != SetAttributes::default() {
                 files.entries.set_attributes(&inode, set).await?;

@@ -182,7 +182,11 @@ impl Writes {
                 drop(staging.upload.lock().await);
                 return Ok(());
             }
-            if !staging.record().state.stored_prefix().is_empty() {
+            // Another writer may need those bytes to resolve a conflict or to overwrite them.
+            let may_drop = Arc::ptr_eq(inode, requester) || inode.io().writers == 0;
+            if may_drop && !staging.record().state.stored_prefix().is_empty() {
+                // An unlink in progress relies on the local bytes.
+                let _name = inode.lock_shared(&self.contents.locks).await;
                 let _upload = staging.upload.lock().await;
                 if staging.drop_stored_prefix() {
                     return Ok(());

@@ -82,6 +82,8 @@ pub(crate) struct State {
     size: u64,
     base_size: u64,
     unchanged: Unchanged,
+    /// The base version is another client's file that these contents replace.
+    base_is_foreign: bool,
     local_from: u64,
     /// The bytes below `local_from` exist only in the open upload, not in the base version.
     released: bool,
@@ -114,6 +116,7 @@ impl State {
             size,
             base_size: size,
             unchanged: Unchanged::all(size),
+            base_is_foreign: false,
             local_from: if is_local { 0 } else { size },
             released: false,
             frontier: size,
@@ -191,7 +194,7 @@ impl State {
 
     /// Returns whether the base version is a prefix of the contents.
     pub(crate) fn extends_base(&self) -> bool {
-        self.unchanged.covers(&(0..self.base_size))
+        !self.base_is_foreign && self.unchanged.covers(&(0..self.base_size))
     }
 
     /// Admits a modification. The caller applies it to the disk and then calls [`Self::finish_edit`].
@@ -281,7 +284,10 @@ impl State {
 
     /// Returns the range of local bytes that can be read from the base version instead.
     pub(crate) fn stored_prefix(&self) -> Range<u64> {
-        let is_stored = self.phase != Phase::Orphaned && !self.released && self.extends_base();
+        // After a failed publish, the base version may no longer be in the store.
+        let is_stored = matches!(self.phase, Phase::Clean | Phase::Dirty)
+            && !self.released
+            && self.extends_base();
         match is_stored {
             true => self.local_from..self.base_size.max(self.local_from),
             false => 0..0,
@@ -395,13 +401,13 @@ impl State {
     /// Records that the new base version equals the first `size` bytes.
     pub(crate) fn prefix_stored(&mut self, size: u64) {
         self.base_size = size;
-        self.unchanged = Unchanged::all(size);
+        (self.unchanged, self.base_is_foreign) = (Unchanged::all(size), false);
     }
 
     /// Records a new base version of `size` bytes that the contents are not derived from.
     pub(crate) fn base_replaced(&mut self, size: u64) {
         self.base_size = size;
-        self.unchanged = Unchanged::default();
+        (self.unchanged, self.base_is_foreign) = (Unchanged::default(), true);
     }
 
     pub(crate) fn publish_succeeded(&mut self) {

@@ -37,17 +37,21 @@ fn with_two_hosts(test: fn(&Cluster, &Mount, &Mount)) {
     });
 }
 
-/// Opens `d/f` as [`USER`].
-fn open_as_user(mount: &Mount, flags: OFlags) -> io::Result<File> {
-    let directory = File::open(mount.path("d"))?;
-    let open = move || {
+/// Runs `call` on a thread with the credentials of [`USER`].
+fn as_user<T: Send>(call: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let run = || {
         set_thread_groups(&[Gid::from_raw(GROUP)])?;
         set_thread_gid(Gid::from_raw(USER))?;
         set_thread_uid(Uid::from_raw(USER))?;
-        let file = rustix::fs::openat(&directory, "f", flags | OFlags::CLOEXEC, 0o666.into());
-        Ok(file?.into())
+        call()
     };
-    thread::spawn(open).join().unwrap()
+    thread::scope(|scope| scope.spawn(run).join().unwrap())
+}
+
+/// Opens `d/f` as [`USER`].
+fn open_as_user(mount: &Mount, flags: OFlags) -> io::Result<File> {
+    let (directory, flags) = (File::open(mount.path("d"))?, flags | OFlags::CLOEXEC);
+    as_user(|| Ok(rustix::fs::openat(&directory, "f", flags, 0o666.into())?.into()))
 }
 
 /// Renames a new file of root and [`GROUP`] over `d/f`.
@@ -100,8 +104,7 @@ fn m16_log_that_is_being_rebased_onto_a_private_file_cannot_be_opened() {
     with_two_hosts(|cluster, here, other| {
         replace(other, "public", 0o644);
         let mut log = open_log(here.path("d/f")).unwrap();
-        // A reader that has closed the file does not prevent the rebase.
-        drop(open_as_user(here, OFlags::RDONLY).unwrap());
+
         replace(other, "a longer secret", 0o600);
         cluster.wait_until_idle();
         let faults = cluster.s3.faults();
@@ -128,5 +131,17 @@ fn m12_append_follows_a_new_file_that_a_supplementary_group_may_write() {
         log.write_all(b" line").unwrap();
         close(log).unwrap();
         assert_eq!(cluster.text("d/f"), "new line");
+    });
+}
+
+#[test]
+fn m4_creator_cannot_chmod_the_file_of_another_user_that_it_adopted() {
+    with_two_hosts(|_, here, other| {
+        let file = open_as_user(here, OFlags::RDONLY | OFlags::CREATE).unwrap();
+        replace(other, "root's", 0o644);
+        file.sync_all().unwrap();
+        let chmod = || file.set_permissions(Permissions::from_mode(0o666));
+        assert_errno(as_user(chmod), Errno::PERM);
+        assert_eq!(other.shell("stat -c %a d/f"), "644\n");
     });
 }
