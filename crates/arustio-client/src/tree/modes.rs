@@ -1,24 +1,22 @@
-//! Copies the permission bits of directories.
+//! Copies the group and other permission bits of directories.
 //!
-//! A local directory is created with its mode before any file is written into it, so private data
-//! is never exposed. It stays accessible to its owner until the copy ends. A directory in the
-//! namespace is created implicitly by its files and gets its mode at the end.
+//! A local directory is created with its mode, less the umask, before any file is written into it, so
+//! private data is never exposed. A directory in the namespace is created implicitly by its files and
+//! is restricted at the end. The owner always keeps full access, so that a later run can update it.
 //!
 //! An existing directory keeps its mode, unless it is in the namespace and has the default mode.
 
 use std::collections::BTreeMap;
-use std::fs::{self, DirBuilder, File, Permissions};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use arustio_types::ErrorKind;
 use arustio_types::meta::command::AttributeChange;
 use futures::stream;
 use parking_lot::Mutex;
-use rustix::fs::{Mode, OFlags};
 
-use super::local::{local_error, make_directory};
+use super::local::make_directory;
 use super::names::NameList;
 use super::place::{Place, TreeEntry, TreeKind, is_below};
 use super::{FileDone, TreeRunner, TreeSummary};
@@ -43,9 +41,8 @@ struct State {
     pending: Vec<(String, u32)>,
     /// The last directory that is a link or a file in the target. Nothing below it is changed.
     skipped: Option<String>,
-    /// The directories that get their mode at the end, by mode. Modes that keep the owner from
-    /// entering a directory sort last.
-    deferred: BTreeMap<(bool, u32), NameList>,
+    /// The directories in the namespace that get their mode at the end, by mode.
+    deferred: BTreeMap<u32, NameList>,
 }
 
 impl<'a> DirectoryModes<'a> {
@@ -80,20 +77,18 @@ impl<'a> DirectoryModes<'a> {
             {
                 continue;
             }
-            let is_deferred = match self.target.join(&dir)? {
-                Place::Namespace(_) => mode != DEFAULT_MODE,
-                Place::Local(path) => {
-                    let follow = self.follow_links || dir.is_empty();
-                    let Some(unlocked) = create_local(&path, mode, follow)? else {
-                        state.skipped = Some(dir);
-                        continue;
-                    };
-                    unlocked
+            let mode = mode | OWNER_BITS;
+            match self.target.join(&dir)? {
+                Place::Namespace(_) if mode & DEFAULT_MODE == DEFAULT_MODE => {}
+                Place::Namespace(_) => {
+                    let names = state.deferred.entry(mode & DEFAULT_MODE);
+                    names.or_default().push(&dir, TreeKind::Directory);
                 }
-            };
-            if is_deferred {
-                let names = state.deferred.entry((mode & 0o100 == 0, mode));
-                names.or_default().push(&dir, TreeKind::Directory);
+                Place::Local(path) => {
+                    if !create_local(&path, mode, self.follow_links || dir.is_empty()) {
+                        state.skipped = Some(dir);
+                    }
+                }
             }
         }
         Ok(())
@@ -103,7 +98,7 @@ impl<'a> DirectoryModes<'a> {
     pub(super) async fn finish(self, runner: &TreeRunner<'_>, summary: &mut TreeSummary) {
         let mut applied = TreeSummary::default();
         let target = self.target;
-        for ((_, mode), names) in self.state.into_inner().deferred {
+        for (mode, names) in self.state.into_inner().deferred {
             let apply = |name: String| async move {
                 match set_mode(runner, &target.join(&name)?, mode).await {
                     // None of its files was copied, which is reported separately.
@@ -131,54 +126,33 @@ impl<'a> DirectoryModes<'a> {
     }
 }
 
-/// Creates a local directory unless it exists. Returns whether its owner has temporary permissions,
-/// or `None` if something else is at `path`, which the steps that write there report.
-fn create_local(path: &Path, mode: u32, follow_links: bool) -> Result<Option<bool>> {
-    let failed = |error| local_error("create", path, &error);
+/// Creates a local directory unless it exists. Returns `false` if there is no directory at `path`
+/// afterwards, which the steps that write there report.
+fn create_local(path: &Path, mode: u32, follow_links: bool) -> bool {
     if path
         .parent()
         .is_some_and(|parent| make_directory(parent).is_err())
     {
-        return Ok(None);
+        return false;
     }
-    let is_restricted = mode & OWNER_BITS != OWNER_BITS;
-    if DirBuilder::new().mode(OWNER_BITS).create(path).is_ok() {
-        change_local(path, |old| old & !0o777 | mode | OWNER_BITS).map_err(failed)?;
-        return Ok(Some(is_restricted));
-    }
-    let found = match follow_links {
+    let find = || match follow_links {
         true => fs::metadata(path),
         false => fs::symlink_metadata(path),
     };
-    // A read-only directory from an earlier copy must accept updates.
-    Ok(found.ok().filter(fs::Metadata::is_dir).map(|found| {
-        is_restricted
-            && found.mode() & 0o777 == mode
-            && change_local(path, |old| old | OWNER_BITS).is_ok()
-    }))
-}
-
-fn change_local(path: &Path, change: impl FnOnce(u32) -> u32) -> io::Result<()> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let dir = File::from(rustix::fs::open(path, flags, Mode::empty())?);
-    let mode = change(dir.metadata()?.mode() & 0o7777);
-    dir.set_permissions(Permissions::from_mode(mode))
+    DirBuilder::new().mode(mode).create(path).is_ok() || find().is_ok_and(|found| found.is_dir())
 }
 
 async fn set_mode(runner: &TreeRunner<'_>, place: &Place, mode: u32) -> Result<()> {
-    match place {
-        Place::Local(path) => change_local(path, |old| old & (mode | !OWNER_BITS))
-            .map_err(|error| local_error("change", path, &error)),
-        Place::Namespace(path) => {
-            let status = runner.fs.stat(path, StatOptions::default()).await?;
-            if !status.is_dir() || status.mount_point || status.mode != DEFAULT_MODE {
-                return Ok(());
-            }
-            let change = AttributeChange {
-                mode: Some(mode),
-                ..AttributeChange::default()
-            };
-            runner.fs.set_attributes(path, change).await
-        }
+    let Place::Namespace(path) = place else {
+        return Ok(());
+    };
+    let status = runner.fs.stat(path, StatOptions::default()).await?;
+    if !status.is_dir() || status.mount_point || status.mode != DEFAULT_MODE {
+        return Ok(());
     }
+    let change = AttributeChange {
+        mode: Some(mode),
+        ..AttributeChange::default()
+    };
+    runner.fs.set_attributes(path, change).await
 }

@@ -144,7 +144,14 @@ async fn t4_directory_modes_are_copied_and_temporary_files_are_private() {
     let mode = |name: &str| fs::metadata(env.path(name)).unwrap().mode() & 0o777;
     env.file("src/private/f", b"secret");
     fs::create_dir(env.path("src/readonly")).unwrap();
-    let modes = [("", 0o750), ("private", 0o700), ("readonly", 0o555)];
+    fs::create_dir(env.path("src/shared")).unwrap();
+    let allowed_by_umask = mode("src/shared");
+    let modes = [
+        ("", 0o750),
+        ("private", 0o700),
+        ("readonly", 0o555),
+        ("shared", 0o1777),
+    ];
     for (name, bits) in modes {
         chmod(&format!("src/{name}"), bits);
     }
@@ -156,7 +163,8 @@ async fn t4_directory_modes_are_copied_and_temporary_files_are_private() {
         .ok();
     assert_eq!(mode("part/private"), 0o700);
     for (name, bits) in modes {
-        assert_eq!(mode(&format!("copy/{name}")), bits, "{name}");
+        let expected = (bits | 0o700) & 0o755 & allowed_by_umask;
+        assert_eq!(mode(&format!("copy/{name}")), expected, "{name}");
     }
 
     env.s3
