@@ -52,6 +52,11 @@ const EXPECTED: &[Expected] = &[
         steps: &[faults::RESTART],
         words: "requests had not ended after",
     },
+    // When all servers stop together, the leader may outlive the others by an election timeout.
+    Expected {
+        steps: &[STOP],
+        words: "stepped down to follower since quorum is not active",
+    },
     // Founders wait for each other, and a member that comes back for a leader.
     Expected {
         steps: RESTARTS,
