@@ -166,16 +166,20 @@ impl Entries {
             group: set.gid.map(|gid| owners.group_name(gid)),
             modified: set.modified,
         };
+        if set.claimed_owner.is_some_and(|caller| caller != 0) {
+            self.refresh(inode).await?;
+        }
+        let check_owner = || match set.claimed_owner {
+            Some(caller) if inode.may_be_former_owner(caller) => Err(Errno::PERM),
+            _ => Ok(()),
+        };
+        check_owner()?;
         if inode.kind == Kind::Directory && !inode.is_unlinked() {
             return self.update_directory(inode, change).await;
         }
         let _name = inode.lock_exclusive(&self.locks).await;
-        if let Some((current, caller)) = inode.permissions_to_verify().zip(set.claimed_owner)
-            && caller != 0
-            && caller != current.uid
-        {
-            return Err(Errno::PERM);
-        }
+        // A publish that held the lock may have changed the owner.
+        check_owner()?;
         let old = inode.attributes().permissions;
         let permissions = Permissions {
             mode: set.mode.unwrap_or(old.mode),

@@ -112,6 +112,8 @@ struct State {
     lookups: u64,
     /// No lookup returns this inode again, because its pages may differ from every stored version.
     detached: bool,
+    /// Another host has changed the owner. The kernel checks `chmod` against its cached owner, however old.
+    has_new_owner: bool,
 }
 
 /// The open handles of a file and their data sources.
@@ -233,6 +235,19 @@ impl Inode {
         let io = self.io();
         let permissions = io.base_permissions.unwrap_or(state.attributes.permissions);
         io.verifies_access.then_some(permissions)
+    }
+
+    /// Returns whether `uid` may have passed the kernel's check for the owner without being the owner.
+    pub(crate) fn may_be_former_owner(&self, uid: u32) -> bool {
+        let verified = self.permissions_to_verify();
+        let state = self.state.lock();
+        let current = verified.or(state.has_new_owner.then_some(state.attributes.permissions));
+        uid != 0 && current.is_some_and(|current| current.uid != uid)
+    }
+
+    /// Records that the kernel learns the owner from the reply to a `chown`.
+    pub(crate) fn record_local_chown(&self) {
+        self.state.lock().has_new_owner = false;
     }
 
     pub(crate) fn is_detached(&self) -> bool {

@@ -260,6 +260,9 @@ impl Filesystem for Session {
             if set != SetAttributes::default() {
                 files.entries.set_attributes(&inode, set).await?;
             }
+            if uid.is_some() {
+                inode.record_local_chown();
+            }
             Ok(inode)
         });
     }

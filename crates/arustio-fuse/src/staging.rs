@@ -164,6 +164,11 @@ impl Record {
         if let Some(base) = self.base.as_mut().filter(|base| base.inode == status.inode)
             && (base.mode, &base.owner, &base.group) != (status.mode, &status.owner, &status.group)
         {
+            if base.owner != status.owner && self.pending.owner.is_none() {
+                // The former owner's deferred changes must not widen access to the new owner's file.
+                self.pending.mode = self.pending.mode.map(|mode| mode & status.mode);
+                self.pending.group = None;
+            }
             let base = Arc::make_mut(base);
             (base.mode, base.owner, base.group) =
                 (status.mode, status.owner.clone(), status.group.clone());

@@ -576,6 +576,7 @@ impl Inode {
             child_created: None,
             lookups: 0,
             detached: false,
+            has_new_owner: false,
         };
         Arc::new(Self {
             number,
@@ -625,13 +626,14 @@ impl Inode {
             .is_some_and(|v| v.inode == status.inode)
         {
             // A `chmod` on another host also applies to the version that is open here.
-            let is_pending = |staging: &Arc<Staging>| {
-                let pending = &staging.record().pending;
-                pending.mode.is_some() || pending.owner.is_some() || pending.group.is_some()
-            };
-            if !io.staging.as_ref().is_some_and(is_pending) {
-                state.attributes.permissions = attributes.permissions;
-            }
+            let pending = io.staging.as_ref().map(|s| s.record().pending.clone());
+            let (pending, remote) = (pending.unwrap_or_default(), attributes.permissions);
+            let own = &mut state.attributes.permissions;
+            let old_owner = own.uid;
+            own.mode = pending.mode.unwrap_or(remote.mode);
+            own.uid = pending.owner.map_or(remote.uid, |_| own.uid);
+            own.gid = pending.group.map_or(remote.gid, |_| own.gid);
+            state.has_new_owner |= own.uid != old_owner;
             if is_unpublished {
                 (state.observed, state.fresh_at) = (observed.sent, Some(observed.current_at));
             }
@@ -642,6 +644,7 @@ impl Inode {
 
 impl State {
     fn update(&mut self, status: Arc<FileStatus>, attributes: Attributes, observed: Observed) {
+        self.has_new_owner |= self.attributes.permissions.uid != attributes.permissions.uid;
         (self.id, self.attributes) = (status.id, attributes);
         (self.observed, self.fresh_at) = (observed.sent, Some(observed.current_at));
         self.child_created

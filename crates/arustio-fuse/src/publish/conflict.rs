@@ -36,6 +36,9 @@ pub(super) fn resolve(
     may_access: bool,
 ) -> Result<Resolution, FsError> {
     let mut record = staging.record();
+    if let Some(newest) = &newest {
+        record.update_permissions(newest);
+    }
     if is_same_version(record.base.as_deref(), newest.as_deref()) {
         // The object may have moved.
         record.base = newest;

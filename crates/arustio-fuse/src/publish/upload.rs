@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use super::Publisher;
 use super::conflict::{append_in_doubt, is_conflict};
+use crate::contents::is_gone;
 use crate::errno::disk_error;
 use crate::inode::{Entry, Inode};
 use crate::retry::Retry;
@@ -136,6 +137,10 @@ impl Publisher {
             self.send(staging, slot.insert(upload), end).await
         };
         let Err(error) = send.await else { return true };
+        if is_gone(&error) && self.follow_moved_base(inode, staging).await {
+            abort(slot.take()).await;
+            return true;
+        }
         // `close` starts a new upload and reports the error if it happens again.
         tracing::debug!(%error, "streaming upload stopped");
         let is_lost = {
@@ -151,6 +156,28 @@ impl Publisher {
         }
         abort(slot.take()).await;
         false
+    }
+
+    /// Restarts streaming if a rename has moved the object of the base version. Returns whether it has.
+    async fn follow_moved_base(&self, inode: &Inode, staging: &Staging) -> bool {
+        let Some(entry) = inode.entry() else {
+            return false;
+        };
+        let Ok(Some(newest)) = self.namespace.stat(&entry, false).await else {
+            return false;
+        };
+        let mut record = staging.record();
+        let has_moved = |base: &FileStatus| {
+            base.content_id() == newest.content_id() && base.source != newest.source
+        };
+        let can_restart =
+            !record.state.is_released() && record.base.as_deref().is_some_and(has_moved);
+        if can_restart {
+            record.update_permissions(&newest);
+            record.base = Some(Arc::new(newest));
+            record.state.restart_open_upload();
+        }
+        can_restart
     }
 
     /// Starts the upload of a file that is still being written. If it replaces whatever has its name, a

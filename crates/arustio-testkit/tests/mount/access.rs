@@ -145,3 +145,17 @@ fn m4_creator_cannot_chmod_the_file_of_another_user_that_it_adopted() {
         assert_eq!(other.shell("stat -c %a d/f"), "644\n");
     });
 }
+
+#[test]
+fn m2_former_owner_cannot_chmod_through_an_old_descriptor() {
+    with_two_hosts(|_, here, other| {
+        let file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
+        file.sync_all().unwrap();
+        other.shell("chown 0 d/f; chmod 600 d/f");
+        // Let the attributes expire without a call that would refresh the kernel's copy.
+        thread::sleep(std::time::Duration::from_millis(1_100));
+        let chmod = || file.set_permissions(Permissions::from_mode(0o4777));
+        assert_errno(as_user(chmod), Errno::PERM);
+        assert_eq!(other.shell("stat -c %a d/f"), "600\n");
+    });
+}

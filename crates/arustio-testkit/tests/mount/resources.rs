@@ -293,3 +293,25 @@ fn m15_overwriting_the_start_of_a_huge_sparse_file_skips_its_holes() {
         assert_eq!(cluster.text("f"), "Data\0");
     });
 }
+
+#[test]
+fn m15_file_outgrows_the_cache_after_fsync_and_a_rename() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "write.type=through"]);
+        let options = MountOptions {
+            options: &["cache_size=8MiB"],
+            ..MountOptions::default()
+        };
+        let mount = cluster.mount_with("mount", &options);
+        let content = random_bytes(0, 20 * MIB);
+        let mut file = File::create(mount.path("f")).unwrap();
+        file.write_all(&content[..6 * MIB]).unwrap();
+        file.sync_all().unwrap();
+        fs::rename(mount.path("f"), mount.path("g")).unwrap();
+        cluster.wait_until_idle();
+        file.write_all(&content[6 * MIB..]).unwrap();
+        close(file).unwrap();
+        assert!(cluster.get("g").unwrap() == content);
+    });
+}
