@@ -110,11 +110,10 @@ impl FileHandle {
 
     pub(crate) fn release(&self) {
         self.count(-1);
-        let may_have_data = self.mode.is_some() && self.inode.is_unpublished();
         let io = &mut *self.inode.io();
         let mut equal = (0..io.grants.len()).filter(|index| io.grants[*index] == self.grant);
-        // One grant of each writer remains while the file may have that writer's unpublished data.
-        if let Some(index) = equal.nth(usize::from(may_have_data)) {
+        // One grant of each writer remains because a later publish may include that writer's data.
+        if let Some(index) = equal.nth(usize::from(self.mode.is_some())) {
             io.grants.swap_remove(index);
         }
     }
