@@ -196,7 +196,7 @@ impl Inode {
     }
 
     /// Returns the staging file. If there is none, calls `create` with the stored version and the
-    /// inode's copy in the read cache, which it may take. The second value is `true` in that case.
+    /// inode's copy in the read cache, which it may take. The second value is `true` if it was created.
     pub(crate) fn staging_or_create<E>(
         &self,
         create: impl FnOnce(Option<Arc<FileStatus>>, &mut Option<CachedFile>) -> Result<Staging, E>,
