@@ -639,13 +639,14 @@ fn name_command() -> impl Strategy<Value = Command> {
                     proofs,
                 }
             ),
-        (path(), attribute_change(), guards()).prop_map(|(path, change, guards)| {
-            Command::SetAttributes {
+        (path(), attribute_change(), attribute_change(), guards()).prop_map(
+            |(path, change, expected, guards)| Command::SetAttributes {
                 path,
                 change,
+                expected,
                 guards,
             }
-        }),
+        ),
         (path(), path_conf(), vec(TEXT, 0..3)).prop_map(|(path, set, unset)| Command::SetConf {
             path,
             set,

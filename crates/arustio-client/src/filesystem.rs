@@ -170,10 +170,14 @@ impl FileSystem for ArustioFileSystem {
         &self,
         path: &FsPath,
         change: AttributeChange,
+        expected: AttributeChange,
         guards: Vec<Guard>,
     ) -> Result<FileStatus> {
         self.write.tasks.check_open()?;
-        let changed = self.namespace.set_attributes(path, change, guards).await;
+        let changed = self
+            .namespace
+            .set_attributes(path, change, expected, guards)
+            .await;
         changed.map_err(|error| error.at(path).during("change"))
     }
 

@@ -113,17 +113,19 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 
     /// Changes mode, owner, group or modification time.
     async fn set_attributes(&self, path: &FsPath, change: AttributeChange) -> Result<()> {
-        self.update_attributes(path, change, Vec::new())
+        self.update_attributes(path, change, AttributeChange::default(), Vec::new())
             .await
             .map(drop)
     }
 
     /// Changes mode, owner, group or modification time, and returns the resulting status. Fails with
-    /// `Moved` unless all `guards` hold.
+    /// `Moved` unless all `guards` hold, and with `Conflict` unless the attributes that are set in
+    /// `expected` have those values.
     async fn update_attributes(
         &self,
         path: &FsPath,
         change: AttributeChange,
+        expected: AttributeChange,
         guards: Vec<Guard>,
     ) -> Result<FileStatus>;
 

@@ -516,6 +516,7 @@ impl NamespaceOps {
         self: &Arc<Self>,
         path: &FsPath,
         change: AttributeChange,
+        expected: AttributeChange,
         guards: Vec<Guard>,
     ) -> Result<FileStatus> {
         // Names of the under file system may not have been looked at yet.
@@ -523,6 +524,7 @@ impl NamespaceOps {
         let make = |_| Command::SetAttributes {
             path: path.clone(),
             change: change.clone(),
+            expected: expected.clone(),
             guards: guards.clone(),
         };
         match self.commands.execute(Depth::Entries, make).await?.outcome {
@@ -552,7 +554,12 @@ impl NamespaceOps {
             id: status.id,
         };
         match self
-            .set_attributes(&status.path, missing, vec![guard])
+            .set_attributes(
+                &status.path,
+                missing,
+                AttributeChange::default(),
+                vec![guard],
+            )
             .await
         {
             // Another client has moved or replaced the file, but it was created.

@@ -142,6 +142,7 @@ impl FileSystem for Endless {
         &self,
         path: &FsPath,
         _: AttributeChange,
+        _: AttributeChange,
         _: Vec<Guard>,
     ) -> Result<FileStatus> {
         Ok(status(path.as_str(), FileKind::File))

@@ -2,12 +2,11 @@
 
 use arustio_types::Timestamp;
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::meta::{FileKind, FileStatus};
+use arustio_types::meta::{FileKind, FileStatus, mode_without_privileges};
 
 use crate::owner::Owners;
 
-const SETUID: u32 = 0o4000;
-const SETGID: u32 = 0o2000;
+pub(crate) const SETGID: u32 = 0o2000;
 
 /// The type of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,13 +46,18 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
+    /// Returns whether the user may change the mode of a file with `permissions`.
+    pub(crate) fn owns(&self, permissions: Permissions) -> bool {
+        self.user.uid == 0 || self.user.uid == permissions.uid
+    }
+
     /// Returns whether the same `open` would certainly be allowed for a file with `permissions`. The owner
     /// is always allowed, because they can change the mode.
     pub(crate) fn is_allowed_by(&self, permissions: Permissions) -> bool {
-        let Permissions { uid, gid, .. } = permissions;
+        let gid = permissions.gid;
         let mode = permissions.mode & !self.umask;
         let bits = match &self.groups {
-            _ if self.user.uid == 0 || self.user.uid == uid => return true,
+            _ if self.owns(permissions) => return true,
             _ if self.user.gid == gid => mode >> 3,
             Some(groups) if groups.contains(&gid) => mode >> 3,
             Some(_) => mode,
@@ -83,6 +87,16 @@ impl Permissions {
         self
     }
 
+    /// Returns whether `other` has the same owner and group.
+    pub(crate) fn has_owner_of(self, other: Self) -> bool {
+        (self.uid, self.gid) == (other.uid, other.gid)
+    }
+
+    /// Returns whether executing a file with this mode grants privileges.
+    pub(crate) fn is_privileged(self) -> bool {
+        self.mode != mode_without_privileges(self.mode)
+    }
+
     /// Returns the attributes to store for a new inode.
     pub(crate) fn to_change(self, owners: &Owners) -> AttributeChange {
         AttributeChange {
@@ -91,14 +105,6 @@ impl Permissions {
             group: owners.group(self.gid),
             modified: None,
         }
-    }
-
-    /// Returns the mode without its setuid and setgid bits, or `None` if it has neither.
-    pub(crate) fn mode_without_privileges(self) -> Option<u32> {
-        // Without group execute permission, the setgid bit grants no privilege.
-        let setgid = if self.mode & 0o010 == 0 { 0 } else { SETGID };
-        let mode = self.mode & !(SETUID | setgid);
-        (mode != self.mode).then_some(mode)
     }
 }
 

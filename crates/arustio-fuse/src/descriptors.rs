@@ -1,4 +1,4 @@
-//! Uses `/proc` to find out whether a process still has a file open for writing.
+//! Uses `/proc` to find out whether a process still has a file open for writing, and its credentials.
 //!
 //! The kernel sends `FLUSH` for every descriptor that is closed, and does not report whether it was the
 //! last one. A descriptor that is found here proves that another `FLUSH` will follow. Every failure to
@@ -9,6 +9,7 @@ use std::fs::File;
 use std::mem::MaybeUninit;
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, StatxFlags, makedev, open, statx};
+use rustix::thread::CapabilitySet;
 
 /// The fields that are needed from `status` and `fdinfo` are within this many bytes.
 const HEADER_BYTES: usize = 256;
@@ -59,10 +60,25 @@ fn is_writable(thread: u32, descriptor: &CStr, inode: u64) -> Option<bool> {
 
 /// Returns the supplementary groups of a thread, or `None` if `/proc` does not show it.
 pub(crate) fn groups_of(thread: u32) -> Option<Vec<u32>> {
-    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
-    let status = String::from_utf8_lossy(&status);
+    let status = read_status(thread)?;
     let groups = field(&status, "Groups:")?.split_whitespace();
     groups.map(|group| group.parse().ok()).collect()
+}
+
+/// Returns the effective capabilities of a thread, or `None` if `/proc` does not show it. Also returns
+/// `None` for a thread in another user namespace, because any user can be privileged in one of their own.
+pub(crate) fn capabilities_of(thread: u32) -> Option<CapabilitySet> {
+    let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/user")).ok();
+    if namespace(&thread.to_string())? != namespace("self")? {
+        return None;
+    }
+    let mask = u64::from_str_radix(field(&read_status(thread)?, "CapEff:")?, 16).ok()?;
+    Some(CapabilitySet::from_bits_retain(mask))
+}
+
+fn read_status(thread: u32) -> Option<String> {
+    let status = std::fs::read(format!("/proc/{thread}/status")).ok()?;
+    Some(String::from_utf8_lossy(&status).into_owned())
 }
 
 /// Returns the device number of the mount that a `/dev/fuse` descriptor serves (Linux 6.16).

@@ -176,9 +176,7 @@ impl DirectoryHandle {
             name: Arc::clone(&item.name),
         };
         let is_unchanged = |(_, observed): &&(_, Observed)| {
-            !entries
-                .locks
-                .changed_since(&entry.lock_key(), observed.sent)
+            !entries.locks.changed_since(&entry.key(), observed.sent)
         };
         let is_likely_link = |(status, _): &(Arc<FileStatus>, _)| {
             status.maybe_link && status.size <= LIKELY_LINK_BYTES

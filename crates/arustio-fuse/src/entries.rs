@@ -1,4 +1,4 @@
-//! Operations on directory entries and attributes: lookup, create, rename, delete and `setattr`.
+//! Operations on directory entries: lookup, create, rename and delete.
 //!
 //! The inode table changes only after the namespace has accepted a change, and under the name's lock.
 
@@ -7,30 +7,18 @@ use std::sync::Arc;
 use arustio_client::{
     CreateOptions, DeleteOptions, ErrorKind, FsError, MkdirOptions, ObjectsMove, RenameOptions,
 };
+use arustio_types::FsPath;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, Guard};
-use arustio_types::{FsPath, Timestamp, WallClock};
 use rustix::io::Errno;
 
-use crate::attributes::{Kind, Permissions, overlay};
+use crate::attributes::{Kind, Permissions};
 use crate::contents::Contents;
 use crate::errno::{self, Result};
 use crate::inode::{Entry, Inode, InodeTable, Observed};
 use crate::locks::NameLocks;
 use crate::namespace::Namespace;
 use crate::publish::Publisher;
-use crate::staging::Staging;
-
-/// The attributes that `chmod`, `chown` and `utimens` set. `None` leaves one unchanged.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct SetAttributes {
-    pub(crate) mode: Option<u32>,
-    pub(crate) uid: Option<u32>,
-    pub(crate) gid: Option<u32>,
-    pub(crate) modified: Option<Timestamp>,
-    /// The caller's uid, if only the owner or root may make this change.
-    pub(crate) claimed_owner: Option<u32>,
-}
 
 /// The operations on names.
 #[derive(Debug)]
@@ -40,7 +28,6 @@ pub(crate) struct Entries {
     pub(crate) locks: Arc<NameLocks>,
     pub(crate) contents: Arc<Contents>,
     pub(crate) publisher: Arc<Publisher>,
-    pub(crate) clock: Arc<dyn WallClock>,
 }
 
 impl Entries {
@@ -53,7 +40,7 @@ impl Entries {
                 refreshed.inspect_err(|_| self.inodes.forget(inode.number, 1))?;
                 return Ok(inode);
             }
-            let _name = self.locks.shared(entry.lock_key()).await;
+            let _name = self.locks.shared(entry.key()).await;
             let observed = Observed::now();
             let status = self
                 .namespace
@@ -77,9 +64,11 @@ impl Entries {
             self.inodes.outdated(inode);
             return Err(Errno::STALE);
         }
-        let Some(entry) = inode.entry().filter(|_| inode.is_entry_cached()) else {
+        if !inode.is_entry_cached() {
             return Ok(());
-        };
+        }
+        // The file was deleted through another inode of its directory.
+        let entry = inode.entry().ok_or(Errno::STALE)?;
         let may_be_old = !for_writing && !inode.settings().names_ttl.is_zero();
         if may_be_old && self.inodes.is_current(inode) {
             return Ok(());
@@ -153,128 +142,6 @@ impl Entries {
             .ok_or(Errno::ROFS)
     }
 
-    /// Changes the mode, owner or modification time.
-    pub(crate) async fn set_attributes(
-        &self,
-        inode: &Arc<Inode>,
-        set: SetAttributes,
-    ) -> Result<()> {
-        let owners = &self.inodes.owners;
-        let change = AttributeChange {
-            mode: set.mode,
-            owner: set.uid.map(|uid| owners.user_name(uid)),
-            group: set.gid.map(|gid| owners.group_name(gid)),
-            modified: set.modified,
-        };
-        if set.claimed_owner.is_some_and(|caller| caller != 0) {
-            self.refresh(inode).await?;
-        }
-        let check_owner = || match set.claimed_owner {
-            Some(caller) if inode.may_be_former_owner(caller) => Err(Errno::PERM),
-            _ => Ok(()),
-        };
-        check_owner()?;
-        if inode.kind == Kind::Directory && !inode.is_unlinked() {
-            return self.update_directory(inode, change).await;
-        }
-        let _name = inode.lock_exclusive(&self.locks).await;
-        // A publish that held the lock may have changed the owner.
-        check_owner()?;
-        let old = inode.attributes().permissions;
-        let permissions = Permissions {
-            mode: set.mode.unwrap_or(old.mode),
-            uid: set.uid.unwrap_or(old.uid),
-            gid: set.gid.unwrap_or(old.gid),
-        };
-        let Some(entry) = inode.entry() else {
-            if let Some(staging) = inode.staging() {
-                self.defer(&staging, change, false);
-            }
-            inode.set_local(permissions, set.modified);
-            return Ok(());
-        };
-        let Some(staging) = inode.staging().filter(|s| s.is_unpublished()) else {
-            let status = self
-                .namespace
-                .update_file(&entry, inode.id(), &change)
-                .await;
-            let status = status.inspect_err(|error| {
-                if error.kind() == ErrorKind::Moved {
-                    self.inodes.outdated(inode);
-                }
-            });
-            if !self
-                .inodes
-                .refresh(inode, status.map_err(errno::log)?, Observed::now())
-            {
-                inode.set_local(permissions, set.modified);
-            }
-            return Ok(());
-        };
-        // The mode and owner also protect the stored version, so they apply immediately. The time
-        // belongs to the new contents.
-        let mut deferred = change.clone();
-        let immediate = AttributeChange {
-            modified: None,
-            ..change
-        };
-        if immediate != AttributeChange::default() && inode.version().is_some() {
-            match self
-                .namespace
-                .update_file(&entry, inode.id(), &immediate)
-                .await
-            {
-                Ok(status) => {
-                    let mut record = staging.record();
-                    if record
-                        .base
-                        .as_ref()
-                        .is_some_and(|b| b.content_id() == status.content_id())
-                    {
-                        record.base = Some(Arc::new(status));
-                        let pending = &record.pending;
-                        deferred.mode = deferred.mode.filter(|_| pending.mode.is_some());
-                        deferred.owner = deferred.owner.filter(|_| pending.owner.is_some());
-                        deferred.group = deferred.group.filter(|_| pending.group.is_some());
-                    }
-                }
-                Err(error) if error.kind() == ErrorKind::Moved => {}
-                Err(error) => return Err(errno::log(error)),
-            }
-        }
-        let hides = old.mode & !permissions.mode & 0o044 != 0;
-        self.defer(&staging, deferred, hides);
-        inode.set_local(permissions, None);
-        Ok(())
-    }
-
-    /// Adds `change` to the next publish. `hides` means that it removes read permissions.
-    fn defer(&self, staging: &Staging, change: AttributeChange, hides: bool) {
-        let mut record = staging.record_between_writes();
-        record.pending = overlay(change, record.pending.clone());
-        record.advance_ctime(self.clock.now());
-        record.state.touch();
-        // After a crash, recovery would publish the open upload with the mode that it started with.
-        if hides && record.pending.mode.is_some() && !record.state.is_released() {
-            record.state.restart_open_upload();
-        }
-    }
-
-    async fn update_directory(&self, directory: &Inode, change: AttributeChange) -> Result<()> {
-        let update = |path: FsPath, guards| {
-            let (fs, change) = (&self.namespace.fs, change.clone());
-            async move { fs.update_attributes(&path, change, guards).await }
-        };
-        let observed = Observed::now();
-        let request = || self.namespace.at_directory(directory, update);
-        let status = self.namespace.retry().run(request).await;
-        self.inodes
-            .refresh(directory, status.map_err(errno::log)?, observed);
-        // Other changes of the directory are not serialized with this one.
-        directory.expire();
-        self.refresh_directory(directory).await
-    }
-
     /// Creates a directory, and returns it with one kernel reference.
     pub(crate) async fn mkdir(
         &self,
@@ -329,7 +196,7 @@ impl Entries {
     where
         F: Future<Output = Result<FileStatus, FsError>>,
     {
-        let _name = self.locks.exclusive(entry.lock_key()).await;
+        let _name = self.locks.exclusive(entry.key()).await;
         if self.inodes.find(entry).is_some_and(|i| i.is_unpublished()) {
             return Err(Errno::EXIST);
         }
@@ -348,7 +215,7 @@ impl Entries {
 
     /// Deletes a file. Its open handles keep working.
     pub(crate) async fn unlink(&self, entry: &Entry) -> Result<()> {
-        let _name = self.locks.exclusive(entry.lock_key()).await;
+        let _name = self.locks.exclusive(entry.key()).await;
         let inode = self.inodes.find(entry);
         if let Some(inode) = &inode {
             self.contents.preserve(inode).await;
@@ -365,7 +232,7 @@ impl Entries {
 
     /// Deletes an empty directory.
     pub(crate) async fn rmdir(&self, entry: &Entry) -> Result<()> {
-        let _name = self.locks.exclusive(entry.lock_key()).await;
+        let _name = self.locks.exclusive(entry.key()).await;
         let inode = self
             .inodes
             .find(entry)
@@ -414,7 +281,7 @@ impl Entries {
 
     /// Renames an entry. Returns when the namespace has changed; the objects move in the background.
     pub(crate) async fn rename(&self, from: &Entry, to: &Entry, replace: bool) -> Result<()> {
-        let mut keys = [from.lock_key(), to.lock_key()];
+        let mut keys = [from.key(), to.key()];
         if keys[0] == keys[1] {
             return Ok(());
         }

@@ -268,7 +268,7 @@ impl Files {
             Staging::new(&self.writes.dir, path.as_str(), record)
         });
         let staging = Arc::new(staging.map_err(|error| errno::log(error.at(&path)))?);
-        let _name = self.contents.locks.exclusive(entry.lock_key()).await;
+        let _name = self.contents.locks.exclusive(entry.key()).await;
         let reserved = match self.inodes.find(entry) {
             // A writer of a file that another host deleted has just taken the name back.
             Some(other) if other.is_unpublished() => Err(Errno::STALE),
@@ -289,6 +289,7 @@ impl Files {
         let inode = self
             .inodes
             .create(entry, id, attributes, Arc::clone(&staging));
+        inode.keep_privileges();
         entry.parent.record_new_child(now);
         // Closing must publish the new file even if it was opened read-only.
         let mode = request.write_mode().unwrap_or(WriteMode::Edit);
@@ -374,6 +375,14 @@ impl Files {
         tracing::info!("{error}");
         self.inodes.outdated(inode);
         Errno::STALE
+    }
+
+    /// Clears the setuid and setgid bits with the modification that follows, because an unprivileged
+    /// process makes it.
+    pub(crate) fn drop_privileges(&self, inode: &Inode) {
+        if inode.drop_privileges() {
+            self.kernel.invalidate_attributes(inode.number);
+        }
     }
 
     /// Handles the `close` of one descriptor. Publishes unless another `FLUSH` is certain to follow.

@@ -7,12 +7,13 @@
 //!
 //! Lock order: the table, then `state`, then `io`, then the record of a staging file.
 
+mod names;
 mod table;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::meta::FileStatus;
+use arustio_types::meta::{FileStatus, mode_without_privileges};
 use arustio_types::{FileId, FsPath, Timestamp};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
@@ -41,14 +42,15 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    /// Returns the identity of the name. A directory that another host has moved can have two inodes, and
+    /// a name has the same key under both.
     pub(crate) fn key(&self) -> NameKey {
-        (self.parent.number, Arc::clone(&self.name))
+        (self.parent.first_id.get(), Arc::clone(&self.name))
     }
 
-    /// Returns the key of the name's lock. A directory that another host has moved can have two inodes,
-    /// and they share their locks.
-    pub(crate) fn lock_key(&self) -> NameKey {
-        (self.parent.id().get(), Arc::clone(&self.name))
+    /// Returns the identity of the kernel's entry: the inode number of the directory, and the name.
+    fn kernel_key(&self) -> NameKey {
+        (self.parent.number, Arc::clone(&self.name))
     }
 
     /// Returns the path for messages. It is out of date if the parent has moved.
@@ -60,7 +62,7 @@ impl Entry {
 
 impl PartialEq for Entry {
     fn eq(&self, other: &Self) -> bool {
-        self.parent.number == other.parent.number && self.name == other.name
+        self.parent.first_id == other.parent.first_id && self.name == other.name
     }
 }
 
@@ -81,6 +83,8 @@ pub(crate) struct Inode {
     /// The FUSE node id, which is also `st_ino`.
     pub(crate) number: u64,
     pub(crate) kind: Kind,
+    /// The file id when the inode was created. All inodes of one directory have the same one.
+    first_id: FileId,
     /// Serializes opening and closing. It comes before the name lock.
     pub(crate) open_lock: AsyncMutex<()>,
     state: Mutex<State>,
@@ -102,8 +106,8 @@ struct State {
     observed: Instant,
     /// When the attributes were current. `None` if they are known to be out of date.
     fresh_at: Option<Instant>,
-    /// When the kernel was last allowed to cache the entry of a file and open it without a lookup.
-    entry_cached_at: Option<Instant>,
+    /// The entry through which the kernel may open a file without a lookup. There is at most one.
+    cached_entry: Option<CachedEntry>,
     /// When the kernel started to cache the listing of a directory.
     listing_cached_at: Option<Instant>,
     /// When this mount created a file in the directory that the namespace may not have yet.
@@ -112,8 +116,17 @@ struct State {
     lookups: u64,
     /// No lookup returns this inode again, because its pages may differ from every stored version.
     detached: bool,
-    /// Another host has changed the owner. The kernel checks `chmod` against its cached owner, however old.
+    /// The owner or group has changed. The kernel checks `chmod` against its cached ones, however old.
     has_new_owner: bool,
+}
+
+/// An entry of a file that the kernel was allowed to cache.
+#[derive(Debug, Clone, Copy)]
+struct CachedEntry {
+    /// The inode number of the directory.
+    parent: u64,
+    at: Instant,
+    ttl: Duration,
 }
 
 /// The open handles of a file and their data sources.
@@ -130,6 +143,9 @@ pub(crate) struct IoState {
     pub(crate) verifies_access: bool,
     /// The permissions of that file, until a publish makes them the inode's.
     pub(crate) base_permissions: Option<Permissions>,
+    /// A mode with setuid or setgid that was set while the file was being written. New contents lose
+    /// those bits otherwise.
+    pub(crate) privileged: Option<Permissions>,
     /// Handles that use the page cache.
     pub(crate) buffered: u32,
     /// Writers that bypass the page cache.
@@ -237,17 +253,32 @@ impl Inode {
         io.verifies_access.then_some(permissions)
     }
 
-    /// Returns whether `uid` may have passed the kernel's check for the owner without being the owner.
-    pub(crate) fn may_be_former_owner(&self, uid: u32) -> bool {
-        let verified = self.permissions_to_verify();
+    /// Returns whether the kernel has certainly checked a request against the owner and group of `current`.
+    pub(crate) fn kernel_knows_owner(&self, current: Permissions) -> bool {
         let state = self.state.lock();
-        let current = verified.or(state.has_new_owner.then_some(state.attributes.permissions));
-        uid != 0 && current.is_some_and(|current| current.uid != uid)
+        !state.has_new_owner && state.attributes.permissions.has_owner_of(current)
     }
 
-    /// Records that the kernel learns the owner from the reply to a `chown`.
-    pub(crate) fn record_local_chown(&self) {
+    /// Records that the reply to a `SETATTR` follows. The kernel applies it before it checks the next one,
+    /// which is not true of other replies.
+    pub(crate) fn confirm_owner(&self) {
         self.state.lock().has_new_owner = false;
+    }
+
+    /// Makes the current setuid and setgid bits apply to the contents that are being written.
+    pub(crate) fn keep_privileges(&self) {
+        let state = self.state.lock();
+        let mut io = self.io();
+        let is_written = io.writers > 0 || io.staging.is_some();
+        let permissions = state.attributes.permissions;
+        io.privileged = (is_written && permissions.is_privileged()).then_some(permissions);
+    }
+
+    /// Undoes [`Self::keep_privileges`]. Returns whether the kernel may still show the bits.
+    pub(crate) fn drop_privileges(&self) -> bool {
+        let state = self.state.lock();
+        self.io().privileged = None;
+        state.attributes.permissions.is_privileged()
     }
 
     pub(crate) fn is_detached(&self) -> bool {
@@ -256,7 +287,7 @@ impl Inode {
 
     /// Returns whether the kernel may have reached this file without a lookup.
     pub(crate) fn is_entry_cached(&self) -> bool {
-        self.state.lock().entry_cached_at.is_some()
+        self.state.lock().cached_entry.is_some()
     }
 
     /// Returns the attributes, including local changes.
@@ -273,6 +304,10 @@ impl Inode {
                 attributes.size = record.state.size();
                 attributes.modified = record.pending.modified.unwrap_or(record.modified);
                 attributes.changed = attributes.changed.max(record.changed);
+                if io.privileged != Some(attributes.permissions) {
+                    let mode = &mut attributes.permissions.mode;
+                    *mode = mode_without_privileges(*mode);
+                }
             }
         }
         attributes
@@ -344,7 +379,7 @@ impl Inode {
     async fn lock_with<F: Future>(&self, lock: impl Fn(NameKey) -> F) -> Option<F::Output> {
         loop {
             let entry = self.entry()?;
-            let guard = lock(entry.lock_key()).await;
+            let guard = lock(entry.key()).await;
             if self.entry()? == entry {
                 return Some(guard);
             }

@@ -44,6 +44,7 @@ mod read_cache;
 mod reader;
 mod retry;
 mod session;
+mod setattr;
 mod staging;
 mod tasks;
 mod unmount;
@@ -334,13 +335,18 @@ fn compose(
         clock: Arc::clone(&clock),
         logged_append_hint: AtomicBool::new(false),
     });
+    let attributes = Arc::new(setattr::AttributeWriter {
+        namespace: Arc::clone(&namespace),
+        inodes: Arc::clone(&inodes),
+        locks: Arc::clone(&locks),
+        clock,
+    });
     let entries = Arc::new(Entries {
         namespace,
         inodes: Arc::clone(&inodes),
         locks,
         contents: Arc::clone(&contents),
         publisher: Arc::clone(&publisher),
-        clock,
     });
     let files = Arc::new(Files {
         inodes,
@@ -355,6 +361,7 @@ fn compose(
     });
     Session {
         entries,
+        attributes,
         files,
         directories: Arc::default(),
         publisher,

@@ -94,12 +94,14 @@ impl Namespace {
         }
     }
 
-    /// Changes the attributes of the file at `entry`. Fails with [`ErrorKind::Moved`] unless it has `id`.
+    /// Changes the attributes of the file at `entry`. Fails with [`ErrorKind::Moved`] unless it has `id`,
+    /// and with [`ErrorKind::Conflict`] unless it has the `expected` attributes.
     pub(crate) async fn update_file(
         &self,
         entry: &Entry,
         id: FileId,
         change: &AttributeChange,
+        expected: &AttributeChange,
     ) -> Result<FileStatus, FsError> {
         let update = |path: FsPath, mut guards: Vec<Guard>| async move {
             guards.push(Guard {
@@ -107,14 +109,30 @@ impl Namespace {
                 id,
             });
             self.fs
-                .update_attributes(&path, change.clone(), guards)
+                .update_attributes(&path, change.clone(), expected.clone(), guards)
                 .await
         };
         self.retry().run(|| self.at(entry, update)).await
     }
 
+    /// Like [`Self::update_file`], for a directory.
+    pub(crate) async fn update_directory(
+        &self,
+        directory: &Inode,
+        change: &AttributeChange,
+        expected: &AttributeChange,
+    ) -> Result<FileStatus, FsError> {
+        let update = |path: FsPath, guards| async move {
+            self.fs
+                .update_attributes(&path, change.clone(), expected.clone(), guards)
+                .await
+        };
+        let request = || self.at_directory(directory, update);
+        self.retry().run(request).await
+    }
+
     /// Runs `request` with the path of `directory` and a guard for it.
-    pub(crate) async fn at_directory<T, F>(
+    async fn at_directory<T, F>(
         &self,
         directory: &Inode,
         request: impl Fn(FsPath, Vec<Guard>) -> F,

@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use arustio_client::entropy::Entropy;
 use arustio_client::{ErrorKind, FsError};
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::{FileStatus, mode_without_privileges};
 use arustio_types::{FileId, FsPath};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::attributes::Attributes;
+use crate::attributes::{Attributes, permissions_of};
 use crate::contents::is_gone;
 use crate::errno::{self, Result};
 use crate::failures::Failures;
@@ -33,7 +33,7 @@ use crate::retry::is_transient;
 use crate::staging::state::{Phase, Scope, WriteMode};
 use crate::staging::{Staging, Upload};
 use crate::tasks::Tasks;
-use conflict::Resolution;
+use conflict::{Resolution, Rights};
 pub(crate) use upload::{MAX_STREAMS, MAX_UNSENT_BYTES, PART_BYTES};
 
 /// Ids chosen by a mount are in `[2^62, 2^63)`. The namespace assigns the ones below.
@@ -168,7 +168,7 @@ impl Publisher {
         let result = match result {
             Ok(status) => {
                 // Update the inode first. Lookups go to the namespace once the file is clean.
-                let status = Arc::new(status);
+                let status = Arc::new(self.restore_privileges(inode, &entry, status).await);
                 self.inodes.published(inode, &entry, Arc::clone(&status));
                 let mut record = staging.record();
                 record.state.publish_succeeded();
@@ -279,32 +279,37 @@ impl Publisher {
         error: &FsError,
     ) -> Result<Resolution, FsError> {
         let newest = self.namespace.stat(entry, is_gone(error)).await?;
-        let may_access = newest
-            .as_ref()
-            .is_none_or(|newest| self.may_access(inode, staging, newest));
-        conflict::resolve(staging, newest.map(Arc::new), may_access)
+        let access = newest.as_ref().map_or(Rights::Owner, |newest| {
+            self.rights_to(inode, staging, newest)
+        });
+        conflict::resolve(staging, newest.map(Arc::new), access)
     }
 
-    /// Returns whether every process that uses `inode` could have opened `other` in the same way. The
-    /// kernel has only checked their access to the file that they did open.
-    fn may_access(&self, inode: &Inode, staging: &Staging, other: &FileStatus) -> bool {
-        // As on a local disk, an open file stays accessible after a `chmod`.
-        if inode.id() == other.id {
-            return true;
-        }
+    /// Returns what every process that uses `inode` may do with `other`. The kernel has only checked their
+    /// access to the file that they did open.
+    fn rights_to(&self, inode: &Inode, staging: &Staging, other: &FileStatus) -> Rights {
         let permissions = Attributes::of(other, &self.inodes.owners).permissions;
         let is_different = permissions != inode.attributes().permissions;
-        let exposes_other = staging.record().state.mode() == WriteMode::Append;
+        let (stored, exposes_other) = {
+            let record = staging.record();
+            let is_append = record.state.mode() == WriteMode::Append;
+            (record.stored_inode(), is_append)
+        };
+        // As on a local disk, an open file stays accessible after a `chmod`.
+        let is_same = inode.id() == other.id && stored == Some(other.inode);
         let mut io = inode.io();
-        let may_access = io
-            .grants
-            .iter()
-            .all(|grant| grant.is_allowed_by(permissions));
-        if may_access && exposes_other {
+        if !is_same && !io.grants.iter().all(|g| g.is_allowed_by(permissions)) {
+            return Rights::None;
+        }
+        if !is_same && exposes_other {
             io.verifies_access |= is_different;
             io.base_permissions = Some(permissions);
         }
-        may_access
+        if io.grants.iter().all(|grant| grant.owns(permissions)) {
+            Rights::Owner
+        } else {
+            Rights::Open
+        }
     }
 
     /// Applies the pending attributes, such as the time from `touch`, to a version that is already stored.
@@ -314,19 +319,56 @@ impl Publisher {
         staging: &Staging,
         status: &FileStatus,
     ) -> Result<FileStatus, FsError> {
-        let pending = staging.record().pending.clone();
-        if pending == AttributeChange::default() {
+        let pending = staging.record().attributes_to_publish();
+        self.amend(entry, status, &pending).await
+    }
+
+    /// Sets setuid or setgid on a published version, if they were set through this mount for its contents.
+    async fn restore_privileges(
+        &self,
+        inode: &Inode,
+        entry: &Entry,
+        status: FileStatus,
+    ) -> FileStatus {
+        let wanted = inode.attributes().permissions;
+        let stored = Attributes::of(&status, &self.inodes.owners).permissions;
+        let is_cleared =
+            wanted.is_privileged() && mode_without_privileges(wanted.mode) == stored.mode;
+        if !is_cleared || !wanted.has_owner_of(stored) {
+            return status;
+        }
+        let change = AttributeChange {
+            mode: Some(wanted.mode),
+            ..AttributeChange::default()
+        };
+        let amended = self.amend(entry, &status, &change).await;
+        amended.unwrap_or_else(|error| {
+            tracing::warn!("the file was published without its setuid and setgid bits: {error}");
+            status
+        })
+    }
+
+    /// Applies `change` to `status`, unless another client has changed the file since.
+    async fn amend(
+        &self,
+        entry: &Entry,
+        status: &FileStatus,
+        change: &AttributeChange,
+    ) -> Result<FileStatus, FsError> {
+        if *change == AttributeChange::default() {
             return Ok(status.clone());
         }
-        let updated = self.namespace.update_file(entry, status.id, &pending).await;
-        // The local contents have the size of `status`, whatever was appended since.
-        let same_size = |updated: &FileStatus| updated.size == status.size;
-        match updated {
-            Err(error) if error.kind() != ErrorKind::Moved => Err(error),
-            updated => Ok(updated
-                .ok()
-                .filter(same_size)
-                .unwrap_or_else(|| status.clone())),
+        let expected = permissions_of(status);
+        let update = self
+            .namespace
+            .update_file(entry, status.id, change, &expected);
+        match update.await {
+            // The local contents have the size of `status`, whatever was appended since.
+            Ok(updated) if updated.size == status.size => Ok(updated),
+            Err(error) if !conflict::is_conflict(&error) && error.kind() != ErrorKind::Moved => {
+                Err(error)
+            }
+            _ => Ok(status.clone()),
         }
     }
 

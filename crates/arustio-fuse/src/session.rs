@@ -25,14 +25,14 @@ use rustix::io::Errno;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::attributes::Kind;
 use crate::directory::DirectoryHandle;
-use crate::entries::{Entries, SetAttributes};
+use crate::entries::Entries;
 use crate::errno::{self, Result};
 use crate::files::{Files, OpenRequest};
 use crate::handles::{FileHandle, HandleTable};
 use crate::inode::{Entry, Inode, ROOT, Source};
 use crate::publish::Publisher;
+use crate::setattr::{AttributeWriter, Caller, SetAttributes};
 use crate::staging::Change;
 use crate::staging::state::WriteMode;
 use crate::tasks::Tasks;
@@ -52,6 +52,7 @@ const REPORTED_CAPACITY_BYTES: u64 = 1 << 50;
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) entries: Arc<Entries>,
+    pub(crate) attributes: Arc<AttributeWriter>,
     pub(crate) files: Arc<Files>,
     pub(crate) directories: Arc<HandleTable<DirectoryHandle>>,
     pub(crate) publisher: Arc<Publisher>,
@@ -88,6 +89,7 @@ impl Session {
 
     fn reply_entry(
         &self,
+        parent: INodeNo,
         reply: ReplyEntry,
         work: impl Future<Output = Result<Arc<Inode>>> + Send + 'static,
     ) {
@@ -96,7 +98,8 @@ impl Session {
         self.run(async move {
             match work.await {
                 Ok(inode) => {
-                    let (lease, attr) = (inodes.lease(&inode, source), file_attr(&inode, umask));
+                    let lease = inodes.lease(&inode, parent.0, source);
+                    let attr = file_attr(&inode, umask);
                     reply.entry_with_ttls(&lease.attributes, &lease.entry, &attr, GENERATION);
                 }
                 Err(errno) => reply.error(code(errno)),
@@ -130,20 +133,6 @@ impl Session {
             }
         });
     }
-}
-
-/// Clears the setuid and setgid bits, as a write by an unprivileged process must.
-async fn drop_privileges(entries: &Entries, inode: &Arc<Inode>) -> Result<()> {
-    let Some(mode) = inode.attributes().permissions.mode_without_privileges() else {
-        return Ok(());
-    };
-    let set = SetAttributes {
-        mode: Some(mode),
-        ..SetAttributes::default()
-    };
-    entries.set_attributes(inode, set).await?;
-    entries.publisher.kernel.invalidate_attributes(inode.number);
-    Ok(())
 }
 
 fn open_flags(handle: &FileHandle) -> FopenFlags {
@@ -188,7 +177,7 @@ impl Filesystem for Session {
 
     fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (files, entry) = (Arc::clone(&self.files), self.entry(parent, name));
-        self.reply_entry(reply, async move { files.lookup(&entry?).await });
+        self.reply_entry(parent, reply, async move { files.lookup(&entry?).await });
     }
 
     fn forget(&self, _request: &Request, inode: INodeNo, count: u64) {
@@ -231,38 +220,34 @@ impl Filesystem for Session {
         let (files, inode) = (Arc::clone(&self.files), self.inode(inode));
         let handle = handle.and_then(|handle| files.handles.get(handle.0).ok());
         let (thread, user) = (request.pid(), convert::user(request));
-        let needs_owner = mode.or(uid).or(gid).is_some() && size.is_none()
-            || matches!(modified, Some(TimeOrNow::SpecificTime(_)));
-        let modified = match modified {
-            Some(TimeOrNow::SpecificTime(time)) => Some(time.into()),
-            // Truncating sets the time by itself.
-            Some(TimeOrNow::Now) if size.is_none() => Some(self.entries.clock.now()),
-            _ => None,
+        let set = SetAttributes {
+            mode: mode.map(|mode| mode & 0o7777),
+            uid,
+            gid,
+            modified: match modified {
+                Some(TimeOrNow::SpecificTime(time)) => Some(time.into()),
+                // Truncating sets the time by itself.
+                Some(TimeOrNow::Now) if size.is_none() => Some(self.attributes.clock.now()),
+                _ => None,
+            },
+            is_explicit_time: matches!(modified, Some(TimeOrNow::SpecificTime(_))),
+            clears_privileges: kill_suid_gid && size.is_none() || uid.or(gid).is_some(),
         };
+        let attributes = Arc::clone(&self.attributes);
         self.reply_attr(reply, async move {
             let inode = inode?;
             if let Some(size) = size {
+                if kill_suid_gid {
+                    files.drop_privileges(&inode);
+                }
                 files
                     .truncate(&inode, handle.as_deref(), size, (thread, user))
                     .await?;
             }
-            let mut mode = mode.map(|mode| mode & 0o7777);
-            if inode.kind == Kind::File && (kill_suid_gid || uid.is_some() || gid.is_some()) {
-                mode = mode.or(inode.attributes().permissions.mode_without_privileges());
-            }
-            let set = SetAttributes {
-                mode,
-                uid,
-                gid,
-                modified,
-                claimed_owner: needs_owner.then_some(user.uid),
-            };
             if set != SetAttributes::default() {
-                files.entries.set_attributes(&inode, set).await?;
+                attributes.set(&inode, set, Caller { thread, user }).await?;
             }
-            if uid.is_some() {
-                inode.record_local_chown();
-            }
+            inode.confirm_owner();
             Ok(inode)
         });
     }
@@ -290,7 +275,7 @@ impl Filesystem for Session {
         let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
         let target = text(target.as_os_str()).map(str::to_owned);
         let permissions = permissions(owner, 0o777, 0);
-        self.reply_entry(reply, async move {
+        self.reply_entry(parent, reply, async move {
             entries.symlink(&entry?, &target?, permissions).await
         });
     }
@@ -307,10 +292,9 @@ impl Filesystem for Session {
     ) {
         let (entries, entry) = (Arc::clone(&self.entries), self.entry(parent, name));
         let permissions = permissions(owner, mode, umask);
-        self.reply_entry(
-            reply,
-            async move { entries.mkdir(&entry?, permissions).await },
-        );
+        self.reply_entry(parent, reply, async move {
+            entries.mkdir(&entry?, permissions).await
+        });
     }
 
     fn mknod(
@@ -335,7 +319,7 @@ impl Filesystem for Session {
             thread: 0,
             user: convert::user(request),
         };
-        self.reply_entry(reply, async move {
+        self.reply_entry(parent, reply, async move {
             let handle = files.create(&entry?, permissions, request).await?;
             let published = files.fsync(&handle.inode).await;
             files.release(&handle).await;
@@ -417,7 +401,7 @@ impl Filesystem for Session {
             let opened = async {
                 let inode = inode?;
                 if kill_suid_gid {
-                    drop_privileges(&files.entries, &inode).await?;
+                    files.drop_privileges(&inode);
                 }
                 files.open(inode, request).await
             };
@@ -537,30 +521,18 @@ impl Filesystem for Session {
         if let Some(owner) = owner.filter(|_| !is_writeback) {
             handle.record_write(owner.0);
         }
-        let has_privileges = || {
-            handle
-                .inode
-                .attributes()
-                .permissions
-                .mode_without_privileges()
-                .is_some()
-        };
-        let kill = write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) && has_privileges();
+        if write_flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
+            self.files.drop_privileges(&handle.inode);
+        }
         let _runtime = self.runtime.enter();
         let change = Change::Write(offset, data);
-        if !kill && let Some(result) = self.files.writes.try_apply(&handle.inode, change, mode) {
+        if let Some(result) = self.files.writes.try_apply(&handle.inode, change, mode) {
             return send(result);
         }
         let (files, data) = (Arc::clone(&self.files), data.to_vec());
         self.run(async move {
-            let written = async {
-                if kill {
-                    drop_privileges(&files.entries, &handle.inode).await?;
-                }
-                let change = Change::Write(offset, &data);
-                files.writes.apply(&handle.inode, change, mode).await
-            };
-            send(written.await);
+            let change = Change::Write(offset, &data);
+            send(files.writes.apply(&handle.inode, change, mode).await);
         });
     }
 
@@ -610,7 +582,7 @@ impl Filesystem for Session {
 
     fn fallocate(
         &self,
-        _request: &Request,
+        request: &Request,
         _inode: INodeNo,
         handle: HandleNo,
         offset: u64,
@@ -620,8 +592,13 @@ impl Filesystem for Session {
     ) {
         let (files, handle) = (Arc::clone(&self.files), self.files.handles.get(handle.0));
         let flags = FallocateFlags::from_bits_retain(mode as u32);
+        let is_root = convert::user(request).uid == 0;
         self.reply_empty(reply, async move {
-            files.allocate(&*handle?, (offset, length), flags).await
+            let handle = handle?;
+            if !is_root {
+                files.drop_privileges(&handle.inode);
+            }
+            files.allocate(&handle, (offset, length), flags).await
         });
     }
 
@@ -661,7 +638,7 @@ impl Filesystem for Session {
     fn readdirplus(
         &self,
         _request: &Request,
-        _inode: INodeNo,
+        inode: INodeNo,
         handle: HandleNo,
         offset: u64,
         reply: ReplyDirectoryPlus,
@@ -672,6 +649,7 @@ impl Filesystem for Session {
             let mut listing = PlusListing {
                 reply,
                 inodes: &entries.inodes,
+                directory: inode.0,
                 umask,
             };
             match async { handle?.read(&entries, offset, &mut listing).await }.await {

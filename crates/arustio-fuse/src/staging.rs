@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::FileWriter;
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::{ContentId, FileId, Timestamp};
+use arustio_types::meta::{FileStatus, mode_without_privileges};
+use arustio_types::{ContentId, FileId, InodeId, Timestamp};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
@@ -164,14 +164,23 @@ impl Record {
         if let Some(base) = self.base.as_mut().filter(|base| base.inode == status.inode)
             && (base.mode, &base.owner, &base.group) != (status.mode, &status.owner, &status.group)
         {
-            if base.owner != status.owner && self.pending.owner.is_none() {
-                // The former owner's deferred changes must not widen access to the new owner's file.
-                self.pending.mode = self.pending.mode.map(|mode| mode & status.mode);
-                self.pending.group = None;
-            }
             let base = Arc::make_mut(base);
             (base.mode, base.owner, base.group) =
                 (status.mode, status.owner.clone(), status.group.clone());
+        }
+    }
+
+    /// Returns the stored file whose mode and owner the next version keeps, or `None` if it has its own.
+    pub(crate) fn stored_inode(&self) -> Option<InodeId> {
+        let base = self.base.as_ref().filter(|_| self.pending.owner.is_none());
+        base.map(|base| base.inode)
+    }
+
+    /// Returns the attributes to set with a publish. Setuid and setgid are set afterwards.
+    pub(crate) fn attributes_to_publish(&self) -> AttributeChange {
+        AttributeChange {
+            mode: self.pending.mode.map(mode_without_privileges),
+            ..self.pending.clone()
         }
     }
 

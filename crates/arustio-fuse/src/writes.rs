@@ -84,9 +84,11 @@ impl Writes {
                     published.inspect_err(|errno| staging.record().state.fail_write(*errno))?;
                     Ok(())
                 }
-                Err(Rejected::Blocked(Blocked::NeedsBase)) => self.download(inode, &staging).await,
+                Err(Rejected::Blocked(Blocked::NeedsBase)) => {
+                    self.download_with_room(inode, &staging).await
+                }
                 Err(Rejected::Blocked(Blocked::Released)) => Err(released()),
-                Err(Rejected::NoSpace) => self.make_room(inode).await,
+                Err(Rejected::NoSpace) => self.make_room(inode, true).await,
                 Err(Rejected::Disk(error)) => Err(disk_error(error)),
             };
             if let Err(error) = prepared {
@@ -163,13 +165,15 @@ impl Writes {
     }
 
     /// Frees disk space: from the read cache first, then from the stored or uploaded parts of staging
-    /// files, starting with the one that needs the space.
-    async fn make_room(&self, requester: &Arc<Inode>) -> Result<(), FsError> {
+    /// files. `from_requester` is whether to start with the file that needs the space, or to skip it.
+    async fn make_room(&self, requester: &Arc<Inode>, from_requester: bool) -> Result<(), FsError> {
         if self.evict() {
             return Ok(());
         }
         let available = self.dir.space.available();
-        for inode in std::iter::once(requester).chain(&self.inodes.written()) {
+        let written = self.inodes.written();
+        let candidates = std::iter::once(requester).chain(&written);
+        for inode in candidates.filter(|inode| from_requester || !Arc::ptr_eq(inode, requester)) {
             let Some(staging) = inode.staging() else {
                 continue;
             };
@@ -226,6 +230,33 @@ impl Writes {
         }
     }
 
+    /// Runs [`Self::download`], and takes space from other staging files if it needs to.
+    async fn download_with_room(
+        &self,
+        inode: &Arc<Inode>,
+        staging: &Staging,
+    ) -> Result<(), FsError> {
+        let (retry, length) = (
+            self.contents.namespace.retry(),
+            staging.record().state.local_from(),
+        );
+        if length > self.dir.space.limit() {
+            return Err(disk_full());
+        }
+        loop {
+            // Making room waits for uploads, so it cannot happen under the locks of the download.
+            match self.download(inode, staging).await {
+                Err(error) if error.kind() == ErrorKind::NoSpace && !retry.is_expired() => {}
+                downloaded => return downloaded,
+            }
+            self.make_room(inode, false).await?;
+            // Each attempt starts over, so avoid one that is certain to fail.
+            while self.dir.space.available() < length && !retry.is_expired() {
+                self.make_room(inode, false).await?;
+            }
+        }
+    }
+
     /// Downloads the bytes of the base version into the staging file.
     async fn download(&self, inode: &Inode, staging: &Staging) -> Result<(), FsError> {
         let _name = inode.lock_shared(&self.contents.locks).await;
@@ -238,9 +269,6 @@ impl Writes {
         let Some(base) = base.filter(|_| length > 0) else {
             return Ok(());
         };
-        if length > self.dir.space.limit() {
-            return Err(disk_full());
-        }
         let mut file = self.with_room(|| staging.create_download())?;
         let write = |offset, bytes: Bytes| self.with_room(|| file.write(offset, &bytes));
         self.contents
@@ -396,6 +424,7 @@ impl Writes {
         let sources = (io.reader.take(), io.backing.take(), io.cached.take());
         let staging = io.staging.take();
         io.grants.clear();
+        io.privileged = None;
         io.pattern.closed();
         drop(io);
         drop(sources);

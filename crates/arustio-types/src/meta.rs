@@ -21,4 +21,4 @@ pub mod sync;
 pub use command::{Command, Outcome, Refusal, RequestContext};
 pub use guard::Guard;
 pub use query::{Answer, Consistency, Query};
-pub use status::{FileKind, FileStatus, Freshness};
+pub use status::{FileKind, FileStatus, Freshness, mode_without_privileges};

@@ -125,8 +125,10 @@ fn to_wire(command: &Command) -> wire::command::Kind {
         Command::SetAttributes {
             path,
             change,
+            expected,
             guards,
         } => Kind::SetAttributes(wire::SetAttributes {
+            expected: attribute_change(expected),
             guards: messages(guards),
             path: path.as_str().to_owned(),
             mode: change.mode,
@@ -316,6 +318,7 @@ fn set_attributes(set: wire::SetAttributes) -> Result<Command, ConvertError> {
     Ok(Command::SetAttributes {
         path: path(&set.path, "set_attributes.path")?,
         guards: list(set.guards, MAX_GUARDS, "set_attributes.guards")?,
+        expected: read_attribute_change(set.expected)?,
         change: AttributeChange {
             mode: set.mode,
             owner: optional_text(set.owner, "set_attributes.owner")?,

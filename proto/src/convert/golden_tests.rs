@@ -409,6 +409,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                     group: None,
                     modified: Some(Timestamp::from_millis(5)),
                 },
+                expected: AttributeChange::default(),
                 guards: Vec::new(),
             },
         ),

@@ -364,7 +364,12 @@ impl TreeRunner<'_> {
             };
             let _ = self
                 .fs
-                .update_attributes(&status.path, change, vec![guard])
+                .update_attributes(
+                    &status.path,
+                    change,
+                    AttributeChange::default(),
+                    vec![guard],
+                )
                 .await;
         } else if let Some(root) = &side.root {
             let _ = root.set_modified(name, modified);

@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::time::Instant;
 
-use super::{Entry, Inode, ROOT, Settings, State};
+use super::names::NameIndex;
+use super::{CachedEntry, DEFAULT_TTL, Entry, Inode, ROOT, Settings, State};
 use crate::attributes::{Attributes, Kind};
 use crate::budget::{Budget, Reservation};
 use crate::errno::Result;
@@ -81,7 +82,7 @@ struct Index {
     by_number: HashMap<u64, Arc<Inode>>,
     /// The current inode of each name. An inode that another host replaced keeps its entry for
     /// publishing, but is not in here.
-    by_name: HashMap<NameKey, Arc<Inode>>,
+    by_name: NameIndex,
     /// Files only. A directory that another host moved always gets a new inode, because the kernel
     /// cannot move a directory entry while it holds a rename lock.
     by_id: HashMap<FileId, Arc<Inode>>,
@@ -110,7 +111,7 @@ impl InodeTable {
             max_inodes: (memory.limit() / MEMORY_DIVISOR / INODE_BYTES) as usize,
             index: Mutex::new(Index {
                 by_number: HashMap::from([(ROOT, inode)]),
-                by_name: HashMap::new(),
+                by_name: NameIndex::default(),
                 by_id: HashMap::new(),
                 written: HashMap::new(),
                 contended: HashMap::new(),
@@ -128,14 +129,15 @@ impl InodeTable {
 
     /// Returns the current inode of a name.
     pub(crate) fn find(&self, entry: &Entry) -> Option<Arc<Inode>> {
-        self.index.lock().by_name.get(&entry.key()).cloned()
+        self.index.lock().by_name.get(entry).cloned()
     }
 
     /// Returns the unpublished file at a name, and adds a kernel reference to it.
     pub(crate) fn find_unpublished(&self, entry: &Entry) -> Option<Arc<Inode>> {
         let index = self.index.lock();
-        let inode = index.by_name.get(&entry.key());
-        inode.filter(|inode| inode.is_unpublished()).map(referenced)
+        let inode = index.by_name.get(entry);
+        let inode = inode.filter(|inode| inode.is_unpublished());
+        inode.map(|inode| found_at(entry, inode))
     }
 
     /// Merges what the namespace has at a name, and returns its inode with one more kernel reference.
@@ -149,10 +151,10 @@ impl InodeTable {
         let attributes = Attributes::of(&status, &self.owners);
         let inherited = entry.parent.settings();
         let mut index = self.index.lock();
-        if let Some(current) = index.by_name.get(&entry.key())
+        if let Some(current) = index.by_name.get(entry)
             && (current.merge(&status, attributes, observed) || current.is_unpublished())
         {
-            return Some(referenced(current));
+            return Some(found_at(entry, current));
         }
         let known = index.by_id.get(&status.id).cloned();
         let is_newer = |inode: &Arc<Inode>| inode.state.lock().observed > observed.sent;
@@ -178,8 +180,8 @@ impl InodeTable {
         let is_outdated = |inode: &Arc<Inode>| {
             !inode.is_unpublished() && inode.state.lock().observed <= observed.sent
         };
-        if index.by_name.get(&entry.key()).is_some_and(is_outdated) {
-            index.by_name.remove(&entry.key());
+        if index.by_name.get(entry).is_some_and(is_outdated) {
+            index.by_name.remove(entry);
         }
     }
 
@@ -193,7 +195,7 @@ impl InodeTable {
     pub(crate) fn predict(&self, entry: &Entry, status: &FileStatus) -> (u64, Kind) {
         let index = self.index.lock();
         let kind = Kind::of(status);
-        let current = index.by_name.get(&entry.key());
+        let current = index.by_name.get(entry);
         let current = current.filter(|inode| inode.is_unpublished() || inode.id() == status.id);
         let moved = || {
             index
@@ -245,7 +247,7 @@ impl InodeTable {
     pub(crate) fn unpublished_names(&self, directory: &Inode) -> Vec<Arc<str>> {
         let unpublished = self.written().into_iter().filter_map(|inode| {
             let entry = inode.entry()?;
-            let is_inside = entry.parent.number == directory.number;
+            let is_inside = entry.parent.first_id == directory.first_id;
             (is_inside && inode.is_unpublished() && self.is_current(&inode)).then_some(entry.name)
         });
         let mut names: Vec<_> = unpublished.collect();
@@ -272,12 +274,12 @@ impl InodeTable {
         let mut io = inode.io();
         (io.was_read, io.base_permissions) = (false, None);
         drop(io);
-        let current = index.by_name.get(&entry.key()).cloned();
+        let current = index.by_name.get(entry).cloned();
         if let Some(other) = current.filter(|current| !Arc::ptr_eq(current, inode)) {
             if other.is_unpublished() {
                 return;
             }
-            index.by_name.remove(&entry.key());
+            index.by_name.remove(entry);
             self.invalidate_entry(&other);
         }
         if !detached {
@@ -289,25 +291,34 @@ impl InodeTable {
     /// Records a rename by this mount. `path` is the new path of the entry.
     pub(crate) fn renamed(&self, from: &Entry, to: &Entry, path: FsPath) {
         let mut index = self.index.lock();
+        self.invalidate_alias(&index, from);
+        self.invalidate_alias(&index, to);
         index.unlink(to);
         index.record_removed(from);
-        for alias in index.writers_of_alias(from) {
-            index.remove_name(&alias);
-            alias.state.lock().entry = Some(to.clone());
+        let Some(inode) = index.by_name.remove(from) else {
+            return;
+        };
+        index.link(to, &inode);
+        inode.expire();
+        let mut state = inode.state.lock();
+        if inode.kind == Kind::Directory {
+            state.path = Some(path);
         }
-        if let Some(inode) = index.by_name.remove(&from.key()) {
-            inode.state.lock().entry = None;
-            index.link(to, &inode);
-            if inode.kind == Kind::Directory {
-                inode.state.lock().path = Some(path);
+        match &mut state.cached_entry {
+            Some(cached) if cached.parent == from.parent.number => cached.parent = to.parent.number,
+            // The old name would still open the file through another inode of its directory.
+            Some(_) => {
+                drop((state, index));
+                self.detach(&inode);
             }
-            inode.expire();
+            None => {}
         }
     }
 
     /// Records that this mount has deleted a name. Open handles keep working.
     pub(crate) fn unlinked(&self, entry: &Entry) {
         let mut index = self.index.lock();
+        self.invalidate_alias(&index, entry);
         index.unlink(entry);
         index.record_removed(entry);
     }
@@ -320,14 +331,15 @@ impl InodeTable {
     ) -> Option<Arc<str>> {
         let index = self.index.lock();
         let mut removed = index.removed.iter().rev();
-        let found = removed.find(|(parent, name)| *parent == directory.number && matches(name));
+        let id = directory.first_id.get();
+        let found = removed.find(|(parent, name)| *parent == id && matches(name));
         found.map(|(_, name)| Arc::clone(name))
     }
 
     /// Makes later lookups return a new inode instead of this one.
     pub(crate) fn detach(&self, inode: &Arc<Inode>) {
         let mut index = self.index.lock();
-        if index.remove_name(inode) {
+        if index.by_name.remove_inode(inode) {
             self.invalidate_entry(inode);
         }
         index.remove_id(inode);
@@ -342,7 +354,7 @@ impl InodeTable {
             index.contended.insert(entry.key(), Instant::now());
         }
         if !inode.is_unpublished() {
-            index.remove_name(inode);
+            index.by_name.remove_inode(inode);
         }
     }
 
@@ -351,8 +363,9 @@ impl InodeTable {
         self.index.lock().contended.contains_key(&entry.key())
     }
 
-    /// Returns the cache timeouts for a reply that gives `inode` to the kernel.
-    pub(crate) fn lease(&self, inode: &Inode, source: Source) -> Lease {
+    /// Returns the cache timeouts for a reply that gives `inode` to the kernel, as an entry of the directory
+    /// with the inode number `parent`.
+    pub(crate) fn lease(&self, inode: &Inode, parent: u64, source: Source) -> Lease {
         let index = self.index.lock();
         let mut state = inode.state.lock();
         // Only `GETATTR` adds appended data to a backing file, so the kernel must send one.
@@ -364,14 +377,24 @@ impl InodeTable {
             let entry = attributes;
             return Lease { attributes, entry };
         }
+        let uncached = Lease {
+            attributes,
+            entry: Duration::ZERO,
+        };
+        let is_elsewhere = |cached: &CachedEntry| cached.parent != parent;
+        (state.cached_entry).take_if(|cached| is_elsewhere(cached) && cached.has_expired());
+        if state.cached_entry.as_ref().is_some_and(is_elsewhere) {
+            return uncached;
+        }
         let is_contended = !index.contended.is_empty()
             && (state.entry.as_ref()).is_some_and(|e| index.contended.contains_key(&e.key()));
         // Only a lookup finds out whether such a file is a symbolic link.
         let is_unresolved = state.version.as_ref().is_some_and(|v| v.maybe_link);
         let may_cache = matches!(source, Source::Listing) || !state.settings.names_ttl.is_zero();
         if may_cache && !is_contended && !is_unresolved {
-            state.entry_cached_at = Some(Instant::now());
-            let entry = attributes;
+            let (at, entry) = (Instant::now(), attributes);
+            let ttl = DEFAULT_TTL.max(state.settings.names_ttl);
+            state.cached_entry = Some(CachedEntry { parent, at, ttl });
             return Lease { attributes, entry };
         }
         if let Source::Lookup(started) = source {
@@ -380,10 +403,9 @@ impl InodeTable {
             } else {
                 REPLY_REORDER
             };
-            state.entry_cached_at.take_if(|at| *at + margin < started);
+            (state.cached_entry).take_if(|cached| cached.at + margin < started);
         }
-        let entry = Duration::ZERO;
-        Lease { attributes, entry }
+        uncached
     }
 
     /// Drops `count` kernel references.
@@ -415,12 +437,10 @@ impl InodeTable {
     pub(crate) fn evict(&self) {
         let index = self.index.lock();
         let excess = index.by_id.len().saturating_sub(self.max_inodes / 4 * 3);
-        let all: Vec<_> = index.by_name.values().cloned().collect();
-        drop(index);
         // Invalidating a directory would break `getcwd` in it and unmount everything under it.
-        let idle = all
-            .into_iter()
-            .filter(|inode| inode.kind != Kind::Directory && !inode.is_open());
+        let all: Vec<_> = index.by_name.files().cloned().collect();
+        drop(index);
+        let idle = all.into_iter().filter(|inode| !inode.is_open());
         let age = |inode: Arc<Inode>| {
             let observed = inode.state.lock().fresh_at;
             (observed, inode)
@@ -434,14 +454,25 @@ impl InodeTable {
         }
     }
 
+    /// Drops the kernel's entry for a name that this mount removes through another inode of its directory.
+    fn invalidate_alias(&self, index: &Index, entry: &Entry) {
+        if let Some(inode) = index.by_name.get(entry) {
+            let cached = inode.state.lock().cached_entry;
+            if cached.is_some_and(|cached| cached.parent != entry.parent.number) {
+                self.invalidate_entry(inode);
+            }
+        }
+    }
+
     /// Under `names.ttl`, the kernel would otherwise use the entry of `inode` for a long time.
     fn invalidate_entry(&self, inode: &Inode) {
         if let Some(entry) = inode.entry()
             && !inode.settings().names_ttl.is_zero()
         {
             let kernel = Arc::clone(&self.kernel);
-            let (parent, name) = entry.key();
-            tokio::task::spawn_blocking(move || kernel.invalidate_entry(parent, &name));
+            let cached = inode.state.lock().cached_entry;
+            let parent = cached.map_or(entry.parent.number, |cached| cached.parent);
+            tokio::task::spawn_blocking(move || kernel.invalidate_entry(parent, &entry.name));
         }
     }
 }
@@ -451,13 +482,28 @@ fn referenced(inode: &Arc<Inode>) -> Arc<Inode> {
     Arc::clone(inode)
 }
 
+/// Adds a kernel reference to the current inode of `entry`, which may have been found through another
+/// inode of the directory before.
+fn found_at(entry: &Entry, inode: &Arc<Inode>) -> Arc<Inode> {
+    let _previous = inode.state.lock().entry.replace(entry.clone());
+    referenced(inode)
+}
+
+impl CachedEntry {
+    /// The kernel starts its timeout when it processes the reply, so this allows for a delay.
+    fn has_expired(&self) -> bool {
+        self.at.elapsed() > self.ttl.saturating_add(DEFAULT_TTL)
+    }
+}
+
 impl Index {
     /// Returns the file id, or a substitute while the kernel uses that number for another inode.
     fn free_number(&self, entry: &Entry, id: FileId) -> u64 {
         if id.get() > ROOT && !self.by_number.contains_key(&id.get()) {
             return id.get();
         }
-        let mut hash = BuildHasherDefault::<DefaultHasher>::new().hash_one((id, entry.key()));
+        let mut hash =
+            BuildHasherDefault::<DefaultHasher>::new().hash_one((id, entry.kernel_key()));
         while self.by_number.contains_key(&substitute(hash)) {
             hash = hash.wrapping_add(1);
         }
@@ -486,24 +532,9 @@ impl Index {
     }
 
     fn link(&mut self, entry: &Entry, inode: &Arc<Inode>) {
-        self.remove_name(inode);
+        self.by_name.remove_inode(inode);
         inode.state.lock().entry = Some(entry.clone());
-        self.by_name.insert(entry.key(), Arc::clone(inode));
-    }
-
-    /// Returns the other inodes through which the file at `entry` is being written. They exist when
-    /// another host has moved its directory.
-    fn writers_of_alias(&self, entry: &Entry) -> Vec<Arc<Inode>> {
-        let Some(current) = self.by_name.get(&entry.key()) else {
-            return Vec::new();
-        };
-        let (id, name) = (current.id(), entry.lock_key());
-        let is_alias = |other: &&Arc<Inode>| {
-            !Arc::ptr_eq(other, current)
-                && other.id() == id
-                && other.entry().is_some_and(|entry| entry.lock_key() == name)
-        };
-        self.written.values().filter(is_alias).cloned().collect()
+        self.by_name.insert(entry, Arc::clone(inode));
     }
 
     fn record_removed(&mut self, entry: &Entry) {
@@ -514,23 +545,18 @@ impl Index {
     }
 
     fn unlink(&mut self, entry: &Entry) {
-        let aliases = self.writers_of_alias(entry);
-        for inode in aliases.into_iter().chain(self.by_name.remove(&entry.key())) {
-            self.remove_name(&inode);
-            self.remove_id(&inode);
-            inode.state.lock().entry = None;
-            if let Some(staging) = inode.staging() {
-                staging.record().state.orphan();
-                staging.timer_changed.notify_one();
-            }
+        let Some(inode) = self.by_name.remove(entry) else {
+            return;
+        };
+        self.remove_id(&inode);
+        let mut state = inode.state.lock();
+        state.entry = None;
+        (state.cached_entry).take_if(|cached| cached.parent == entry.parent.number);
+        drop(state);
+        if let Some(staging) = inode.staging() {
+            staging.record().state.orphan();
+            staging.timer_changed.notify_one();
         }
-    }
-
-    fn remove_name(&mut self, inode: &Arc<Inode>) -> bool {
-        let key = inode.entry().map(|entry| entry.key());
-        let is_ours = |key: &NameKey| self.by_name.get(key).is_some_and(|i| Arc::ptr_eq(i, inode));
-        let key = key.filter(is_ours);
-        key.is_some_and(|key| self.by_name.remove(&key).is_some())
     }
 
     fn remove_id(&mut self, inode: &Arc<Inode>) {
@@ -547,7 +573,7 @@ impl Index {
         drop(io);
         let is_ours = (self.by_number.get(&inode.number)).is_some_and(|i| Arc::ptr_eq(i, inode));
         if is_ours && !is_used && inode.number != ROOT {
-            self.remove_name(inode);
+            self.by_name.remove_inode(inode);
             self.remove_id(inode);
             self.by_number.remove(&inode.number);
             self.memory.set(self.by_number.len() as u64 * INODE_BYTES);
@@ -571,7 +597,7 @@ impl Inode {
             settings: Settings::default(),
             observed: now,
             fresh_at: Some(now),
-            entry_cached_at: None,
+            cached_entry: None,
             listing_cached_at: None,
             child_created: None,
             lookups: 0,
@@ -581,6 +607,7 @@ impl Inode {
         Arc::new(Self {
             number,
             kind: attributes.kind,
+            first_id: id,
             open_lock: tokio::sync::Mutex::default(),
             state: Mutex::new(state),
             io: Mutex::default(),
@@ -592,7 +619,7 @@ impl Inode {
     fn can_appear_at(&self, entry: &Entry) -> bool {
         let state = self.state.lock();
         let io = self.io();
-        let is_idle = io.writers == 0 && io.staging.is_none() && state.entry_cached_at.is_none();
+        let is_idle = io.writers == 0 && io.staging.is_none() && state.cached_entry.is_none();
         is_idle || state.entry.as_ref() == Some(entry)
     }
 
@@ -629,11 +656,11 @@ impl Inode {
             let pending = io.staging.as_ref().map(|s| s.record().pending.clone());
             let (pending, remote) = (pending.unwrap_or_default(), attributes.permissions);
             let own = &mut state.attributes.permissions;
-            let old_owner = own.uid;
+            let old = *own;
             own.mode = pending.mode.unwrap_or(remote.mode);
             own.uid = pending.owner.map_or(remote.uid, |_| own.uid);
             own.gid = pending.group.map_or(remote.gid, |_| own.gid);
-            state.has_new_owner |= own.uid != old_owner;
+            state.has_new_owner |= !own.has_owner_of(old);
             if is_unpublished {
                 (state.observed, state.fresh_at) = (observed.sent, Some(observed.current_at));
             }
@@ -644,7 +671,7 @@ impl Inode {
 
 impl State {
     fn update(&mut self, status: Arc<FileStatus>, attributes: Attributes, observed: Observed) {
-        self.has_new_owner |= self.attributes.permissions.uid != attributes.permissions.uid;
+        self.has_new_owner |= !(self.attributes.permissions).has_owner_of(attributes.permissions);
         (self.id, self.attributes) = (status.id, attributes);
         (self.observed, self.fresh_at) = (observed.sent, Some(observed.current_at));
         self.child_created

@@ -28,12 +28,21 @@ pub(super) enum Resolution {
     Replacing,
 }
 
-/// Updates `staging` for `newest`, the current version at its name. `may_access` is whether the users of
-/// the staging file have permission to read and write `newest`.
+/// What all users of a staging file may do with the file that has its name now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rights {
+    None,
+    /// Open it in the way that they opened their file.
+    Open,
+    /// Also change its mode and times.
+    Owner,
+}
+
+/// Updates `staging` for `newest`, the current version at its name.
 pub(super) fn resolve(
     staging: &Staging,
     newest: Option<Arc<FileStatus>>,
-    may_access: bool,
+    rights: Rights,
 ) -> Result<Resolution, FsError> {
     let mut record = staging.record();
     if let Some(newest) = &newest {
@@ -51,12 +60,12 @@ pub(super) fn resolve(
     }
     let state = &record.state;
     let is_regular = newest.as_deref().is_none_or(|n| Kind::of(n) == Kind::File);
-
+    let may_access = rights != Rights::None;
     match state.mode() {
         WriteMode::Append if !record.in_doubt.is_empty() => Err(append_in_doubt()),
         WriteMode::Append if is_regular && may_access && !state.is_released() => {
             let is_empty = state.publish_size() == state.base_size();
-            rebase_attributes(&mut record, newest.as_deref(), is_empty);
+            rebase_attributes(&mut record, newest.as_deref(), is_empty, rights)?;
             drop(record);
             staging.rebase(newest.clone());
             Ok(newest
@@ -150,19 +159,31 @@ fn keep_own_permissions(record: &mut Record, newest: Option<&FileStatus>) {
     }
 }
 
-/// Appends to another file leave its mode and owner alone, except that private data stays private.
-fn rebase_attributes(record: &mut Record, newest: Option<&FileStatus>, is_empty: bool) {
+/// Appends to another file leave its mode and owner alone, except that private data stays private. Fails
+/// if that takes a `chmod` that the writers may not make.
+fn rebase_attributes(
+    record: &mut Record,
+    newest: Option<&FileStatus>,
+    is_empty: bool,
+    rights: Rights,
+) -> Result<(), FsError> {
     if is_same_file(record, newest) {
-        return;
+        return Ok(());
     }
-    keep_own_permissions(record, newest);
-    if let Some(newest) = newest {
-        let is_private = |mode: &u32| !is_empty && mode & GROUP_AND_OTHER_BITS == 0;
-        let private = record.pending.mode.filter(is_private);
-        record.pending = AttributeChange {
-            mode: private.map(|_| newest.mode & !GROUP_AND_OTHER_BITS),
-            modified: record.pending.modified,
-            ..AttributeChange::default()
-        };
+    let Some(newest) = newest else {
+        keep_own_permissions(record, None);
+        return Ok(());
+    };
+    let is_private = |mode: u32| mode & GROUP_AND_OTHER_BITS == 0;
+    let own_mode = record.pending.mode.or(record.base.as_ref().map(|b| b.mode));
+    let must_narrow = !is_empty && own_mode.is_some_and(is_private) && !is_private(newest.mode);
+    if must_narrow && rights != Rights::Owner {
+        return Err(changed_elsewhere());
     }
+    record.pending = AttributeChange {
+        mode: must_narrow.then_some(newest.mode & !GROUP_AND_OTHER_BITS),
+        modified: record.pending.modified.filter(|_| rights == Rights::Owner),
+        ..AttributeChange::default()
+    };
+    Ok(())
 }

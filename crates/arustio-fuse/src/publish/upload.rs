@@ -239,7 +239,7 @@ impl Publisher {
             let modified = Some(record.pending.modified.unwrap_or(record.modified));
             AttributeChange {
                 modified,
-                ..record.pending.clone()
+                ..record.attributes_to_publish()
             }
         };
         upload.writer.describe(change);
@@ -329,7 +329,7 @@ impl Publisher {
             id: Some(id),
             attributes: AttributeChange {
                 modified: None,
-                ..record.pending.clone()
+                ..record.attributes_to_publish()
             },
             ..CreateOptions::default()
         }

@@ -124,6 +124,8 @@ impl Sink for PlainListing {
 pub(super) struct PlusListing<'a> {
     pub(super) reply: ReplyDirectoryPlus,
     pub(super) inodes: &'a InodeTable,
+    /// The inode number of the directory that is listed.
+    pub(super) directory: u64,
     pub(super) umask: u32,
 }
 
@@ -151,7 +153,7 @@ impl Sink for PlusListing<'_> {
 
     fn add_inode(&mut self, offset: u64, name: &str, inode: &Arc<Inode>) -> bool {
         let (lease, attr) = (
-            self.inodes.lease(inode, Source::Listing),
+            self.inodes.lease(inode, self.directory, Source::Listing),
             file_attr(inode, self.umask),
         );
         let (attributes, entry) = (&lease.attributes, &lease.entry);

@@ -182,9 +182,12 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             };
             rename::rename(txn, ctx, &asked)
         }
-        Command::SetAttributes { path, change, .. } => {
-            inode::set_attributes(txn, ctx, path, change)
-        }
+        Command::SetAttributes {
+            path,
+            change,
+            expected,
+            ..
+        } => inode::set_attributes(txn, ctx, path, change, expected),
         Command::SetConf { path, set, unset } => {
             settings::change(txn, path, set, unset, &ctx.limits)
         }

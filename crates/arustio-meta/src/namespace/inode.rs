@@ -221,11 +221,20 @@ pub(crate) fn set_attributes(
     ctx: &Context,
     path: &FsPath,
     change: &AttributeChange,
+    expected: &AttributeChange,
 ) -> Step<Outcome> {
     let mut place = resolve::lookup(txn, path)?
         .map_err(|_| Refusal::on(ErrorKind::NotFound, path, "no such file or directory"))?;
     if let Some(under) = &place.under {
         permission::writable(under, path)?;
+    }
+    if ctx.limits.protects_permissions {
+        let mut required = place.inode.attributes().clone();
+        change_attributes(&mut required, expected, path)?;
+        if required != *place.inode.attributes() {
+            let message = "another client has changed the attributes; read them again and retry";
+            return Err(Refusal::on(ErrorKind::Conflict, path, message).into());
+        }
     }
     change_attributes(place.inode.attributes_mut(), change, path)?;
     advance_ctime(place.inode.attributes_mut(), ctx.now);

@@ -3,11 +3,11 @@
 //! At most one intent lies on a key. The name appears, whole, with the commit; until
 //! then nothing of the write shows. A commit checks what the intent expected once more.
 
-use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, Owed, Refusal, WriteGrant,
 };
 use arustio_types::meta::intent::Intent;
+use arustio_types::meta::{FileKind, mode_without_privileges};
 use arustio_types::{BlockSize, ErrorKind, FileId, FsPath, IntentId, ObjectVersion};
 
 use super::resolve::{self, Found, Missing, MountContext, Place};
@@ -231,6 +231,10 @@ fn publish(
     let (id, file_id, mut attributes) = match old {
         Some(old) => {
             let mut attributes = old.inode.attributes().clone();
+            if ctx.limits.protects_permissions {
+                // The owner has not granted these privileges to the new contents.
+                attributes.mode = mode_without_privileges(attributes.mode);
+            }
             inode::change_attributes(&mut attributes, &intent.attributes, &intent.path)?;
             inode::advance_ctime(&mut attributes, ctx.now);
             (

@@ -51,6 +51,9 @@ pub struct Limits {
     /// A merge with an empty range records which of its files are symbolic links. Otherwise it is
     /// rejected if it has entries.
     pub link_merges: bool,
+    /// New contents clear a file's setuid and setgid bits, and a change of attributes checks the
+    /// expected ones. Otherwise the bits stay, and the change is unconditional.
+    pub protects_permissions: bool,
 }
 
 impl Limits {
@@ -71,6 +74,7 @@ impl Limits {
         moves_give_way: false,
         releases_intents: false,
         link_merges: false,
+        protects_permissions: false,
     };
 
     /// What they had by the second ones.
@@ -106,11 +110,17 @@ impl Limits {
         ..Self::FIFTH
     };
 
-    /// What servers have.
-    pub const SERVER: Self = Self {
+    /// The rules of level 7.
+    const SEVENTH: Self = Self {
         releases_intents: true,
         link_merges: true,
         ..Self::SIXTH
+    };
+
+    /// What servers have.
+    pub const SERVER: Self = Self {
+        protects_permissions: true,
+        ..Self::SEVENTH
     };
 
     /// What servers have by the rules of each level, the first one's first. A row is never changed.
@@ -121,6 +131,7 @@ impl Limits {
         Self::FOURTH,
         Self::FIFTH,
         Self::SIXTH,
+        Self::SEVENTH,
         Self::SERVER,
     ];
 
@@ -144,6 +155,7 @@ impl Limits {
         moves_give_way: true,
         releases_intents: true,
         link_merges: true,
+        protects_permissions: true,
     };
 }
 

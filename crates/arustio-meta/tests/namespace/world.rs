@@ -451,6 +451,7 @@ impl World {
                     mode: Some(u32::from_str_radix(words.at(3), 8).unwrap()),
                     ..AttributeChange::default()
                 },
+                expected: attributes(words),
                 guards,
             },
             "utime" => Command::SetAttributes {
@@ -459,6 +460,7 @@ impl World {
                     modified: Some(Timestamp::from_millis(words.at(3).parse().unwrap())),
                     ..AttributeChange::default()
                 },
+                expected: attributes(words),
                 guards,
             },
             _ => owed_command(words),

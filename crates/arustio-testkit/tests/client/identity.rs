@@ -130,7 +130,9 @@ impl Request {
                 fs.mkdir(&new, options).await?;
             }
             Self::Chmod => {
-                let status = fs.update_attributes(&file, mode(0o600), guards).await?;
+                let status = fs
+                    .update_attributes(&file, mode(0o600), AttributeChange::default(), guards)
+                    .await?;
                 assert_eq!(status.mode, 0o600);
             }
             Self::Rename => {
@@ -291,7 +293,12 @@ async fn n12_attributes_are_not_applied_to_a_file_that_was_rewritten() {
     let written = fs.write("/data/f", "old").await.unwrap().status;
     let guards = guard(&fs, "/data/f").await;
     let changed = fs
-        .update_attributes(&p("/data/f"), mode(0o600), guards.clone())
+        .update_attributes(
+            &p("/data/f"),
+            mode(0o600),
+            AttributeChange::default(),
+            guards.clone(),
+        )
         .await
         .unwrap();
     assert_eq!(
@@ -301,11 +308,28 @@ async fn n12_attributes_are_not_applied_to_a_file_that_was_rewritten() {
     assert!(changed.changed > written.changed);
     fs.overwrite("/data/f", "new").await.unwrap();
     fails(
-        fs.update_attributes(&p("/data/f"), mode(0o666), guards)
-            .await,
+        fs.update_attributes(
+            &p("/data/f"),
+            mode(0o666),
+            AttributeChange::default(),
+            guards,
+        )
+        .await,
         ErrorKind::Moved,
     );
     assert_eq!(stat(&fs, "/data/f").await.mode, 0o600);
+}
+
+#[tokio::test]
+async fn m17_attributes_change_only_if_they_are_the_expected_ones() {
+    let (_cluster, fs) = TestCluster::mounted().await;
+    let stored = fs.write("/data/f", "old").await.unwrap().status.mode;
+    let path = p("/data/f");
+    let update = |expected| fs.update_attributes(&path, mode(0o4700), mode(expected), Vec::new());
+    fails(update(0o600).await, ErrorKind::Conflict);
+    assert_eq!(update(stored).await.unwrap().mode, 0o4700);
+    let rewritten = fs.overwrite("/data/f", "new").await.unwrap();
+    assert_eq!(rewritten.status.mode, 0o700, "new contents clear setuid");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

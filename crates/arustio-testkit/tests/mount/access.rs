@@ -2,8 +2,9 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, fchown};
 use std::thread;
+use std::time::UNIX_EPOCH;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use rustix::fs::OFlags;
@@ -152,10 +153,100 @@ fn m2_former_owner_cannot_chmod_through_an_old_descriptor() {
         let file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
         file.sync_all().unwrap();
         other.shell("chown 0 d/f; chmod 600 d/f");
-        // Let the attributes expire without a call that would refresh the kernel's copy.
-        thread::sleep(std::time::Duration::from_millis(1_100));
+
         let chmod = || file.set_permissions(Permissions::from_mode(0o4777));
         assert_errno(as_user(chmod), Errno::PERM);
         assert_eq!(other.shell("stat -c %a d/f"), "600\n");
+    });
+}
+
+fn chmod_as_user(file: &File, mode: u32) -> io::Result<()> {
+    as_user(|| file.set_permissions(Permissions::from_mode(mode)))
+}
+
+/// Returns the mode and uid of `d/f` in the namespace.
+fn stored_permissions(mount: &Mount) -> String {
+    mount.shell("cat d/f > /dev/null; stat --cached=never -c '%a %u' d/f")
+}
+
+#[test]
+fn m17_write_by_a_former_owner_does_not_restore_the_old_mode() {
+    with_two_hosts(|_, here, other| {
+        let mut file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
+        file.sync_all().unwrap();
+        chmod_as_user(&file, 0o4777).unwrap();
+        other.shell("chown 0 d/f; chmod 600 d/f");
+        as_user(|| file.write_all(b"x")).unwrap();
+        as_user(|| fchown(&file, None, None)).unwrap();
+        close(file).unwrap();
+        assert_eq!(stored_permissions(other), "600 0\n");
+    });
+}
+
+#[test]
+fn m17_change_to_a_file_with_unpublished_data_does_not_undo_a_later_one() {
+    with_two_hosts(|_, here, other| {
+        let mut file = open_as_user(here, APPEND | OFlags::CREATE).unwrap();
+        file.sync_all().unwrap();
+        file.write_all(b"line").unwrap();
+        write(other.path("d/f"), "rewritten").unwrap();
+        as_user(|| fchown(&file, Some(USER), None)).unwrap();
+        chmod_as_user(&file, 0o777).unwrap();
+        assert_eq!(stored_permissions(other), format!("777 {USER}\n"));
+        other.shell(&format!("chown 0:{GROUP} d/f; chmod 660 d/f"));
+        close(file).unwrap();
+        assert_eq!(stored_permissions(other), "660 0\n");
+    });
+}
+
+#[test]
+fn m17_chmod_by_root_applies_after_another_host_rewrote_the_file_and_changed_its_owner() {
+    with_two_hosts(|_, here, other| {
+        replace(other, "old", 0o600);
+        let file = File::create(here.path("d/f")).unwrap();
+        other.shell("echo other > d/f; chown 77 d/f");
+        file.set_permissions(Permissions::from_mode(0o750)).unwrap();
+        close(file).unwrap();
+        assert_eq!(stored_permissions(other), "750 77\n");
+    });
+}
+
+#[test]
+fn m17_owner_cannot_set_setgid_for_a_group_that_another_host_assigned() {
+    with_two_hosts(|_, here, other| {
+        let file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
+        file.sync_all().unwrap();
+        other.shell("chgrp 0 d/f");
+        chmod_as_user(&file, 0o2755).unwrap();
+        assert_eq!(stored_permissions(other), format!("755 {USER}\n"));
+    });
+}
+
+#[test]
+fn m17_setuid_applies_only_to_the_contents_that_it_was_set_for() {
+    with_two_hosts(|_, here, other| {
+        let mut file = open_as_user(here, OFlags::RDWR | OFlags::CREATE).unwrap();
+        file.sync_all().unwrap();
+        as_user(|| file.write_all(b"unreviewed")).unwrap();
+        other.shell("chown 0 d/f; chmod 4755 d/f");
+        close(file).unwrap();
+        assert_eq!(stored_permissions(other), "755 0\n");
+        // `cp -p` sets the mode before it closes the file.
+        for script in ["cp -p d/source d/f", "rm d/f; cp -p d/source d/f"] {
+            here.shell("echo new > d/source; chmod 4755 d/source");
+            here.shell(script);
+            assert_eq!(stored_permissions(other), "4755 0\n", "{script}");
+        }
+    });
+}
+
+#[test]
+fn m17_creator_cannot_set_the_time_of_the_file_of_another_user_that_it_adopted() {
+    with_two_hosts(|_, here, other| {
+        let file = open_as_user(here, OFlags::RDONLY | OFlags::CREATE).unwrap();
+        as_user(|| file.set_modified(UNIX_EPOCH)).unwrap();
+        replace(other, "root's", 0o644);
+        close(file).unwrap();
+        assert_ne!(other.shell("stat --cached=never -c %Y d/f"), "0\n");
     });
 }

@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::thread;
 
-use rustix::fs::{AtFlags, Dir, OFlags, openat, statat, unlinkat};
+use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, flock, openat, statat, unlinkat};
 use rustix::io::Errno;
 
-use crate::fixture::{Cluster, assert_errno, eventually, read, write};
+use crate::fixture::{Cluster, assert_errno, eventually, open, read, write};
 use crate::isolation::isolated;
 use crate::syscalls::close;
 
@@ -147,5 +147,45 @@ fn m3_directory_with_an_unpublished_file_is_not_empty() {
         write(mount.path("d/f"), "x").unwrap();
         close(file).unwrap();
         assert_eq!(cluster.text("d/f"), "x");
+    });
+}
+
+#[test]
+fn m8_locks_and_unpublished_data_follow_a_directory_that_another_host_moved() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        here.shell("mkdir -p old/sub; printf a > old/sub/db");
+        let mut db = open(here.path("old/sub/db"), OFlags::RDWR).unwrap();
+        flock(&db, FlockOperation::LockExclusive).unwrap();
+        db.write_all(b"changed").unwrap();
+        // A listing lets the kernel cache the entry.
+        here.shell("ls -l old/sub");
+        other.shell("mv old new");
+        let second = File::open(here.path("new/sub/db")).unwrap();
+        let locked = flock(&second, FlockOperation::NonBlockingLockExclusive);
+        assert_eq!(locked, Err(Errno::WOULDBLOCK));
+        assert_eq!(io::read_to_string(&second).unwrap(), "changed");
+        close(db).unwrap();
+        assert_eq!(read(other.path("new/sub/db")), "changed");
+    });
+}
+
+#[test]
+fn m9_m11_name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_under_the_other() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.cli(&["fs", "set-conf", "/data", "names.ttl=1h"]);
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        here.shell("mkdir old; printf a > old/renamed; printf b > old/deleted; cat old/*");
+        let old = File::open(here.path("old")).unwrap();
+        let _open = ["old/renamed", "old/deleted"].map(|name| File::open(here.path(name)).unwrap());
+        other.shell("mv old new");
+        here.shell("mv new/renamed new/target; rm new/deleted");
+        for name in ["renamed", "deleted"] {
+            let opened = openat(&old, name, OFlags::WRONLY | OFlags::TRUNC, 0.into());
+            assert_eq!(opened.err(), Some(Errno::NOENT), "{name}");
+        }
+        assert_eq!(read(here.path("new/target")), "a");
     });
 }

@@ -315,3 +315,29 @@ fn m15_file_outgrows_the_cache_after_fsync_and_a_rename() {
         assert!(cluster.get("g").unwrap() == content);
     });
 }
+
+#[test]
+fn m15_overwrite_takes_space_from_a_file_that_is_being_streamed() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        let mut content = random_bytes(0, 3 * MIB);
+        cluster.put_and_sync("edited", content.clone());
+        let options = MountOptions {
+            options: &["cache_size=4MiB"],
+            ..MountOptions::default()
+        };
+        let mount = cluster.mount_with("mount", &options);
+        let mut streamed = File::create(mount.path("streamed")).unwrap();
+        streamed.write_all(&content).unwrap();
+        let mut edited = File::options()
+            .write(true)
+            .open(mount.path("edited"))
+            .unwrap();
+        edited.write_all(b"new").unwrap();
+        close(edited).unwrap();
+        close(streamed).unwrap();
+        assert!(cluster.get("streamed").unwrap() == content);
+        content[..3].copy_from_slice(b"new");
+        assert!(cluster.get("edited").unwrap() == content);
+    });
+}

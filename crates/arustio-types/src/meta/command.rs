@@ -190,6 +190,8 @@ pub enum Command {
         path: FsPath,
         /// What to change.
         change: AttributeChange,
+        /// The command fails with `Conflict` unless the attributes that are set here have these values.
+        expected: AttributeChange,
         /// Preconditions of the request.
         guards: Vec<Guard>,
     },

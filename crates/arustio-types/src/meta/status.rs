@@ -62,6 +62,13 @@ pub enum Content {
     Derived(Derivation),
 }
 
+/// Returns the permission bits `mode` of a file without the ones that grant privileges to a process that
+/// executes it: setuid, and setgid if the group may execute it (see `inode(7)`).
+pub const fn mode_without_privileges(mode: u32) -> u32 {
+    let setgid = if mode & 0o010 == 0 { 0 } else { 0o2000 };
+    mode & !(0o4000 | setgid)
+}
+
 /// A name, what it stands for, and how fresh that knowledge is.
 ///
 /// Equal are two that say the same, however each tells the content.

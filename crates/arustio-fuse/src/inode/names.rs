@@ -1,0 +1,59 @@
+//! The index from names to inodes.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::{Entry, Inode};
+use crate::attributes::Kind;
+use crate::locks::NameKey;
+
+/// The current inode of each name.
+///
+/// A directory that another host has moved can have two inodes. They share their files, so that the locks
+/// and unpublished data of a file are the same under both. They cannot share subdirectories, because the
+/// kernel allows only one entry for a directory.
+#[derive(Debug, Default)]
+pub(super) struct NameIndex {
+    /// By [`Entry::key`].
+    files: HashMap<NameKey, Arc<Inode>>,
+    /// By [`Entry::kernel_key`].
+    directories: HashMap<NameKey, Arc<Inode>>,
+}
+
+impl NameIndex {
+    pub(super) fn get(&self, entry: &Entry) -> Option<&Arc<Inode>> {
+        // Adding a directory removes the file, so a file is the newer of the two.
+        let file = self.files.get(&entry.key());
+        file.or_else(|| self.directories.get(&entry.kernel_key()))
+    }
+
+    pub(super) fn insert(&mut self, entry: &Entry, inode: Arc<Inode>) {
+        self.remove(entry);
+        match inode.kind {
+            Kind::Directory => self.directories.insert(entry.kernel_key(), inode),
+            Kind::File | Kind::Symlink => self.files.insert(entry.key(), inode),
+        };
+    }
+
+    pub(super) fn remove(&mut self, entry: &Entry) -> Option<Arc<Inode>> {
+        let directory = self.directories.remove(&entry.kernel_key());
+        self.files.remove(&entry.key()).or(directory)
+    }
+
+    /// Removes the name of `inode` if it still refers to it. Returns whether it did.
+    pub(super) fn remove_inode(&mut self, inode: &Arc<Inode>) -> bool {
+        let Some(entry) = inode.entry() else {
+            return false;
+        };
+        let (map, key) = match inode.kind {
+            Kind::Directory => (&mut self.directories, entry.kernel_key()),
+            Kind::File | Kind::Symlink => (&mut self.files, entry.key()),
+        };
+        map.get(&key).is_some_and(|found| Arc::ptr_eq(found, inode)) && map.remove(&key).is_some()
+    }
+
+    /// Returns the regular files and symbolic links.
+    pub(super) fn files(&self) -> impl Iterator<Item = &Arc<Inode>> {
+        self.files.values()
+    }
+}

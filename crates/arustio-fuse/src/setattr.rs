@@ -1,0 +1,343 @@
+//! Changes the mode, owner and modification time of an inode.
+//!
+//! The kernel checks a change against its cached owner, which another host may have replaced. The mount
+//! therefore reads the current owner, repeats the check if it may differ, and makes the change conditional
+//! on what it read. A mode or owner is deferred only for a file that the namespace does not have yet.
+
+use std::sync::Arc;
+
+use arustio_client::ErrorKind;
+use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::{FileStatus, mode_without_privileges};
+use arustio_types::{Timestamp, WallClock};
+use rustix::io::Errno;
+use rustix::thread::CapabilitySet;
+
+use crate::attributes::{Attributes, Kind, Permissions, SETGID, User, overlay, permissions_of};
+use crate::descriptors;
+use crate::errno::{self, Result};
+use crate::inode::{Entry, Inode, InodeTable, Observed};
+use crate::locks::NameLocks;
+use crate::namespace::Namespace;
+use crate::owner::Owners;
+use crate::staging::Staging;
+
+/// The attributes that `chmod`, `chown` and `utimens` set. `None` leaves one unchanged.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct SetAttributes {
+    pub(crate) mode: Option<u32>,
+    pub(crate) uid: Option<u32>,
+    pub(crate) gid: Option<u32>,
+    pub(crate) modified: Option<Timestamp>,
+    /// The caller chose `modified`. Setting the current time does not require ownership.
+    pub(crate) is_explicit_time: bool,
+    /// Clears the setuid and setgid bits of a regular file, as `chown` does.
+    pub(crate) clears_privileges: bool,
+}
+
+/// The thread that makes a request. Its id is 0 if it is outside this PID namespace.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Caller {
+    pub(crate) thread: u32,
+    pub(crate) user: User,
+}
+
+/// What a permission check needs to know about a caller.
+#[derive(Debug)]
+struct Credentials {
+    user: User,
+    groups: Vec<u32>,
+    capabilities: CapabilitySet,
+}
+
+impl Credentials {
+    /// Groups and capabilities that `/proc` does not show count as absent.
+    fn of(Caller { thread, user }: Caller) -> Self {
+        Self {
+            user,
+            groups: descriptors::groups_of(thread).unwrap_or_default(),
+            capabilities: descriptors::capabilities_of(thread).unwrap_or(CapabilitySet::empty()),
+        }
+    }
+
+    /// Applies the rules of `chmod(2)`, `chown(2)` and `utimensat(2)` for a file with `current`. Returns
+    /// the change to make, or `EPERM`.
+    fn authorize(&self, mut set: SetAttributes, current: Permissions) -> Result<SetAttributes> {
+        let has = |capability| self.capabilities.contains(capability);
+        let is_member = |gid| self.user.gid == gid || self.groups.contains(&gid);
+        let is_owner = self.user.uid == current.uid;
+        let may_chown = set.uid.is_none_or(|uid| is_owner && uid == current.uid)
+            && (set.gid).is_none_or(|gid| is_owner && (gid == current.gid || is_member(gid)));
+        let may_chmod = is_owner || set.mode.is_none() && !set.is_explicit_time;
+        if !(may_chown || has(CapabilitySet::CHOWN)) || !(may_chmod || has(CapabilitySet::FOWNER)) {
+            return Err(Errno::PERM);
+        }
+        if !is_member(set.gid.unwrap_or(current.gid)) && !has(CapabilitySet::FSETID) {
+            set.mode = set.mode.map(|mode| mode & !SETGID);
+        }
+        Ok(set)
+    }
+}
+
+impl SetAttributes {
+    /// Returns the change that `caller` may make to `inode` if it has the permissions `current`.
+    fn resolve(mut self, inode: &Inode, caller: Caller, current: Permissions) -> Result<Self> {
+        if caller.user.uid != 0 && !inode.kernel_knows_owner(current) {
+            self = Credentials::of(caller).authorize(self, current)?;
+        }
+        if self.clears_privileges && inode.kind == Kind::File {
+            let cleared = mode_without_privileges(current.mode);
+            self.mode = self.mode.or((cleared != current.mode).then_some(cleared));
+        }
+        Ok(self)
+    }
+
+    fn to_change(self, owners: &Owners) -> AttributeChange {
+        AttributeChange {
+            mode: self.mode,
+            owner: self.uid.map(|uid| owners.user_name(uid)),
+            group: self.gid.map(|gid| owners.group_name(gid)),
+            modified: self.modified,
+        }
+    }
+
+    fn changes_permissions(self) -> bool {
+        self.mode.or(self.uid).or(self.gid).is_some() || self.clears_privileges
+    }
+}
+
+/// The handler of `SETATTR`, apart from truncation.
+#[derive(Debug)]
+pub(crate) struct AttributeWriter {
+    pub(crate) namespace: Arc<Namespace>,
+    pub(crate) inodes: Arc<InodeTable>,
+    pub(crate) locks: Arc<NameLocks>,
+    pub(crate) clock: Arc<dyn WallClock>,
+}
+
+impl AttributeWriter {
+    /// Applies `set`. Fails with `ESTALE` if another host has deleted or replaced the file.
+    pub(crate) async fn set(
+        &self,
+        inode: &Arc<Inode>,
+        set: SetAttributes,
+        caller: Caller,
+    ) -> Result<()> {
+        if inode.kind == Kind::Directory && !inode.is_unlinked() {
+            self.store(inode, None, set, caller, |_| true).await?;
+            // Other changes of the directory are not serialized with this one.
+            inode.expire();
+            let observed = Observed::now();
+            let status = self.namespace.stat_directory(inode).await;
+            self.inodes
+                .refresh(inode, status.map_err(errno::log)?, observed);
+            return Ok(());
+        }
+        let _name = inode.lock_exclusive(&self.locks).await;
+        match (inode.entry(), inode.staging()) {
+            (None, staging) => self.defer(inode, staging.as_deref(), set, caller)?,
+            (Some(entry), Some(staging)) if staging.is_unpublished() => {
+                self.set_unpublished(inode, &entry, &staging, set, caller)
+                    .await?;
+            }
+            (Some(entry), _) => self.set_published(inode, &entry, set, caller).await?,
+        }
+        if set.mode.is_some() {
+            inode.keep_privileges();
+        }
+        Ok(())
+    }
+
+    async fn set_published(
+        &self,
+        inode: &Arc<Inode>,
+        entry: &Entry,
+        set: SetAttributes,
+        caller: Caller,
+    ) -> Result<()> {
+        let is_same = |status: &FileStatus| status.id == inode.id();
+        let status = self.store(inode, Some(entry), set, caller, is_same).await;
+        if status.as_ref().is_err_and(|errno| *errno == Errno::STALE) {
+            self.inodes.outdated(inode);
+        }
+        let status = status?;
+        let permissions = Attributes::of(&status, &self.inodes.owners).permissions;
+        if !self.inodes.refresh(inode, status, Observed::now()) {
+            inode.set_local(permissions, set.modified);
+        }
+        Ok(())
+    }
+
+    async fn set_unpublished(
+        &self,
+        inode: &Inode,
+        entry: &Entry,
+        staging: &Staging,
+        set: SetAttributes,
+        caller: Caller,
+    ) -> Result<()> {
+        let stored = staging.record().stored_inode();
+        let Some(stored) = stored.filter(|_| set.changes_permissions()) else {
+            return self.defer(inode, Some(staging), set, caller);
+        };
+        // The mode and owner also protect the stored version, so they apply immediately, even if another
+        // host has rewritten it. The time belongs to the new contents.
+        let immediate = SetAttributes {
+            modified: None,
+            ..set
+        };
+        let is_same = |status: &FileStatus| status.inode == stored;
+        let status = self
+            .store(inode, Some(entry), immediate, caller, is_same)
+            .await?;
+        let mut record = staging.record_between_writes();
+        record.update_permissions(&status);
+        record.pending.mode.take_if(|_| set.mode.is_some());
+        record.pending.modified = set.modified.or(record.pending.modified);
+        record.advance_ctime(self.clock.now());
+        record.state.touch();
+        drop(record);
+        let permissions = Attributes::of(&status, &self.inodes.owners).permissions;
+        inode.set_local(permissions, None);
+        Ok(())
+    }
+
+    /// Changes the attributes in memory, and adds them to the next publish if there is one.
+    fn defer(
+        &self,
+        inode: &Inode,
+        staging: Option<&Staging>,
+        set: SetAttributes,
+        caller: Caller,
+    ) -> Result<()> {
+        let old = inode.attributes().permissions;
+        let set = set.resolve(inode, caller, old)?;
+        let new = Permissions {
+            mode: set.mode.unwrap_or(old.mode),
+            uid: set.uid.unwrap_or(old.uid),
+            gid: set.gid.unwrap_or(old.gid),
+        };
+        if let Some(staging) = staging {
+            let change = set.to_change(&self.inodes.owners);
+            let mut record = staging.record_between_writes();
+            record.pending = overlay(change, record.pending.clone());
+            record.advance_ctime(self.clock.now());
+            record.state.touch();
+            // After a crash, recovery would publish the open upload with the mode that it started with.
+            let removes_read_access = old.mode & !new.mode & 0o044 != 0;
+            if removes_read_access && !record.state.is_released() {
+                record.state.restart_open_upload();
+            }
+        }
+        inode.set_local(new, set.modified.filter(|_| inode.is_unlinked()));
+        Ok(())
+    }
+
+    /// Applies `set` to the file at `entry` if it `is_same`, or without `entry` to the directory `inode`.
+    async fn store(
+        &self,
+        inode: &Inode,
+        entry: Option<&Entry>,
+        set: SetAttributes,
+        caller: Caller,
+        is_same: impl Fn(&FileStatus) -> bool,
+    ) -> Result<FileStatus> {
+        let (namespace, owners) = (&self.namespace, &self.inodes.owners);
+        let retry = namespace.retry();
+        loop {
+            let current = match entry {
+                Some(entry) => namespace.stat(entry, false).await,
+                None => namespace.stat_directory(inode).await.map(Some),
+            };
+            let current = current.map_err(errno::log)?.filter(&is_same);
+            let current = current.ok_or(Errno::STALE)?;
+            let permissions = Attributes::of(&current, owners).permissions;
+            let change = set.resolve(inode, caller, permissions)?.to_change(owners);
+            if change == AttributeChange::default() {
+                return Ok(current);
+            }
+            let expected = permissions_of(&current);
+            let updated = match entry {
+                Some(entry) => {
+                    namespace
+                        .update_file(entry, current.id, &change, &expected)
+                        .await
+                }
+                None => namespace.update_directory(inode, &change, &expected).await,
+            };
+            match updated {
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Moved)
+                        && !retry.is_expired() => {}
+                updated => return updated.map_err(errno::log),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILE: Permissions = Permissions {
+        mode: 0o644,
+        uid: 1,
+        gid: 10,
+    };
+
+    fn credentials(uid: u32, capabilities: CapabilitySet) -> Credentials {
+        Credentials {
+            user: User { uid, gid: 20 },
+            groups: vec![21],
+            capabilities,
+        }
+    }
+
+    fn set(mode: Option<u32>, uid: Option<u32>, gid: Option<u32>) -> SetAttributes {
+        SetAttributes {
+            mode,
+            uid,
+            gid,
+            ..SetAttributes::default()
+        }
+    }
+
+    #[test]
+    fn a_change_needs_ownership_or_its_capability() {
+        let (none, fowner, chown) = (
+            CapabilitySet::empty(),
+            CapabilitySet::FOWNER,
+            CapabilitySet::CHOWN,
+        );
+        let time = SetAttributes {
+            is_explicit_time: true,
+            ..SetAttributes::default()
+        };
+        for (change, is_allowed_for_owner, capability) in [
+            (set(Some(0o600), None, None), true, fowner),
+            (time, true, fowner),
+            (set(None, Some(1), None), true, chown),
+            (set(None, Some(2), None), false, chown),
+            (set(None, None, Some(10)), true, chown),
+            (set(None, None, Some(21)), true, chown),
+            (set(None, None, Some(22)), false, chown),
+        ] {
+            let is_allowed = |uid, has| credentials(uid, has).authorize(change, FILE).is_ok();
+            assert_eq!(is_allowed(1, none), is_allowed_for_owner, "{change:?}");
+            assert!(!is_allowed(2, (fowner | chown) - capability), "{change:?}");
+            assert!(is_allowed(2, capability), "{change:?}");
+        }
+    }
+
+    #[test]
+    fn setgid_needs_membership_in_the_group() {
+        let mode = |gid, capabilities| {
+            let change = set(Some(0o2755), None, gid);
+            let authorized = credentials(1, capabilities).authorize(change, FILE);
+            authorized.unwrap().mode
+        };
+        assert_eq!(mode(None, CapabilitySet::empty()), Some(0o755));
+        assert_eq!(mode(Some(21), CapabilitySet::empty()), Some(0o2755));
+        assert_eq!(mode(None, CapabilitySet::FSETID), Some(0o2755));
+    }
+}
