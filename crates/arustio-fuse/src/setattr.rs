@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use arustio_client::ErrorKind;
+use arustio_client::{ErrorKind, FsError};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{FileStatus, mode_without_privileges};
 use arustio_types::{Timestamp, WallClock};
@@ -243,7 +243,7 @@ impl AttributeWriter {
         is_same: impl Fn(&FileStatus) -> bool,
     ) -> Result<FileStatus> {
         let (namespace, owners) = (&self.namespace, &self.inodes.owners);
-        let retry = namespace.retry();
+        let mut retry = namespace.retry();
         loop {
             let current = match entry {
                 Some(entry) => namespace.stat(entry, false).await,
@@ -265,11 +265,10 @@ impl AttributeWriter {
                 }
                 None => namespace.update_directory(inode, &change, &expected).await,
             };
-            match updated {
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Moved)
-                        && !retry.is_expired() => {}
-                updated => return updated.map_err(errno::log),
+            let is_outdated =
+                |e: &FsError| matches!(e.kind(), ErrorKind::Conflict | ErrorKind::Moved);
+            if !(updated.as_ref().is_err_and(is_outdated) && retry.backoff().await) {
+                return updated.map_err(errno::log);
             }
         }
     }

@@ -228,23 +228,28 @@ pub(crate) fn set_attributes(
     if let Some(under) = &place.under {
         permission::writable(under, path)?;
     }
-    if ctx.limits.protects_permissions {
-        let mut required = place.inode.attributes().clone();
-        change_attributes(&mut required, expected, path)?;
-        if required != *place.inode.attributes() {
-            let message = "another client has changed the attributes; read them again and retry";
-            return Err(Refusal::on(ErrorKind::Conflict, path, message).into());
-        }
+    let conf = settings::effective(txn, path)?;
+    // Compare with what clients see, which for a symbolic link is not the stored mode.
+    let current = status(&place, &conf, ctx.incarnation);
+    if ctx.limits.protects_permissions && !is_expected(&current, expected) {
+        let message = "another client has changed the attributes; read them again and retry";
+        return Err(Refusal::on(ErrorKind::Conflict, path, message).into());
     }
     change_attributes(place.inode.attributes_mut(), change, path)?;
     advance_ctime(place.inode.attributes_mut(), ctx.now);
     txn.put_inode(place.id, &place.inode);
-    let conf = settings::effective(txn, path)?;
     Ok(Outcome::AttributesSet(status(
         &place,
         &conf,
         ctx.incarnation,
     )))
+}
+
+fn is_expected(status: &FileStatus, expected: &AttributeChange) -> bool {
+    expected.mode.is_none_or(|mode| mode == status.mode)
+        && (expected.owner.as_ref()).is_none_or(|owner| *owner == status.owner)
+        && (expected.group.as_ref()).is_none_or(|group| *group == status.group)
+        && expected.modified.is_none_or(|time| time == status.modified)
 }
 
 /// Changes attributes. After a refusal some may have changed.

@@ -250,3 +250,12 @@ fn m17_creator_cannot_set_the_time_of_the_file_of_another_user_that_it_adopted()
         assert_ne!(other.shell("stat --cached=never -c %Y d/f"), "0\n");
     });
 }
+
+#[test]
+fn m17_owner_and_time_of_a_symbolic_link_and_a_directory_can_be_changed() {
+    with_two_hosts(|_, here, other| {
+        here.shell("cd d; ln -s x link; mkdir dir; chown -h 77 link dir; touch -hd @1000 link dir");
+        let shown = other.shell("stat -c '%u %Y' d/link d/dir");
+        assert_eq!(shown, "77 1000\n77 1000\n");
+    });
+}
