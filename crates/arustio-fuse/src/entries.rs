@@ -64,11 +64,9 @@ impl Entries {
             self.inodes.outdated(inode);
             return Err(Errno::STALE);
         }
-        if !inode.is_entry_cached() {
-            return Ok(());
-        }
-        // The file was deleted through another inode of its directory.
-        let entry = inode.entry().ok_or(Errno::STALE)?;
+        let Some(entry) = inode.entry().filter(|_| inode.is_entry_cached()) else {
+            return (!inode.has_stale_entry()).then_some(()).ok_or(Errno::STALE);
+        };
         let may_be_old = !for_writing && !inode.settings().names_ttl.is_zero();
         if may_be_old && self.inodes.is_current(inode) {
             return Ok(());
@@ -215,6 +213,7 @@ impl Entries {
 
     /// Deletes a file. Its open handles keep working.
     pub(crate) async fn unlink(&self, entry: &Entry) -> Result<()> {
+        self.inodes.invalidate_alias(entry).await;
         let _name = self.locks.exclusive(entry.key()).await;
         let inode = self.inodes.find(entry);
         if let Some(inode) = &inode {
@@ -285,6 +284,8 @@ impl Entries {
         if keys[0] == keys[1] {
             return Ok(());
         }
+        self.inodes.invalidate_alias(from).await;
+        self.inodes.invalidate_alias(to).await;
         keys.sort();
         let [first, second] = keys;
         let names = (

@@ -289,7 +289,7 @@ impl Files {
         let inode = self
             .inodes
             .create(entry, id, attributes, Arc::clone(&staging));
-        inode.keep_privileges();
+
         entry.parent.record_new_child(now);
         // Closing must publish the new file even if it was opened read-only.
         let mode = request.write_mode().unwrap_or(WriteMode::Edit);

@@ -121,12 +121,19 @@ struct State {
 }
 
 /// An entry of a file that the kernel was allowed to cache.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CachedEntry {
     /// The inode number of the directory.
     parent: u64,
     at: Instant,
     ttl: Duration,
+}
+
+impl CachedEntry {
+    /// The kernel starts its timeout when it processes the reply, so this allows for a delay.
+    fn has_expired(&self) -> bool {
+        self.at.elapsed() > self.ttl.saturating_add(DEFAULT_TTL)
+    }
 }
 
 /// The open handles of a file and their data sources.
@@ -143,9 +150,6 @@ pub(crate) struct IoState {
     pub(crate) verifies_access: bool,
     /// The permissions of that file, until a publish makes them the inode's.
     pub(crate) base_permissions: Option<Permissions>,
-    /// A mode with setuid or setgid that was set while the file was being written. New contents lose
-    /// those bits otherwise.
-    pub(crate) privileged: Option<Permissions>,
     /// Handles that use the page cache.
     pub(crate) buffered: u32,
     /// Writers that bypass the page cache.
@@ -265,20 +269,25 @@ impl Inode {
         self.state.lock().has_new_owner = false;
     }
 
-    /// Makes the current setuid and setgid bits apply to the contents that are being written.
-    pub(crate) fn keep_privileges(&self) {
-        let state = self.state.lock();
-        let mut io = self.io();
-        let is_written = io.writers > 0 || io.staging.is_some();
-        let permissions = state.attributes.permissions;
-        io.privileged = (is_written && permissions.is_privileged()).then_some(permissions);
-    }
-
-    /// Undoes [`Self::keep_privileges`]. Returns whether the kernel may still show the bits.
+    /// Clears the setuid and setgid bits that the next publish would set. Returns whether the kernel may
+    /// still show such bits.
     pub(crate) fn drop_privileges(&self) -> bool {
         let state = self.state.lock();
-        self.io().privileged = None;
-        state.attributes.permissions.is_privileged()
+        let is_privileged = state.attributes.permissions.is_privileged();
+        if is_privileged && let Some(staging) = &self.io().staging {
+            let pending = &mut staging.record().pending;
+            pending.mode = pending.mode.map(mode_without_privileges);
+        }
+        is_privileged
+    }
+
+    /// Returns whether the kernel may have reached this file through a name that it no longer has.
+    pub(crate) fn has_stale_entry(&self) -> bool {
+        let state = self.state.lock();
+        let is_cached = state
+            .cached_entry
+            .is_some_and(|cached| !cached.has_expired());
+        is_cached && (state.entry.is_none() || state.detached)
     }
 
     pub(crate) fn is_detached(&self) -> bool {
@@ -304,7 +313,8 @@ impl Inode {
                 attributes.size = record.state.size();
                 attributes.modified = record.pending.modified.unwrap_or(record.modified);
                 attributes.changed = attributes.changed.max(record.changed);
-                if io.privileged != Some(attributes.permissions) {
+                // New contents clear setuid and setgid, unless the publish sets them.
+                if record.pending.mode != Some(attributes.permissions.mode) {
                     let mode = &mut attributes.permissions.mode;
                     *mode = mode_without_privileges(*mode);
                 }

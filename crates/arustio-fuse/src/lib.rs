@@ -339,6 +339,7 @@ fn compose(
         namespace: Arc::clone(&namespace),
         inodes: Arc::clone(&inodes),
         locks: Arc::clone(&locks),
+        publisher: Arc::clone(&publisher),
         clock,
     });
     let entries = Arc::new(Entries {

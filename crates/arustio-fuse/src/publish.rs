@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use arustio_client::entropy::Entropy;
 use arustio_client::{ErrorKind, FsError};
+use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::meta::{FileStatus, mode_without_privileges};
 use arustio_types::{FileId, FsPath};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -168,7 +168,7 @@ impl Publisher {
         let result = match result {
             Ok(status) => {
                 // Update the inode first. Lookups go to the namespace once the file is clean.
-                let status = Arc::new(self.restore_privileges(inode, &entry, status).await);
+                let status = Arc::new(status);
                 self.inodes.published(inode, &entry, Arc::clone(&status));
                 let mut record = staging.record();
                 record.state.publish_succeeded();
@@ -319,49 +319,14 @@ impl Publisher {
         staging: &Staging,
         status: &FileStatus,
     ) -> Result<FileStatus, FsError> {
-        let pending = staging.record().attributes_to_publish();
-        self.amend(entry, status, &pending).await
-    }
-
-    /// Sets setuid or setgid on a published version, if they were set through this mount for its contents.
-    async fn restore_privileges(
-        &self,
-        inode: &Inode,
-        entry: &Entry,
-        status: FileStatus,
-    ) -> FileStatus {
-        let wanted = inode.attributes().permissions;
-        let stored = Attributes::of(&status, &self.inodes.owners).permissions;
-        let is_cleared =
-            wanted.is_privileged() && mode_without_privileges(wanted.mode) == stored.mode;
-        if !is_cleared || !wanted.has_owner_of(stored) {
-            return status;
-        }
-        let change = AttributeChange {
-            mode: Some(wanted.mode),
-            ..AttributeChange::default()
-        };
-        let amended = self.amend(entry, &status, &change).await;
-        amended.unwrap_or_else(|error| {
-            tracing::warn!("the file was published without its setuid and setgid bits: {error}");
-            status
-        })
-    }
-
-    /// Applies `change` to `status`, unless another client has changed the file since.
-    async fn amend(
-        &self,
-        entry: &Entry,
-        status: &FileStatus,
-        change: &AttributeChange,
-    ) -> Result<FileStatus, FsError> {
-        if *change == AttributeChange::default() {
+        let pending = staging.record().pending.clone();
+        if pending == AttributeChange::default() {
             return Ok(status.clone());
         }
         let expected = permissions_of(status);
         let update = self
             .namespace
-            .update_file(entry, status.id, change, &expected);
+            .update_file(entry, status.id, &pending, &expected);
         match update.await {
             // The local contents have the size of `status`, whatever was appended since.
             Ok(updated) if updated.size == status.size => Ok(updated),

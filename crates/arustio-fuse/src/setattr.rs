@@ -20,6 +20,7 @@ use crate::inode::{Entry, Inode, InodeTable, Observed};
 use crate::locks::NameLocks;
 use crate::namespace::Namespace;
 use crate::owner::Owners;
+use crate::publish::Publisher;
 use crate::staging::Staging;
 
 /// The attributes that `chmod`, `chown` and `utimens` set. `None` leaves one unchanged.
@@ -101,6 +102,14 @@ impl SetAttributes {
         }
     }
 
+    fn apply_to(self, old: Permissions) -> Permissions {
+        Permissions {
+            mode: self.mode.unwrap_or(old.mode),
+            uid: self.uid.unwrap_or(old.uid),
+            gid: self.gid.unwrap_or(old.gid),
+        }
+    }
+
     fn changes_permissions(self) -> bool {
         self.mode.or(self.uid).or(self.gid).is_some() || self.clears_privileges
     }
@@ -112,6 +121,7 @@ pub(crate) struct AttributeWriter {
     pub(crate) namespace: Arc<Namespace>,
     pub(crate) inodes: Arc<InodeTable>,
     pub(crate) locks: Arc<NameLocks>,
+    pub(crate) publisher: Arc<Publisher>,
     pub(crate) clock: Arc<dyn WallClock>,
 }
 
@@ -124,7 +134,8 @@ impl AttributeWriter {
         caller: Caller,
     ) -> Result<()> {
         if inode.kind == Kind::Directory && !inode.is_unlinked() {
-            self.store(inode, None, set, caller, |_| true).await?;
+            let decide = |_: &FileStatus, current| set.resolve(inode, caller, current);
+            self.store(inode, None, decide).await?;
             // Other changes of the directory are not serialized with this one.
             inode.expire();
             let observed = Observed::now();
@@ -134,18 +145,17 @@ impl AttributeWriter {
             return Ok(());
         }
         let _name = inode.lock_exclusive(&self.locks).await;
+        if inode.has_stale_entry() {
+            return Err(Errno::STALE);
+        }
         match (inode.entry(), inode.staging()) {
-            (None, staging) => self.defer(inode, staging.as_deref(), set, caller)?,
+            (None, staging) => self.defer(inode, staging.as_deref(), set, caller),
             (Some(entry), Some(staging)) if staging.is_unpublished() => {
                 self.set_unpublished(inode, &entry, &staging, set, caller)
-                    .await?;
+                    .await
             }
-            (Some(entry), _) => self.set_published(inode, &entry, set, caller).await?,
+            (Some(entry), _) => self.set_published(inode, &entry, set, caller).await,
         }
-        if set.mode.is_some() {
-            inode.keep_privileges();
-        }
-        Ok(())
     }
 
     async fn set_published(
@@ -155,8 +165,13 @@ impl AttributeWriter {
         set: SetAttributes,
         caller: Caller,
     ) -> Result<()> {
-        let is_same = |status: &FileStatus| status.id == inode.id();
-        let status = self.store(inode, Some(entry), set, caller, is_same).await;
+        let decide = |status: &FileStatus, current| {
+            if status.id != inode.id() {
+                return Err(Errno::STALE);
+            }
+            set.resolve(inode, caller, current)
+        };
+        let status = self.store(inode, Some(entry), decide).await;
         if status.as_ref().is_err_and(|errno| *errno == Errno::STALE) {
             self.inodes.outdated(inode);
         }
@@ -170,36 +185,47 @@ impl AttributeWriter {
 
     async fn set_unpublished(
         &self,
-        inode: &Inode,
+        inode: &Arc<Inode>,
         entry: &Entry,
         staging: &Staging,
         set: SetAttributes,
         caller: Caller,
     ) -> Result<()> {
+        let needs_owner = set.changes_permissions() || set.is_explicit_time && caller.user.uid != 0;
         let stored = staging.record().stored_inode();
-        let Some(stored) = stored.filter(|_| set.changes_permissions()) else {
+        let Some(stored) = stored.filter(|_| needs_owner) else {
             return self.defer(inode, Some(staging), set, caller);
         };
-        // The mode and owner also protect the stored version, so they apply immediately, even if another
-        // host has rewritten it. The time belongs to the new contents.
-        let immediate = SetAttributes {
-            modified: None,
-            ..set
+        // Removing access also protects the stored version, even if another host has rewritten it.
+        let restrict = |status: &FileStatus, current: Permissions| {
+            if status.inode != stored {
+                return Err(Errno::STALE);
+            }
+            let mode = set.resolve(inode, caller, current)?.mode;
+            Ok(SetAttributes {
+                mode: mode.map(|mode| mode_without_privileges(mode & current.mode)),
+                ..SetAttributes::default()
+            })
         };
-        let is_same = |status: &FileStatus| status.inode == stored;
-        let status = self
-            .store(inode, Some(entry), immediate, caller, is_same)
-            .await?;
-        let mut record = staging.record_between_writes();
-        record.update_permissions(&status);
-        record.pending.mode.take_if(|_| set.mode.is_some());
-        record.pending.modified = set.modified.or(record.pending.modified);
-        record.advance_ctime(self.clock.now());
-        record.state.touch();
-        drop(record);
-        let permissions = Attributes::of(&status, &self.inodes.owners).permissions;
-        inode.set_local(permissions, None);
-        Ok(())
+        let status = self.store(inode, Some(entry), restrict).await?;
+        let now = Attributes::of(&status, &self.inodes.owners).permissions;
+        {
+            let mut record = staging.record_between_writes();
+            record.update_permissions(&status);
+            record.pending.mode = record.pending.mode.map(|mode| mode & now.mode);
+            record.pending.modified = set.modified.or(record.pending.modified);
+            record.advance_ctime(self.clock.now());
+            record.state.touch();
+        }
+        inode.set_local(now, None);
+        if set.apply_to(now) == now && staging.record().pending.mode.is_none() {
+            return Ok(());
+        }
+        // The rest is meant for the new contents, and must not expose the stored ones or make them setuid.
+        let published = self.publisher.publish_locked(inode).await;
+        self.publisher.spawn_invalidation(inode);
+        published?;
+        self.set_published(inode, entry, set, caller).await
     }
 
     /// Changes the attributes in memory, and adds them to the next publish if there is one.
@@ -212,11 +238,7 @@ impl AttributeWriter {
     ) -> Result<()> {
         let old = inode.attributes().permissions;
         let set = set.resolve(inode, caller, old)?;
-        let new = Permissions {
-            mode: set.mode.unwrap_or(old.mode),
-            uid: set.uid.unwrap_or(old.uid),
-            gid: set.gid.unwrap_or(old.gid),
-        };
+        let new = set.apply_to(old);
         if let Some(staging) = staging {
             let change = set.to_change(&self.inodes.owners);
             let mut record = staging.record_between_writes();
@@ -233,14 +255,13 @@ impl AttributeWriter {
         Ok(())
     }
 
-    /// Applies `set` to the file at `entry` if it `is_same`, or without `entry` to the directory `inode`.
+    /// Changes the file at `entry`, or without `entry` the directory `inode`. `decide` returns the change
+    /// for its current status, and is called again if another client changes it in between.
     async fn store(
         &self,
         inode: &Inode,
         entry: Option<&Entry>,
-        set: SetAttributes,
-        caller: Caller,
-        is_same: impl Fn(&FileStatus) -> bool,
+        decide: impl Fn(&FileStatus, Permissions) -> Result<SetAttributes>,
     ) -> Result<FileStatus> {
         let (namespace, owners) = (&self.namespace, &self.inodes.owners);
         let mut retry = namespace.retry();
@@ -249,10 +270,9 @@ impl AttributeWriter {
                 Some(entry) => namespace.stat(entry, false).await,
                 None => namespace.stat_directory(inode).await.map(Some),
             };
-            let current = current.map_err(errno::log)?.filter(&is_same);
-            let current = current.ok_or(Errno::STALE)?;
+            let current = current.map_err(errno::log)?.ok_or(Errno::STALE)?;
             let permissions = Attributes::of(&current, owners).permissions;
-            let change = set.resolve(inode, caller, permissions)?.to_change(owners);
+            let change = decide(&current, permissions)?.to_change(owners);
             if change == AttributeChange::default() {
                 return Ok(current);
             }

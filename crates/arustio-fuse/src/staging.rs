@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::FileWriter;
+use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::meta::{FileStatus, mode_without_privileges};
 use arustio_types::{ContentId, FileId, InodeId, Timestamp};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -174,14 +174,6 @@ impl Record {
     pub(crate) fn stored_inode(&self) -> Option<InodeId> {
         let base = self.base.as_ref().filter(|_| self.pending.owner.is_none());
         base.map(|base| base.inode)
-    }
-
-    /// Returns the attributes to set with a publish. Setuid and setgid are set afterwards.
-    pub(crate) fn attributes_to_publish(&self) -> AttributeChange {
-        AttributeChange {
-            mode: self.pending.mode.map(mode_without_privileges),
-            ..self.pending.clone()
-        }
     }
 
     /// Returns when the timer should publish the file.

@@ -204,8 +204,8 @@ impl Writes {
                 }
                 continue;
             }
-            // Releasing makes a file fragile, which is not worth it for less than one part.
-            if size < PART_BYTES.min(self.dir.space.limit() / 4) {
+
+            if size < self.min_release_bytes() {
                 continue;
             }
             loop {
@@ -230,6 +230,29 @@ impl Writes {
         }
     }
 
+    /// Releasing makes a file fragile, which is not worth it for less than one part.
+    fn min_release_bytes(&self) -> u64 {
+        PART_BYTES.min(self.dir.space.limit() / 4)
+    }
+
+    /// Returns an upper bound of the staged bytes that [`Self::make_room`] cannot free for `requester`.
+    fn pinned_bytes(&self, requester: &Arc<Inode>) -> u64 {
+        let pinned = |inode: &Arc<Inode>| {
+            let staging = inode.staging()?;
+            let state = &staging.record().state;
+            let local = state.size().saturating_sub(state.local_from());
+            let is_releasable = !Arc::ptr_eq(inode, requester)
+                && state.size() >= self.min_release_bytes()
+                && state.can_stream_all();
+            (!is_releasable).then_some(local)
+        };
+        let written = self.inodes.written();
+        written
+            .iter()
+            .filter_map(pinned)
+            .fold(0, u64::saturating_add)
+    }
+
     /// Runs [`Self::download`], and takes space from other staging files if it needs to.
     async fn download_with_room(
         &self,
@@ -248,6 +271,9 @@ impl Writes {
             match self.download(inode, staging).await {
                 Err(error) if error.kind() == ErrorKind::NoSpace && !retry.is_expired() => {}
                 downloaded => return downloaded,
+            }
+            if length.saturating_add(self.pinned_bytes(inode)) > self.dir.space.limit() {
+                return Err(disk_full());
             }
             self.make_room(inode, false).await?;
             // Each attempt starts over, so avoid one that is certain to fail.
@@ -424,7 +450,7 @@ impl Writes {
         let sources = (io.reader.take(), io.backing.take(), io.cached.take());
         let staging = io.staging.take();
         io.grants.clear();
-        io.privileged = None;
+
         io.pattern.closed();
         drop(io);
         drop(sources);

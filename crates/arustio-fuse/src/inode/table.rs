@@ -9,7 +9,8 @@ use arustio_types::meta::FileStatus;
 use arustio_types::{FileId, FsPath};
 use parking_lot::Mutex;
 use rustix::io::Errno;
-use tokio::time::Instant;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::names::NameIndex;
 use super::{CachedEntry, DEFAULT_TTL, Entry, Inode, ROOT, Settings, State};
@@ -291,8 +292,7 @@ impl InodeTable {
     /// Records a rename by this mount. `path` is the new path of the entry.
     pub(crate) fn renamed(&self, from: &Entry, to: &Entry, path: FsPath) {
         let mut index = self.index.lock();
-        self.invalidate_alias(&index, from);
-        self.invalidate_alias(&index, to);
+
         index.unlink(to);
         index.record_removed(from);
         let Some(inode) = index.by_name.remove(from) else {
@@ -318,7 +318,7 @@ impl InodeTable {
     /// Records that this mount has deleted a name. Open handles keep working.
     pub(crate) fn unlinked(&self, entry: &Entry) {
         let mut index = self.index.lock();
-        self.invalidate_alias(&index, entry);
+
         index.unlink(entry);
         index.record_removed(entry);
     }
@@ -454,13 +454,25 @@ impl InodeTable {
         }
     }
 
-    /// Drops the kernel's entry for a name that this mount removes through another inode of its directory.
-    fn invalidate_alias(&self, index: &Index, entry: &Entry) {
-        if let Some(inode) = index.by_name.get(entry) {
-            let cached = inode.state.lock().cached_entry;
-            if cached.is_some_and(|cached| cached.parent != entry.parent.number) {
-                self.invalidate_entry(inode);
-            }
+    /// Prepares a rename or unlink of `entry`: drops the kernel's entry for the same name under another
+    /// inode of the directory, which the kernel would not update.
+    pub(crate) async fn invalidate_alias(&self, entry: &Entry) {
+        let Some(inode) = self.find(entry) else {
+            return;
+        };
+        let cached = inode.state.lock().cached_entry;
+        let Some(cached) = cached.filter(|cached| cached.parent != entry.parent.number) else {
+            return;
+        };
+        sleep_until(cached.at + REPLY_REORDER).await;
+        let (kernel, name) = (Arc::clone(&self.kernel), Arc::clone(&entry.name));
+        let invalidate = move || kernel.invalidate_entry(cached.parent, &name);
+        // The request that is being handled may itself hold the kernel's lock of that directory.
+        if timeout(DEFAULT_TTL, spawn_blocking(invalidate))
+            .await
+            .is_ok()
+        {
+            inode.state.lock().cached_entry.take_if(|c| *c == cached);
         }
     }
 
@@ -472,7 +484,7 @@ impl InodeTable {
             let kernel = Arc::clone(&self.kernel);
             let cached = inode.state.lock().cached_entry;
             let parent = cached.map_or(entry.parent.number, |cached| cached.parent);
-            tokio::task::spawn_blocking(move || kernel.invalidate_entry(parent, &entry.name));
+            spawn_blocking(move || kernel.invalidate_entry(parent, &entry.name));
         }
     }
 }
@@ -487,13 +499,6 @@ fn referenced(inode: &Arc<Inode>) -> Arc<Inode> {
 fn found_at(entry: &Entry, inode: &Arc<Inode>) -> Arc<Inode> {
     let _previous = inode.state.lock().entry.replace(entry.clone());
     referenced(inode)
-}
-
-impl CachedEntry {
-    /// The kernel starts its timeout when it processes the reply, so this allows for a delay.
-    fn has_expired(&self) -> bool {
-        self.at.elapsed() > self.ttl.saturating_add(DEFAULT_TTL)
-    }
 }
 
 impl Index {

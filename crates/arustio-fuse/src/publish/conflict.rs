@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use arustio_client::{ErrorKind, FsError};
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::{FileStatus, mode_without_privileges};
 
 use crate::attributes::{Kind, overlay, permissions_of};
 use crate::contents::is_gone;
@@ -155,7 +155,11 @@ fn keep_own_permissions(record: &mut Record, newest: Option<&FileStatus>) {
     if let Some(base) = &record.base
         && newest.is_none_or(|newest| newest.inode != base.inode)
     {
-        record.pending = overlay(record.pending.clone(), permissions_of(base));
+        let own = AttributeChange {
+            mode: Some(mode_without_privileges(base.mode)),
+            ..permissions_of(base)
+        };
+        record.pending = overlay(record.pending.clone(), own);
     }
 }
 
@@ -181,7 +185,7 @@ fn rebase_attributes(
         return Err(changed_elsewhere());
     }
     record.pending = AttributeChange {
-        mode: must_narrow.then_some(newest.mode & !GROUP_AND_OTHER_BITS),
+        mode: must_narrow.then_some(mode_without_privileges(newest.mode) & !GROUP_AND_OTHER_BITS),
         modified: record.pending.modified.filter(|_| rights == Rights::Owner),
         ..AttributeChange::default()
     };

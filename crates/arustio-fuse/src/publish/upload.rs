@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use arustio_client::{CreateOptions, ErrorKind, FsError, OpenOptions};
 use arustio_types::FsPath;
-use arustio_types::meta::FileStatus;
 use arustio_types::meta::command::AttributeChange;
+use arustio_types::meta::{FileStatus, mode_without_privileges};
 use futures::TryStreamExt as _;
 use tokio::time::Instant;
 
@@ -239,7 +239,7 @@ impl Publisher {
             let modified = Some(record.pending.modified.unwrap_or(record.modified));
             AttributeChange {
                 modified,
-                ..record.attributes_to_publish()
+                ..record.pending.clone()
             }
         };
         upload.writer.describe(change);
@@ -328,8 +328,10 @@ impl Publisher {
             replaces: record.base.as_ref().and_then(|base| base.content_id()),
             id: Some(id),
             attributes: AttributeChange {
+                // Recovery uses these, and a later write may still clear the privileges.
+                mode: record.pending.mode.map(mode_without_privileges),
                 modified: None,
-                ..record.attributes_to_publish()
+                ..record.pending.clone()
             },
             ..CreateOptions::default()
         }

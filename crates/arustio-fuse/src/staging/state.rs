@@ -309,6 +309,15 @@ impl State {
         }
     }
 
+    /// Returns whether all local bytes can be uploaded and released before the file is closed.
+    pub(crate) fn can_stream_all(&self) -> bool {
+        let is_healthy = !self.stream_stopped && self.poison.is_none();
+        self.phase == Phase::Dirty
+            && is_healthy
+            && self.acknowledged.is_none()
+            && self.frontier == self.size
+    }
+
     /// Hands the next `bytes` streamable bytes to the open upload, and returns its new length.
     pub(crate) fn start_streaming(&mut self, bytes: u64) -> u64 {
         self.streamed = self.streamed.max(self.unchanged.end) + bytes;

@@ -259,3 +259,33 @@ fn m17_owner_and_time_of_a_symbolic_link_and_a_directory_can_be_changed() {
         assert_eq!(shown, "77 1000\n77 1000\n");
     });
 }
+
+#[test]
+fn m17_wider_mode_never_applies_to_the_previous_contents() {
+    with_two_hosts(|cluster, here, other| {
+        replace(other, "secret", 0o600);
+        let mut file = File::create(here.path("d/f")).unwrap();
+        file.write_all(b"public").unwrap();
+        file.set_permissions(Permissions::from_mode(0o4755))
+            .unwrap();
+        assert_eq!(stored_permissions(other), "4755 0\n");
+        assert_eq!(cluster.text("d/f"), "public");
+        other.shell("chmod u-s d/f");
+        close(file).unwrap();
+        assert_eq!(stored_permissions(other), "755 0\n");
+    });
+}
+
+#[test]
+fn m3_narrower_mode_applies_without_publishing_the_file() {
+    with_two_hosts(|cluster, here, other| {
+        replace(other, "old", 0o644);
+        let file = File::create(here.path("d/f")).unwrap();
+        file.set_permissions(Permissions::from_mode(0o600)).unwrap();
+        eventually(|| {
+            let mode = fs::metadata(other.path("d/f")).unwrap().mode() & 0o777;
+            (mode == 0o600).then_some(()).ok_or(mode)
+        });
+        assert_eq!(cluster.text("d/f"), "old");
+    });
+}

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::thread;
 
-use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, flock, openat, statat, unlinkat};
+use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, chmodat, flock, openat, statat, unlinkat};
 use rustix::io::Errno;
 
 use crate::fixture::{Cluster, assert_errno, eventually, open, read, write};
@@ -179,13 +179,19 @@ fn m9_m11_name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_unde
         let (here, other) = (cluster.mount("here"), cluster.mount("other"));
         here.shell("mkdir old; printf a > old/renamed; printf b > old/deleted; cat old/*");
         let old = File::open(here.path("old")).unwrap();
-        let _open = ["old/renamed", "old/deleted"].map(|name| File::open(here.path(name)).unwrap());
+        let files = ["old/renamed", "old/deleted"].map(|name| File::open(here.path(name)).unwrap());
+        flock(&files[0], FlockOperation::LockExclusive).unwrap();
         other.shell("mv old new");
         here.shell("mv new/renamed new/target; rm new/deleted");
         for name in ["renamed", "deleted"] {
             let opened = openat(&old, name, OFlags::WRONLY | OFlags::TRUNC, 0.into());
             assert_eq!(opened.err(), Some(Errno::NOENT), "{name}");
+            let changed = chmodat(&old, name, 0o666.into(), AtFlags::empty());
+            assert_eq!(changed, Err(Errno::NOENT), "{name}");
         }
+        let second = File::open(here.path("new/target")).unwrap();
+        let locked = flock(&second, FlockOperation::NonBlockingLockExclusive);
+        assert_eq!(locked, Err(Errno::WOULDBLOCK));
         assert_eq!(read(here.path("new/target")), "a");
     });
 }

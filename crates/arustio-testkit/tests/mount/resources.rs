@@ -341,3 +341,27 @@ fn m15_overwrite_takes_space_from_a_file_that_is_being_streamed() {
         assert!(cluster.get("edited").unwrap() == content);
     });
 }
+
+#[test]
+fn m15_overwrite_that_cannot_fit_releases_nothing_of_other_files() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        cluster.put_and_sync("edited", random_bytes(0, 7 * MIB));
+        let options = MountOptions {
+            options: &["cache_size=8MiB"],
+            ..MountOptions::default()
+        };
+        let mount = cluster.mount_with("mount", &options);
+        let files = [("small", 3 * MIB / 2), ("large", 3 * MIB)].map(|(name, size)| {
+            let mut file = File::create(mount.path(name)).unwrap();
+            file.write_all(&random_bytes(1, size)).unwrap();
+            file
+        });
+        let edited = File::options().write(true).open(mount.path("edited"));
+        assert_errno(edited.unwrap().write_all(b"new"), Errno::NOSPC);
+        for file in files {
+            file.write_all_at(b"header", 0).unwrap();
+            close(file).unwrap();
+        }
+    });
+}
