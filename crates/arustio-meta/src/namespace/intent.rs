@@ -2,13 +2,18 @@
 //!
 //! At most one intent lies on a key. The name appears, whole, with the commit; until
 //! then nothing of the write shows. A commit checks what the intent expected once more.
+//!
+//! An overwrite destroys the old version as soon as the store accepts it. A merge that finds the new
+//! object therefore publishes it without waiting for the writer, which may have died (ADR 0045).
 
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, Owed, Refusal, WriteGrant,
 };
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::{FileKind, mode_without_privileges};
-use arustio_types::{BlockSize, ErrorKind, FileId, FsPath, IntentId, ObjectVersion};
+use arustio_types::{
+    BlockSize, ErrorKind, FileId, FsPath, IntentId, ObjectVersion, Timestamp, WriteId,
+};
 
 use super::resolve::{self, Found, Missing, MountContext, Place};
 use super::txn::{Context, Step, Txn};
@@ -180,11 +185,15 @@ pub(crate) fn record_upload(
 /// Publishes what was written (W1).
 pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, asked: &CommitWrite) -> Step<Outcome> {
     let mut intent = owed::own_intent(txn, ctx, asked.intent)?;
-    if intent.published {
+    if intent.published && !ctx.limits.publishes_on_merge {
         return published(txn, ctx, &intent.path);
     }
     let current = resolve::find(txn, &intent.path)?;
-    if !as_expected(&current, &intent) {
+    if intent.published {
+        amend(txn, ctx, asked, &intent, current)?;
+    } else if as_expected(&current, &intent) {
+        publish(txn, ctx, asked, &intent, current)?;
+    } else {
         give_up(txn, ctx, &intent)?;
         let message = "another version took this name meanwhile; look, then write again";
         return Ok(Outcome::Refused(Refusal::on(
@@ -193,7 +202,6 @@ pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, asked: &CommitWrite) -> S
             message,
         )));
     }
-    publish(txn, ctx, asked, &intent, current)?;
     let until = asked
         .unanswered
         .map_or(0, |at_most| owed::silent_at(ctx, at_most));
@@ -205,6 +213,99 @@ pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, asked: &CommitWrite) -> S
         owed::put_intent(txn, &intent);
     }
     published(txn, ctx, &intent.path)
+}
+
+/// An object with a write id, as a `HEAD` request returned it.
+#[derive(Debug)]
+pub(crate) struct StoredWrite {
+    pub(crate) write_id: WriteId,
+    pub(crate) length: u64,
+    pub(crate) version: ObjectVersion,
+    pub(crate) modified: Timestamp,
+    pub(crate) target: Option<String>,
+}
+
+/// Publishes `object` if it belongs to an unfinished overwrite of `path`, and returns whether it did.
+///
+/// The intent stays with its holder, which may still have requests in flight (P5).
+pub(crate) fn publish_stored(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    under: &MountContext,
+    path: &FsPath,
+    object: StoredWrite,
+) -> Step<bool> {
+    let Some(Owed::Intent(id)) = owed::on_name(txn, under, path)? else {
+        return Ok(false);
+    };
+    let wrote_object = |intent: &Intent| {
+        intent.write_id == object.write_id
+            && !intent.published
+            && intent
+                .expected
+                .as_ref()
+                .is_some_and(|old| *old != object.version)
+    };
+    let Some(mut intent) = txn.intent(id)?.filter(wrote_object) else {
+        return Ok(false);
+    };
+    let current = resolve::find(txn, &intent.path)?;
+    if !as_expected(&current, &intent) {
+        return Ok(false);
+    }
+    let commit = CommitWrite {
+        intent: id,
+        length: object.length,
+        version: object.version,
+        modified: object.modified,
+        target: object.target,
+        attributes: AttributeChange::default(),
+        unanswered: None,
+    };
+    publish(txn, ctx, &commit, &intent, current)?;
+    intent.published = true;
+    owed::put_intent(txn, &intent);
+    Ok(true)
+}
+
+/// Applies the writer's commit to a file that a merge has already published.
+fn amend(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    asked: &CommitWrite,
+    intent: &Intent,
+    current: Found,
+) -> Step<()> {
+    let Found::Here(place) = current else {
+        return Ok(());
+    };
+    let file = place
+        .file()
+        .filter(|file| file.content == Some(intent.content));
+    let (Some(mut file), Some(parent)) = (file.cloned(), place.parent) else {
+        return Ok(());
+    };
+    file.version = Some(asked.version.clone());
+    file.target.clone_from(&asked.target);
+    file.attributes.modified = asked.modified;
+    let mut described = file.attributes.clone();
+    if inode::change_attributes(&mut described, &asked.attributes, &intent.path).is_ok() {
+        file.attributes = described;
+    }
+    if place.file() == Some(&file) {
+        return Ok(());
+    }
+    inode::advance_ctime(&mut file.attributes, ctx.now);
+    let name = intent.path.name().unwrap_or_default();
+    dentry::link(
+        txn,
+        parent,
+        name,
+        place.id,
+        &InodeRecord::File(file),
+        ctx.at,
+    )?;
+    Ok(())
 }
 
 fn as_expected(current: &Found, intent: &Intent) -> bool {

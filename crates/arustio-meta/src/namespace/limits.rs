@@ -54,6 +54,9 @@ pub struct Limits {
     /// New contents clear a file's setuid and setgid bits, and a change of attributes checks the
     /// expected ones. Otherwise the bits stay, and the change is unconditional.
     pub protects_permissions: bool,
+    /// A merge that finds the object of an unfinished overwrite publishes it. Otherwise the file
+    /// keeps its old version until the writer or recovery commits.
+    pub publishes_on_merge: bool,
 }
 
 impl Limits {
@@ -75,6 +78,7 @@ impl Limits {
         releases_intents: false,
         link_merges: false,
         protects_permissions: false,
+        publishes_on_merge: false,
     };
 
     /// What they had by the second ones.
@@ -120,6 +124,7 @@ impl Limits {
     /// What servers have.
     pub const SERVER: Self = Self {
         protects_permissions: true,
+        publishes_on_merge: true,
         ..Self::SEVENTH
     };
 
@@ -156,6 +161,7 @@ impl Limits {
         releases_intents: true,
         link_merges: true,
         protects_permissions: true,
+        publishes_on_merge: true,
     };
 }
 

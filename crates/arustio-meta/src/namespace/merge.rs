@@ -21,6 +21,7 @@ use arustio_types::path::{MAX_NAME, MAX_TARGET, name_fault};
 use arustio_types::{ErrorKind, FsPath, LogIndex, ObjectVersion, Timestamp, UfsKey};
 
 use super::inode::child_key;
+use super::intent::{self, StoredWrite};
 use super::removals::Removals;
 use super::resolve::{self, Found, MountContext, Place};
 use super::txn::{Context, Read, Step, Txn};
@@ -110,6 +111,9 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, asked: &Merge) -> Step<Out
         ctx,
         entries_changed: false,
     };
+    if work.guarded && ctx.limits.publishes_on_merge {
+        work.publish_overwrites(txn, &asked.entries, &known)?;
+    }
     for (name, entry) in known {
         let found = listed.remove(&name).unwrap_or_default();
         work.known(txn, &name, entry, found)?;
@@ -269,6 +273,42 @@ impl Work<'_> {
             return Ok(true);
         }
         Ok(owed::on_name(txn, &self.under, &self.path(name)?)?.is_none())
+    }
+
+    /// Publishes the unfinished overwrites whose objects are among `entries`. The write id proves
+    /// that the store accepted the write, so the age of the merge does not matter.
+    fn publish_overwrites(
+        &mut self,
+        txn: &mut Txn<'_>,
+        entries: &[MergeEntry],
+        known: &BTreeMap<String, DentryRecord>,
+    ) -> Step<()> {
+        for entry in entries {
+            // A `LIST` does not show whether the object is a symbolic link.
+            if let MergeKind::File {
+                size,
+                version,
+                modified,
+                write_id: Some(write_id),
+                target,
+                listed: false,
+            } = &entry.kind
+                && known.contains_key(&entry.name)
+            {
+                let object = StoredWrite {
+                    write_id: *write_id,
+                    length: *size,
+                    version: version.clone(),
+                    modified: *modified,
+                    target: target.clone(),
+                };
+                let path = self.path(&entry.name)?;
+                if intent::publish_stored(txn, self.ctx, &self.under, &path, object)? {
+                    self.report.changed += 1;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// A name that the namespace has, in the range.

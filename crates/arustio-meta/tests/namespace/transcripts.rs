@@ -29,6 +29,7 @@ fn replay(text: &str) -> String {
                 "level 3" => Limits::SERVERS[2],
                 "level 4" => Limits::SERVERS[3],
                 "level 6" => Limits::SERVERS[5],
+                "level 7" => Limits::SERVERS[6],
                 "tiny, level 5" => Limits {
                     moves_give_way: false,
                     ..Limits::TINY

@@ -708,7 +708,7 @@ fn merge_entry(text: &str, words: &Words<'_>) -> MergeEntry {
             size: words.number("len").unwrap_or(3),
             version,
             modified: Timestamp::from_millis(7),
-            write_id: None,
+            write_id: words.number("write_id").map(|id| WriteId::new(id.into())),
             target: halves.next().map(str::to_owned),
             listed: words.value("source") == Some("list"),
         },

@@ -9,7 +9,8 @@ use arustio_client::{
     StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, RuleId, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, within};
+use arustio_testkit::test_cluster::{BUCKET, LIMIT, TestCluster, eventually, p, within};
+use arustio_types::Timestamp;
 use arustio_types::meta::Command;
 
 use crate::clients::{FileSystemExt as _, PROFILES, SHORT, Victim, client_with_hook, large};
@@ -255,6 +256,47 @@ async fn w3_writers_that_die_at_any_request_leave_the_whole_file_or_nothing() {
     let both = PROFILES.map(|profile| die_at_every_request(profile, &small, 6));
     futures::future::join_all(both).await;
     die_at_every_request(Profile::Aws, &[Work::WriteInParts], 9).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn w3_a_file_is_readable_while_its_writer_is_stalled_between_the_store_and_the_commit() {
+    for profile in PROFILES {
+        let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
+        // No block node has the old bytes.
+        cluster.put("f", "old");
+        // The lease outlasts the test.
+        let victim = Victim::with_session(&cluster, 10 * LIMIT).await;
+        let options = CreateOptions {
+            overwrite: true,
+            modified: Some(Timestamp::from_millis(1_000)),
+            ..CreateOptions::default()
+        };
+        let mut writer = victim.fs.create(&p("/data/f"), options).await.unwrap();
+        writer.write("newer".into()).await.unwrap();
+        victim.cut_off();
+        let commit = victim.start(writer.commit());
+        eventually(async || match cluster.object("f").unwrap() {
+            object if object == "newer" => Ok(()),
+            object => Err(object),
+        })
+        .await;
+
+        assert_eq!(fs.read("/data/f").await.unwrap(), "newer");
+        let seen = fs
+            .stat(&p("/data/f"), StatOptions::default())
+            .await
+            .unwrap();
+        assert_eq!(fs.settle_pending().await.unwrap().finished, 0);
+        assert_eq!(fs.owed().await.len(), 1);
+
+        victim.connect_again();
+        let committed = within(commit).await.unwrap().unwrap();
+        assert_eq!(committed.status.id, seen.id);
+        assert_eq!(Some(committed.content), seen.content_id());
+        assert_eq!(committed.status.modified, Timestamp::from_millis(1_000));
+        assert_eq!(fs.owed().await, []);
+        victim.kill().await;
+    }
 }
 
 #[tokio::test]

@@ -31,7 +31,7 @@ pub struct Intent {
     pub holder: SessionId,
     /// Replicated milliseconds until which an unanswered request may still arrive.
     pub unanswered_until: u64,
-    /// Already published; it only stays until `unanswered_until` (P5).
+    /// The file is published. The intent stays until no request of its holder can arrive (P5).
     pub published: bool,
     /// Where it was recorded.
     pub begun_at: LogIndex,
