@@ -355,6 +355,7 @@ impl UfsSync {
                 target: target.clone(),
                 max_age: (max_age < ANY_AGE).then_some(max_age),
                 keep: None,
+                paused: false,
             };
             let asked = Instant::now();
             match self.metadata.begin_sync(request).await? {

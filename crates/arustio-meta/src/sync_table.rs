@@ -88,6 +88,8 @@ struct Turn {
     began: Moment,
     /// When its holder was last heard of.
     kept: Duration,
+    /// The holder makes no progress, so it keeps the lock only while no other client requests it.
+    paused: bool,
 }
 
 impl SyncTable {
@@ -111,7 +113,7 @@ impl SyncTable {
     pub fn ask(&self, request: &SyncRequest, applied: LogIndex, now: Moment) -> SyncTurn {
         let mut inner = self.inner.lock();
         if let Some(ticket) = request.keep {
-            return inner.keep(&request.target, ticket, applied, now);
+            return inner.keep(request, ticket, applied, now);
         }
         if let Some(checked) = inner.checked(&request.target) {
             let age = now.elapsed.saturating_sub(checked.elapsed);
@@ -129,7 +131,7 @@ impl SyncTable {
         let turn = inner.entries.get(&request.target).and_then(|e| e.turn);
         if let Some(turn) = turn {
             let silent = now.elapsed.saturating_sub(turn.kept);
-            if silent < self.limits.turn {
+            if silent < self.limits.turn && !turn.paused {
                 let left = self.limits.turn - silent;
                 return SyncTurn::Busy {
                     retry_in: left.min(self.limits.retry),
@@ -267,6 +269,7 @@ impl Inner {
             ticket,
             began: now,
             kept: now.elapsed,
+            paused: false,
         });
         self.tickets.insert(ticket, target.clone());
         self.touch(target);
@@ -274,14 +277,21 @@ impl Inner {
     }
 
     /// Notes that a turn is still needed, if it is still the caller's.
-    fn keep(&mut self, target: &SyncTarget, ticket: u64, seen: LogIndex, now: Moment) -> SyncTurn {
+    fn keep(
+        &mut self,
+        request: &SyncRequest,
+        ticket: u64,
+        seen: LogIndex,
+        now: Moment,
+    ) -> SyncTurn {
         let turn = self
             .entries
-            .get_mut(target)
+            .get_mut(&request.target)
             .and_then(|entry| entry.turn.as_mut());
         match turn.filter(|turn| turn.ticket == ticket) {
             Some(turn) => {
                 turn.kept = now.elapsed;
+                turn.paused = request.paused;
                 SyncTurn::Yours { ticket, seen }
             }
             None => SyncTurn::Busy {
@@ -328,6 +338,7 @@ mod tests {
             },
             max_age: max_age.map(Duration::from_millis),
             keep: None,
+            paused: false,
         }
     }
 
@@ -336,6 +347,32 @@ mod tests {
             SyncTurn::Yours { ticket, .. } => *ticket,
             other => panic!("expected a turn, got {other:?}"),
         }
+    }
+
+    #[test]
+    fn l4_a_paused_holder_keeps_the_lock_only_until_another_client_requests_it() {
+        let table = SyncTable::new(SyncLimits::default(), 1);
+        let ask = |keep, paused| {
+            let request = SyncRequest {
+                keep,
+                paused,
+                ..request(5, None, Some(60_000))
+            };
+            table.ask(&request, LogIndex::new(9), at(0))
+        };
+        let first = ticket(&ask(None, false));
+        ask(Some(first), true);
+        ask(Some(first), false);
+        assert!(matches!(ask(None, false), SyncTurn::Busy { .. }));
+
+        ask(Some(first), true);
+        let second = ticket(&ask(None, false));
+        table.finish(first, true);
+        assert!(matches!(ask(None, false), SyncTurn::Busy { .. }));
+
+        ask(Some(second), true);
+        table.finish(second, true);
+        assert!(matches!(ask(None, false), SyncTurn::Fresh { .. }));
     }
 
     #[test]

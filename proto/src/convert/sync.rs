@@ -32,6 +32,7 @@ impl From<&SyncRequest> for wire::SyncRequest {
             target: Some((&request.target).into()),
             max_age: request.max_age.and_then(millis),
             keep: request.keep,
+            paused: request.paused,
         }
     }
 }
@@ -43,6 +44,7 @@ impl TryFrom<wire::SyncRequest> for SyncRequest {
             target: message(request.target, "sync.target")?,
             max_age: request.max_age.map(Into::into),
             keep: request.keep,
+            paused: request.paused,
         })
     }
 }

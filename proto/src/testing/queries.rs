@@ -191,13 +191,19 @@ fn table_answer() -> impl Strategy<Value = Answer> {
 
 /// Generates an arbitrary turn request.
 pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
-    (inode(), of(NAME), of(duration()), of(any::<u64>())).prop_map(|(dir, name, max_age, keep)| {
-        SyncRequest {
+    (
+        inode(),
+        of(NAME),
+        of(duration()),
+        of(any::<u64>()),
+        any::<bool>(),
+    )
+        .prop_map(|(dir, name, max_age, keep, paused)| SyncRequest {
+            paused,
             keep,
             target: SyncTarget { dir, name },
             max_age,
-        }
-    })
+        })
 }
 
 /// Generates an arbitrary turn response.

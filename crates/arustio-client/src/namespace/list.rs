@@ -19,6 +19,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_types::meta::entries::Entries;
@@ -68,6 +69,7 @@ impl NamespaceOps {
                 namespace: &namespace,
                 began: Instant::now(),
                 sender,
+                paused: Arc::default(),
                 recursive: options.recursive,
                 skip_mounts: options.skip_mounts,
                 knowledge: match options.stale_ok {
@@ -101,6 +103,8 @@ struct Lister<'a> {
     namespace: &'a Arc<NamespaceOps>,
     began: Instant,
     sender: mpsc::Sender<Result<Part>>,
+    /// Set while the listing waits for its consumer, which must not block other clients (L4).
+    paused: Arc<AtomicBool>,
     recursive: bool,
     skip_mounts: bool,
     knowledge: Knowledge,
@@ -350,6 +354,7 @@ impl<'a> Lister<'a> {
         let Some(ticket) = self.namespace.ufs_sync.turn(target, max_age).await? else {
             return Ok(None);
         };
+        ticket.yield_while(&self.paused);
         let look = LookDir {
             path: dir.path.clone(),
             inode: dir.inode,
@@ -479,7 +484,9 @@ impl<'a> Lister<'a> {
     }
 
     async fn hand_on(&self, part: Part) -> Result<()> {
+        self.paused.store(true, Ordering::Relaxed);
         let sent = self.sender.send(Ok(part)).await;
+        self.paused.store(false, Ordering::Relaxed);
         sent.map_err(|_| FsError::new(ErrorKind::Internal, "nobody takes the entries"))
     }
 }

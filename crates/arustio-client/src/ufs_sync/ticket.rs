@@ -5,7 +5,8 @@
 //! as one that brought nothing. As long as it is held, the service is told so: the turn of a
 //! client that is killed or cut off passes on within seconds.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_types::LogIndex;
@@ -37,10 +38,22 @@ pub(super) struct SyncTicketGuard {
     tasks: ClientTasks,
     target: SyncTarget,
     number: u64,
+    paused: PausedFlag,
     _keep: AbortOnDropHandle<()>,
 }
 
+/// The flag of [`Ticket::yield_while`], shared with the task that renews the lock.
+type PausedFlag = Arc<OnceLock<Arc<AtomicBool>>>;
+
 impl Ticket {
+    /// Lets another client take over the sync lock while `paused` is set. The flag is sampled with
+    /// each renewal, so short pauses rarely count, and a takeover only costs a second listing.
+    pub(crate) fn yield_while(&self, paused: &Arc<AtomicBool>) {
+        if let Some(held) = &self.held {
+            held.paused.get_or_init(|| Arc::clone(paused));
+        }
+    }
+
     /// Gives the turn back; `complete` says that the look was, and is merged.
     pub(crate) async fn give_back(self, complete: bool) {
         let below = Vec::new();
@@ -75,12 +88,19 @@ impl SyncTicketGuard {
         target: SyncTarget,
         number: u64,
     ) -> Self {
-        let keep = keep(Arc::clone(&metadata), target.clone(), number);
+        let paused = PausedFlag::default();
+        let keep = keep(
+            Arc::clone(&metadata),
+            target.clone(),
+            number,
+            Arc::clone(&paused),
+        );
         Self {
             metadata,
             tasks,
             target,
             number,
+            paused,
             _keep: AbortOnDropHandle::new(tokio::spawn(keep)),
         }
     }
@@ -94,13 +114,21 @@ impl SyncTicketGuard {
 }
 
 /// Tells the service again and again that a turn is still needed.
-async fn keep(metadata: Arc<dyn MetadataClient>, target: SyncTarget, number: u64) {
+async fn keep(
+    metadata: Arc<dyn MetadataClient>,
+    target: SyncTarget,
+    number: u64,
+    paused: PausedFlag,
+) {
     loop {
         tokio::time::sleep(KEEP_EVERY).await;
         let request = SyncRequest {
             target: target.clone(),
             max_age: Some(Duration::ZERO),
             keep: Some(number),
+            paused: paused
+                .get()
+                .is_some_and(|flag| flag.load(Ordering::Relaxed)),
         };
         if let Err(error) = metadata.begin_sync(request).await {
             tracing::debug!(%error, "a turn to look could not be kept");

@@ -4,10 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use arustio_client::entropy::Entropy;
+use arustio_client::metadata::{MetadataClient as _, RemoteMetadata};
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
+use arustio_client::types::meta::sync::{Looked, SyncRequest, SyncTarget, SyncTurn};
 use arustio_client::{ErrorKind, FileSystem, ListOptions, StatOptions, SyncOptions};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, TestCluster, p, within};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, within};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::clients::{FileSystemExt as _, counted_client};
@@ -261,4 +264,45 @@ async fn r3_a_name_is_found_that_a_listing_brought_while_it_was_asked_for() {
         asked.as_mut().await;
         assert_eq!(asked.take_output(), Some(true), "after {steps} steps");
     }
+}
+
+#[tokio::test]
+async fn l4_a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry() {
+    // More pages than the listing reads ahead of its consumer.
+    const ENTRIES: usize = 4_500;
+    let (cluster, fs) = TestCluster::mounted().await;
+    (0..ENTRIES).for_each(|number| cluster.put(&format!("d/{number:04}"), ""));
+    let dir = fs
+        .stat(&p("/data/d"), StatOptions::default())
+        .await
+        .unwrap();
+    let mut paused = fs.list(&dir.path, ListOptions::default());
+    paused.try_next().await.unwrap().unwrap();
+
+    // A client stops waiting for the lock after 30 s, so request it directly.
+    let entropy = Entropy::from_os().into();
+    let metadata =
+        RemoteMetadata::new(&cluster.client_config(), Default::default(), entropy).unwrap();
+    let request = SyncRequest {
+        target: SyncTarget {
+            dir: dir.inode,
+            name: None,
+        },
+        max_age: Some(Duration::ZERO),
+        keep: None,
+        paused: false,
+    };
+    let ticket = eventually(
+        async || match metadata.begin_sync(request.clone()).await.unwrap() {
+            SyncTurn::Yours { ticket, .. } => Ok(ticket),
+            other => Err(format!("{other:?}")),
+        },
+    )
+    .await;
+    let released = metadata.end_sync(request.target, ticket, Looked::default());
+    released.await.unwrap();
+
+    assert_eq!(cluster.client().await.names("/data/d").await.len(), ENTRIES);
+    let rest: Vec<_> = within(paused.try_collect()).await.unwrap();
+    assert_eq!(rest.len(), ENTRIES - 1);
 }

@@ -24,6 +24,9 @@ pub struct SyncRequest {
     pub max_age: Option<Duration>,
     /// The turn that the caller has and still needs: it is his for as long again.
     pub keep: Option<u64>,
+    /// With `keep`: the holder is waiting for its own caller, so the next client that requests the
+    /// sync lock takes it over.
+    pub paused: bool,
 }
 
 /// Most directories of one [`Looked`].
