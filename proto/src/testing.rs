@@ -371,6 +371,13 @@ fn effect_kind() -> impl Strategy<Value = EffectKind> {
                 after: second.2,
                 moved: second.3,
             })),
+        (path(), path(), any::<u64>()).prop_map(|(old_path, new_path, others)| {
+            EffectKind::LostFile {
+                old_path,
+                new_path,
+                others,
+            }
+        }),
         (key(), inode(), write_id()).prop_map(|(key, dir, write_id)| EffectKind::PutMarker {
             key,
             dir,
@@ -706,7 +713,8 @@ fn owed_command() -> impl Strategy<Value = Command> {
             .prop_map(|(effect, inodes)| Command::FreeDetached { effect, inodes }),
         effect_id().prop_map(|effect| Command::ExpandRename { effect }),
         effect_id().prop_map(|effect| Command::UndoRename { effect }),
-        effect_id().prop_map(|effect| Command::DropRename { effect }),
+        (effect_id(), any::<bool>())
+            .prop_map(|(effect, report)| Command::DropRename { effect, report }),
         (effect_id(), TEXT).prop_map(|(effect, error)| Command::EffectFailed { effect, error }),
     ]
 }

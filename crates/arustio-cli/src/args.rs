@@ -326,7 +326,7 @@ pub enum FsCommand {
     },
     /// Writes announced, and work owed to a UFS
     Pending {
-        /// Finish what nobody does; a move that cannot be finished gives the old name back
+        /// Finish abandoned work and dismiss lost files; a move that cannot finish is undone
         #[arg(long)]
         settle: bool,
     },

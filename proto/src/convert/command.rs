@@ -163,7 +163,8 @@ fn to_wire(command: &Command) -> wire::command::Kind {
         Command::UndoRename { effect } => Kind::UndoRename(wire::UndoRename {
             effect: effect.get(),
         }),
-        Command::DropRename { effect } => Kind::DropRename(wire::DropRename {
+        Command::DropRename { effect, report } => Kind::DropRename(wire::DropRename {
+            report: *report,
             effect: effect.get(),
         }),
         Command::EffectFailed { effect, error } => Kind::EffectFailed(wire::EffectFailed {
@@ -276,6 +277,7 @@ impl TryFrom<wire::Command> for Command {
             },
             Kind::DropRename(dropped) => Self::DropRename {
                 effect: EffectId::new(dropped.effect),
+                report: dropped.report,
             },
             Kind::EffectFailed(failed) => Self::EffectFailed {
                 effect: EffectId::new(failed.effect),

@@ -174,6 +174,15 @@ impl From<&EffectKind> for wire::effect::Kind {
                 after: tree.after.clone(),
                 moved: tree.moved,
             }),
+            EffectKind::LostFile {
+                old_path,
+                new_path,
+                others,
+            } => Self::LostFile(wire::EffectLostFile {
+                old_path: old_path.as_str().to_owned(),
+                new_path: new_path.as_str().to_owned(),
+                others: *others,
+            }),
             EffectKind::PutMarker { key, dir, write_id } => {
                 Self::PutMarker(wire::EffectPutMarker {
                     key: key.as_str().to_owned(),
@@ -218,6 +227,11 @@ impl TryFrom<wire::effect::Kind> for EffectKind {
                 after: optional_text(tree.after, "effect.rename_tree.after")?,
                 moved: tree.moved,
             }),
+            Kind::LostFile(lost) => Self::LostFile {
+                old_path: path(&lost.old_path, "effect.lost_file.old_path")?,
+                new_path: path(&lost.new_path, "effect.lost_file.new_path")?,
+                others: lost.others,
+            },
             Kind::PutMarker(marker) => Self::PutMarker {
                 key: key(&marker.key, "effect.put_marker.key")?,
                 dir: InodeId::new(marker.dir),

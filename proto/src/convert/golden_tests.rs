@@ -469,7 +469,13 @@ fn owed_commands() -> Vec<(&'static str, Command)> {
         ),
         ("expand_rename", Command::ExpandRename { effect }),
         ("undo_rename", Command::UndoRename { effect }),
-        ("drop_rename", Command::DropRename { effect }),
+        (
+            "drop_rename",
+            Command::DropRename {
+                effect,
+                report: false,
+            },
+        ),
         (
             "effect_failed",
             Command::EffectFailed {

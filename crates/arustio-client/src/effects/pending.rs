@@ -119,6 +119,13 @@ pub(crate) struct OwedItem {
     pub(crate) item: PendingItem,
 }
 
+impl OwedItem {
+    /// Returns `false` for the report of a lost file, which has nothing to execute.
+    fn is_work(&self) -> bool {
+        self.item.kind != PendingKind::LostFile
+    }
+}
+
 /// How taking something over went.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClaimResult {
@@ -251,7 +258,8 @@ impl EffectRunner {
         let (mut due, mut after) = (Vec::new(), None);
         loop {
             let (items, next) = self.pending_page(after).await?;
-            for work in items.into_iter().filter(|work| wanted(work.mount)) {
+            let is_wanted = |work: &OwedItem| work.is_work() && wanted(work.mount);
+            for work in items.into_iter().filter(is_wanted) {
                 report.seen += 1;
                 if rounds.is_due(&mut round, &work) && due.len() < limit {
                     due.push(work);
@@ -278,7 +286,8 @@ impl EffectRunner {
     /// Ends everything that nobody does, for somebody who waits and is told what came of it: a
     /// move that cannot be finished gives the old name back.
     pub(crate) async fn settle_pending(self: &Arc<Self>) -> Result<PendingReport> {
-        let items = self.pending_items().await?;
+        let mut items = self.pending_items().await?;
+        items.retain(OwedItem::is_work);
         let mut report = PendingReport {
             seen: items.len(),
             ..PendingReport::default()
@@ -293,7 +302,30 @@ impl EffectRunner {
             Err(error) => report.failed.push(format!("{}: {error}", work.item.what)),
         })
         .await;
+        self.dismiss_lost_files(&mut report).await?;
         Ok(report)
+    }
+
+    /// Moves the reports of lost files from the pending list into `report`.
+    async fn dismiss_lost_files(&self, report: &mut PendingReport) -> Result<()> {
+        for lost in self.pending_items().await? {
+            let (Owed::Effect(effect), false) = (lost.owed, lost.is_work()) else {
+                continue;
+            };
+            let reason = lost.item.last_error.unwrap_or_default();
+            report.seen += 1;
+            report.failed.push(format!("{}: {reason}", lost.item.what));
+            let dismiss = Command::FinishEffect {
+                effect,
+                marker: None,
+            };
+            // Returning the error would discard the reports that are already dismissed.
+            if let Err(error) = self.sessions.propose(dismiss).await {
+                tracing::warn!(%error, "cannot dismiss the report of a lost file");
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Takes over several things at a time, what lies in a directory before the directory.
@@ -417,8 +449,12 @@ impl EffectRunner {
         }
         for effect in effects {
             let (on, what) = describe(&effect.kind);
+            let kind = match effect.kind {
+                EffectKind::LostFile { .. } => PendingKind::LostFile,
+                _ => PendingKind::Effect,
+            };
             let item = PendingItem {
-                kind: PendingKind::Effect,
+                kind,
                 id: effect.id.get(),
                 on,
                 what,
@@ -473,6 +509,17 @@ fn describe(kind: &EffectKind) -> (String, String) {
             tree.new_path.to_string(),
             format!("move of everything below {} to {}", tree.from, tree.to),
         ),
+        EffectKind::LostFile {
+            old_path,
+            new_path,
+            others,
+        } => {
+            let mut what = format!("{old_path} dropped out of its move to {new_path}");
+            if *others > 0 {
+                what = format!("{what} (and {others} more files in this mount)");
+            }
+            (new_path.to_string(), what)
+        }
         EffectKind::PutMarker { key, .. } => {
             (key.to_string(), format!("marker of the directory {key}"))
         }

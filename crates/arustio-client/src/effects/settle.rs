@@ -295,6 +295,8 @@ pub(crate) struct Origin {
     taken_over: bool,
     /// Somebody waits, and is told how it ends.
     awaited: bool,
+    /// The command that recorded the effect has not returned, and its caller receives any error.
+    command_waits: bool,
 }
 
 impl Origin {
@@ -302,21 +304,25 @@ impl Origin {
     pub(crate) const NEW: Self = Self {
         taken_over: false,
         awaited: true,
+        command_waits: true,
     };
     /// It belongs to a command that has returned.
     pub(crate) const ACKNOWLEDGED: Self = Self {
         taken_over: false,
         awaited: false,
+        command_waits: false,
     };
     /// Whoever needs its name takes it over.
     pub(crate) const MET: Self = Self {
         taken_over: true,
         awaited: true,
+        command_waits: false,
     };
     /// A daemon takes it over.
     pub(crate) const LEFT: Self = Self {
         taken_over: true,
         awaited: false,
+        command_waits: false,
     };
 }
 
@@ -438,6 +444,7 @@ impl Settler {
                 self.put_marker(key, *write_id).await.map(|()| None)
             }
             EffectKind::RenameTree(_) => self.rename_tree().await.map(|()| None),
+            EffectKind::LostFile { .. } => Err(unexpected("executing an effect", effect).into()),
             EffectKind::Rename {
                 from,
                 version,

@@ -332,6 +332,9 @@ pub enum PendingKind {
     Intent,
     /// Work owed to the under file system.
     Effect,
+    /// A file that dropped out of a move after the rename had returned. It blocks nothing, and is
+    /// listed until [`settle_pending`](crate::FileSystem::settle_pending) reports it.
+    LostFile,
 }
 
 impl PendingKind {
@@ -340,6 +343,7 @@ impl PendingKind {
         match self {
             Self::Intent => "intent",
             Self::Effect => "effect",
+            Self::LostFile => "lost",
         }
     }
 }

@@ -13,6 +13,7 @@ const RECORD: u8 = 0;
 pub const RECORDS: &[u8] = &[RECORD];
 const BY_KEY: u8 = 1;
 const BY_TREE: u8 = 2;
+const LOST_FILE: u8 = 3;
 
 const SESSION_OUTCOME: u8 = 1;
 const SESSION_NONCE: u8 = 2;
@@ -127,6 +128,16 @@ pub fn tree_exactly_on(mount: MountId, prefix: &str) -> Vec<u8> {
 /// `effects`: those that remove a tree below this prefix start so.
 pub fn trees_below(mount: MountId, prefix: &str) -> Vec<u8> {
     tagged(BY_TREE, &[&mount.get().to_be_bytes(), prefix.as_bytes()])
+}
+
+/// `effects`: returns the index key of the report of a lost file.
+pub fn lost_file(mount: MountId, id: u64) -> Vec<u8> {
+    tagged(LOST_FILE, &[&mount.get().to_be_bytes(), &id.to_be_bytes()])
+}
+
+/// `effects`: returns the prefix of all [`lost_file`] keys of a mount.
+pub fn lost_files(mount: MountId) -> Vec<u8> {
+    tagged(LOST_FILE, &[&mount.get().to_be_bytes()])
 }
 
 /// The number at the end of an index key.

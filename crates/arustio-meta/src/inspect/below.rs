@@ -92,6 +92,9 @@ fn places(effect: &Effect, mounts: &BTreeMap<MountId, FsPath>) -> Vec<FsPath> {
         EffectKind::DeleteTree { prefix, .. } => vec![prefix],
         EffectKind::Rename { from, to, .. } => vec![from, to],
         EffectKind::RenameTree(tree) => vec![&tree.from, &tree.to],
+        EffectKind::LostFile {
+            old_path, new_path, ..
+        } => return vec![old_path.clone(), new_path.clone()],
     };
     let Some(mount) = mounts.get(&effect.mount) else {
         return Vec::new();

@@ -319,6 +319,13 @@ fn effect(effect: &Effect) -> Value {
             "after": tree.after,
             "moved": tree.moved,
         }),
+        EffectKind::LostFile {
+            old_path,
+            new_path,
+            others,
+        } => json!({
+            "old_path": old_path.as_str(), "new_path": new_path.as_str(), "others": others,
+        }),
         EffectKind::PutMarker { key, dir, write_id } => json!({
             "key": key.as_str(), "dir": dir.get(), "write_id": write_id.to_string(),
         }),

@@ -204,7 +204,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
         }
         Command::ExpandRename { effect } => rename::expand(txn, ctx, *effect),
         Command::UndoRename { effect } => effect::undo(txn, ctx, *effect),
-        Command::DropRename { effect } => effect::drop_rename(txn, ctx, *effect),
+        Command::DropRename { effect, report } => effect::drop_rename(txn, ctx, *effect, *report),
         Command::EffectFailed { effect, error } => effect::failed(txn, ctx, *effect, error),
         Command::RegisterNode {
             instance,

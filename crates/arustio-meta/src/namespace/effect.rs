@@ -120,8 +120,19 @@ pub(crate) fn finish(
     id: EffectId,
     marker: Option<&ObjectVersion>,
 ) -> Step<Outcome> {
-    let (effect, under) = ending(txn, ctx, id)?;
+    let (effect, under) = match txn.effect(id)? {
+        // A report has no executor, so any session may dismiss it.
+        Some(
+            report @ Effect {
+                kind: EffectKind::LostFile { .. },
+                mount,
+                ..
+            },
+        ) => (report, owed::mount_of(txn, mount)?),
+        _ => ending(txn, ctx, id)?,
+    };
     match &effect.kind {
+        EffectKind::LostFile { .. } => {}
         EffectKind::Delete { key, .. } => dentry::touch(txn, ctx, &under, key)?,
         EffectKind::DeleteTree { prefix, root } => {
             tree::discard(txn, *root);
@@ -202,7 +213,12 @@ fn return_marker(
 }
 
 /// The source is gone without a copy: the name is dropped.
-pub(crate) fn drop_rename(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outcome> {
+pub(crate) fn drop_rename(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    id: EffectId,
+    report: bool,
+) -> Step<Outcome> {
     let (effect, under) = ending(txn, ctx, id)?;
     let moving = moving(&effect)?;
     owed::delete_effect(txn, &effect);
@@ -210,6 +226,11 @@ pub(crate) fn drop_rename(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Ste
         Some(InodeRecord::File(_)) => {
             unlink_new(txn, ctx, &moving)?;
             txn.delete_inode(moving.inode);
+            if report {
+                let paths = (moving.old_path.clone(), moving.new_path.clone());
+                let reason = "its object was replaced or deleted in the store before it was copied";
+                owed::report_lost_file(txn, ctx, effect.mount, paths, reason)?;
+            }
         }
         Some(InodeRecord::Dir(mut dir)) => {
             dir.marker = None;

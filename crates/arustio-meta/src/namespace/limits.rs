@@ -57,6 +57,9 @@ pub struct Limits {
     /// A merge that finds the object of an unfinished overwrite publishes it. Otherwise the file
     /// keeps its old version until the writer or recovery commits.
     pub publishes_on_merge: bool,
+    /// How many files that dropped out of a move are reported by name, per mount. Further ones are
+    /// only counted. With zero, none are reported.
+    pub max_lost_files: usize,
 }
 
 impl Limits {
@@ -79,6 +82,7 @@ impl Limits {
         link_merges: false,
         protects_permissions: false,
         publishes_on_merge: false,
+        max_lost_files: 0,
     };
 
     /// What they had by the second ones.
@@ -125,6 +129,7 @@ impl Limits {
     pub const SERVER: Self = Self {
         protects_permissions: true,
         publishes_on_merge: true,
+        max_lost_files: 1_000,
         ..Self::SEVENTH
     };
 
@@ -162,6 +167,7 @@ impl Limits {
         link_merges: true,
         protects_permissions: true,
         publishes_on_merge: true,
+        max_lost_files: 2,
     };
 }
 

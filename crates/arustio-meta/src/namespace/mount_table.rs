@@ -2,7 +2,7 @@
 
 use arustio_types::meta::command::{Outcome, Refusal};
 use arustio_types::meta::credential::Credential;
-use arustio_types::meta::effect::EffectKind;
+use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
 
@@ -248,6 +248,12 @@ pub(crate) fn unmount(
 fn abandon(txn: &mut Txn<'_>, path: &FsPath, entry: &MountEntry, force: bool) -> Step<Vec<String>> {
     let (intents, effects) = owed::of_mount(txn, entry.id, MAX_ABANDONED + 1)?;
     let open = intents.len() + effects.len();
+    let is_lost = |effect: &Effect| matches!(effect.kind, EffectKind::LostFile { .. });
+    if effects.iter().any(is_lost) && !force {
+        let message = "files in it dropped out of a move; print and dismiss the reports with \
+                       `arustio fs pending --settle`, or use --force";
+        return Err(refuse(ErrorKind::Conflict, path, message));
+    }
     if open > 0 && !force {
         let message = format!(
             "{open} writes and removals in it are not finished; wait for them (arustio fs \

@@ -58,6 +58,40 @@ pub(crate) fn new_effect(
     Ok(effect)
 }
 
+/// Records that a file dropped out of an acknowledged move (U4). Beyond the limit, the mount's newest
+/// report counts it instead.
+pub(crate) fn report_lost_file(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    mount: MountId,
+    (old_path, new_path): (FsPath, FsPath),
+    reason: &str,
+) -> Read<()> {
+    let limit = ctx.limits.max_lost_files;
+    if limit == 0 {
+        return Ok(());
+    }
+    let reports = txn.keys(Family::Effects, &key::lost_files(mount), limit)?;
+    if let Some(id) = reports.get(limit - 1).and_then(|at| key::last_number(at))
+        && let Some(mut report) = txn.effect(EffectId::new(id))?
+        && let EffectKind::LostFile { others, .. } = &mut report.kind
+    {
+        *others = others.saturating_add(1);
+        put_effect(txn, &report);
+        return Ok(());
+    }
+    let kind = EffectKind::LostFile {
+        old_path,
+        new_path,
+        others: 0,
+    };
+    let mut report = new_effect(txn, ctx, mount, kind)?;
+    report.executor = SessionId::new(0);
+    report.last_error = Some(reason.to_owned());
+    put_effect(txn, &report);
+    Ok(())
+}
+
 pub(crate) fn put_effect(txn: &mut Txn<'_>, effect: &Effect) {
     txn.put(Family::Effects, key::owed(effect.id.get()), effect);
     for at in index_keys(effect) {
@@ -79,6 +113,7 @@ pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
         EffectKind::Delete { key, .. } | EffectKind::PutMarker { key, .. } => {
             vec![key::owed_on(mount, key, id)]
         }
+        EffectKind::LostFile { .. } => vec![key::lost_file(mount, id)],
         EffectKind::DeleteTree { prefix, .. } => vec![key::tree_on(mount, prefix, id)],
         EffectKind::RenameTree(tree) => vec![
             key::tree_on(mount, &tree.from, id),
@@ -237,6 +272,7 @@ pub(crate) fn describe_target(txn: &Txn<'_>, effect: &Effect) -> Read<String> {
         EffectKind::Delete { key, .. } | EffectKind::PutMarker { key, .. } => key,
         EffectKind::DeleteTree { prefix, .. } => prefix,
         EffectKind::Rename { new_path, .. }
+        | EffectKind::LostFile { new_path, .. }
         | EffectKind::RenameTree(TreeRename { new_path, .. }) => {
             return Ok(new_path.to_string());
         }
@@ -274,7 +310,8 @@ pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, owed: Owed) -> Step<Outcom
             Ok(Outcome::IntentClaimed(intent))
         }
         Owed::Effect(id) => {
-            let mut effect = txn.effect(id)?.ok_or(Outcome::Superseded)?;
+            let is_work = |effect: &Effect| !matches!(effect.kind, EffectKind::LostFile { .. });
+            let mut effect = txn.effect(id)?.filter(is_work).ok_or(Outcome::Superseded)?;
             if wait_for(txn, ctx, effect.executor, effect.unanswered_until)? > 0 {
                 return Err(pending(txn, ctx, owed)?.into());
             }
@@ -381,6 +418,11 @@ pub(crate) fn of_mount(
     ids.extend(numbers(txn.keys(
         Family::Effects,
         &key::trees_below(mount, ""),
+        limit,
+    )?));
+    ids.extend(numbers(txn.keys(
+        Family::Effects,
+        &key::lost_files(mount),
         limit,
     )?));
     let mut effects = Vec::new();

@@ -94,7 +94,7 @@ fn aim(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command {
         | Command::FreeDetached { effect: own, .. }
         | Command::ExpandRename { effect: own }
         | Command::UndoRename { effect: own }
-        | Command::DropRename { effect: own }
+        | Command::DropRename { effect: own, .. }
         | Command::EffectFailed { effect: own, .. } => *own = effect,
         Command::OpenSession { .. }
         | Command::KeepSession

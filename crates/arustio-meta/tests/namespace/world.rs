@@ -684,6 +684,7 @@ fn owed_command(words: &Words<'_>) -> Command {
         },
         "drop" => Command::DropRename {
             effect: effect(words.at(2)),
+            report: words.flag("report"),
         },
         "fail" => Command::EffectFailed {
             effect: effect(words.at(2)),

@@ -1,7 +1,9 @@
 //! L3, U2 and U4: what the store holds is what the namespace says, found or moved.
 
 use arustio_client::types::meta::Command;
-use arustio_client::{ErrorKind, FileSystem, ObjectsMove, PendingRounds, RenameOptions};
+use arustio_client::{
+    ErrorKind, FileSystem, ObjectsMove, PendingKind, PendingRounds, RenameOptions,
+};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
@@ -258,6 +260,52 @@ async fn u4_a_move_that_fails_later_keeps_its_name_until_somebody_decides() {
     assert_eq!(fs.read("/data/a").await.unwrap(), "moving");
     fs.sync_all("/data").await;
     assert_eq!(fs.read("/data/b").await.unwrap(), "foreign");
+}
+
+#[tokio::test]
+async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settled() {
+    // The larger directory moves in batches.
+    for count in [4, 300] {
+        let (cluster, fs) = TestCluster::mounted().await;
+        (0..count).for_each(|number| cluster.put(&format!("d/{number:03}"), "old"));
+        let moved = fs.rename(&p("/data/d"), &p("/data/e"), later()).await;
+        moved.unwrap();
+        cluster.put("d/001", "replaced");
+        cluster.bucket().delete(BUCKET, "d/002");
+        // An operation that needs one of the paths finds the loss, and is not failed by it.
+        fs.write("/data/d/002", "new").await.unwrap();
+        fs.take_over_all().await;
+
+        let lost = fs.owed().await;
+        let mut paths: Vec<_> = lost.iter().map(|item| item.on.as_str()).collect();
+        paths.sort_unstable();
+        assert_eq!(paths, ["/data/e/001", "/data/e/002"]);
+        assert!(lost.iter().all(|item| item.kind == PendingKind::LostFile));
+        assert_eq!(fs.names("/data/e").await.len(), count - 2);
+        fs.sync_all("/data").await;
+        assert_eq!(fs.read("/data/d/001").await.unwrap(), "replaced");
+        fs.mv("/data/e/003", "/data/e/001").await.unwrap();
+
+        let report = fs.settle_pending().await.unwrap();
+        assert_eq!(
+            (report.seen, report.finished, report.failed.len()),
+            (2, 0, 2)
+        );
+        assert!(report.failed.concat().contains("/data/d/001"), "{report:?}");
+        assert_eq!(fs.owed().await, []);
+    }
+}
+
+#[tokio::test]
+async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write("/data/a", "moving").await.unwrap();
+    let moved = fs.rename(&p("/data/a"), &p("/data/b"), later()).await;
+    moved.unwrap();
+    cluster.put("a", "replaced");
+    let report = fs.settle_pending().await.unwrap();
+    assert!(report.failed.concat().contains("dropped out"), "{report:?}");
+    assert_eq!(fs.owed().await, []);
 }
 
 #[tokio::test]

@@ -250,6 +250,8 @@ pub enum Command {
     DropRename {
         /// Which.
         effect: EffectId,
+        /// Records the loss in the pending list, because the rename has already returned.
+        report: bool,
     },
     /// The UFS refused; the effect stays pending and says why.
     EffectFailed {

@@ -75,6 +75,16 @@ pub enum EffectKind {
         /// What our own marker carries.
         write_id: WriteId,
     },
+    /// Reports a file that dropped out of an acknowledged move (U4). It has no executor and blocks
+    /// no key, and it stays until a user dismisses it. [`Effect::last_error`] has the reason.
+    LostFile {
+        /// The path before the move.
+        old_path: FsPath,
+        /// The destination of the move.
+        new_path: FsPath,
+        /// Further lost files of the same mount, which have no report of their own.
+        others: u64,
+    },
 }
 
 /// A directory on its way, and how far it has come.
@@ -108,6 +118,7 @@ impl EffectKind {
             Self::Rename { .. } => "rename",
             Self::RenameTree(_) => "rename-tree",
             Self::PutMarker { .. } => "marker",
+            Self::LostFile { .. } => "lost-file",
         }
     }
 
@@ -117,6 +128,7 @@ impl EffectKind {
             Self::Delete { key: own, .. } | Self::PutMarker { key: own, .. } => own == key,
             Self::DeleteTree { prefix, .. } => key.as_str().starts_with(prefix.as_str()),
             Self::Rename { from, to, .. } => from == key || to == key,
+            Self::LostFile { .. } => false,
             Self::RenameTree(tree) => [&tree.from, &tree.to]
                 .iter()
                 .any(|prefix| key.as_str().starts_with(prefix.as_str())),

@@ -219,8 +219,8 @@ impl Settler {
         if let Destination::Ours(version) = self.destination(step).await? {
             return self.copied(version).await;
         }
-        let effect = self.effect;
-        self.record(Command::DropRename { effect }).await?;
+        let (effect, report) = (self.effect, !self.origin.command_waits);
+        self.record(Command::DropRename { effect, report }).await?;
         if step.is_marker() {
             // A marker carries no data, and the directory's entries are moved separately.
             return Ok(None);
@@ -230,7 +230,13 @@ impl Settler {
              moved; the name is gone",
             step.old_path
         );
-        Err(FsError::on(ErrorKind::Conflict, step.new_path, message).into())
+        let error = FsError::on(ErrorKind::Conflict, step.new_path, message);
+        if report {
+            // The rest of the move continues, and so does an operation that waited for this file.
+            tracing::warn!("{error}; see `arustio fs pending`");
+            return Ok(None);
+        }
+        Err(error.into())
     }
 
     /// The store will never do this.

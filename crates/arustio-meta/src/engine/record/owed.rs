@@ -101,6 +101,7 @@ const DELETE_TREE: u8 = 2;
 const RENAME: u8 = 3;
 const PUT_MARKER: u8 = 4;
 const RENAME_TREE: u8 = 5;
+const LOST_FILE: u8 = 6;
 
 impl Record for Effect {
     const WHAT: &'static str = "an effect";
@@ -173,6 +174,16 @@ fn write_kind(kind: &EffectKind, to: &mut Writer) {
             to.option(tree.after.as_ref(), |to, after| to.text(after));
             to.number(tree.moved);
         }
+        EffectKind::LostFile {
+            old_path,
+            new_path,
+            others,
+        } => {
+            to.byte(LOST_FILE);
+            to.text(old_path.as_str());
+            to.text(new_path.as_str());
+            to.number(*others);
+        }
         EffectKind::PutMarker { key, dir, write_id } => {
             to.byte(PUT_MARKER);
             to.text(key.as_str());
@@ -212,6 +223,11 @@ fn read_kind(from: &mut Reader<'_>) -> Result<EffectKind, RecordError> {
             after: from.option(|from| from.text("a name").map(str::to_owned))?,
             moved: from.number()?,
         }),
+        LOST_FILE => EffectKind::LostFile {
+            old_path: read_path(from)?,
+            new_path: read_path(from)?,
+            others: from.number()?,
+        },
         PUT_MARKER => EffectKind::PutMarker {
             key: read_key(from)?,
             dir: InodeId::new(from.number()?),

@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{Outcome, Owed, PendingOn, Refusal};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::{EffectId, ErrorKind, FsPath, SessionId};
@@ -138,6 +139,11 @@ fn step(
         let new = moving.new_path.join_relative(&node.relative);
         if new.is_err() {
             leave(txn, ctx, &node)?;
+            if let (FileKind::File, Ok(old)) = (node.kind, old) {
+                let paths = (old, moving.new_path.clone());
+                let reason = "its new path would be too long, so it stays at the old one";
+                owed::report_lost_file(txn, ctx, under.id(), paths, reason)?;
+            }
             continue;
         }
         // A name that is too long for the old place was made at the new one.

@@ -110,7 +110,7 @@ impl Check<'_> {
 
     fn refers(&mut self, effect: &Effect) -> Read<()> {
         let inode = match &effect.kind {
-            EffectKind::Delete { .. } => return Ok(()),
+            EffectKind::Delete { .. } | EffectKind::LostFile { .. } => return Ok(()),
             EffectKind::DeleteTree { root, .. } => {
                 self.detached.insert(*root);
                 *root

@@ -34,6 +34,11 @@ fn tell_effect(effect: &Effect) -> String {
             format!("rename-tree {} to {}{after}", tree.from, tree.to)
         }
         EffectKind::PutMarker { key, .. } => format!("marker {key}"),
+        EffectKind::LostFile {
+            old_path,
+            new_path,
+            others,
+        } => format!("lost {old_path} to {new_path} +{others}"),
     };
     let error = effect.last_error.as_ref();
     let error = error.map_or(String::new(), |error| format!(" ({error})"));

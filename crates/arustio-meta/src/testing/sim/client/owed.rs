@@ -132,7 +132,8 @@ impl Client {
             }
             EffectKind::DeleteTree { .. }
             | EffectKind::RenameTree(_)
-            | EffectKind::PutMarker { .. } => Ok(()),
+            | EffectKind::PutMarker { .. }
+            | EffectKind::LostFile { .. } => Ok(()),
         };
         if done.is_err() {
             // Nobody can go on before its lease is over.
@@ -236,6 +237,7 @@ impl Client {
         }
         let drop_name = Command::DropRename {
             effect: step.effect.id,
+            report: false,
         };
         self.when_silent(step.session, drop_name).await.map(drop)
     }
