@@ -163,6 +163,8 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// Ends everything that is pending and that nobody does. A move that cannot be finished gives
     /// the old name back; the report says what failed.
     /// Each [`PendingKind::LostFile`] is reported as a failure and removed from the list.
+    ///
+    /// Waits up to `pending_wait` for released work whose last request may still arrive (P5).
     async fn settle_pending(&self) -> Result<PendingReport>;
 
     /// Files, directories and bytes at and below a path.

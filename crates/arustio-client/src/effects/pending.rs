@@ -16,7 +16,7 @@ use super::EffectRunner;
 use super::settle::{Origin, deepest_first, depth_of};
 use crate::error::{FsError, Result};
 use crate::fs::{PendingItem, PendingKind, PendingReport};
-use crate::metadata::unexpected;
+use crate::metadata::{clock_skew, unexpected};
 
 const WAITS: Backoff = Backoff {
     first: Duration::from_millis(20),
@@ -115,6 +115,8 @@ pub(crate) struct OwedItem {
     pub(crate) mount: MountId,
     /// The session that holds it; zero if it was released.
     pub(super) holder: SessionId,
+    /// How long a request that got no response could still arrive when this was listed.
+    in_doubt_for: Duration,
     depth: usize,
     pub(crate) item: PendingItem,
 }
@@ -292,9 +294,37 @@ impl EffectRunner {
             seen: items.len(),
             ..PendingReport::default()
         };
+        let (blocked, wait) = self.settle_items(items, &mut report).await;
+        if !blocked.is_empty() {
+            let seconds = wait.as_secs() + 1;
+            (self.notice)(&format!(
+                "waiting {seconds} s for requests that got no response to expire"
+            ));
+            tokio::time::sleep(clock_skew::extend_for_skew(wait)).await;
+            self.settle_items(blocked, &mut report).await;
+        }
+        self.dismiss_lost_files(&mut report).await?;
+        Ok(report)
+    }
+
+    /// Takes over `items` and adds the results to `report`. Returns the released items that only wait
+    /// for a request to expire (P5) within `pending_wait`, and the longest of those waits.
+    async fn settle_items(
+        self: &Arc<Self>,
+        items: Vec<OwedItem>,
+        report: &mut PendingReport,
+    ) -> (Vec<OwedItem>, Duration) {
+        let (mut blocked, mut longest) = (Vec::new(), Duration::ZERO);
         self.take_over_all(Origin::MET, items, |work, result| match result {
             Ok(ClaimResult::Ended) => report.finished += 1,
-            Ok(ClaimResult::NotFor(_)) => {}
+            Ok(ClaimResult::NotFor(left)) => {
+                // Any more than that is the lease of a client that has claimed it since the listing.
+                let wait = left.min(work.in_doubt_for);
+                if work.holder.get() == 0 && !wait.is_zero() && wait <= self.pending_wait {
+                    longest = longest.max(wait);
+                    blocked.push(work);
+                }
+            }
             Ok(ClaimResult::Refused) => {
                 let message = format!("{}: its store cannot be opened from here", work.item.what);
                 report.failed.push(message);
@@ -302,8 +332,7 @@ impl EffectRunner {
             Err(error) => report.failed.push(format!("{}: {error}", work.item.what)),
         })
         .await;
-        self.dismiss_lost_files(&mut report).await?;
-        Ok(report)
+        (blocked, longest)
     }
 
     /// Moves the reports of lost files from the pending list into `report`.
@@ -387,7 +416,14 @@ impl EffectRunner {
             tracing::debug!(what = work.item.what, %error, "left to others");
             return Ok(ClaimResult::Refused);
         }
-        self.take_over(origin, work.owed).await
+        let (runner, owed) = (Arc::clone(self), work.owed);
+        let take_over = async move { runner.take_over(origin, owed).await };
+        match origin.awaited {
+            // If the caller were cancelled after the claim, this session would hold the work for as
+            // long as the client lives. Daemons are cancelled only when their client closes.
+            true => self.tasks.to_the_end(take_over).await,
+            false => take_over.await,
+        }
     }
 
     /// What is announced and owed, oldest first.
@@ -426,6 +462,7 @@ impl EffectRunner {
         };
         let mut items = Vec::new();
         let age = |since: u64| Duration::from_millis(now.saturating_sub(since));
+        let time_until = |end: u64| Duration::from_millis(end.saturating_sub(now));
         for intent in intents {
             let item = PendingItem {
                 kind: PendingKind::Intent,
@@ -443,6 +480,7 @@ impl EffectRunner {
                 owed: Owed::Intent(intent.id),
                 mount: intent.mount,
                 holder: intent.holder,
+                in_doubt_for: time_until(intent.unanswered_until),
                 depth: usize::MAX,
                 item,
             });
@@ -465,6 +503,7 @@ impl EffectRunner {
                 owed: Owed::Effect(effect.id),
                 mount: effect.mount,
                 holder: effect.executor,
+                in_doubt_for: time_until(effect.unanswered_until),
                 depth: depth_of(&effect.kind),
                 item,
             });
@@ -536,6 +575,7 @@ mod tests {
             owed: Owed::Effect(EffectId::new(id)),
             mount: MountId::new(1),
             holder: SessionId::new(1),
+            in_doubt_for: Duration::ZERO,
             depth: 0,
             item: PendingItem {
                 kind: PendingKind::Effect,

@@ -294,7 +294,7 @@ pub(crate) struct Origin {
     /// Another executor may have died in the middle of anything.
     taken_over: bool,
     /// Somebody waits, and is told how it ends.
-    awaited: bool,
+    pub(super) awaited: bool,
     /// The command that recorded the effect has not returned, and its caller receives any error.
     command_waits: bool,
 }

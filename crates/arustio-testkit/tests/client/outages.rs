@@ -2,6 +2,7 @@
 //!
 //! The server does not recover pending work here, so everything that finishes is the clients' doing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::types::meta::Command;
@@ -11,8 +12,11 @@ use arustio_client::{
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, LIMIT, TestCluster, eventually, p, within};
+use tokio::sync::Notify;
 
-use crate::clients::{CommandLoss, FileSystemExt as _, Victim, client_with_loss, fails, large};
+use crate::clients::{
+    CommandLoss, FileSystemExt as _, Victim, client_with_hook, client_with_loss, fails, large,
+};
 
 /// More failures of one request than the UFS layers retry.
 const OUTAGE_REQUESTS: u64 = 7;
@@ -220,6 +224,73 @@ async fn p4_another_client_can_settle_an_intent_that_its_live_writer_cannot() {
     fs.write("/data/f", "the writer is still alive")
         .await
         .unwrap();
+}
+
+#[tokio::test]
+async fn p4_another_client_can_settle_effects_that_their_live_executor_cannot() {
+    let (cluster, other) = TestCluster::mounted().await;
+    // The lease outlasts the test.
+    let fs = cluster
+        .client_with(|config| config.session_ttl = 10 * LIMIT)
+        .await;
+    let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
+    let rule = cluster.fault(deny);
+    let made = fs.mkdir(&p("/data/d"), MkdirOptions::default()).await;
+    fails(made, ErrorKind::PermissionDenied);
+    // A failed attempt to settle releases the effect again.
+    assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
+    cluster.s3.faults().remove(rule);
+    assert_eq!(other.settle_pending().await.unwrap().finished, 1);
+    assert_eq!(cluster.keys(), ["d/"]);
+}
+
+#[tokio::test]
+async fn p5_settle_waits_until_the_last_request_of_released_work_has_expired() {
+    let (cluster, other) = TestCluster::mounted().await;
+    other.write("/data/f", "x").await.unwrap();
+    let fs = retrying_client(&cluster, Duration::from_secs(3)).await;
+    let outage = (FaultAction::Reset, S3Operation::DeleteObject);
+    outlasts(&cluster, outage, fs.rm("/data/f")).await;
+    eventually(async || match &other.owed().await[..] {
+        [effect] if effect.last_error.is_none() => Err("not released"),
+        _ => Ok(()),
+    })
+    .await;
+    // This stops the client's own retry.
+    fs.close().await.unwrap();
+    other.settle_pending().await.unwrap();
+    assert_eq!(other.owed().await, []);
+}
+
+#[tokio::test]
+async fn p4_a_cancelled_settle_finishes_the_intent_that_it_claimed() {
+    let (cluster, other) = TestCluster::mounted().await;
+    let victim = Victim::of(&cluster).await;
+    let created = victim
+        .fs
+        .create(&p("/data/f"), CreateOptions::default())
+        .await;
+    victim.cut_off();
+    let claimed = Arc::new(Notify::new());
+    let notify = Arc::clone(&claimed);
+    let fs = client_with_hook(&cluster, move |command| {
+        if let Command::Claim { .. } = command {
+            notify.notify_one();
+        }
+    })
+    .await;
+    let settle = eventually(async || match fs.settle_pending().await.unwrap() {
+        report if report.finished == 1 => Ok(()),
+        report => Err(format!("{report:?}")),
+    });
+    tokio::select! {
+        biased;
+        () = claimed.notified() => {}
+        () = settle => panic!("not cancelled"),
+    }
+    other.nothing_owed().await;
+    victim.connect_again();
+    drop(created);
 }
 
 #[tokio::test]
