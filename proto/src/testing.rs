@@ -503,6 +503,10 @@ fn session_command() -> impl Strategy<Value = Command> {
         (any::<u128>(), duration()).prop_map(|(nonce, ttl)| Command::OpenSession { nonce, ttl }),
         Just(Command::KeepSession),
         Just(Command::CloseSession),
+        (any::<u64>(), duration()).prop_map(|(client, at_most)| Command::RevokeSessions {
+            client: arustio_types::ClientId::new(client),
+            at_most
+        }),
         mount_spec().prop_map(Command::Mount),
         mount_spec().prop_map(Command::UpdateMount),
         (path(), any::<bool>()).prop_map(|(path, force)| Command::Unmount { path, force }),

@@ -17,10 +17,10 @@ use crate::effects::pending::PendingRounds;
 use crate::error::{FsError, Result};
 use crate::fs::{
     CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader, FileSystem, FileWriter,
-    FreeSummary, ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountCheck, MountOutcome,
-    MountRequest, OpenOptions, PathConfView, PendingItem, PendingReport, RenameOptions,
-    RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage,
-    UsageOptions,
+    FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions, MkdirOptions, MountCheck,
+    MountOutcome, MountRequest, OpenOptions, PathConfView, PendingItem, PendingReport,
+    RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
+    UnmountSummary, Usage, UsageOptions,
 };
 use crate::namespace::{Knowledge, NamespaceOps};
 use crate::read::{ReadPath, load};
@@ -245,6 +245,16 @@ impl FileSystem for ArustioFileSystem {
     async fn settle_pending(&self) -> Result<PendingReport> {
         let settled = self.write.effects.settle_pending().await;
         settled.map_err(|error| error.during("settle what is pending"))
+    }
+
+    fn lease_holder(&self) -> Option<LeaseHolder> {
+        Some(self.write.sessions.holder())
+    }
+
+    async fn revoke_sessions(&self, exited: LeaseHolder) -> Result<()> {
+        self.write.tasks.check_open()?;
+        let revoked = self.write.effects.revoke_sessions(exited).await;
+        revoked.map_err(|error| error.during("end the sessions of an exited client"))
     }
 
     async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage> {

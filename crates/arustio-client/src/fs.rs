@@ -25,11 +25,11 @@ use futures::stream::BoxStream;
 
 pub use location::{FileLocation, NodeShare};
 pub use options::{
-    CreateOptions, DeleteOptions, DeleteSummary, FreeSummary, ListOptions, LoadEvent, LoadOptions,
-    LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest, ObjectsMove, OpenOptions,
-    PathConfView, PendingItem, PendingKind, PendingReport, ReadStats, RenameOptions, RenameSummary,
-    StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
-    WriteStats,
+    CreateOptions, DeleteOptions, DeleteSummary, FreeSummary, LeaseHolder, ListOptions, LoadEvent,
+    LoadOptions, LoadedFile, MkdirOptions, MountCheck, MountOutcome, MountRequest, ObjectsMove,
+    OpenOptions, PathConfView, PendingItem, PendingKind, PendingReport, ReadStats, RenameOptions,
+    RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage,
+    UsageOptions, WriteStats,
 };
 
 use crate::error::Result;
@@ -166,6 +166,21 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     ///
     /// Waits up to `pending_wait` for released work whose last request may still arrive (P5).
     async fn settle_pending(&self) -> Result<PendingReport>;
+
+    /// Returns this client's identity for [`revoke_sessions`](Self::revoke_sessions), or `None` if
+    /// the implementation has no leases.
+    fn lease_holder(&self) -> Option<LeaseHolder> {
+        None
+    }
+
+    /// Ends the sessions of a client whose process has exited, without waiting for their leases. This
+    /// client finishes their work in the background once `late_request` has passed (P5).
+    ///
+    /// The caller must be certain that the process has exited: a request that it sent later could
+    /// overwrite or delete newer data. Fails if the metadata service is unavailable.
+    async fn revoke_sessions(&self, _exited: LeaseHolder) -> Result<()> {
+        Ok(())
+    }
 
     /// Files, directories and bytes at and below a path.
     async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage>;

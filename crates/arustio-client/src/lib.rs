@@ -63,10 +63,11 @@ pub use error::{FsError, Result};
 pub use filesystem::ArustioFileSystem;
 pub use fs::{
     Committed, CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader, FileSystem,
-    FileWriter, FreeSummary, ListOptions, LoadEvent, LoadOptions, LoadedFile, MkdirOptions,
-    MountCheck, MountOutcome, MountRequest, NodeShare, ObjectsMove, OpenOptions, PathConfView,
-    PendingItem, PendingKind, PendingReport, ReadStats, RenameOptions, RenameSummary, StatOptions,
-    SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions, WriteStats,
+    FileWriter, FreeSummary, LeaseHolder, ListOptions, LoadEvent, LoadOptions, LoadedFile,
+    MkdirOptions, MountCheck, MountOutcome, MountRequest, NodeShare, ObjectsMove, OpenOptions,
+    PathConfView, PendingItem, PendingKind, PendingReport, ReadStats, RenameOptions, RenameSummary,
+    StatOptions, SyncFinding, SyncOptions, SyncSummary, UnmountSummary, Usage, UsageOptions,
+    WriteStats,
 };
 pub use read::sequential::SequentialReader;
 pub use write::sequential::SequentialWriter;

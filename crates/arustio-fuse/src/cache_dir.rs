@@ -3,6 +3,9 @@
 //! Each mount creates its own subdirectory and locks it. A staging file in a subdirectory that is not
 //! locked was never published, because its mount has exited. The next mount reports such files and
 //! deletes them after a week.
+//!
+//! The lock file names the mount's client until the mount exits normally. An unlocked one that still
+//! does proves that the process has died, so the next mount can end its sessions (ADR 0045).
 
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -13,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use arustio_client::LeaseHolder;
 use arustio_types::Timestamp;
 use arustio_types::block::FILE_WRITE;
 use bytes::Bytes;
@@ -72,13 +76,15 @@ pub(crate) struct CacheDir {
     /// Unpublished files. They count against the limit until the user deletes them.
     retained: Mutex<Vec<(PathBuf, DiskFile)>>,
     next_number: AtomicU64,
+    /// The clients of earlier mounts whose processes have died.
+    pub(crate) dead_clients: Vec<LeaseHolder>,
 }
 
 #[derive(Debug)]
 struct Journal {
     file: File,
     lines: usize,
-    _lock: File,
+    lock: File,
 }
 
 impl CacheDir {
@@ -91,12 +97,14 @@ impl CacheDir {
         now: Timestamp,
     ) -> io::Result<(Self, Vec<UnpublishedFile>)> {
         let mut unpublished = Vec::new();
+        let mut dead_clients = Vec::new();
         let base_lock = lock_base(base)?;
         for entry in fs::read_dir(base)? {
             let path = entry?.path();
             if !path.join(LOCK).exists() || try_lock(&path)?.is_none() {
                 continue;
             }
+            dead_clients.extend(read_client(&path));
             let found = recover(&path, now)?;
             if found.is_empty() {
                 fs::remove_dir_all(&path)?;
@@ -115,12 +123,21 @@ impl CacheDir {
             spare: Mutex::default(),
             retained: Mutex::default(),
             next_number: AtomicU64::new(0),
+            dead_clients,
         };
         Ok((dir, unpublished))
     }
 
     pub(crate) fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Records this mount's client in the lock file.
+    pub(crate) fn record_client(&self, holder: LeaseHolder) -> io::Result<()> {
+        let lock = &self.journal.lock().lock;
+        let (client, millis) = (holder.client, holder.late_request.as_millis());
+        let line = format!("{}{client} {millis}\n", lock_identity(lock)?);
+        lock.write_all_at(line.as_bytes(), 0)
     }
 
     /// Creates an empty staging file for the namespace path `target`.
@@ -266,9 +283,42 @@ impl Journal {
                 .append(true)
                 .open(dir.join(JOURNAL))?,
             lines: 0,
-            _lock: lock,
+            lock,
         })
     }
+}
+
+impl Drop for Journal {
+    fn drop(&mut self) {
+        // The client outlives the lock, and may still be sending requests.
+        if self.lock.set_len(0).is_err() {
+            // Hold the lock until the process exits.
+            std::mem::forget(self.lock.try_clone());
+        }
+    }
+}
+
+/// Returns a prefix that identifies a lock file and the running kernel. A free lock on a copy of the
+/// directory, or on another host, does not prove that the mount has exited.
+fn lock_identity(lock: &File) -> io::Result<String> {
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    let file = lock.metadata()?;
+    Ok(format!("{} {} {} ", boot_id.trim(), file.dev(), file.ino()))
+}
+
+/// Returns the client that the lock file of an unlocked subdirectory names, if it has provably died.
+fn read_client(dir: &Path) -> Option<LeaseHolder> {
+    const MAX_LINE_BYTES: u64 = 256;
+    let lock = File::open(dir.join(LOCK)).ok()?;
+    let bytes = read_at(&lock, 0, MAX_LINE_BYTES).ok()?;
+    let line = str::from_utf8(&bytes).ok()?.strip_suffix('\n')?;
+    let (client, millis) = line
+        .strip_prefix(&lock_identity(&lock).ok()?)?
+        .split_once(' ')?;
+    Some(LeaseHolder {
+        client: client.parse().ok()?,
+        late_request: Duration::from_millis(millis.parse().ok()?),
+    })
 }
 
 /// Returns the bytes available on the file system of `path`, or 0 if that cannot be determined.

@@ -242,6 +242,7 @@ impl Mount {
         let (dir, unpublished) = CacheDir::open(&base, &name, size, SystemClock.now())
             .map_err(|error| MountError::CacheDir(config.cache_dir.clone(), error))?;
         let cache_size = ByteSize(dir.space.limit());
+        revoke_dead_clients(&*fs, &dir).await;
         let session = compose(fs, root, Arc::new(dir), &config);
         let publisher = Arc::clone(&session.publisher);
         let cleanup = start_cleanup(&session);
@@ -286,6 +287,19 @@ impl Mount {
     pub fn shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
         let publisher = Arc::clone(&self.publisher);
         async move { publisher.shut_down().await }
+    }
+}
+
+/// Ends the sessions of dead mounts, and lets the next mount do the same for this one. After a failure,
+/// the sessions still expire.
+async fn revoke_dead_clients(fs: &dyn FileSystem, dir: &CacheDir) {
+    if let Some(Err(error)) = fs.lease_holder().map(|holder| dir.record_client(holder)) {
+        tracing::debug!(%error, "cannot record the client in the cache directory");
+    }
+    for client in &dir.dead_clients {
+        if let Err(error) = fs.revoke_sessions(*client).await {
+            tracing::warn!("{error}; its paths stay busy until its lease expires");
+        }
     }
 }
 

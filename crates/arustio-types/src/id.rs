@@ -65,6 +65,10 @@ number_id!(
     SessionId
 );
 number_id!(
+    /// One running client. It is the upper half of the nonce of each session that the client opens.
+    ClientId
+);
+number_id!(
     /// A writer's durable announcement (W3).
     IntentId
 );

@@ -27,8 +27,8 @@ pub use block::{BlockExtent, BlockKey, BlockSelector, BlockSize, BlockSlice, Reg
 pub use content::{Checksum, ContentId, Identity, ObjectVersion, Source, UfsKey, WriteId};
 pub use error::{Classify, ErrorKind, RetryAdvice};
 pub use id::{
-    ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId, NodeId,
-    RequestId, SessionId,
+    ClientId, ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId,
+    NodeId, RequestId, SessionId,
 };
 pub use path::{FsPath, InvalidPath};
 pub use time::{ManualClock, SystemClock, Timestamp, WallClock};

@@ -6,7 +6,7 @@ use arustio_types::meta::command::{
 };
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::merge::MAX_MERGE;
-use arustio_types::{ContentId, EffectId, FileId, InodeId, IntentId, WriteId};
+use arustio_types::{ClientId, ContentId, EffectId, FileId, InodeId, IntentId, WriteId};
 
 use super::field::{
     MAX_TEXT, bits, bounded, content_id, list, message, messages, millis, of_code, optional,
@@ -47,7 +47,13 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             nonce: bits(*nonce),
             ttl: millis(*ttl),
         }),
-        Command::KeepSession => Kind::KeepSession(wire::KeepSession {}),
+        Command::KeepSession => Kind::KeepSession(wire::KeepSession { revoke: None }),
+        Command::RevokeSessions { client, at_most } => Kind::KeepSession(wire::KeepSession {
+            revoke: Some(wire::RevokeSessions {
+                client: client.get(),
+                at_most: millis(*at_most),
+            }),
+        }),
         Command::CloseSession => Kind::CloseSession(wire::CloseSession {}),
         Command::Mount(spec) => Kind::Mount(spec.into()),
         Command::UpdateMount(spec) => Kind::UpdateMount(spec.into()),
@@ -196,7 +202,13 @@ impl TryFrom<wire::Command> for Command {
                 nonce: required_bits(open.nonce, "open_session.nonce")?,
                 ttl: required_duration(open.ttl, "open_session.ttl")?,
             },
-            Kind::KeepSession(_) => Self::KeepSession,
+            Kind::KeepSession(keep) => match keep.revoke {
+                None => Self::KeepSession,
+                Some(revoke) => Self::RevokeSessions {
+                    client: ClientId::new(revoke.client),
+                    at_most: required_duration(revoke.at_most, "revoke_sessions.at_most")?,
+                },
+            },
             Kind::CloseSession(_) => Self::CloseSession,
             Kind::Mount(spec) => Self::Mount(spec.try_into()?),
             Kind::UpdateMount(spec) => Self::UpdateMount(spec.try_into()?),

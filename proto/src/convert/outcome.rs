@@ -5,8 +5,8 @@ use arustio_types::meta::command::{PendingOn, WriteGrant};
 use arustio_types::{IntentId, MountId, NodeId, SessionId};
 
 use super::field::{
-    MAX_LIST, MAX_TEXT, bits, block_size, content_id, key, list, message, messages, millis,
-    optional, optional_text, path, required, required_duration, text, texts,
+    MAX_LIST, MAX_TEXT, bits, block_size, bounded, content_id, key, list, message, messages,
+    millis, optional, optional_text, path, required, required_duration, text, texts,
 };
 use super::mount::{write_type, write_type_code};
 use super::{ConvertError, FIRST_FORMAT, refuse_newer};
@@ -48,6 +48,9 @@ impl From<&Outcome> for wire::Outcome {
             Outcome::IntentClaimed(intent) => Kind::IntentClaimed(intent.into()),
             Outcome::EffectClaimed(effect) => Kind::EffectClaimed(effect.into()),
             Outcome::CopySettled(effect) => Kind::CopySettled(effect.into()),
+            Outcome::SessionsRevoked(sessions) => Kind::SessionsRevoked(wire::SessionsRevoked {
+                sessions: sessions.iter().map(|id| id.get()).collect(),
+            }),
             Outcome::NodeRegistered(node) => {
                 Kind::NodeRegistered(wire::NodeRegistered { node: node.get() })
             }
@@ -103,6 +106,14 @@ impl TryFrom<wire::Outcome> for Outcome {
             Kind::IntentClaimed(intent) => Self::IntentClaimed(intent.try_into()?),
             Kind::EffectClaimed(effect) => Self::EffectClaimed(effect.try_into()?),
             Kind::CopySettled(effect) => Self::CopySettled(effect.try_into()?),
+            Kind::SessionsRevoked(revoked) => {
+                bounded(
+                    revoked.sessions.len(),
+                    MAX_LIST,
+                    "sessions_revoked.sessions",
+                )?;
+                Self::SessionsRevoked(revoked.sessions.into_iter().map(SessionId::new).collect())
+            }
             Kind::NodeRegistered(registered) => Self::NodeRegistered(NodeId::new(registered.node)),
             Kind::Refused(refusal) => Self::Refused(refusal.try_into()?),
             Kind::NeedsSync(needs) => Self::NeedsSync {

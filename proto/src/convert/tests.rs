@@ -157,7 +157,9 @@ fn no_debug_form_shows_a_secret() {
 fn a_newer_format_is_refused() {
     let newer = wire::Command {
         format: COMMAND_FORMAT + 1,
-        kind: Some(wire::command::Kind::KeepSession(wire::KeepSession {})),
+        kind: Some(wire::command::Kind::KeepSession(wire::KeepSession {
+            revoke: None,
+        })),
     };
     let error = decode_command(&newer.encode_to_vec()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);

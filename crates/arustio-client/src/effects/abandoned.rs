@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_types::meta::Command;
 use arustio_types::meta::command::Owed;
+use arustio_types::meta::{Command, Outcome};
 use arustio_types::{Backoff, EffectId, IntentId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -23,10 +23,15 @@ use super::pending::ClaimResult;
 use super::settle::Origin;
 use super::{EffectRunner, RunningGuard, Sent};
 use crate::error::Result;
+use crate::fs::LeaseHolder;
+use crate::metadata::unexpected;
 
 /// Bounds the background tasks during an outage. Work beyond this is only released, and is finished
 /// by a server or by the next client that uses the path.
 pub(crate) const MAX_BACKGROUND_CLEANUPS: usize = 1024;
+
+/// Bounds a value that was read from disk. No session lasts longer than a day.
+const MAX_LATE_REQUEST: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Each attempt costs two metadata commands. An operation that needs the path does not wait for the
 /// next attempt: it claims the work itself.
@@ -185,6 +190,36 @@ impl EffectRunner {
                 claim_until_ended(runner, owed).await;
             }
         });
+    }
+
+    /// Ends the sessions of an exited client and finishes their work in the background.
+    pub(crate) async fn revoke_sessions(self: &Arc<Self>, exited: LeaseHolder) -> Result<()> {
+        // Its connections are closed. If its `late_request` is longer than ours, add the difference.
+        let late_request = exited.late_request.min(MAX_LATE_REQUEST);
+        let extra = late_request.saturating_sub(self.sessions.holder().late_request);
+        let last_request = Sent::now(crate::metadata::clock_skew::extend_for_skew(extra));
+        let revoke = Command::RevokeSessions {
+            client: exited.client,
+            at_most: self.sessions.still_open(last_request),
+        };
+        let revoked = match self.sessions.propose(revoke).await?.0 {
+            Outcome::SessionsRevoked(sessions) => sessions,
+            // Below feature level 8, the leases run until they expire.
+            Outcome::Done => return Ok(()),
+            other => return Err(unexpected("revoking sessions", &other)),
+        };
+        for work in self.pending_items().await? {
+            if revoked.contains(&work.holder) {
+                self.finish_in_background(Abandoned {
+                    owed: work.owed,
+                    session: work.holder,
+                    running: None,
+                    in_doubt: Some(last_request),
+                    reason: String::new(),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Abandons all work that the current session holds and no task is working on.

@@ -308,6 +308,15 @@ pub struct SyncFinding {
     pub reason: String,
 }
 
+/// Identifies a client to [`revoke_sessions`](crate::FileSystem::revoke_sessions).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LeaseHolder {
+    /// The client's random id.
+    pub client: arustio_types::ClientId,
+    /// How long a store may still execute a request after the client closed the connection (P5).
+    pub late_request: Duration,
+}
+
 /// Something announced or owed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingItem {

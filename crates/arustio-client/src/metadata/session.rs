@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::{Command, Outcome, RequestContext};
-use arustio_types::{ErrorKind, RequestId, SessionId, WallClock};
+use arustio_types::{ClientId, ErrorKind, RequestId, SessionId, WallClock};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 use super::{ClusterIdentity, CommandReply, MetadataClient, clock_skew, unexpected};
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
+use crate::fs::LeaseHolder;
 use crate::tasks::ClientTasks;
 
 /// How long closing a session may take.
@@ -52,6 +53,7 @@ pub(crate) struct Sessions(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     parts: SessionParts,
+    client: ClientId,
     /// Held while a session is being opened, so that only one is.
     opening: tokio::sync::Mutex<()>,
     current: Mutex<Option<Current>>,
@@ -138,6 +140,7 @@ impl Drop for OpenRequest<'_> {
 impl Sessions {
     pub(crate) fn new(parts: SessionParts) -> Self {
         Self(Arc::new(Inner {
+            client: ClientId::new(parts.entropy.bits() as u64),
             parts,
             opening: tokio::sync::Mutex::new(()),
             current: Mutex::new(None),
@@ -248,6 +251,14 @@ impl Sessions {
         Ok(Some(session))
     }
 
+    /// Returns what another client needs to revoke this client's sessions.
+    pub(crate) fn holder(&self) -> LeaseHolder {
+        LeaseHolder {
+            client: self.0.client,
+            late_request: self.0.parts.late_request,
+        }
+    }
+
     /// Ends the session; later proposals open another.
     pub(crate) async fn close(&self) {
         let Some(session) = self.0.current.lock().as_ref().map(|current| current.id) else {
@@ -269,7 +280,7 @@ impl Sessions {
         }
         let parts = &self.0.parts;
         let command = Command::OpenSession {
-            nonce: parts.entropy.bits(),
+            nonce: u128::from(self.0.client.get()) << 64 | parts.entropy.bits() >> 64,
             ttl: parts.ttl + parts.late_request,
         };
         let sent = Instant::now();

@@ -76,3 +76,25 @@ fn a_retained_file_counts_against_the_limit_until_it_is_deleted() {
     dir.reclaim_retained();
     assert_eq!(dir.space.available(), 100);
 }
+
+#[test]
+fn p4_only_the_original_lock_file_of_a_killed_mount_names_a_dead_client() {
+    let (base, now) = (tempfile::tempdir().unwrap(), SystemClock.now());
+    let dead_clients = || open(base.path(), "next", now).0.dead_clients.clone();
+    let holder = LeaseHolder {
+        client: arustio_types::ClientId::new(7),
+        late_request: Duration::from_secs(20),
+    };
+    let (first, _) = open(base.path(), "first", now);
+    first.record_client(holder).unwrap();
+    retain(&first, "/data/a", b"keeps the directory");
+    let (lock, copy) = (first.path.join(LOCK), base.path().join("copy"));
+    let line = fs::read(&lock).unwrap();
+    fs::create_dir(&copy).unwrap();
+    fs::copy(&lock, copy.join(LOCK)).unwrap();
+    assert_eq!(dead_clients(), [], "it is still running");
+    drop(first);
+    assert_eq!(dead_clients(), [], "it was unmounted");
+    fs::write(&lock, line).unwrap();
+    assert_eq!(dead_clients(), [holder]);
+}

@@ -179,6 +179,11 @@ pub fn session_nonce(nonce: u128) -> Vec<u8> {
     tagged(SESSION_NONCE, &[&nonce.to_be_bytes()])
 }
 
+/// `sessions`: returns the prefix of the [`session_nonce`] keys of one client.
+pub fn client_sessions(client: arustio_types::ClientId) -> Vec<u8> {
+    tagged(SESSION_NONCE, &[&client.get().to_be_bytes()])
+}
+
 /// `sessions`: by the replicated millisecond at which they expire.
 pub fn session_expiry(expires_at: u64, id: SessionId) -> Vec<u8> {
     tagged(

@@ -70,6 +70,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::OpenSession { .. }
         | Command::KeepSession
         | Command::CloseSession
+        | Command::RevokeSessions { .. }
         | Command::UpdateMount(_)
         | Command::Unmount { .. }
         | Command::RecordUpload { .. }
@@ -113,6 +114,11 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
         Command::OpenSession { nonce, ttl } => session::open(txn, ctx.time, *nonce, *ttl),
         Command::KeepSession => session::keep(txn, ctx.time, ctx.session),
         Command::CloseSession => session::close(txn, ctx.session),
+        Command::RevokeSessions { client, at_most } if ctx.limits.revokes_sessions => {
+            session::revoke(txn, *client, owed::silent_at(ctx, *at_most))
+        }
+        // Servers of earlier releases decode it as a renewal.
+        Command::RevokeSessions { .. } => session::keep(txn, ctx.time, ctx.session),
         Command::Mount(spec) => mount_table::mount(txn, ctx, spec),
         Command::UpdateMount(spec) => mount_table::update(txn, spec),
         Command::Unmount { path, force } => mount_table::unmount(txn, ctx, path, *force),

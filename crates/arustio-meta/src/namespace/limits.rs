@@ -60,6 +60,8 @@ pub struct Limits {
     /// How many files that dropped out of a move are reported by name, per mount. Further ones are
     /// only counted. With zero, none are reported.
     pub max_lost_files: usize,
+    /// A client can revoke the sessions of one that has exited. Otherwise they last until they expire.
+    pub revokes_sessions: bool,
 }
 
 impl Limits {
@@ -83,6 +85,7 @@ impl Limits {
         protects_permissions: false,
         publishes_on_merge: false,
         max_lost_files: 0,
+        revokes_sessions: false,
     };
 
     /// What they had by the second ones.
@@ -130,6 +133,7 @@ impl Limits {
         protects_permissions: true,
         publishes_on_merge: true,
         max_lost_files: 1_000,
+        revokes_sessions: true,
         ..Self::SEVENTH
     };
 
@@ -168,6 +172,7 @@ impl Limits {
         protects_permissions: true,
         publishes_on_merge: true,
         max_lost_files: 2,
+        revokes_sessions: true,
     };
 }
 

@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use arustio_types::meta::command::{Command, Outcome, Refusal};
-use arustio_types::{ErrorKind, RequestId, SessionId};
+use arustio_types::{ClientId, ErrorKind, RequestId, SessionId};
 
 use super::txn::{Read, Step, Txn};
 use crate::engine::record::SessionRecord;
@@ -30,6 +30,8 @@ const MAX_MESSAGE: usize = 4_096;
 const FEW: u64 = 16;
 /// Expired sessions forgotten with each one that is opened.
 const SWEPT: usize = 16;
+/// Sessions that one command revokes. A client has one at a time, plus expired ones not yet swept.
+const MAX_REVOKED: usize = 64;
 
 /// What is to be done with a request.
 #[derive(Debug)]
@@ -208,6 +210,23 @@ pub(crate) fn close(txn: &mut Txn<'_>, id: SessionId) -> Step<Outcome> {
     record.closed = true;
     store(txn, id, &record);
     Ok(Outcome::Done)
+}
+
+/// Closes the sessions of an exited client, and ends their leases at `lease_end` at the latest.
+pub(crate) fn revoke(txn: &mut Txn<'_>, client: ClientId, lease_end: u64) -> Step<Outcome> {
+    let mut revoked = Vec::new();
+    for at in txn.keys(Family::Sessions, &key::client_sessions(client), MAX_REVOKED)? {
+        if let Some(id) = txn.number(Family::Sessions, &at)?.map(SessionId::new)
+            && let Some(mut record) = load(txn, id)?
+        {
+            txn.delete(Family::Sessions, key::session_expiry(record.expires_at, id));
+            record.closed = true;
+            record.expires_at = record.expires_at.min(lease_end);
+            store(txn, id, &record);
+            revoked.push(id);
+        }
+    }
+    Ok(Outcome::SessionsRevoked(revoked))
 }
 
 /// Replicated milliseconds until which nobody may take over what a session holds.

@@ -99,6 +99,7 @@ fn aim(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command {
         Command::OpenSession { .. }
         | Command::KeepSession
         | Command::CloseSession
+        | Command::RevokeSessions { .. }
         | Command::RegisterNode { .. }
         | Command::ChangeNode { .. } => {}
     }

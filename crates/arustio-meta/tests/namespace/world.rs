@@ -317,7 +317,8 @@ impl World {
     fn open_session(&mut self, name: &str, ttl: u64) -> String {
         self.minted += 1;
         let command = Command::OpenSession {
-            nonce: self.minted,
+            // The upper half is the client id: 2 for `c2`.
+            nonce: name[1..].parse::<u128>().unwrap_or_default() << 64 | self.minted,
             ttl: Duration::from_millis(ttl),
         };
         let outcome = self.apply(&RequestContext::default(), &command);
@@ -394,6 +395,10 @@ impl World {
         match words.at(1) {
             "keep" => Command::KeepSession,
             "close" => Command::CloseSession,
+            "revoke" => Command::RevokeSessions {
+                client: words.at(2)[1..].parse().unwrap(),
+                at_most: millis(words.at(3)),
+            },
             "mount" => Command::Mount(mount_spec(words)),
             "update-mount" => Command::UpdateMount(mount_spec(words)),
             "unmount" => Command::Unmount {

@@ -194,3 +194,19 @@ fn m14_mount_suspended_beyond_its_lease_resumes_without_overwriting_a_new_lock_f
         assert_eq!(read(other.path("closed")), "acknowledged twice");
     });
 }
+
+#[test]
+fn p4_new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        // The lease outlasts the test.
+        cluster.set_session_ttl("10m");
+        let dead = cluster.mount("mount");
+        let held = File::create_new(dead.path("f")).unwrap();
+        drop((dead, held));
+        assert_ne!(cluster.cli(&["fs", "pending"]), "");
+        let mount = cluster.mount("mount");
+        cluster.wait_until_idle();
+        close(File::create_new(mount.path("f")).unwrap()).unwrap();
+    });
+}

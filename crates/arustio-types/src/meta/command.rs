@@ -12,8 +12,8 @@ use crate::cluster::{DataEndpoints, NodeChange};
 use crate::content::{ContentId, ObjectVersion, UfsKey, WriteId};
 use crate::error::ErrorKind;
 use crate::id::{
-    ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId, NodeId,
-    RequestId, SessionId,
+    ClientId, ClusterId, EffectId, FileId, Incarnation, InodeId, IntentId, LogIndex, MountId,
+    NodeId, RequestId, SessionId,
 };
 use crate::meta::effect::Effect;
 use crate::meta::guard::Guard;
@@ -90,6 +90,13 @@ pub enum Command {
     /// Ends the session; what it still holds becomes free to be taken over once its
     /// lease would have ended.
     CloseSession,
+    /// Closes the sessions of a client that has exited, and shortens their leases (ADR 0045).
+    RevokeSessions {
+        /// The client, which the sender knows to have exited.
+        client: ClientId,
+        /// How long from now a request of that client may still reach a store (P5).
+        at_most: Duration,
+    },
 
     /// Mounts a UFS. Same URI and options at the same path again: `Mounted` with
     /// `already` set.
@@ -398,6 +405,8 @@ pub enum Outcome {
         /// Its id.
         session: SessionId,
     },
+    /// These sessions were revoked.
+    SessionsRevoked(Vec<SessionId>),
     /// The mount stands.
     Mounted {
         /// As it is now.

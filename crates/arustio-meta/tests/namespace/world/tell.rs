@@ -141,6 +141,7 @@ pub(super) fn tell(outcome: &Outcome) -> String {
         Outcome::IntentClaimed(intent) => format!("claimed i{} on {}", intent.id, intent.key),
         Outcome::EffectClaimed(effect) => format!("claimed {}", tell_effect(effect)),
         Outcome::CopySettled(effect) => format!("settled; now {}", tell_effect(effect)),
+        Outcome::SessionsRevoked(sessions) => format!("revoked {sessions:?}"),
         Outcome::NodeRegistered(node) => format!("node n{node}"),
         Outcome::Refused(refusal) => {
             let on = refusal
