@@ -62,6 +62,10 @@ impl CommandRunner {
             let command = make(proofs.list());
             let guards = command.guards().to_vec();
             let unguarded = |error: FsError| error.unguarded(&guards);
+            let rename = match &command {
+                Command::Rename { from, to, .. } => Some((from.clone(), to.clone())),
+                _ => None,
+            };
             let (outcome, session) = self.sessions.propose(command).await?;
             match outcome {
                 Outcome::NeedsSync { dir, name } => {
@@ -74,6 +78,16 @@ impl CommandRunner {
                         None => {
                             let loaded = self.ufs_sync.prove_dir(&dir, depth).await;
                             let loaded = loaded.map_err(unguarded)?;
+                            // The state machine checks the keys of small trees only (N4).
+                            if let Some((from, to)) = rename.filter(|(from, _)| *from == dir)
+                                && let Some((mount, len)) = loaded.longest_key
+                            {
+                                let len =
+                                    (len + to.as_str().len()).saturating_sub(from.as_str().len());
+                                let mounted = self.ufs_sync.mounts.mounted(mount).await?;
+                                let checked = mounted.entry.spec.check_key_len(&to, len);
+                                checked.map_err(FsError::refused)?;
+                            }
                             saw_unusable |= loaded.summary.unusable > 0;
                             proofs.extend(loaded.proof);
                         }

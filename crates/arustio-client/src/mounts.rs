@@ -348,6 +348,15 @@ impl Mounted {
         Ok(directory_key(self.relative(path)?))
     }
 
+    /// Fails with `InvalidPath` if the key of a file at `path` is too long for the store.
+    pub(crate) fn check_key_len(&self, path: &FsPath) -> Result<()> {
+        let checked = self
+            .entry
+            .spec
+            .check_key_len(path, self.relative(path)?.len());
+        checked.map_err(FsError::refused)
+    }
+
     fn relative<'a>(&self, path: &'a FsPath) -> Result<&'a str> {
         path.relative_to(&self.entry.spec.path).ok_or_else(|| {
             FsError::on(

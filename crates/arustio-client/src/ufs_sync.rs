@@ -190,6 +190,7 @@ impl UfsSync {
             self.may_be_missing_for(absent, &path).await?
         };
         let mounted = self.mounts.mounted(mount).await?;
+        mounted.check_key_len(&path)?;
         let key = mounted.file_key(&path)?;
         if self.freshness.within(mount, key.as_str(), max_age) {
             // Another task may have brought the name while the answer that it is missing was on its way.

@@ -57,6 +57,7 @@ impl UfsSync {
             return Ok(false);
         };
         let mounted = self.mounts.mounted(mount).await?;
+        mounted.check_key_len(path)?;
         let (key, prefix) = (mounted.file_key(missing)?, mounted.directory_key(missing)?);
         let max_age = self.may_be_missing_for(absent, missing).await?;
         let is_known = || self.freshness.is_free(mount, key.as_str(), max_age);

@@ -126,6 +126,8 @@ pub(crate) struct Walked {
     pub(crate) below: Vec<InodeId>,
     /// Directories that need a look of their own, since they changed hands while the store was asked.
     pub(crate) left: HashSet<FsPath>,
+    /// The length of the longest listed key, in bytes.
+    pub(crate) max_key_len: usize,
 }
 
 impl Default for Walked {
@@ -135,6 +137,7 @@ impl Default for Walked {
             complete: true,
             below: Vec::new(),
             left: HashSet::new(),
+            max_key_len: 0,
         }
     }
 }
@@ -152,6 +155,7 @@ impl Walked {
     pub(crate) fn add(&mut self, more: &Self) {
         self.add_summary(&more.summary);
         self.complete &= more.complete;
+        self.max_key_len = self.max_key_len.max(more.max_key_len);
         let room = MAX_LOOKED_BELOW.saturating_sub(self.below.len());
         self.below.extend(more.below.iter().take(room));
     }
@@ -273,6 +277,8 @@ impl<'a> DirWalk<'a> {
                 },
             };
             self.keep_own(&mut page);
+            let lengths = page.entries.iter().map(|entry| entry.key.as_str().len());
+            self.walked.max_key_len = lengths.fold(self.walked.max_key_len, usize::max);
             if page.names() > 0 || page.next.is_none() {
                 self.ended = page.next.is_none();
                 return Ok(Some(page));

@@ -43,6 +43,8 @@ const PATIENCE: usize = 8;
 pub(crate) struct Loaded {
     pub(crate) summary: SyncSummary,
     pub(crate) proof: Option<Proof>,
+    /// The mount and the length of its longest listed key, in bytes. Only set for a whole tree.
+    pub(crate) longest_key: Option<(MountId, usize)>,
 }
 
 /// A part of a tree that is still to be looked at.
@@ -79,7 +81,7 @@ impl UfsSync {
         let mut look = self.look_dir(root).await?;
         let ticket = self.turn_now(&look).await?;
         look.seen = ticket.seen;
-        let seen = look.seen;
+        let (seen, mount) = (look.seen, look.mount);
         let walked = self.walk_tree(look).await;
         let looked = walked.as_ref().map(Walked::looked);
         ticket.give_back_after(looked.unwrap_or_default()).await;
@@ -89,6 +91,7 @@ impl UfsSync {
         Ok(Loaded {
             summary: walked.summary,
             proof,
+            longest_key: Some((mount, walked.max_key_len)),
         })
     }
 
@@ -259,6 +262,7 @@ impl UfsSync {
         Ok(Loaded {
             summary: walked.summary,
             proof: walked.complete.then_some(Proof { path, seen }),
+            longest_key: None,
         })
     }
 }

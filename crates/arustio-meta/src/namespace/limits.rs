@@ -62,6 +62,8 @@ pub struct Limits {
     pub max_lost_files: usize,
     /// A client can revoke the sessions of one that has exited. Otherwise they last until they expire.
     pub revokes_sessions: bool,
+    /// Paths whose key exceeds the store's limit are rejected. Otherwise only the store rejects them.
+    pub checks_key_length: bool,
 }
 
 impl Limits {
@@ -86,6 +88,7 @@ impl Limits {
         publishes_on_merge: false,
         max_lost_files: 0,
         revokes_sessions: false,
+        checks_key_length: false,
     };
 
     /// What they had by the second ones.
@@ -134,6 +137,7 @@ impl Limits {
         publishes_on_merge: true,
         max_lost_files: 1_000,
         revokes_sessions: true,
+        checks_key_length: true,
         ..Self::SEVENTH
     };
 
@@ -173,6 +177,7 @@ impl Limits {
         publishes_on_merge: true,
         max_lost_files: 2,
         revokes_sessions: true,
+        checks_key_length: true,
     };
 }
 

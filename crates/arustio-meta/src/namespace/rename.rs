@@ -69,6 +69,7 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>) -> St
     }
     let target = target(txn, ctx, asked, &source)?;
     if let (Some(under), Some(_)) = (&source.under, source.dir()) {
+        under.check_key_len(ctx, asked.to, FileKind::Directory)?;
         owed::await_name(txn, ctx, under, asked.to)?;
         owed::await_below(txn, ctx, under, asked.from)?;
         owed::await_below(txn, ctx, under, asked.to)?;
@@ -367,6 +368,8 @@ fn detach_source(
     let under = tree.under;
     let relative = place.path.relative_to(tree.old).unwrap_or_default();
     let new_path = join(tree.new, relative)?;
+    let kind = place.dir().map_or(FileKind::File, |_| FileKind::Directory);
+    under.check_key_len(ctx, &new_path, kind)?;
     let mut inode = place.inode.clone();
     let (source, to) = match &mut inode {
         InodeRecord::File(file) => {

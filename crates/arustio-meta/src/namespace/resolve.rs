@@ -6,12 +6,13 @@
 
 use std::sync::Arc;
 
+use arustio_types::meta::FileKind;
 use arustio_types::meta::command::Refusal;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::path::MAX_PATH;
 use arustio_types::{ErrorKind, FileId, FsPath, InodeId, LogIndex, MountId, UfsKey};
 
-use super::txn::{Read, Step, Txn};
+use super::txn::{Context, Read, Step, Txn};
 use crate::engine::record::{DentryRecord, DirRecord, FileRecord, InodeRecord};
 use crate::error::StateMachineError;
 
@@ -95,6 +96,20 @@ impl MountContext {
             "" => UfsKey::new(""),
             relative => UfsKey::new(&format!("{relative}/")),
         }
+    }
+
+    /// Rejects a path whose key the store would not accept. Its effects could never complete.
+    pub(crate) fn check_key_len(
+        &self,
+        ctx: &Context,
+        path: &FsPath,
+        kind: FileKind,
+    ) -> Result<(), Refusal> {
+        if !ctx.limits.checks_key_length {
+            return Ok(());
+        }
+        let len = self.relative(path).len() + usize::from(kind == FileKind::Directory);
+        self.entry.spec.check_key_len(path, len)
     }
 
     /// The path whose file or directory this key is; `None` where a key is no path.

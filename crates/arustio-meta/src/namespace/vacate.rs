@@ -113,6 +113,7 @@ pub(crate) fn new_name(
         return Ok(Loaded::Complete);
     };
     permission::writable(under, path)?;
+    under.check_key_len(ctx, path, kind)?;
     // A directory can share its prefix with what has not left yet; a file would be hidden by it (U3).
     let is_leaving = leaving(txn, ctx, under, &first_missing(missing)?)?.is_some();
     if is_leaving

@@ -343,3 +343,37 @@ async fn u4_a_large_object_moves_with_its_bytes_in_every_kind_of_store() {
         assert_eq!(cluster.keys(), ["d"]);
     }
 }
+
+#[tokio::test]
+async fn u4_a_path_whose_key_would_be_too_long_is_rejected_before_anything_changes() {
+    // The larger directory moves in batches.
+    for count in [1, 300] {
+        let (cluster, fs) = TestCluster::mounted().await;
+        let deep = format!("{}/", "d".repeat(200)).repeat(4);
+        let key = |dir: &str| format!("{dir}/{deep}{}", "f".repeat(100));
+        cluster.put(&key("s"), "keep");
+        (0..count).for_each(|number| cluster.put(&format!("s/{number}"), ""));
+        // With this name, the longest key has exactly 1,024 bytes.
+        let name = "n".repeat(1_024 - key("").len());
+        fails(
+            fs.mv("/data/s", &format!("/data/{name}x")).await,
+            ErrorKind::InvalidPath,
+        );
+        let path = format!("/data/s/{deep}{}", "g".repeat(250));
+        assert_eq!(
+            fs.read(&format!("/data/{}", key("s"))).await.unwrap(),
+            "keep"
+        );
+        fails(fs.read(&path).await, ErrorKind::InvalidPath);
+        fails(fs.write(&path, "").await, ErrorKind::InvalidPath);
+        fails(fs.overwrite(&path, "").await, ErrorKind::InvalidPath);
+        fails(fs.mv("/data/s/0", &path).await, ErrorKind::InvalidPath);
+        fails(
+            fs.mkdir(&p(&path), Default::default()).await,
+            ErrorKind::InvalidPath,
+        );
+        assert_eq!(fs.owed().await, []);
+        fs.mv("/data/s", &format!("/data/{name}")).await.unwrap();
+        assert_eq!(cluster.object(&key(&name)).unwrap(), "keep");
+    }
+}

@@ -100,6 +100,31 @@ impl MountSpec {
         "web_identity_token_file",
     ];
 
+    /// Returns the longest key in bytes that the store accepts under this mount's prefix, or `None`
+    /// if it accepts every path.
+    pub fn max_key_len(&self) -> Option<usize> {
+        const S3_MAX_KEY_LEN: usize = 1_024;
+        let prefix = self.uri.strip_prefix("s3://")?.split_once('/');
+        let len = prefix.map_or(0, |(_, prefix)| prefix.len());
+        // A slash separates a prefix from the key.
+        Some(S3_MAX_KEY_LEN.saturating_sub(len + usize::from(len > 0)))
+    }
+
+    /// Checks the length of an object key, in bytes and without the mount's prefix.
+    ///
+    /// # Errors
+    /// Fails with `InvalidPath` for `path` if the store would reject the key.
+    pub fn check_key_len(&self, path: &FsPath, len: usize) -> Result<(), super::Refusal> {
+        let Some(max) = self.max_key_len().filter(|max| len > *max) else {
+            return Ok(());
+        };
+        let message = format!(
+            "an object key would have {len} bytes, but the store allows {max}; use shorter names"
+        );
+        let kind = crate::ErrorKind::InvalidPath;
+        Err(super::Refusal::on(kind, path, message))
+    }
+
     /// Whether every key still names the same bytes under `other`, which stands at the
     /// same path. Credentials do not count: whoever asks, the bytes are the same.
     pub fn names_the_same_bytes(&self, other: &Self) -> bool {

@@ -137,7 +137,7 @@ fn step(
         moving.after = Some(node.relative.clone());
         let old = moving.old_path.join_relative(&node.relative);
         let new = moving.new_path.join_relative(&node.relative);
-        if new.is_err() {
+        if !new.is_ok_and(|new| under.check_key_len(ctx, &new, node.kind).is_ok()) {
             leave(txn, ctx, &node)?;
             if let (FileKind::File, Ok(old)) = (node.kind, old) {
                 let paths = (old, moving.new_path.clone());
