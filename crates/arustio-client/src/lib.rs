@@ -38,6 +38,7 @@ pub mod error;
 pub mod filesystem;
 pub mod fs;
 pub mod metadata;
+pub mod mount_table;
 mod mounts;
 mod namespace;
 pub mod net;

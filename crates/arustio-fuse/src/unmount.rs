@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::Command;
 
+use arustio_client::mount_table::system_mounts;
 use rustix::mount::UnmountFlags;
 
 /// The prefix of the source field in the mount table. The namespace path follows it.
@@ -18,14 +19,8 @@ const FUSERMOUNT: [&str; 2] = ["fusermount3", "fusermount"];
 pub fn is_mounted(dir: &Path) -> io::Result<bool> {
     // A `stat` of the directory would hang if its process does not respond.
     let dir = std::path::absolute(dir)?;
-    let table = std::fs::read_to_string("/proc/self/mountinfo")?;
-    let mounted = table.lines().any(|line| {
-        let mut fields = line.split(' ');
-        let at = fields.nth(4).map(unescape);
-        let mut what = fields.skip_while(|field| *field != "-").skip(1);
-        let is_fuse = what.next().is_some_and(|kind| kind.starts_with("fuse"));
-        let is_ours = what.next().is_some_and(|source| source.starts_with(SOURCE));
-        is_fuse && is_ours && at.is_some_and(|at| Path::new(&at) == dir)
+    let mounted = system_mounts()?.iter().any(|mount| {
+        mount.fs_type.starts_with("fuse") && mount.source.starts_with(SOURCE) && mount.path == dir
     });
     Ok(mounted)
 }
@@ -82,32 +77,12 @@ pub fn unmount(dir: &Path, lazy: bool) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::PermissionDenied, message))
 }
 
-/// Decodes the octal escapes that the mount table uses for spaces and backslashes.
-fn unescape(field: &str) -> String {
-    let mut text = Vec::new();
-    let mut bytes = field.bytes();
-    while let Some(byte) = bytes.next() {
-        if byte != b'\\' {
-            text.push(byte);
-            continue;
-        }
-        let digits = bytes.by_ref().take(3);
-        text.push(digits.fold(0, |number: u8, digit| {
-            number
-                .wrapping_mul(8)
-                .wrapping_add(digit.wrapping_sub(b'0'))
-        }));
-    }
-    String::from_utf8_lossy(&text).into_owned()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn octal_escapes_in_the_mount_table_are_decoded() {
-        assert_eq!(unescape(r"/mnt/my\040data\134x"), r"/mnt/my data\x");
+    fn the_root_directory_is_not_an_arustio_mount() {
         assert!(!is_mounted(Path::new("/")).unwrap());
     }
 }

@@ -277,6 +277,8 @@ impl TreeRunner<'_> {
             }
             None => return Err(refused(ErrorKind::NotFound, from, "no such directory")),
         };
+        let system_mounts = stores.system_mounts(to)?;
+        let has_mounts = !system_mounts.is_empty() || !stores.nested(to).is_empty();
         let (target, root) = match (to.look(self.fs).await?, to) {
             (Some(found), _) if found.kind != TreeKind::Directory => {
                 let message = "it is no directory";
@@ -286,7 +288,10 @@ impl TreeRunner<'_> {
                 to.walk_with(self.fs, Scope::SameMount),
                 Some(LocalRoot::open(path)?),
             ),
-            (Some(_), Place::Namespace(_)) => (to.walk_with(self.fs, Scope::SameMount), None),
+            (Some(_), Place::Namespace(_)) => {
+                let walk = to.walk_with(self.fs, Scope::SameMount);
+                (stop_at_mounts(walk, system_mounts), None)
+            }
             (None, _) => (nothing(), None),
         };
         let mut summary = TreeSummary::default();
@@ -303,7 +308,7 @@ impl TreeRunner<'_> {
         let mounts = stores.nested(to);
         let side = TargetSide {
             place: to,
-            delete_trees: takes_all && root.is_none() && mounts.is_empty(),
+            delete_trees: takes_all && root.is_none() && !has_mounts,
             mounts,
             root,
         };
@@ -532,6 +537,19 @@ impl TreeRunner<'_> {
             removed => removed.map(|()| true),
         }
     }
+}
+
+/// Marks the entries at `mounts` as mount points, and drops everything below them.
+fn stop_at_mounts(
+    walk: BoxStream<'static, Result<TreeEntry>>,
+    mounts: Vec<String>,
+) -> BoxStream<'static, Result<TreeEntry>> {
+    let mark = move |mut entry: TreeEntry| {
+        entry.mount_point |= mounts.contains(&entry.path);
+        let is_inside = mounts.iter().any(|mount| is_below(&entry.path, mount));
+        std::future::ready(Ok((!is_inside).then_some(entry)))
+    };
+    walk.try_filter_map(mark).boxed()
 }
 
 /// What takes part of a walk.

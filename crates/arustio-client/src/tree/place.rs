@@ -13,6 +13,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use super::local;
 use crate::error::{FsError, Result};
 use crate::fs::{FileSystem, ListOptions, StatOptions};
+use crate::mount_table::system_mounts;
 
 /// Where a tree or a file is, or will be.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -211,6 +212,29 @@ impl Stores {
         let paths = self.0.iter().map(|entry| &entry.spec.path);
         let nested = paths.filter(|path| *path != top && path.starts_with(top));
         nested.cloned().collect()
+    }
+
+    /// Returns the operating system's mount points strictly below a place in a `file://` store,
+    /// relative to that place. The store shows them as ordinary entries.
+    pub(super) fn system_mounts(&self, place: &Place) -> Result<Vec<String>> {
+        let (store, top) = self.locate(place);
+        if !store.is_empty() || matches!(place, Place::Local(_)) {
+            return Ok(Vec::new());
+        }
+        let mounts = system_mounts().map_err(|error| {
+            let message = format!("cannot read /proc/self/mountinfo ({error}); mount /proc first");
+            let error = FsError::new(ErrorKind::Unavailable, message);
+            error
+                .during("find the mounts in")
+                .at_text(&place.to_string())
+        })?;
+        let relative = mounts
+            .iter()
+            .filter_map(|mount| mount.path.strip_prefix(&top).ok()?.to_str());
+        Ok(relative
+            .filter(|path| !path.is_empty())
+            .map(str::to_owned)
+            .collect())
     }
 
     /// Whether `inner` lies in `outer`, or is it.

@@ -365,3 +365,23 @@ fn m15_overwrite_that_cannot_fit_releases_nothing_of_other_files() {
         }
     });
 }
+
+#[test]
+fn t1_mirror_does_not_enter_an_operating_system_mount_in_a_file_store() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        for dir in ["source", "store/to/a b"] {
+            fs::create_dir_all(cluster.path(dir)).unwrap();
+        }
+        let disk = SmallDisk::for_mount(&cluster, "store/to/a b/disk", 1);
+        let (kept, extra) = (disk.0.join("kept"), cluster.path("store/to/a b/extra"));
+        for file in [&cluster.path("source/f"), &kept, &extra] {
+            fs::write(file, "x").unwrap();
+        }
+        let store = format!("file://{}", cluster.path("store").display());
+        cluster.cli(&["fs", "mount", "/store", &store]);
+        let source = format!("local:{}", cluster.path("source").display());
+        cluster.cli(&["fs", "mirror", "--delete", &source, "/store/to"]);
+        assert!(kept.exists() && !extra.exists());
+    });
+}
