@@ -62,7 +62,7 @@ enum Difference {
 /// What the comparison leaves for the time after it.
 #[derive(Debug, Default)]
 struct Seen {
-    /// Names that only the target has.
+    /// The entries to delete. Unless whole trees are deleted, a directory follows its contents.
     extra: NameList,
     /// Files that the source has.
     files: u64,
@@ -77,8 +77,6 @@ struct TargetSide<'a> {
     place: &'a Place,
     /// Set for a local directory that existed when the mirror started.
     root: Option<LocalRoot>,
-    /// The mount points below a target in the namespace. They and their ancestors are not deleted.
-    mounts: Vec<FsPath>,
     /// Extra directories are deleted recursively. This requires a target in the namespace with no
     /// filter and no nested mount.
     delete_trees: bool,
@@ -98,6 +96,9 @@ struct Comparison<'a> {
     modes: &'a DirectoryModes<'a>,
     /// Extra directories are deleted recursively instead of entry by entry.
     delete_trees: bool,
+    /// The extra directories around the current target entry, outermost first. One is deleted only
+    /// if everything in it is.
+    extra_dirs: Vec<String>,
     /// The last entry of the source, if it is a mount point.
     source_mount: Option<String>,
     /// A source directory that is a link or a mount in the target, and the error to report once.
@@ -117,6 +118,7 @@ impl Comparison<'_> {
                 .filter(|mount| !matches!(source, Some(Ok(next)) if is_below(&next.path, mount)));
             let order = match (source, target) {
                 (None, None) => {
+                    self.close_extra_dirs("");
                     let last = self.empty.as_mut().and_then(EmptyDirectories::end);
                     return last.map(|step| Ok(Difference::Copy(step)));
                 }
@@ -136,19 +138,38 @@ impl Comparison<'_> {
                 (Err(error), _) | (_, Err(error)) => return Some(Err(error)),
                 (Ok(None), Ok(Some(_))) if !self.options.delete => {}
                 (Ok(None), Ok(Some(target))) => {
-                    let mut seen = self.seen.lock();
-                    let is_included = target.kind == TreeKind::Directory
-                        || self.options.filter.takes(&target.path);
-                    let is_covered = self.delete_trees && seen.extra.is_in_last(&target.path);
-                    if is_included && !is_covered && !target.mount_point {
-                        seen.empty_mount |=
-                            empty_mount.is_some_and(|dir| is_below(&target.path, dir));
-                        seen.extra.push(&target.path, target.kind);
+                    let in_empty_mount = empty_mount.is_some_and(|dir| is_below(&target.path, dir));
+                    if self.record_extra(&target) {
+                        self.seen.lock().empty_mount |= in_empty_mount;
                     }
                 }
                 (Ok(Some(source)), Ok(target)) => self.compare(&source, target.as_ref()),
                 (Ok(None), Ok(None)) => {}
             }
+        }
+    }
+
+    /// Records an entry that only the target has. Returns `false` if it is a mount point or excluded.
+    fn record_extra(&mut self, target: &TreeEntry) -> bool {
+        self.close_extra_dirs(&target.path);
+        let is_dir = target.kind == TreeKind::Directory;
+        if target.mount_point || !(is_dir || self.options.filter.takes(&target.path)) {
+            self.extra_dirs.clear();
+            return false;
+        }
+        let extra = &mut self.seen.lock().extra;
+        if is_dir && !self.delete_trees {
+            self.extra_dirs.push(target.path.clone());
+        } else if !extra.is_in_last(&target.path) {
+            extra.push(&target.path, target.kind);
+        }
+        true
+    }
+
+    /// Records the extra directories that do not contain `next`, innermost first.
+    fn close_extra_dirs(&mut self, next: &str) {
+        while let Some(dir) = self.extra_dirs.pop_if(|dir| !is_below(next, dir)) {
+            self.seen.lock().extra.push(&dir, TreeKind::Directory);
         }
     }
 
@@ -305,11 +326,9 @@ impl TreeRunner<'_> {
         if !options.dry_run {
             modes.visit("", &top, !takes_all)?;
         }
-        let mounts = stores.nested(to);
         let side = TargetSide {
             place: to,
             delete_trees: takes_all && root.is_none() && !has_mounts,
-            mounts,
             root,
         };
         let seen = Mutex::new(Seen::default());
@@ -325,6 +344,7 @@ impl TreeRunner<'_> {
             options,
             modes: &modes,
             delete_trees: side.delete_trees,
+            extra_dirs: Vec::new(),
             source_mount: None,
             blocked: None,
         };
@@ -483,12 +503,11 @@ impl TreeRunner<'_> {
             let names = stream::iter(seen.extra.iter().map(Ok));
             self.each(names, &mut removed, remove).await;
         } else {
-            // What takes no part stays, and so do the directories that it is in: the deepest go first.
             let is_file = |(_, kind): &(String, TreeKind)| *kind != TreeKind::Directory;
             let files = stream::iter(seen.extra.iter().filter(is_file).map(Ok));
             self.each(files, &mut removed, remove).await;
-            for directory in seen.extra.directories() {
-                match remove((directory, TreeKind::Directory)).await {
+            for directory in seen.extra.iter().filter(|entry| !is_file(entry)) {
+                match remove(directory).await {
                     Ok(done) => removed.succeed(&done),
                     Err(error) => removed.fail(error),
                 }
@@ -519,9 +538,6 @@ impl TreeRunner<'_> {
         let removed = match (&side.place.join(name)?, &side.root) {
             (Place::Local(_), Some(root)) => root.remove(name, kind),
             (Place::Local(_), None) => return Ok(false),
-            (Place::Namespace(path), _) if side.mounts.iter().any(|at| at.starts_with(path)) => {
-                return Ok(false);
-            }
             (Place::Namespace(path), _) => {
                 let options = DeleteOptions {
                     recursive,

@@ -58,6 +58,30 @@ async fn t1_mirror_does_not_enter_a_mount_in_the_target() {
 }
 
 #[tokio::test]
+async fn t1_a_dry_run_does_not_list_directories_that_are_kept() {
+    let env = TestEnv::mounted().await;
+    env.file("src/f", b"x");
+    env.file("disk/kept", b"x");
+    for key in ["a/b/extra", "c/d/kept.tmp", "c/e/extra"] {
+        env.s3.backdoor().put(BUCKET, key, "x");
+    }
+    env.line("fs mount /data/a/b/disk file://@/disk").await.ok();
+    for dry_run in [" --dry-run", ""] {
+        let line = format!("fs mirror -v --delete --exclude *.tmp{dry_run} local:@/src /data");
+        let done = env.line(&line).await;
+        let printed = format!("{}{}", done.out, done.err);
+        done.ok();
+        let removals = printed
+            .lines()
+            .filter_map(|line| line.split_once("remove "));
+        let mut removed: Vec<_> = removals.map(|(_, path)| path).collect();
+        removed.sort_unstable();
+        let expected = ["/data/a/b/extra", "/data/c/e", "/data/c/e/extra"];
+        assert_eq!(removed, expected, "{line}: {printed}");
+    }
+}
+
+#[tokio::test]
 async fn t2_a_missing_store_is_not_an_empty_directory() {
     let env = TestEnv::start().await;
     env.s3.backdoor().put(BUCKET, "k", "x");
