@@ -68,8 +68,36 @@ struct Seen {
     files: u64,
     /// Of these, the ones that the target has, too.
     unchanged: u64,
-    /// A mount in the source is empty, but its copy in the target is not.
-    empty_mount: bool,
+    /// The mounts of the source that were entered, in walk order.
+    mounts: Vec<SourceMount>,
+}
+
+impl Seen {
+    /// Returns the innermost mount of the source that contains `path`.
+    fn mount_of(&mut self, path: &str) -> Option<&mut SourceMount> {
+        self.mounts
+            .iter_mut()
+            .rfind(|mount| is_below(path, &mount.path))
+    }
+}
+
+/// A mount in the source. The mounts nested in it are counted separately.
+#[derive(Debug, Default)]
+struct SourceMount {
+    path: String,
+    has_files: bool,
+    /// Its copy in the target has entries that would be deleted.
+    has_extra: bool,
+}
+
+impl SourceMount {
+    /// Returns a record for `entry` if it is a mount point.
+    fn at(entry: &TreeEntry) -> Option<Self> {
+        entry.mount_point.then(|| Self {
+            path: entry.path.clone(),
+            ..Self::default()
+        })
+    }
 }
 
 /// The target of a mirror.
@@ -99,8 +127,6 @@ struct Comparison<'a> {
     /// The extra directories around the current target entry, outermost first. One is deleted only
     /// if everything in it is.
     extra_dirs: Vec<String>,
-    /// The last entry of the source, if it is a mount point.
-    source_mount: Option<String>,
     /// A source directory that is a link or a mount in the target, and the error to report once.
     blocked: Option<(String, Option<FsError>)>,
 }
@@ -113,9 +139,6 @@ impl Comparison<'_> {
             }
             let source = self.source.as_mut().peek().await;
             let target = self.target.as_mut().peek().await;
-            let mount = self.source_mount.as_deref();
-            let empty_mount = mount
-                .filter(|mount| !matches!(source, Some(Ok(next)) if is_below(&next.path, mount)));
             let order = match (source, target) {
                 (None, None) => {
                     self.close_extra_dirs("");
@@ -137,33 +160,30 @@ impl Comparison<'_> {
             match (source.transpose(), target.transpose()) {
                 (Err(error), _) | (_, Err(error)) => return Some(Err(error)),
                 (Ok(None), Ok(Some(_))) if !self.options.delete => {}
-                (Ok(None), Ok(Some(target))) => {
-                    let in_empty_mount = empty_mount.is_some_and(|dir| is_below(&target.path, dir));
-                    if self.record_extra(&target) {
-                        self.seen.lock().empty_mount |= in_empty_mount;
-                    }
-                }
+                (Ok(None), Ok(Some(target))) => self.record_extra(&target),
                 (Ok(Some(source)), Ok(target)) => self.compare(&source, target.as_ref()),
                 (Ok(None), Ok(None)) => {}
             }
         }
     }
 
-    /// Records an entry that only the target has. Returns `false` if it is a mount point or excluded.
-    fn record_extra(&mut self, target: &TreeEntry) -> bool {
+    /// Records an entry that only the target has. A mount point or an excluded file is kept.
+    fn record_extra(&mut self, target: &TreeEntry) {
         self.close_extra_dirs(&target.path);
         let is_dir = target.kind == TreeKind::Directory;
         if target.mount_point || !(is_dir || self.options.filter.takes(&target.path)) {
             self.extra_dirs.clear();
-            return false;
+            return;
         }
-        let extra = &mut self.seen.lock().extra;
+        let mut seen = self.seen.lock();
+        if let Some(mount) = seen.mount_of(&target.path) {
+            mount.has_extra = true;
+        }
         if is_dir && !self.delete_trees {
             self.extra_dirs.push(target.path.clone());
-        } else if !extra.is_in_last(&target.path) {
-            extra.push(&target.path, target.kind);
+        } else if !seen.extra.is_in_last(&target.path) {
+            seen.extra.push(&target.path, target.kind);
         }
-        true
     }
 
     /// Records the extra directories that do not contain `next`, innermost first.
@@ -210,7 +230,7 @@ impl Comparison<'_> {
     }
 
     fn compare(&mut self, source: &TreeEntry, target: Option<&TreeEntry>) {
-        self.source_mount = source.mount_point.then(|| source.path.clone());
+        self.seen.lock().mounts.extend(SourceMount::at(source));
         let is_blocked = self.is_blocked(source, target);
         if is_blocked && source.kind != TreeKind::Directory {
             return;
@@ -233,6 +253,9 @@ impl Comparison<'_> {
         }
         let mut seen = self.seen.lock();
         seen.files += 1;
+        if let Some(mount) = seen.mount_of(&source.path) {
+            mount.has_files = true;
+        }
         let step = file_step(self.from, self.to, source, target.is_some());
         match target {
             Some(target) if is_alike(source, target) => {
@@ -332,6 +355,7 @@ impl TreeRunner<'_> {
             root,
         };
         let seen = Mutex::new(Seen::default());
+        seen.lock().mounts.extend(SourceMount::at(&top));
         let comparison = Comparison {
             from,
             to,
@@ -345,7 +369,6 @@ impl TreeRunner<'_> {
             modes: &modes,
             delete_trees: side.delete_trees,
             extra_dirs: Vec::new(),
-            source_mount: None,
             blocked: None,
         };
         let differences = stream::unfold(comparison, |mut comparison| async move {
@@ -472,9 +495,10 @@ impl TreeRunner<'_> {
         summary: &mut TreeSummary,
     ) {
         let to = side.place;
+        let is_emptied = |mount: &SourceMount| mount.has_extra && !mount.has_files;
         let kept = match (summary.failed, seen.files) {
             (0, 0) if !options.force => "the source is empty; use --force if it shall be",
-            (0, _) if seen.empty_mount && !options.force => {
+            (0, _) if seen.mounts.iter().any(is_emptied) && !options.force => {
                 "a mount in the source is empty; use --force if that is intended"
             }
             (0, _) => "",

@@ -82,6 +82,29 @@ async fn t1_a_dry_run_does_not_list_directories_that_are_kept() {
 }
 
 #[tokio::test]
+async fn t2_a_source_mount_without_files_counts_as_empty() {
+    let env = TestEnv::start().await;
+    for (store, path) in [("top", "/all"), ("disk", "/all/d"), ("inner", "/all/d/n")] {
+        env.file(&format!("{store}/sub/f"), b"x");
+        let mount = format!("fs mount {path} file://@/{store}");
+        env.line(&mount).await.ok();
+    }
+    let mirror = "fs mirror --delete /all local:@/copy";
+    env.file("full/f", b"x");
+    env.line("fs mount /all/full file://@/full").await.ok();
+    for (store, copy) in [("disk", "d/"), ("top", ""), ("inner", "d/n/")] {
+        env.line(mirror).await.ok();
+        // An empty subdirectory and the files of the other mounts remain.
+        fs::remove_file(env.path(&format!("{store}/sub/f"))).unwrap();
+        env.line(mirror).await.did_a_part(&["--force"]);
+        let copy = env.path(&format!("copy/{copy}sub/f"));
+        assert!(copy.exists(), "{store}");
+        env.line(&format!("{mirror} --force")).await.ok();
+        assert!(!copy.exists(), "{store}");
+    }
+}
+
+#[tokio::test]
 async fn t2_a_missing_store_is_not_an_empty_directory() {
     let env = TestEnv::start().await;
     env.s3.backdoor().put(BUCKET, "k", "x");
