@@ -94,7 +94,11 @@ pub async fn channel_now(endpoint: &Endpoint) -> Result<Channel, Error> {
 pub fn is_connect_error(status: &tonic::Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
+        // tonic applies `connect_timeout` around the connector, so it is not a `ConnectError`. No
+        // other timeout of a channel has this shape.
+        let inner = error.downcast_ref().and_then(io::Error::get_ref);
+        let timed_out = inner.is_some_and(|inner| inner.is::<tokio::time::error::Elapsed>());
+        if timed_out || error.is::<tonic::ConnectError>() {
             return true;
         }
         cause = error.source();
@@ -170,5 +174,33 @@ mod tests {
             use_cubic_on_loopback(&accepted);
             assert_eq!(tcp_congestion(&accepted).unwrap(), "cubic");
         }
+    }
+
+    #[tokio::test]
+    async fn a_connect_timeout_is_a_connect_error_and_a_request_timeout_is_not() {
+        let timeout = std::time::Duration::from_millis(50);
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let address = listener.local_addr().unwrap();
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+        let failure = async |endpoint: Endpoint| {
+            let mut channel = channel(&endpoint, None);
+            let ready = std::future::poll_fn(|context| channel.poll_ready(context));
+            ready.await.unwrap();
+            let error = channel.call(Request::new(Body::empty())).await.unwrap_err();
+            tonic::Status::from_error(error.into())
+        };
+        // The kernel accepts this connection, and nothing responds on it.
+        let status = failure(endpoint.clone().timeout(timeout)).await;
+        assert!(!is_connect_error(&status), "{status:?}");
+
+        // Once the accept queue is full, the kernel drops SYN packets.
+        let mut queued = Vec::new();
+        while let Ok(stream) = std::net::TcpStream::connect_timeout(&address, timeout) {
+            queued.push(stream);
+        }
+        let status = failure(endpoint.connect_timeout(timeout)).await;
+        assert!(is_connect_error(&status), "{status:?}");
     }
 }
