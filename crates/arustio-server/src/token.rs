@@ -38,10 +38,46 @@ const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Token {
     secret: Secret,
     addresses: Vec<SocketAddr>,
-    /// Candidate directories in order of preference, each with the mode of its token files.
-    directories: Vec<(PathBuf, u32)>,
+    /// Candidate directories in order of preference.
+    directories: Vec<Directory>,
     /// The files that clients read, one per address.
     files: Mutex<Vec<PathBuf>>,
+}
+
+/// A directory that can hold the token files.
+#[derive(Debug)]
+struct Directory {
+    path: PathBuf,
+    file_mode: u32,
+    /// Its group and mode when it last existed. They decide which other users can read the token.
+    access: Mutex<Option<(u32, Permissions)>>,
+}
+
+impl Directory {
+    fn record_access(&self) {
+        if let Ok(found) = fs::symlink_metadata(&self.path)
+            && check_folder(&self.path).is_ok()
+        {
+            *self.access.lock() = Some((found.gid(), found.permissions()));
+        }
+    }
+
+    /// Creates the directory unless it exists. It is private unless it replaces one that was not.
+    fn create(&self) -> io::Result<()> {
+        match DirBuilder::new().mode(0o700).create(&self.path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
+            created => created?,
+        }
+        // The group comes first, so that the mode never applies to another group.
+        if let Some((group, mode)) = self.access.lock().clone()
+            && let Err(error) = std::os::unix::fs::lchown(&self.path, None, Some(group))
+                .and_then(|()| fs::set_permissions(&self.path, mode))
+        {
+            let path = self.path.display();
+            tracing::warn!("cannot give group {group} access to {path} again: {error}");
+        }
+        Ok(())
+    }
 }
 
 /// Never shown.
@@ -71,10 +107,15 @@ impl Token {
         addresses: &[SocketAddr],
     ) -> Result<Self, ServerError> {
         let secret: [u8; 32] = random()?;
+        let directories = folders.into_iter().map(|(path, file_mode)| Directory {
+            path,
+            file_mode,
+            access: Mutex::default(),
+        });
         let token = Self {
             secret: Secret(hex::encode(secret)),
             addresses: addresses.to_vec(),
-            directories: folders.into_iter().collect(),
+            directories: directories.collect(),
             files: Mutex::default(),
         };
         token.ensure_files()?;
@@ -87,6 +128,7 @@ impl Token {
     /// the same address, and the two would overwrite each other's token indefinitely.
     fn ensure_files(&self) -> Result<(), ServerError> {
         let mut files = self.files.lock();
+        self.directories.iter().for_each(Directory::record_access);
         let exists = |file: &PathBuf| {
             file.is_file() && file.parent().is_some_and(|dir| check_folder(dir).is_ok())
         };
@@ -94,13 +136,13 @@ impl Token {
             return Ok(());
         }
         let mut reasons = Vec::new();
-        for (directory, mode) in &self.directories {
+        for directory in &self.directories {
             let paths = self
                 .addresses
                 .iter()
-                .map(|address| directory.join(file_name(*address)));
+                .map(|address| directory.path.join(file_name(*address)));
             let paths: Vec<PathBuf> = paths.collect();
-            match self.write_files(directory, *mode, &paths) {
+            match self.write_files(directory, &paths) {
                 Ok(()) => {
                     files.retain(|file| !paths.contains(file));
                     self.remove_files(&files);
@@ -144,13 +186,10 @@ impl Token {
         }
     }
 
-    fn write_files(&self, folder: &Path, mode: u32, paths: &[PathBuf]) -> Result<(), ServerError> {
-        match DirBuilder::new().mode(0o700).create(folder) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                return Err(ServerError::io("make the folder", folder)(error));
-            }
-            Ok(()) | Err(_) => {}
-        }
+    fn write_files(&self, directory: &Directory, paths: &[PathBuf]) -> Result<(), ServerError> {
+        let (folder, mode) = (directory.path.as_path(), directory.file_mode);
+        let created = directory.create();
+        created.map_err(ServerError::io("make the folder", folder))?;
         check_folder(folder).map_err(ServerError::io("use the folder", folder))?;
         for path in paths {
             write_whole(path, 0o600, |file| {
@@ -322,5 +361,29 @@ mod tests {
         first.ensure_files().unwrap();
         let text = fs::read_to_string(&first.files.lock()[0]).unwrap();
         assert_eq!(text.trim(), second.secret.0);
+    }
+
+    #[test]
+    fn a_restored_directory_keeps_its_group_and_mode() {
+        let home = tempfile::tempdir().unwrap();
+        let directory = home.path().join("arustio");
+        fs::create_dir(&directory).unwrap();
+        // Only root can choose an arbitrary group.
+        let group = match rustix::process::geteuid().is_root() {
+            true => 4242,
+            false => rustix::process::getegid().as_raw(),
+        };
+        std::os::unix::fs::chown(&directory, None, Some(group)).unwrap();
+        let token = write(&[&directory]).unwrap();
+        // The operator may change the mode while the server is running.
+        for mode in [0o2750, 0o2700] {
+            fs::set_permissions(&directory, Permissions::from_mode(mode)).unwrap();
+            token.ensure_files().unwrap();
+            fs::remove_dir_all(&directory).unwrap();
+            token.ensure_files().unwrap();
+            let restored = fs::metadata(&directory).unwrap();
+            assert_eq!((restored.gid(), restored.mode() & 0o7777), (group, mode));
+            assert_eq!(fs::metadata(&token.files.lock()[0]).unwrap().gid(), group);
+        }
     }
 }
