@@ -47,6 +47,35 @@ async fn a_replaced_file_keeps_its_mode() {
 }
 
 #[tokio::test]
+async fn t5_a_listing_at_the_maximum_depth_holds_few_descriptors() {
+    // The deepest key has 4,095 bytes.
+    const DEPTH: usize = 2_047;
+    let (folder, ufs) = folder();
+    let mut expected: Vec<_> = (1..=DEPTH).map(|depth| "a/".repeat(depth)).collect();
+    // The listing returns to these levels after it has been at the bottom.
+    expected.extend([DEPTH, 1_000, 1, 0].map(|depth| "a/".repeat(depth) + "f"));
+    let files = &expected[DEPTH..];
+    for key in files {
+        put(&ufs, key).await;
+    }
+    let open_directories = || {
+        let fds = std::fs::read_dir("/proc/self/fd").unwrap();
+        let paths = fds.filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
+        paths.filter(|path| path.starts_with(folder.path())).count()
+    };
+    let mut pages = ufs.list(UfsListOptions::default());
+    let mut keys = Vec::new();
+    while let Some(page) = pages.try_next().await.unwrap() {
+        assert!(open_directories() < 64, "{}", open_directories());
+        keys.extend(page.entries.iter().map(|entry| entry.key.to_string()));
+    }
+    assert!(keys == expected, "{} keys", keys.len());
+    // `remove_dir_all` needs one descriptor per level.
+    let mut rm = std::process::Command::new("rm");
+    assert!(rm.arg("-r").arg(folder.path()).status().unwrap().success());
+}
+
+#[tokio::test]
 async fn a_directory_conforms() {
     let (_folder, ufs) = folder();
     conformance::all(&StoreUnderTest::new(Arc::new(ufs.clone()), "")).await;

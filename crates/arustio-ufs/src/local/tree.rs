@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use arustio_types::{ObjectVersion, Timestamp, UfsKey, WallClock, WriteId};
 use parking_lot::Mutex;
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat, XattrFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat, XattrFlags, openat2};
 use rustix::io::Errno;
 
 use super::commit::TEMPORARY;
@@ -27,6 +27,8 @@ const WRITE_ID: &str = "user.arustio.write-id";
 const LINK: &str = "user.arustio.link";
 /// Identities younger than this may hide a change (U8).
 const YOUNG: Duration = Duration::from_secs(2);
+/// Shallower directories are opened level by level, which is cheap and works on every kernel.
+const MIN_OPENAT2_DEPTH: usize = 16;
 
 /// How directories on the way are opened.
 pub(super) fn directory_flags() -> OFlags {
@@ -149,6 +151,13 @@ impl Tree {
 
     /// Opens a directory below the root; `""` is the root.
     pub(super) fn directory(&self, path: &str, create: bool) -> Result<OwnedFd, Errno> {
+        // One `openat2` replaces two system calls per level, but needs Linux 5.6 and may be filtered.
+        let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
+        if path.matches('/').count() >= MIN_OPENAT2_DEPTH
+            && let Ok(folder) = openat2(&self.root, path, directory_flags(), Mode::empty(), resolve)
+        {
+            return Ok(folder);
+        }
         let root = rustix::fs::openat(&self.root, ".", directory_flags(), Mode::empty())?;
         let mut parts = path.split('/').filter(|part| !part.is_empty());
         parts.try_fold(root, |folder, part| step_down(&folder, part, create))

@@ -27,6 +27,9 @@ use crate::ufs::{ListPage, Skipped, UfsListOptions};
 const PAGE: usize = 1000;
 /// Deeper trees than paths can state are not followed.
 const DEEPEST: usize = 4096;
+/// Directories that a listing keeps open. A path can have 2,048 levels, and the usual limit is 1,024
+/// descriptors per process.
+const MAX_OPEN_DIRECTORIES: usize = 16;
 
 /// The pages of a listing.
 pub(super) fn pages(
@@ -63,7 +66,8 @@ struct Walk {
 struct Level {
     /// The key prefix of its entries: empty, or ending in `/`.
     prefix: String,
-    folder: OwnedFd,
+    /// `None` while the listing is far below it.
+    folder: Option<OwnedFd>,
     /// Its next names, in reverse order.
     names: Vec<Found>,
     /// The last of them, where others come behind it.
@@ -115,11 +119,17 @@ impl Walk {
             None => self.start(tree, &mut page)?,
         };
         while let Some(level) = stack.last_mut() {
+            let has_more = !level.names.is_empty() || level.behind.is_some();
+            if has_more && level.folder.is_none() {
+                level.folder = open(tree, &level.prefix)?;
+            }
+            let Some(folder) = level.folder.as_ref().filter(|_| has_more) else {
+                stack.pop();
+                continue;
+            };
             let Some(found) = level.names.pop() else {
-                match level.behind.take() {
-                    None => drop(stack.pop()),
-                    Some(behind) => self.read(tree, &mut stack, Some(&behind))?,
-                }
+                let behind = level.behind.take();
+                self.read(tree, &mut stack, behind.as_deref())?;
                 continue;
             };
             if page.names() == most {
@@ -128,7 +138,7 @@ impl Walk {
                 break;
             }
             let key = format!("{}{}", level.prefix, String::from_utf8_lossy(&found.sort));
-            if let Some(reason) = found.fault(&level.folder) {
+            if let Some(reason) = found.fault(folder) {
                 let name = key.strip_suffix('/').unwrap_or(&key).to_owned();
                 if self.is_behind(&name) {
                     page.skipped.push(Skipped { name, reason });
@@ -141,7 +151,7 @@ impl Walk {
                 page.common_prefixes.push(key);
                 continue;
             }
-            self.push_entry(tree, &mut page, level, &found, &key)?;
+            self.push_entry(tree, &mut page, folder, &found, &key)?;
             if directory && stack.len() < DEEPEST {
                 self.enter(tree, key.as_str(), &mut stack)?;
             }
@@ -194,7 +204,7 @@ impl Walk {
         &self,
         tree: &Tree,
         page: &mut ListPage,
-        level: &Level,
+        folder: &OwnedFd,
         found: &Found,
         key: &UfsKey,
     ) -> Result<()> {
@@ -202,7 +212,7 @@ impl Walk {
             return Ok(());
         }
         let flags = AtFlags::SYMLINK_NOFOLLOW;
-        match rustix::fs::statat(&level.folder, found.name(), flags) {
+        match rustix::fs::statat(folder, found.name(), flags) {
             Ok(stat) => page.entries.push(tree.entry(key, &stat)),
             // Gone since the directory was read.
             Err(Errno::NOENT) => {}
@@ -217,14 +227,15 @@ impl Walk {
         if key.as_str().split('/').any(|part| part == "..") {
             return Ok(());
         }
-        let folder = match tree.directory(prefix, false) {
-            Ok(folder) => folder,
-            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(()),
-            Err(error) => return Err(tree.failed(&key, error.into())),
+        let Some(folder) = open(tree, prefix)? else {
+            return Ok(());
         };
+        if let Some(outer) = stack.iter_mut().nth_back(MAX_OPEN_DIRECTORIES - 1) {
+            outer.folder = None;
+        }
         stack.push(Level {
             prefix: prefix.to_owned(),
-            folder,
+            folder: Some(folder),
             names: Vec::new(),
             behind: None,
         });
@@ -237,17 +248,20 @@ impl Walk {
         let Some(level) = stack.last_mut() else {
             return Ok(());
         };
+        let Some(folder) = &level.folder else {
+            return Ok(());
+        };
         let here = |error: Errno| tree.failed(&UfsKey::new(&level.prefix), error.into());
         let mut least = Least::beside(held);
         let mut key = level.prefix.clone().into_bytes();
-        for entry in rustix::fs::Dir::read_from(&level.folder).map_err(here)? {
+        for entry in rustix::fs::Dir::read_from(folder).map_err(here)? {
             let entry = entry.map_err(here)?;
             let raw = entry.file_name().to_bytes();
             let is_ours = level.prefix.is_empty() && raw == TEMPORARY.as_bytes();
             if raw == b"." || raw == b".." || is_ours {
                 continue;
             }
-            let kind = kind(&level.folder, entry.file_name(), entry.file_type());
+            let kind = kind(folder, entry.file_name(), entry.file_type());
             key.truncate(level.prefix.len());
             key.extend_from_slice(raw);
             if kind == Kind::Directory {
@@ -264,6 +278,15 @@ impl Walk {
         level.behind = names.first().filter(|_| !all).map(|last| last.sort.clone());
         level.names = names;
         Ok(())
+    }
+}
+
+/// Opens the directory with this prefix, or returns `None` if there is none.
+fn open(tree: &Tree, prefix: &str) -> Result<Option<OwnedFd>> {
+    match tree.directory(prefix, false) {
+        Ok(folder) => Ok(Some(folder)),
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
+        Err(error) => Err(tree.failed(&UfsKey::new(prefix), error.into())),
     }
 }
 
