@@ -5,9 +5,10 @@ use arustio_client::tree::mirror::MirrorOptions;
 use arustio_client::tree::place::Place;
 use arustio_client::tree::plan::Target;
 use arustio_client::tree::{TreeRunner, TreeSummary, pattern};
-use arustio_client::{FileSystem as _, ListOptions, LoadOptions, UsageOptions};
+use arustio_client::{FileSystem as _, ListOptions, LoadOptions, StatOptions, UsageOptions};
 use arustio_testkit::test_cluster::{TestCluster, p};
 use arustio_types::meta::command::AttributeChange;
+use arustio_types::path::MAX_PATH;
 use futures::TryStreamExt as _;
 
 use crate::clients::FileSystemExt as _;
@@ -30,8 +31,10 @@ fn on_small_stack<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'sta
 #[test]
 fn t5_recursive_operations_work_on_a_deep_bucket() {
     on_small_stack(async || {
-        // Each metadata request resolves its whole path, so the time grows with the square of this.
-        let depth = 160;
+        // These operations send requests for each directory, and the server resolves the whole path
+        // of each request. The time therefore grows with the square of the depth: 4 s at the default,
+        // and 35 s at `TREE_DEPTH=505`, which is close to the longest key that S3 accepts.
+        let depth = std::env::var("TREE_DEPTH").map_or(160, |text| text.parse().unwrap());
         let (cluster, fs) = TestCluster::mounted().await;
         cluster.put(&format!("t/{}f", "a/".repeat(depth)), "x");
         let top = p("/data/t");
@@ -75,6 +78,26 @@ fn t5_recursive_operations_work_on_a_deep_bucket() {
         fs.mv("/data/u", "/data/v").await.unwrap();
         fs.rm_r("/data/v").await.unwrap();
         assert_eq!(cluster.keys().len(), 1);
+    });
+}
+
+/// Returns a path of the maximum length that consists of `top` and one-byte names.
+fn deepest_below(top: &str) -> String {
+    format!("{top}{}", "/a".repeat((MAX_PATH - top.len()) / 2))
+}
+
+#[test]
+fn t5_the_server_creates_counts_moves_and_deletes_a_tree_of_the_maximum_depth() {
+    on_small_stack(async || {
+        let (_cluster, fs) = TestCluster::mounted().await;
+        fs.mkdirs(&deepest_below("/t")).await;
+        let usage = fs.usage(&p("/t"), UsageOptions { stale_ok: true }).await;
+        assert_eq!(usage.unwrap().directories, MAX_PATH as u64 / 2);
+        fs.mv("/t", "/u").await.unwrap();
+        let deepest = p(&deepest_below("/u"));
+        fs.stat(&deepest, StatOptions::default()).await.unwrap();
+        fs.rm_r("/u").await.unwrap();
+        assert_eq!(fs.names("/").await, ["data"]);
     });
 }
 
