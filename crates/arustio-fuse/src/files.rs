@@ -272,6 +272,12 @@ impl Files {
         let reserved = match self.inodes.find(entry) {
             // A writer of a file that another host deleted has just taken the name back.
             Some(other) if other.is_unpublished() => Err(Errno::STALE),
+            // The kernel's lock does not cover another inode of the same directory.
+            Some(other)
+                if (other.entry()).is_some_and(|e| e.parent.number != entry.parent.number) =>
+            {
+                Err(Errno::STALE)
+            }
             _ if exclusive => publisher
                 .reserve_name(entry, &staging)
                 .await

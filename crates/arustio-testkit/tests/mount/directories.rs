@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
 use std::thread;
 
 use rustix::fs::{AtFlags, Dir, FlockOperation, OFlags, chmodat, flock, openat, statat, unlinkat};
@@ -193,5 +194,33 @@ fn m9_m11_name_that_is_removed_under_one_inode_of_a_moved_directory_is_gone_unde
         let locked = flock(&second, FlockOperation::NonBlockingLockExclusive);
         assert_eq!(locked, Err(Errno::WOULDBLOCK));
         assert_eq!(read(here.path("new/target")), "a");
+    });
+}
+
+#[test]
+fn m8_file_that_is_created_under_both_inodes_of_a_moved_directory_is_one_file() {
+    isolated(|| {
+        const FILES: usize = 50;
+        let cluster = Cluster::start();
+        let (here, other) = (cluster.mount("here"), cluster.mount("other"));
+        fs::create_dir(here.path("old")).unwrap();
+        let old = File::open(here.path("old")).unwrap();
+        other.shell("mv old new");
+        let new = File::open(here.path("new")).unwrap();
+        let append_under_lock = |dir: &File, name: &str| {
+            let flags = OFlags::RDWR | OFlags::CREATE | OFlags::CLOEXEC;
+            let file = File::from(openat(dir, name, flags, 0o644.into()).unwrap());
+            flock(&file, FlockOperation::LockExclusive).unwrap();
+            let end = file.metadata().unwrap().len();
+            file.write_all_at(b"x", end).unwrap();
+            close(file).unwrap();
+        };
+        for name in (0..FILES).map(|index| index.to_string()) {
+            thread::scope(|scope| {
+                scope.spawn(|| append_under_lock(&old, &name));
+                append_under_lock(&new, &name);
+            });
+            assert_eq!(cluster.text(&format!("new/{name}")), "xx");
+        }
     });
 }
