@@ -19,6 +19,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use arustio_client::admin::Admin;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
@@ -350,6 +351,32 @@ impl LocalCluster {
         let node = self.plan.find(name)?;
         ensure!(!node.is_running(), "{name} runs");
         fs::remove_dir_all(&node.data).with_context(|| node.data.display().to_string())
+    }
+
+    /// Checks that the metadata group has a leader, that every member has caught up with it, and that
+    /// every running block node is registered.
+    ///
+    /// # Errors
+    /// Names the first condition that does not hold.
+    pub async fn check_health(&self, admin: &Admin) -> Result<()> {
+        let group = admin.group().await?;
+        ensure!(group.leader.is_some(), "there is no leader");
+        for member in &group.members {
+            let Some(progress) = member.progress else {
+                continue;
+            };
+            let follows = progress.active && progress.matched >= group.commit;
+            ensure!(follows, "member {} is behind: {progress:?}", member.id);
+        }
+        let nodes = admin.nodes().await?;
+        let running = self.plan.nodes.iter();
+        for node in running.filter(|node| node.member.is_none() && node.is_running()) {
+            let address = node.grpc.to_string();
+            let mut known = nodes.nodes.iter();
+            let known = known.find(|known| known.entry.node.address == address && known.lives);
+            ensure!(known.is_some(), "{} is not registered", node.name);
+        }
+        Ok(())
     }
 
     /// The end of a node's log.

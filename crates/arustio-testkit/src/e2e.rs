@@ -19,7 +19,6 @@ mod load;
 mod logs;
 mod names;
 mod outside;
-mod scratch;
 mod stage;
 mod table;
 mod tree;

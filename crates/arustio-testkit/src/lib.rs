@@ -13,5 +13,6 @@ pub mod e2e;
 pub mod mount_suite;
 pub mod processes;
 pub mod s3;
+pub mod scratch;
 pub mod stranger;
 pub mod test_cluster;

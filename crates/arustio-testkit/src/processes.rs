@@ -36,7 +36,7 @@ pub enum S3Choice {
     /// The one in this repository.
     #[value(alias = "testkit")]
     Builtin,
-    /// MinIO, found as a command or built once by Go.
+    /// MinIO, from the `PATH` or installed on first use.
     Minio,
 }
 
@@ -257,10 +257,27 @@ async fn start_builtin(
 }
 
 async fn start_minio(place: &ProcessHost, data: &Path, bucket: &str) -> Result<(Process, String)> {
+    // In a namespace of its own every port is free.
+    let (mut command, endpoint) = minio_command(place, free_port()?, data, bucket).await?;
+    let mut process = Process::spawn("minio", &mut command)?;
+    process.child.stdout.take();
+    Ok((process, endpoint))
+}
+
+/// Creates `bucket` under `data`, and returns the command that serves it with MinIO and its endpoint.
+/// The command can be spawned again to restart the store.
+///
+/// # Errors
+/// Fails if MinIO cannot be found or installed, or if `data` is not writable.
+pub async fn minio_command(
+    place: &ProcessHost,
+    port: u16,
+    data: &Path,
+    bucket: &str,
+) -> Result<(Command, String)> {
     let program = find_minio().await?;
     std::fs::create_dir_all(data.join(bucket))?;
-    // In a namespace of its own every port is free.
-    let address = SocketAddr::new(place.address, free_port()?).to_string();
+    let address = SocketAddr::new(place.address, port).to_string();
     let mut command = place.command(&program);
     command.args(["server", "--quiet", "--address", &address]);
     command.args(["--console-address", "127.0.0.1:0"]).arg(data);
@@ -268,9 +285,7 @@ async fn start_minio(place: &ProcessHost, data: &Path, bucket: &str) -> Result<(
     command.env("MINIO_ROOT_PASSWORD", SECRET_KEY);
     // What it has counted is read without credentials.
     command.env("MINIO_PROMETHEUS_AUTH_TYPE", "public");
-    let mut process = Process::spawn("minio", &mut command)?;
-    process.child.stdout.take();
-    Ok((process, format!("http://{address}")))
+    Ok((command, format!("http://{address}")))
 }
 
 /// A bucket of an S3 server that was started here, as somebody sees it who knows nothing of us.
@@ -291,8 +306,12 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
     candidates.find(|candidate| candidate.is_file())
 }
 
-/// MinIO as a command, or built once by Go into the user's cache folder.
-pub(crate) async fn find_minio() -> Result<PathBuf> {
+/// Returns the path of MinIO. If it is not on the `PATH`, installs it once into the user's cache
+/// directory: from conda-forge if `micromamba` is available, and otherwise by building it with Go.
+///
+/// # Errors
+/// Fails if MinIO is missing and cannot be installed.
+pub async fn find_minio() -> Result<PathBuf> {
     if let Some(found) = find_program("minio") {
         return Ok(found);
     }
@@ -301,6 +320,11 @@ pub(crate) async fn find_minio() -> Result<PathBuf> {
     if built.is_file() {
         return Ok(built);
     }
+    let prefix = cache.with_file_name("minio");
+    let packaged = prefix.join("bin").join("minio");
+    if packaged.is_file() || install_conda_package("minio-server", &prefix).await {
+        return Ok(packaged);
+    }
     std::fs::create_dir_all(&cache)?;
     eprintln!("building MinIO with Go, once; about four minutes");
     let status = Command::new("go")
@@ -308,9 +332,21 @@ pub(crate) async fn find_minio() -> Result<PathBuf> {
         .env("GOBIN", &cache)
         .status()
         .await
-        .context("MinIO is not installed, and neither is Go to build it")?;
+        .context("MinIO is missing; put `minio` on the PATH, or install micromamba or Go")?;
     ensure!(status.success(), "Go could not build MinIO");
     Ok(built)
+}
+
+/// Installs a conda-forge package into a new environment at `prefix`, and returns whether that worked.
+async fn install_conda_package(package: &str, prefix: &Path) -> bool {
+    let Some(micromamba) = find_program("micromamba") else {
+        return false;
+    };
+    eprintln!("installing {package} into {}", prefix.display());
+    let mut command = Command::new(micromamba);
+    command.args(["create", "--yes", "--quiet", "--channel", "conda-forge"]);
+    command.arg("--prefix").arg(prefix).arg(package);
+    command.status().await.is_ok_and(|status| status.success())
 }
 
 pub(crate) fn user_cache() -> Result<PathBuf> {

@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep};
 
 use super::E2eOptions;
 use super::logs::Logs;
-use super::scratch::Scratch;
 use super::table::{Row, Table, Tally};
 use super::tree::{Sources, Tree, cargo_sources};
 use crate::cluster::{LocalCluster, Shape};
 use crate::processes::{
     self, ACCESS_KEY, ArustioCommand, Process, ProcessHost, Requests, SECRET_KEY, Store,
 };
+use crate::scratch::Scratch;
 
 /// The file of the store's secret: arguments are visible to everybody.
 const SECRET: &str = "secret";
@@ -109,7 +109,7 @@ impl Stage {
             arustio_types::ByteSize(bytes).human(),
             root.display()
         );
-        let scratch = Scratch::new(SPARE + COPIES * bytes)?;
+        let scratch = Scratch::new("arustio-e2e-", SPARE + COPIES * bytes)?;
         let commands = File::create(scratch.path("commands.log"))?;
         std::fs::write(scratch.path(SECRET), SECRET_KEY)?;
         let shape = Shape {
@@ -291,30 +291,9 @@ impl Stage {
     pub(crate) async fn whole(&self) -> Result<()> {
         let admin = self.admin()?;
         eventually("the cluster is not whole again", async || {
-            self.is_whole(&admin).await
+            self.cluster.check_health(&admin).await
         })
         .await
-    }
-
-    async fn is_whole(&self, admin: &Admin) -> Result<()> {
-        let group = admin.group().await?;
-        ensure!(group.leader.is_some(), "nobody leads");
-        for member in &group.members {
-            let Some(progress) = member.progress else {
-                continue;
-            };
-            let follows = progress.active && progress.matched >= group.commit;
-            ensure!(follows, "member {} is behind: {progress:?}", member.id);
-        }
-        let nodes = admin.nodes().await?;
-        let running = self.cluster.plan().nodes.iter();
-        for node in running.filter(|node| node.member.is_none() && node.is_running()) {
-            let address = node.grpc.to_string();
-            let mut known = nodes.nodes.iter();
-            let known = known.find(|known| known.entry.node.address == address && known.lives);
-            ensure!(known.is_some(), "{} is not there", node.name);
-        }
-        Ok(())
     }
 }
 

@@ -14,13 +14,13 @@ const CLUSTER: &str = "cluster.json";
 
 /// A folder of our own.
 #[derive(Debug)]
-pub(crate) struct Scratch(tempfile::TempDir);
+pub struct Scratch(tempfile::TempDir);
 
 impl Scratch {
     /// Makes it where temporary files go, if there is room enough.
-    pub(crate) fn new(needed: u64) -> Result<Self> {
+    pub fn new(prefix: &str, needed: u64) -> Result<Self> {
         let folder = tempfile::Builder::new()
-            .prefix("arustio-e2e-")
+            .prefix(prefix)
             .tempdir()
             .with_context(|| format!("cannot make a folder in {}", temporary().display()))?;
         let free = free_bytes(folder.path())?;
@@ -36,19 +36,19 @@ impl Scratch {
     }
 
     /// A path in it.
-    pub(crate) fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
     /// Removes it.
-    pub(crate) fn remove(self) -> Result<()> {
+    pub fn remove(self) -> Result<()> {
         self.0
             .close()
             .context("cannot remove the folder of the run")
     }
 
     /// Removes all but logs; says where those are. Nobody writes there any more.
-    pub(crate) fn keep_logs(self) -> PathBuf {
+    pub fn keep_logs(self) -> PathBuf {
         let folder = self.0.keep();
         // What cannot be removed is left: the run has failed, and has said why.
         let _ = strip(&folder);
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn of_a_failed_run_only_logs_stay() {
-        let scratch = Scratch::new(0).unwrap();
+        let scratch = Scratch::new("test-", 0).unwrap();
         fs::create_dir_all(scratch.path("cluster/meta-1/state")).unwrap();
         fs::write(scratch.path("cluster/cluster.json"), "{}").unwrap();
         fs::write(scratch.path("cluster/meta-1.log"), "said").unwrap();
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_is_too_full_is_refused_before_anything_starts() {
-        let said = Scratch::new(u64::MAX).unwrap_err().to_string();
+        let said = Scratch::new("test-", u64::MAX).unwrap_err().to_string();
         assert!(said.contains("TMPDIR"), "{said}");
     }
 }
