@@ -315,7 +315,7 @@ impl EffectRunner {
         report: &mut PendingReport,
     ) -> (Vec<OwedItem>, Duration) {
         let (mut blocked, mut longest) = (Vec::new(), Duration::ZERO);
-        self.take_over_all(Origin::MET, items, |work, result| match result {
+        self.take_over_all(Origin::MANUAL, items, |work, result| match result {
             Ok(ClaimResult::Ended) => report.finished += 1,
             Ok(ClaimResult::NotFor(left)) => {
                 // Any more than that is the lease of a client that has claimed it since the listing.

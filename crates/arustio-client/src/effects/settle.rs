@@ -297,6 +297,8 @@ pub(crate) struct Origin {
     pub(super) awaited: bool,
     /// The command that recorded the effect has not returned, and its caller receives any error.
     command_waits: bool,
+    /// An operator has requested that the effect end, even if that undoes a rename.
+    is_manual: bool,
 }
 
 impl Origin {
@@ -305,24 +307,33 @@ impl Origin {
         taken_over: false,
         awaited: true,
         command_waits: true,
+        is_manual: false,
     };
     /// It belongs to a command that has returned.
     pub(crate) const ACKNOWLEDGED: Self = Self {
         taken_over: false,
         awaited: false,
         command_waits: false,
+        is_manual: false,
     };
     /// Whoever needs its name takes it over.
     pub(crate) const MET: Self = Self {
         taken_over: true,
         awaited: true,
         command_waits: false,
+        is_manual: false,
+    };
+    /// `arustio fs pending --settle` takes it over.
+    pub(crate) const MANUAL: Self = Self {
+        is_manual: true,
+        ..Self::MET
     };
     /// A daemon takes it over.
     pub(crate) const LEFT: Self = Self {
         taken_over: true,
         awaited: false,
         command_waits: false,
+        is_manual: false,
     };
 }
 

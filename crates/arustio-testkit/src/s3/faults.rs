@@ -30,6 +30,8 @@ pub enum FaultAction {
     TooManyRequests,
     /// Not carried out; answered 403 `AccessDenied`, as where a right is missing.
     Deny,
+    /// Not executed; the response is 507 `XMinioStorageFull`.
+    StorageFull,
     /// Not carried out; the connection is reset.
     Reset,
     /// Carried out; the connection is reset instead of an answer.

@@ -156,6 +156,11 @@ async fn strike(action: Option<FaultAction>, exchange: &Exchange) -> S3Result<()
         Some(FaultAction::InternalError) => Err(s3_error!(InternalError, "an injected fault")),
         Some(FaultAction::TooManyRequests) => Err(too_many_requests()),
         Some(FaultAction::Deny) => Err(s3_error!(AccessDenied, "Access Denied.")),
+        Some(FaultAction::StorageFull) => {
+            let mut error = S3Error::new(S3ErrorCode::Custom("XMinioStorageFull".into()));
+            error.set_status_code(StatusCode::INSUFFICIENT_STORAGE);
+            Err(error)
+        }
         // The front door resets the connection whatever the answer is.
         Some(FaultAction::Reset) => Err(s3_error!(ServiceUnavailable)),
         Some(FaultAction::Hang) => {

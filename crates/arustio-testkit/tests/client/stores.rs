@@ -263,6 +263,34 @@ async fn u4_a_move_that_fails_later_keeps_its_name_until_somebody_decides() {
 }
 
 #[tokio::test]
+async fn u4_a_full_store_delays_a_move_and_only_settle_undoes_it() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let full =
+        || cluster.fault(FaultRule::new(FaultAction::StorageFull).on(S3Operation::CopyObject));
+    fs.write("/data/a", "first").await.unwrap();
+    fs.write("/data/c", "second").await.unwrap();
+    let rule = full();
+    let renamed = fs.rename(&p("/data/a"), &p("/data/b"), later()).await;
+    renamed.unwrap();
+    // A client that needs the name takes over the acknowledged move, and must not undo it.
+    let other = cluster.client().await;
+    fails(other.rm("/data/b").await, ErrorKind::NoSpace);
+    // A move that is awaited fails, but it was already visible, so it stays too.
+    fails(fs.mv("/data/c", "/data/d").await, ErrorKind::NoSpace);
+    assert_eq!(other.names("/data").await, ["b", "d"]);
+    assert_eq!(other.read("/data/b").await.unwrap(), "first");
+    cluster.s3.faults().remove(rule);
+    other.take_over_all().await;
+    assert_eq!(cluster.keys(), ["b", "d"]);
+
+    full();
+    fails(fs.mv("/data/d", "/data/e").await, ErrorKind::NoSpace);
+    fs.settle_pending().await.unwrap();
+    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.names("/data").await, ["b", "d"]);
+}
+
+#[tokio::test]
 async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settled() {
     // The larger directory moves in batches.
     for count in [4, 300] {

@@ -105,6 +105,15 @@ impl Settler {
                 _ if error.advice() == RetryAdvice::Later => {
                     return Err(self.failed(error).into());
                 }
+                // A full store is temporary, and other clients have already seen the new name (N1).
+                ErrorKind::NoSpace if !self.origin.is_manual => {
+                    let message = format!(
+                        "{error}; the object moves when the store has space again, or `arustio fs \
+                         pending --settle` restores {}",
+                        step.old_path
+                    );
+                    return Err(FsError::on(ErrorKind::NoSpace, step.new_path, message).into());
+                }
                 _ => return self.refused(step, error).await,
             }
         }
