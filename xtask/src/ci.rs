@@ -10,6 +10,7 @@ use std::time::Instant;
 use anyhow::{Context as _, Result};
 use cargo_metadata::{Metadata, Package, TargetKind};
 
+use crate::chaos::{self, Chaos};
 use crate::programs::{self, Profile};
 use crate::setup::{self, BuildEnv};
 use crate::shell::{Cmd, find_program, human_time};
@@ -147,7 +148,7 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
         Step::own("busy", "cargo xtask busy", busy::run),
         examples(metadata),
         benches(metadata),
-        sim(),
+        Step::own("sim, chaos", "cargo xtask chaos", sim_and_chaos),
         demo()?,
         e2e(),
     ])
@@ -275,9 +276,26 @@ fn benches(metadata: &Metadata) -> Step {
     Step::commands("benches", vec![command])
 }
 
-/// Optimised: hundreds of seeds take as long as a few unoptimised ones.
-fn sim() -> Step {
-    Step::commands("sim", vec![Cmd::cargo("xtask sim --seeds 300 --seed 1")])
+/// Runs the simulation and two minutes of chaos concurrently. Chaos mostly waits, and the simulation
+/// only computes and does not depend on real time.
+fn sim_and_chaos() -> Result<()> {
+    let sim = || {
+        let command = Cmd::cargo("xtask sim --seeds 300 --seed 1");
+        println!("$ {command}");
+        command.run()
+    };
+    if let Some(reason) = chaos::unsupported() {
+        println!("chaos: skipped, because {reason}");
+        return sim();
+    }
+    // Build first: the simulation's optimized build uses the same directory.
+    let chaos = Chaos::default().prepare()?;
+    thread::scope(|scope| {
+        let simulated = scope.spawn(sim);
+        let survived = chaos.run();
+        let simulated = simulated.join();
+        survived.and_then(|()| simulated.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
 }
 
 /// With what the tests have built: here it has to work, not to be quick.

@@ -9,6 +9,7 @@
 //! seconds. It depends on no other package of the workspace, and therefore works while they do not.
 
 mod busy;
+mod chaos;
 mod ci;
 mod e2e;
 mod install;
@@ -47,6 +48,8 @@ enum Command {
     Demo(programs::Demo),
     /// Play the whole system from end to end: real processes, real files, every byte compared
     E2e(e2e::E2e),
+    /// Inject faults into a cluster of real processes, and check safety and liveness (needs root)
+    Chaos(chaos::Chaos),
     /// Run other people's programs on a mounted directory: fsx, pjdfstest, fio, git, sqlite and more
     MountSuite(programs::MountSuite),
     /// Start, stop and hurt a cluster of real daemons: up, down, kill, start, status
@@ -92,6 +95,7 @@ fn run(command: Command) -> Result<()> {
         Command::Setup(setup) => setup.run(),
         Command::Demo(demo) => demo.run(),
         Command::E2e(e2e) => e2e.run(),
+        Command::Chaos(chaos) => chaos.run(),
         Command::MountSuite(suite) => suite.run(),
         Command::Cluster(cluster) => cluster.run(),
         Command::Containers(containers) => containers.run(),

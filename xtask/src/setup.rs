@@ -36,6 +36,8 @@ enum Need {
     Required,
     /// Installed along with the rest, never on its own account.
     Faster,
+    /// Installed by `cargo xtask chaos`, and by `cargo xtask setup` as root.
+    Chaos,
     /// Only named.
     Optional,
 }
@@ -77,6 +79,20 @@ const TOOLS: &[Tool] = &[
         need: Need::Faster,
     },
     Tool {
+        name: "ip",
+        why: "creates the network namespaces of `cargo xtask chaos`",
+        find: || find_program("ip"),
+        debian: &["iproute2"],
+        need: Need::Chaos,
+    },
+    Tool {
+        name: "nft",
+        why: "partitions the network in `cargo xtask chaos`",
+        find: || find_program("nft"),
+        debian: &["nftables"],
+        need: Need::Chaos,
+    },
+    Tool {
         name: "mold",
         why: "optional: a quicker linker, used only if your own cargo configuration names it",
         find: || find_program("mold"),
@@ -100,6 +116,14 @@ pub(crate) fn ready() -> Result<BuildEnv> {
     }))
 }
 
+/// Installs the system tools that `cargo xtask chaos` needs.
+pub(crate) fn provide_chaos_tools() -> Result<()> {
+    match missing(Need::Chaos).as_slice() {
+        [] => Ok(()),
+        tools => provide(tools),
+    }
+}
+
 /// Find the tools that a build needs, and install or name what is missing.
 #[derive(Debug, Args)]
 pub(crate) struct Setup {
@@ -115,6 +139,9 @@ impl Setup {
             rocksdb::settle(self.rocksdb)?;
         }
         ready()?;
+        if is_root() {
+            provide_chaos_tools()?;
+        }
         show()
     }
 }
@@ -125,9 +152,26 @@ fn show() -> Result<()> {
             (tool.find)().map_or_else(|| "not found".to_owned(), |path| path.display().to_string());
         println!("{:<13} {place}  ({})", tool.name, tool.why);
     }
+    println!(
+        "{:<13} {}  (the store of `cargo xtask chaos`)",
+        "MinIO",
+        describe_minio()
+    );
     println!("{:<13} {}", "RocksDB", rocksdb::describe()?);
     println!("setup: everything that a build needs is here");
     Ok(())
+}
+
+/// Describes where `arustio_testkit::processes::find_minio` gets MinIO.
+fn describe_minio() -> String {
+    if let Some(path) = find_program("minio") {
+        return path.display().to_string();
+    }
+    let mut installers = ["micromamba", "go"].into_iter();
+    match installers.find(|name| find_program(name).is_some()) {
+        Some(name) => format!("installed with {name} on first use"),
+        None => "not found; put `minio` on the PATH, or install micromamba or Go".to_owned(),
+    }
 }
 
 fn missing(need: Need) -> Vec<&'static Tool> {
@@ -162,7 +206,7 @@ fn provide(required: &[&'static Tool]) -> Result<()> {
         eprintln!("setup: {command}");
         command.run()?;
     }
-    if let Some(tool) = missing(Need::Required).first() {
+    if let Some(tool) = required.iter().find(|tool| (tool.find)().is_none()) {
         return Err(Exit::needs_user(format!(
             "{} is still not found after `{}`",
             tool.name,
@@ -274,7 +318,7 @@ fn may_install(commands: &[Cmd]) -> Result<bool> {
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
-fn is_root() -> bool {
+pub(crate) fn is_root() -> bool {
     Cmd::new("id")
         .arg("-u")
         .read()
@@ -437,7 +481,9 @@ mod tests {
         let line = line(&commands);
         assert!(line.contains("apt-get update && "), "{line}");
         assert!(
-            line.ends_with("g++ clang libclang-dev protobuf-compiler ccache stress-ng mold"),
+            line.ends_with(
+                "g++ clang libclang-dev protobuf-compiler ccache stress-ng iproute2 nftables mold"
+            ),
             "{line}"
         );
     }

@@ -184,6 +184,14 @@ impl Exit {
         }
     }
 
+    /// This machine cannot run the check. 77 is the conventional exit code of a skipped test.
+    pub(crate) fn unsupported(message: impl Into<String>) -> Self {
+        Self {
+            code: 77,
+            message: message.into(),
+        }
+    }
+
     pub(crate) fn code(&self) -> ExitCode {
         ExitCode::from(self.code)
     }

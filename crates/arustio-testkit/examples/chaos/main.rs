@@ -1,0 +1,131 @@
+//! `cargo xtask chaos`: injects faults into a cluster of real processes and checks what clients saw.
+//!
+//! The [`testbed`] runs every server, the store and every client in its own network namespace. The
+//! [`workload`] records operations while [`faults`] follow a seeded [`schedule`]. Afterwards,
+//! [`liveness`] checks that everything has recovered and [`history`] checks linearizability.
+//!
+//! The binary has three roles. The process that the user starts only creates a sandbox (new PID, mount
+//! and network namespaces) and keeps the logs. The controller is PID 1 of that sandbox, so the kernel
+//! removes every process, mount and namespace when it exits, for whatever reason. Each client host runs
+//! an [`agent`].
+#![forbid(unsafe_code)]
+
+mod agent;
+mod client;
+mod content;
+mod controller;
+mod faults;
+mod history;
+mod liveness;
+mod operation;
+mod schedule;
+mod testbed;
+mod wait;
+mod workload;
+
+use std::path::PathBuf;
+use std::process::{ExitCode, Stdio};
+
+use anyhow::{Context as _, Result, bail};
+use arustio_testkit::processes;
+use arustio_testkit::scratch::Scratch;
+use clap::Parser;
+use tokio::process::Command;
+
+use crate::schedule::Fault;
+
+/// Disk space for logs and histories. All other data is in memory.
+const MIN_FREE_BYTES: u64 = 256 << 20;
+
+/// Injects faults into a cluster of real processes, and checks safety and liveness.
+#[derive(Debug, Parser)]
+struct Args {
+    /// The directory with `arustio` and `arustio-server`
+    #[arg(long)]
+    bin_dir: PathBuf,
+    /// How long to inject faults
+    #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=60))]
+    minutes: u64,
+    /// The seed of the fault schedule and the workload [default: random]
+    #[arg(long)]
+    seed: Option<u64>,
+    /// Inject only these faults
+    #[arg(long, value_enum, value_delimiter = ',')]
+    faults: Vec<Fault>,
+    /// Keep the logs and histories even if the run passes
+    #[arg(long)]
+    keep: bool,
+    /// Run as the controller inside the sandbox, with this working directory
+    #[arg(long, hide = true)]
+    controller: Option<PathBuf>,
+    /// Run as the agent of a client host, with this JSON configuration
+    #[arg(long, hide = true)]
+    agent: Option<String>,
+}
+
+#[tokio::main]
+async fn main() -> ExitCode {
+    match run(Args::parse()).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("chaos: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run(args: Args) -> Result<()> {
+    if let Some(config) = &args.agent {
+        return agent::run(&args.bin_dir, serde_json::from_str(config)?).await;
+    }
+    let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
+    let Some(dir) = &args.controller else {
+        return run_in_sandbox(&args, seed).await;
+    };
+    // The parent closes the pipe to stop the run, and the kernel closes it if the parent is killed.
+    std::thread::spawn(|| {
+        let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+        std::process::exit(1);
+    });
+    let rounds = schedule::generate(seed, args.minutes, &args.faults);
+    controller::run(&args.bin_dir.canonicalize()?, dir, seed, &rounds).await
+}
+
+async fn run_in_sandbox(args: &Args, seed: u64) -> Result<()> {
+    // The sandbox has no route to a package registry.
+    processes::find_minio().await?;
+    let scratch = Scratch::new("arustio-chaos-", MIN_FREE_BYTES)?;
+    println!("chaos: seed {seed}, {} minutes", args.minutes);
+    let mut command = Command::new("unshare");
+    command.args(["--pid", "--mount-proc", "--net", "--kill-child"]);
+    command.arg(std::env::current_exe()?);
+    command.args(std::env::args_os().skip(1));
+    command.arg("--controller").arg(scratch.path(""));
+    if args.seed.is_none() {
+        command.args(["--seed", &seed.to_string()]);
+    }
+    command.stdin(Stdio::piped()).process_group(0);
+    let mut sandbox = command
+        .spawn()
+        .context("cannot start `unshare`; install util-linux")?;
+    let keep_running = sandbox.stdin.take();
+    let interrupted = tokio::select! {
+        _ = sandbox.wait() => false,
+        _ = processes::signalled() => true,
+    };
+    drop(keep_running);
+    let passed = sandbox.wait().await?.success();
+    if interrupted {
+        scratch.remove()?;
+        bail!("interrupted");
+    }
+    if passed && !args.keep {
+        return scratch.remove();
+    }
+    let logs = scratch.keep_logs();
+    println!("chaos: logs and histories are in {}", logs.display());
+    if !passed {
+        bail!("FAILED; repeat the schedule with the same options and --seed {seed}");
+    }
+    Ok(())
+}

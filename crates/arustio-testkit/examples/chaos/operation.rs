@@ -1,0 +1,65 @@
+//! The messages between the controller and an agent, sent as one line of JSON each.
+
+use serde::{Deserialize, Serialize};
+
+/// Where the bucket is mounted in the namespace.
+pub(crate) const ROOT: &str = "/data";
+/// The files of a tree. Both have the content of the tree's token.
+pub(crate) const TREE_FILES: [&str; 2] = ["file", "sub/file"];
+
+/// A file system operation. Paths are relative to [`ROOT`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) enum Operation {
+    Write {
+        path: String,
+        token: u64,
+        overwrite: bool,
+    },
+    /// Writes [`TREE_FILES`] into a staging directory and renames that to `path`, which must not exist.
+    CreateTree {
+        path: String,
+        token: u64,
+    },
+    Read {
+        path: String,
+    },
+    List {
+        path: String,
+    },
+    /// Deletes a file or a tree.
+    Delete {
+        path: String,
+    },
+    Rename {
+        from: String,
+        to: String,
+        overwrite: bool,
+    },
+}
+
+/// The result of an [`Operation`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Reply {
+    Done,
+    /// The file has exactly the content of this token.
+    Content(u64),
+    Entries(Vec<String>),
+    NotFound,
+    Exists,
+    /// The operation failed and is guaranteed to have no effect.
+    Failed(String),
+    /// The operation failed, but may have taken effect or may still do so.
+    Unknown(String),
+    /// A result that is never acceptable, such as wrong bytes or a panic.
+    Violation(String),
+}
+
+impl Reply {
+    /// Returns whether the operation completed with a result that the checker can use.
+    pub(crate) fn is_definite(&self) -> bool {
+        !matches!(
+            self,
+            Self::Failed(_) | Self::Unknown(_) | Self::Violation(_)
+        )
+    }
+}

@@ -1,0 +1,249 @@
+//! The system under test: three metadata servers, two block nodes, MinIO and five clients.
+//!
+//! Every host has its own network namespace, and a `tmpfs` as its disk so that the disk can be filled.
+//! All timeouts and leases have their default values. The controller is on the same bridge, and no
+//! partition applies to it.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use arustio_client::admin::Admin;
+use arustio_client::entropy::Entropy;
+use arustio_client::{
+    ArustioFileSystem, Builder, ClientConfig, FileSystem as _, FsPath, MkdirOptions, MountRequest,
+};
+use arustio_testkit::cluster::{LocalCluster, Node, NodeRole, Shape};
+use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, ProcessHost, SECRET_KEY};
+use futures::future::try_join_all;
+use tokio::process::{Child, Command};
+
+use crate::agent::{AgentConfig, Interface, call_library, fs_path};
+use crate::client::{Client, Host};
+use crate::operation::{Operation, ROOT};
+use crate::wait::eventually;
+
+pub(crate) const BUCKET: &str = "chaos";
+/// The block node without a memory tier, which serves every read from its cache files.
+pub(crate) const DISK_ONLY_NODE: &str = "block-1";
+/// The number of files whose content never changes. The token of each is its index.
+pub(crate) const STATIC_FILES: u64 = 32;
+/// The size of a disk that is not full. A `tmpfs` uses memory only for its contents.
+pub(crate) const DISK_SIZE: &str = "size=8g";
+const CLIENTS: [(&str, Interface); 5] = [
+    ("library-1", Interface::Library),
+    ("library-2", Interface::Library),
+    ("cli", Interface::Cli),
+    ("mount-1", Interface::Mount),
+    ("mount-2", Interface::Mount),
+];
+
+pub(crate) struct Testbed {
+    pub(crate) cluster: LocalCluster,
+    /// The node names of the current members of the metadata group.
+    pub(crate) members: Vec<String>,
+    pub(crate) store: Store,
+    pub(crate) clients: Vec<Arc<Client>>,
+    /// The controller's own connections to the cluster.
+    pub(crate) fs: ArustioFileSystem,
+    pub(crate) admin: Admin,
+    pub(crate) cli: ArustioCommand,
+}
+
+/// MinIO.
+pub(crate) struct Store {
+    pub(crate) host: Host,
+    pub(crate) endpoint: String,
+    pub(crate) disk: PathBuf,
+    pub(crate) process: Child,
+    pub(crate) command: Command,
+}
+
+impl Testbed {
+    /// Starts all processes, mounts the bucket and writes the static files.
+    pub(crate) async fn start(bin_dir: &Path, dir: &Path) -> Result<Self> {
+        // The names of network namespaces are files, which must not be visible outside the sandbox.
+        mount_disk(Path::new("/run/netns"))?;
+        run(Command::new("ip").args(["link", "set", "lo", "up"])).await?;
+        let shape = Shape {
+            metadata: 3,
+            block: 2,
+            namespaces: true,
+        };
+        let server = bin_dir.join("arustio-server");
+        let mut cluster = LocalCluster::planned(&dir.join("cluster"), &server, shape)?;
+        for node in &cluster.plan().nodes {
+            mount_disk(&node.data)?;
+        }
+        disable_memory_tier(cluster.plan().find(DISK_ONLY_NODE)?)?;
+        let store = Store::start(add_host(&mut cluster, "store")?, dir).await?;
+        let mut cluster = cluster.start_planned().await?;
+        let servers = cluster.plan().metadata();
+        let mut clients = Vec::new();
+        for (name, interface) in CLIENTS {
+            let config = AgentConfig {
+                interface,
+                servers: servers.clone(),
+                home: dir.join(name),
+            };
+            mount_disk(&config.home)?;
+            let log = File::create(dir.join(format!("{name}.log")))?;
+            let host = add_host(&mut cluster, name)?;
+            clients.push(Arc::new(Client::new(host, config, bin_dir, log)));
+        }
+        let config = ClientConfig {
+            addresses: servers.clone(),
+            ..ClientConfig::default()
+        };
+        let members = cluster.plan().nodes.iter().filter(|n| n.member.is_some());
+        let testbed = Self {
+            members: members.map(|node| node.name.clone()).collect(),
+            admin: Admin::new(&config, Entropy::from_os())?,
+            fs: Builder::new().config(config).connect().await?,
+            cli: ArustioCommand::new(bin_dir, &servers.join(","), dir),
+            cluster,
+            store,
+            clients,
+        };
+        testbed.populate().await?;
+        try_join_all(testbed.clients.iter().map(|client| client.start())).await?;
+        Ok(testbed)
+    }
+
+    async fn populate(&self) -> Result<()> {
+        let request = MountRequest::new(FsPath::new(ROOT)?, format!("s3://{BUCKET}"))
+            .option("endpoint", &self.store.endpoint)
+            .option("access_key_id", ACCESS_KEY)
+            .option("secret_access_key", SECRET_KEY);
+        eventually(async || Ok(self.fs.mount(request.clone()).await?))
+            .await
+            .context("cannot mount the bucket")?;
+        eventually(|| self.cluster.check_health(&self.admin)).await?;
+        for directory in ["static", "staging", "probes"] {
+            create_directory(&self.fs, directory).await?;
+        }
+        for token in 0..STATIC_FILES {
+            let write = Operation::Write {
+                path: static_file(token),
+                token,
+                overwrite: true,
+            };
+            eventually(async || Ok(call_library(&self.fs, &write).await?)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the node name of the current leader.
+    pub(crate) async fn leader(&self) -> Result<String> {
+        let query = async || self.admin.group().await?.leader.context("no leader");
+        Ok(format!("meta-{}", eventually(query).await?.get()))
+    }
+
+    pub(crate) fn block_nodes(&self) -> Vec<String> {
+        let nodes = self.cluster.plan().nodes.iter();
+        let nodes = nodes.filter(|node| node.role == NodeRole::Block);
+        nodes.map(|node| node.name.clone()).collect()
+    }
+
+    /// Returns the node names of all metadata servers and block nodes.
+    pub(crate) fn servers(&self) -> Vec<String> {
+        [self.members.clone(), self.block_nodes()].concat()
+    }
+
+    /// Returns the hosts of the named servers.
+    pub(crate) fn hosts(&self, names: &[String]) -> Result<Vec<Host>> {
+        let host = |name: &String| {
+            let node = self.cluster.plan().find(name)?;
+            Ok(Host {
+                name: name.clone(),
+                namespace: node.namespace.clone().context("no network namespace")?,
+                address: node.grpc.ip(),
+            })
+        };
+        names.iter().map(host).collect()
+    }
+
+    /// Fails if a process has exited although no fault is active.
+    pub(crate) fn check_processes(&mut self) -> Result<()> {
+        for name in self.servers() {
+            let is_running = self.cluster.plan().find(&name)?.is_running();
+            ensure!(is_running, "{name} exited:\n{}", self.cluster.log(&name)?);
+        }
+        for client in &self.clients {
+            ensure!(client.is_running(), "{} exited", client.host.name);
+        }
+        ensure!(self.store.process.try_wait()?.is_none(), "MinIO exited");
+        Ok(())
+    }
+}
+
+impl Store {
+    async fn start(host: Host, dir: &Path) -> Result<Self> {
+        let disk = dir.join("store");
+        mount_disk(&disk)?;
+        let place = ProcessHost::namespace(host.namespace.clone(), host.address);
+        let (mut command, endpoint) = processes::minio_command(&place, 9000, &disk, BUCKET).await?;
+        let log = File::create(dir.join("store.log"))?;
+        command.stdout(log.try_clone()?).stderr(log);
+        command.stdin(std::process::Stdio::null());
+        Ok(Self {
+            process: command.spawn().context("cannot start MinIO")?,
+            host,
+            endpoint,
+            disk,
+            command,
+        })
+    }
+}
+
+pub(crate) fn static_file(token: u64) -> String {
+    format!("static/{token}")
+}
+
+/// Creates a directory, and retries while the cluster is unavailable.
+pub(crate) async fn create_directory(fs: &ArustioFileSystem, path: &str) -> Result<()> {
+    let options = MkdirOptions {
+        exist_ok: true,
+        ..MkdirOptions::default()
+    };
+    eventually(async || Ok(fs.mkdir(&fs_path(path)?, options.clone()).await?)).await?;
+    Ok(())
+}
+
+/// Mounts an empty `tmpfs` at `path`.
+pub(crate) fn mount_disk(path: &Path) -> Result<()> {
+    fs::create_dir_all(path)?;
+    let options = std::ffi::CString::new(format!("{DISK_SIZE},mode=0700"))?;
+    let flags = rustix::mount::MountFlags::empty();
+    rustix::mount::mount("tmpfs", path, "tmpfs", flags, options.as_c_str())
+        .with_context(|| format!("cannot mount a tmpfs at {}", path.display()))
+}
+
+/// Runs a command and returns its stdout.
+pub(crate) async fn run(command: &mut Command) -> Result<String> {
+    let output = command.output().await;
+    let output = output.with_context(|| format!("cannot start {:?}", command.as_std()))?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{:?}: {stderr}", command.as_std());
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+fn add_host(cluster: &mut LocalCluster, name: &str) -> Result<Host> {
+    let (namespace, address) = cluster.place(name)?.context("no network namespace")?;
+    Ok(Host {
+        name: name.to_owned(),
+        namespace,
+        address,
+    })
+}
+
+fn disable_memory_tier(node: &Node) -> Result<()> {
+    let config = fs::read_to_string(&node.config)?;
+    let (before, rest) = config
+        .split_once("[block.memory]\n")
+        .context("no memory tier is configured")?;
+    let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
+    let config = format!("{before}[block.memory]\ncapacity = \"0\"\n\n{after}");
+    Ok(fs::write(&node.config, config)?)
+}
