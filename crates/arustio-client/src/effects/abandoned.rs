@@ -213,7 +213,8 @@ impl EffectRunner {
                 self.finish_in_background(Abandoned {
                     owed: work.owed,
                     session: work.holder,
-                    running: None,
+                    // Operations on the path then wait for it as for this client's own work.
+                    running: self.running.begin(work.owed),
                     in_doubt: Some(last_request),
                     reason: String::new(),
                 });

@@ -121,10 +121,8 @@ impl Failed {
         let Self {
             troubles, waited, ..
         } = self;
-        if troubles
-            .all()
-            .all(|trouble| matches!(trouble, ConnectError::Unreachable(_)))
-        {
+        let is_unreachable = |trouble| matches!(trouble, &ConnectError::Unreachable(_));
+        if !troubles.0.is_empty() && troubles.all().all(is_unreachable) {
             return unreachable(troubles);
         }
         let waited = format_duration(Duration::from_secs(waited.as_secs().max(1)));
@@ -137,6 +135,9 @@ impl Failed {
                 "the metadata service had no leader for {waited} ({list}). More than half of its \
                  servers have to run and reach one another; see: arustio admin raft list"
             );
+        }
+        if list.is_empty() {
+            return format!("the metadata service did not respond within {waited}; try again");
         }
         format!("the metadata service did not answer within {waited} ({list})")
     }

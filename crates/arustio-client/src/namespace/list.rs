@@ -292,7 +292,8 @@ impl<'a> Lister<'a> {
             true => Reach::Tree,
             false => Reach::Entries,
         };
-        let walk = DirWalk::begin(&self.namespace.ufs_sync, look, reach).await?;
+        let mut walk = DirWalk::begin(&self.namespace.ufs_sync, look, reach).await?;
+        walk.renewal = ticket.renewal();
         open.frames.push(Frame {
             owns_walk: true,
             ticket: Some(ticket),

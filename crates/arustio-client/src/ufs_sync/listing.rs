@@ -21,7 +21,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::meta::sync::{Looked, MAX_LOOKED_BELOW};
+use arustio_types::meta::sync::{Looked, MAX_LOOKED_BELOW, SyncRequest, SyncTurn};
 use arustio_types::meta::{Answer, FileStatus};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, UfsKey};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
@@ -42,6 +42,8 @@ use crate::mounts::Mounted;
 const AHEAD: usize = 2;
 /// How long pages are merged under one position.
 const STAGE: Duration = Duration::from_secs(60);
+/// After a longer pause between two pages, the walk checks that it still has its sync lock.
+const MAX_UNCHECKED_PAUSE: Duration = Duration::from_millis(100);
 /// Stages that brought nothing new, one after the other, before a listing gives up.
 const MOST_IN_VAIN: usize = 8;
 /// Directories that are told at once.
@@ -84,6 +86,10 @@ pub(crate) struct DirWalk<'a> {
     ended: bool,
     failed: bool,
     walked: Walked,
+    /// Renews the sync lock, if another client may take it over while the walk is paused (L4).
+    pub(crate) renewal: Option<SyncRequest>,
+    /// When the last page was merged.
+    merged_at: Instant,
 }
 
 /// Pages that are merged under one position.
@@ -211,6 +217,8 @@ impl<'a> DirWalk<'a> {
             ended: false,
             failed: false,
             walked: Walked::default(),
+            renewal: None,
+            merged_at: Instant::now(),
         }
     }
 
@@ -223,9 +231,24 @@ impl<'a> DirWalk<'a> {
     /// Tells the next page, and says what that was of the outermost directory; `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<CoveredRange>> {
         self.failed = true;
+        self.resume().await?;
         let covered = self.tell_next().await?;
-        self.failed = false;
+        (self.failed, self.merged_at) = (false, Instant::now());
         Ok(covered)
+    }
+
+    /// Discards the prefetched pages if another client took over the sync lock during a pause. Its sync
+    /// is newer than those pages, and leaves no trace on the names that it found unchanged (L2).
+    async fn resume(&mut self) -> Result<()> {
+        let has_pages = !self.ended || self.rest.is_some();
+        let was_paused = has_pages && self.merged_at.elapsed() > MAX_UNCHECKED_PAUSE;
+        let Some(renewal) = self.renewal.clone().filter(|_| was_paused) else {
+            return Ok(());
+        };
+        match self.sync.metadata.begin_sync(renewal).await? {
+            SyncTurn::Yours { .. } => Ok(()),
+            _ => self.next_stage().await,
+        }
     }
 
     /// Whether the listing itself has failed, so that the rest of it will never come.

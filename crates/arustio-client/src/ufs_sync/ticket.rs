@@ -54,6 +54,16 @@ impl Ticket {
         }
     }
 
+    /// Returns the request that renews the sync lock after a pause, or `None` if no lock is held.
+    pub(crate) fn renewal(&self) -> Option<SyncRequest> {
+        self.held.as_ref().map(|held| SyncRequest {
+            target: held.target.clone(),
+            max_age: Some(Duration::ZERO),
+            keep: Some(held.number),
+            paused: false,
+        })
+    }
+
     /// Gives the turn back; `complete` says that the look was, and is merged.
     pub(crate) async fn give_back(self, complete: bool) {
         let below = Vec::new();

@@ -302,7 +302,15 @@ async fn l4_a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry(
     let released = metadata.end_sync(request.target, ticket, Looked::default());
     released.await.unwrap();
 
-    assert_eq!(cluster.client().await.names("/data/d").await.len(), ENTRIES);
+    // Some of these are in the pages that the paused listing has fetched and not merged.
+    let deleted = [1_500, 2_500, 3_500, 4_400];
+    for number in deleted {
+        assert!(cluster.bucket().delete(BUCKET, &format!("d/{number:04}")));
+    }
+    let other = cluster.client().await;
+    let remaining = ENTRIES - deleted.len();
+    assert_eq!(other.names("/data/d").await.len(), remaining);
     let rest: Vec<_> = within(paused.try_collect()).await.unwrap();
-    assert_eq!(rest.len(), ENTRIES - 1);
+    assert!(rest.len() >= remaining - 1);
+    assert_eq!(other.names("/data/d").await.len(), remaining, "L2");
 }

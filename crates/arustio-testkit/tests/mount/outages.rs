@@ -206,7 +206,6 @@ fn p4_new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() {
         drop((dead, held));
         assert_ne!(cluster.cli(&["fs", "pending"]), "");
         let mount = cluster.mount("mount");
-        cluster.wait_until_idle();
         close(File::create_new(mount.path("f")).unwrap()).unwrap();
     });
 }
