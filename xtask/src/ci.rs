@@ -158,7 +158,9 @@ fn steps(metadata: &Metadata) -> Result<Vec<Step>> {
 /// it can be, goes beside them. The model of the whole file system takes more steps than for a person.
 fn tests(beside: &[Cmd], env: &BuildEnv) -> Result<()> {
     let steps = ("ARUSTIO_MODEL_STEPS".to_owned(), "10000".into());
-    let env = &[env.as_slice(), &[steps]].concat();
+    // The deepest tree that the 1,024 bytes of an S3 key allow.
+    let depth = ("TREE_DEPTH".to_owned(), "510".into());
+    let env = &[env.as_slice(), &[steps, depth]].concat();
     let phases = suite::phases();
     phases.iter().try_for_each(|phase| phase.build(env))?;
     thread::scope(|scope| {

@@ -33,7 +33,7 @@ fn t5_recursive_operations_work_on_a_deep_bucket() {
     on_small_stack(async || {
         // These operations send requests for each directory, and the server resolves the whole path
         // of each request. The time therefore grows with the square of the depth: 4 s at the default,
-        // and 35 s at `TREE_DEPTH=505`, which is close to the longest key that S3 accepts.
+        // and 30 s at `TREE_DEPTH=510`, which CI sets. That gives the longest key that S3 accepts.
         let depth = std::env::var("TREE_DEPTH").map_or(160, |text| text.parse().unwrap());
         let (cluster, fs) = TestCluster::mounted().await;
         cluster.put(&format!("t/{}f", "a/".repeat(depth)), "x");
