@@ -544,10 +544,11 @@ pub struct CopyArgs {
 /// `arustio fs mirror`
 #[derive(Debug, Args)]
 pub struct MirrorArgs {
-    /// Remove what the source does not have; nothing, unless all of the source was read
+    /// Delete what the source does not have, and replace a file with a directory or the reverse.
+    /// Nothing is deleted after an error
     #[arg(long)]
     pub delete: bool,
-    /// With --delete, also where the source is empty
+    /// With --delete, delete even if the source or a mount in it is empty
     #[arg(short, long)]
     pub force: bool,
     /// Change nothing, and say what would be done
@@ -559,10 +560,13 @@ pub struct MirrorArgs {
     /// Keep symbolic links, instead of following those of the local disk
     #[arg(long)]
     pub links: bool,
-    /// Only files that match, such as '*.csv' or '/2026/'; may be repeated
+    /// Select only files that match, such as '*.csv', or that are under a directory, such as '/2026/';
+    /// may be repeated
     #[arg(long, value_name = "PATTERN")]
     pub include: Vec<String>,
-    /// Leave out files that match, on both sides; may be repeated
+    /// Neither copy nor delete matching files and directories, such as '.git'; may be repeated. A
+    /// leading slash anchors the pattern at the top, and a trailing slash matches only directories.
+    /// Wildcards: `*` and `?` within a name, `**` across names, `[ab]`, `{one,other}`
     #[arg(long, value_name = "PATTERN")]
     pub exclude: Vec<String>,
     /// Name every file

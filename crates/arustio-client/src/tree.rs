@@ -14,6 +14,7 @@ pub mod local;
 pub mod mirror;
 mod modes;
 mod names;
+mod overlap;
 pub mod pattern;
 pub mod place;
 pub mod plan;

@@ -412,7 +412,11 @@ fn start_cleanup(session: &Session) -> impl Future<Output = ()> + Send + use<> {
 fn serve(session: Session, at: MountPoint, config: &MountConfig) -> io::Result<BackgroundSession> {
     let mut options = fuser::Config::default();
     options.mount_options = vec![
-        MountOption::FSName(format!("{}{}", unmount::SOURCE, config.path)),
+        MountOption::FSName(format!(
+            "{}{}",
+            arustio_client::mount_table::FUSE_SOURCE_PREFIX,
+            config.path
+        )),
         // The kernel checks owners and permission bits.
         MountOption::DefaultPermissions,
         MountOption::NoDev,

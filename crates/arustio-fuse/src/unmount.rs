@@ -7,8 +7,6 @@ use std::process::Command;
 use arustio_client::mount_table::system_mounts;
 use rustix::mount::UnmountFlags;
 
-/// The prefix of the source field in the mount table. The namespace path follows it.
-pub(crate) const SOURCE: &str = "arustio:";
 /// The setuid binaries that unmount for unprivileged users.
 const FUSERMOUNT: [&str; 2] = ["fusermount3", "fusermount"];
 
@@ -19,9 +17,9 @@ const FUSERMOUNT: [&str; 2] = ["fusermount3", "fusermount"];
 pub fn is_mounted(dir: &Path) -> io::Result<bool> {
     // A `stat` of the directory would hang if its process does not respond.
     let dir = std::path::absolute(dir)?;
-    let mounted = system_mounts()?.iter().any(|mount| {
-        mount.fs_type.starts_with("fuse") && mount.source.starts_with(SOURCE) && mount.path == dir
-    });
+    let mounted = system_mounts()?
+        .iter()
+        .any(|mount| mount.namespace_path().is_some() && mount.path == dir);
     Ok(mounted)
 }
 

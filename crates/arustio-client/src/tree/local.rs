@@ -26,6 +26,7 @@ pub(super) use source::LocalSource;
 pub(super) use target::{LocalTarget, make_directory, make_link};
 use walk::LocalWalk;
 
+use super::pattern::Filter;
 use super::place::{Scope, TreeEntry};
 use crate::error::{FsError, Result};
 
@@ -105,11 +106,15 @@ fn link_target(path: &Path) -> Result<String> {
 }
 
 /// Everything below a directory. Links are kept, or followed; then one that leads back is an error.
-pub(super) fn walk(top: PathBuf, scope: Scope) -> BoxStream<'static, Result<TreeEntry>> {
+pub(super) fn walk(
+    top: PathBuf,
+    scope: Scope,
+    filter: Filter,
+) -> BoxStream<'static, Result<TreeEntry>> {
     let (sender, mut receiver) = mpsc::channel(WAITING);
     // It ends when nobody takes its entries any more.
     spawn_blocking(move || {
-        let mut entries = LocalWalk::new(top, scope);
+        let mut entries = LocalWalk::new(top, scope).with_filter(filter);
         loop {
             let together: Vec<_> = entries.by_ref().take(TOGETHER).collect();
             if together.is_empty() || sender.blocking_send(together).is_err() {

@@ -7,9 +7,12 @@
 //!
 //! Both sides are synced with their stores first. The walk of the target never follows a symbolic
 //! link or enters another mount, and nothing is written or deleted behind either.
+//!
+//! A target file that is a directory in the source, or the reverse, is deleted with the extra entries
+//! and under the same conditions. A second walk of the source then copies its replacement.
 
 use std::cmp::Ordering;
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 
 use arustio_types::meta::Guard;
 use arustio_types::meta::command::AttributeChange;
@@ -22,8 +25,11 @@ use super::copy::{CopyStep, EmptyDirectories, Source, file_step};
 use super::local::LocalRoot;
 use super::modes::DirectoryModes;
 use super::names::NameList;
+use super::overlap::reject_overlap;
 use super::pattern::Filter;
-use super::place::{Place, Scope, Stores, TreeEntry, TreeKind, into_itself, is_below, nothing};
+use super::place::{
+    Place, Scope, Stores, TreeEntry, TreeKind, ancestors, into_itself, is_below, nothing,
+};
 use super::plan::refused;
 use super::{FileDone, TreeEvent, TreeRunner, TreeSummary};
 use crate::error::{FsError, Result};
@@ -70,18 +76,32 @@ struct Seen {
     unchanged: u64,
     /// The mounts of the source that were entered, in walk order.
     mounts: Vec<SourceMount>,
+    /// The paths that change between file and directory. They are copied after the deletions.
+    replaced: HashSet<String>,
 }
 
 impl Seen {
+    /// Counts an entry of the source.
+    fn record_source(&mut self, source: &TreeEntry) {
+        if source.kind == TreeKind::Directory {
+            self.mounts.extend(SourceMount::at(source));
+            return;
+        }
+        self.files += 1;
+        if let Some(mount) = self.mount_of(&source.path) {
+            mount.has_files = true;
+        }
+    }
+
     /// Returns the innermost mount of the source that contains `path`.
     fn mount_of(&mut self, path: &str) -> Option<&mut SourceMount> {
         self.mounts
             .iter_mut()
-            .rfind(|mount| is_below(path, &mount.path))
+            .rfind(|mount| mount.path == path || is_below(path, &mount.path))
     }
 }
 
-/// A mount in the source. The mounts nested in it are counted separately.
+/// The source's top directory, or a mount below it. The mounts nested in it are counted separately.
 #[derive(Debug, Default)]
 struct SourceMount {
     path: String,
@@ -127,11 +147,53 @@ struct Comparison<'a> {
     /// The extra directories around the current target entry, outermost first. One is deleted only
     /// if everything in it is.
     extra_dirs: Vec<String>,
-    /// A source directory that is a link or a mount in the target, and the error to report once.
+    /// A source directory that is a file, a link or a mount in the target, and the error to report once.
     blocked: Option<(String, Option<FsError>)>,
+    /// The last target directory that must be deleted because the source has a file at its path.
+    replaced_dir: Option<String>,
 }
 
-impl Comparison<'_> {
+impl<'a> Comparison<'a> {
+    fn new(
+        from: &'a Place,
+        side: &TargetSide<'a>,
+        [source, target]: [BoxStream<'static, Result<TreeEntry>>; 2],
+        seen: &'a Mutex<Seen>,
+        options: &'a MirrorOptions,
+        modes: &'a DirectoryModes<'a>,
+    ) -> Self {
+        let takes_all = options.filter.takes_all();
+        Self {
+            from,
+            to: side.place,
+            source: filtered(source, &options.filter),
+            // Not filtered: an excluded link still blocks writes below it.
+            target: Box::pin(target.peekable()),
+            empty: takes_all.then(|| EmptyDirectories::new(side.place.clone())),
+            ready: VecDeque::new(),
+            seen,
+            options,
+            modes,
+            delete_trees: side.delete_trees,
+            extra_dirs: Vec::new(),
+            blocked: None,
+            replaced_dir: None,
+        }
+    }
+
+    fn differences(self) -> impl futures::Stream<Item = Result<Difference>> {
+        stream::unfold(self, |mut comparison| async move {
+            let next = comparison.next().await?;
+            Some((next, comparison))
+        })
+    }
+
+    /// Returns an error about the target entry at `path`.
+    fn target_error(&self, kind: ErrorKind, path: &str, message: &str) -> FsError {
+        let place = self.to.join(path);
+        place.map_or_else(|error| error, |place| refused(kind, &place, message))
+    }
+
     async fn next(&mut self) -> Option<Result<Difference>> {
         loop {
             if let Some(ready) = self.ready.pop_front() {
@@ -167,12 +229,26 @@ impl Comparison<'_> {
         }
     }
 
-    /// Records an entry that only the target has. A mount point or an excluded file is kept.
+    /// Records an entry that only the target has. A mount point or an excluded entry is kept.
     fn record_extra(&mut self, target: &TreeEntry) {
         self.close_extra_dirs(&target.path);
         let is_dir = target.kind == TreeKind::Directory;
-        if target.mount_point || !(is_dir || self.options.filter.takes(&target.path)) {
+        let is_excluded = match is_dir {
+            true => self.options.filter.excludes_directory(&target.path),
+            false => !self.options.filter.takes(&target.path),
+        };
+        if target.mount_point || is_excluded {
             self.extra_dirs.clear();
+            let contains = |dir: &mut String| *dir == target.path || is_below(&target.path, dir);
+            if let Some(dir) = self.replaced_dir.take_if(contains) {
+                let message = format!(
+                    "the source has a file at this path, but the directory cannot be deleted because \
+                     {} is excluded or a mount; move it away first",
+                    target.path
+                );
+                let error = self.target_error(ErrorKind::IsADirectory, &dir, &message);
+                self.ready.push_back(Err(error));
+            }
             return;
         }
         let mut seen = self.seen.lock();
@@ -193,8 +269,32 @@ impl Comparison<'_> {
         }
     }
 
-    /// Returns whether `source` is at or below a link or a mount point of the target. The first
-    /// entry that would have to be written there queues an error.
+    /// Schedules the replacement of a target file by a directory, or the reverse. Queues an error
+    /// instead if deletion is not allowed.
+    fn replace(&mut self, target: &TreeEntry) {
+        let is_dir = target.kind == TreeKind::Directory;
+        if self.options.delete {
+            self.replaced_dir = is_dir.then(|| target.path.clone());
+            self.seen.lock().replaced.insert(target.path.clone());
+            self.record_extra(target);
+            return;
+        }
+        let (kind, message) = match is_dir {
+            true => (
+                ErrorKind::IsADirectory,
+                "it is a directory, but a file in the source; use --delete to replace it",
+            ),
+            false => (
+                ErrorKind::NotADirectory,
+                "it is a file, but a directory in the source; use --delete to replace it",
+            ),
+        };
+        let error = self.target_error(kind, &target.path, message);
+        self.ready.push_back(Err(error));
+    }
+
+    /// Returns whether `source` is at or below a link, a mount point or an entry of the other type in
+    /// the target. Unless that is replaced, the first entry that would be written there queues an error.
     fn is_blocked(&mut self, source: &TreeEntry, target: Option<&TreeEntry>) -> bool {
         let is_dir = source.kind == TreeKind::Directory;
         if let Some(target) = target
@@ -211,11 +311,23 @@ impl Comparison<'_> {
                     "it is a symbolic link, and nothing is written through it; remove it first",
                 ),
             };
-            let place = self.to.join(&target.path);
-            let error = place.map_or_else(|error| error, |place| refused(kind, &place, message));
+            let error = self.target_error(kind, &target.path, message);
             self.blocked = Some((source.path.clone(), Some(error)));
             if target.mount_point {
                 return true;
+            }
+        } else if let Some(target) = target
+            && is_dir != (target.kind == TreeKind::Directory)
+        {
+            let filter = &self.options.filter;
+            if is_dir && (!filter.takes(&target.path) || filter.prunes(&source.path)) {
+                let message =
+                    "it is an excluded file, but a directory in the source; move it away first";
+                let error = self.target_error(ErrorKind::NotADirectory, &target.path, message);
+                self.blocked = Some((source.path.clone(), Some(error)));
+            } else {
+                self.replace(target);
+                self.blocked = Some((source.path.clone(), None));
             }
         }
         match &mut self.blocked {
@@ -230,7 +342,7 @@ impl Comparison<'_> {
     }
 
     fn compare(&mut self, source: &TreeEntry, target: Option<&TreeEntry>) {
-        self.seen.lock().mounts.extend(SourceMount::at(source));
+        self.seen.lock().record_source(source);
         let is_blocked = self.is_blocked(source, target);
         if is_blocked && source.kind != TreeKind::Directory {
             return;
@@ -252,10 +364,6 @@ impl Comparison<'_> {
             return;
         }
         let mut seen = self.seen.lock();
-        seen.files += 1;
-        if let Some(mount) = seen.mount_of(&source.path) {
-            mount.has_files = true;
-        }
         let step = file_step(self.from, self.to, source, target.is_some());
         match target {
             Some(target) if is_alike(source, target) => {
@@ -301,6 +409,12 @@ impl TreeRunner<'_> {
         to: &Place,
         options: &MirrorOptions,
     ) -> Result<TreeSummary> {
+        for side in [from, to] {
+            if matches!(side, Place::Local(path) if path.as_os_str().is_empty()) {
+                let message = "the local path is empty; use local:. for the current directory";
+                return Err(FsError::new(ErrorKind::NotFound, message));
+            }
+        }
         let stores = Stores::of(self.fs).await?;
         let source_mounts = stores.nested(from);
         let mounts = source_mounts.iter().cloned().map(Place::Namespace);
@@ -308,6 +422,7 @@ impl TreeRunner<'_> {
         if mounts.chain([from.clone()]).any(overlaps) {
             return Err(into_itself(from, to));
         }
+        reject_overlap(&stores, from, to)?;
         for side in [from, to] {
             if let Place::Namespace(path) = side {
                 self.refresh(path).await?;
@@ -321,6 +436,7 @@ impl TreeRunner<'_> {
             }
             None => return Err(refused(ErrorKind::NotFound, from, "no such directory")),
         };
+        let source = self.walk_source(from, &stores, &options.filter)?;
         let system_mounts = stores.system_mounts(to)?;
         let has_mounts = !system_mounts.is_empty() || !stores.nested(to).is_empty();
         let (target, root) = match (to.look(self.fs).await?, to) {
@@ -329,11 +445,11 @@ impl TreeRunner<'_> {
                 return Err(refused(ErrorKind::NotADirectory, to, message));
             }
             (Some(_), Place::Local(path)) => (
-                to.walk_with(self.fs, Scope::SameMount),
+                to.walk_with(self.fs, Scope::SameMount, &options.filter),
                 Some(LocalRoot::open(path)?),
             ),
             (Some(_), Place::Namespace(_)) => {
-                let walk = to.walk_with(self.fs, Scope::SameMount);
+                let walk = to.walk_with(self.fs, Scope::SameMount, &options.filter);
                 (stop_at_mounts(walk, system_mounts), None)
             }
             (None, _) => (nothing(), None),
@@ -355,37 +471,54 @@ impl TreeRunner<'_> {
             root,
         };
         let seen = Mutex::new(Seen::default());
-        seen.lock().mounts.extend(SourceMount::at(&top));
-        let comparison = Comparison {
-            from,
-            to,
-            source: filtered(from.walk(self.fs, self.links), &options.filter),
-            // Not filtered: an excluded link still blocks writes below it.
-            target: Box::pin(target.peekable()),
-            empty: takes_all.then(|| EmptyDirectories::new(to.clone())),
-            ready: VecDeque::new(),
-            seen: &seen,
-            options,
-            modes: &modes,
-            delete_trees: side.delete_trees,
-            extra_dirs: Vec::new(),
-            blocked: None,
-        };
-        let differences = stream::unfold(comparison, |mut comparison| async move {
-            let next = comparison.next().await?;
-            Some((next, comparison))
-        });
+        seen.lock().mounts.push(SourceMount::default());
+        let walks = [source, target];
+        let differences = Comparison::new(from, &side, walks, &seen, options, &modes).differences();
         let work = |difference| self.even_out(difference, &side, options, &seen);
         let left_out = self.not_copied(from).map(Err);
         self.each(differences.chain(left_out), &mut summary, work)
             .await;
-        let seen = seen.into_inner();
+        let mut seen = seen.into_inner();
         summary.unchanged = seen.unchanged;
+        let replaced = std::mem::take(&mut seen.replaced);
         if seen.extra.count() > 0 {
             self.remove_extra(&side, seen, options, &mut summary).await;
         }
+        // After a failure, a mount or a link that was not deleted may be at one of these paths.
+        if !replaced.is_empty() && summary.failed == 0 {
+            let source = from.walk_with(self.fs, Scope::of_source(self.links), &options.filter);
+            let walks = [only_subtrees(source, replaced), nothing()];
+            let seen = Mutex::default();
+            let comparison = Comparison::new(from, &side, walks, &seen, options, &modes);
+            let work = |difference| self.even_out(difference, &side, options, &seen);
+            self.each(comparison.differences(), &mut summary, work)
+                .await;
+        }
         modes.finish(self, &mut summary).await;
         Ok(summary)
+    }
+
+    /// Returns a walk of the source in which the operating system's mount points are marked too.
+    fn walk_source(
+        &self,
+        from: &Place,
+        stores: &Stores,
+        filter: &Filter,
+    ) -> Result<BoxStream<'static, Result<TreeEntry>>> {
+        let mut mounts: HashSet<String> = stores.system_mounts(from)?.into_iter().collect();
+        if let Place::Namespace(top) = from {
+            for nested in stores.nested(from) {
+                let prefix = nested.relative_to(top).unwrap_or_default();
+                let below = stores.system_mounts(&Place::Namespace(nested.clone()))?;
+                mounts.extend(below.iter().map(|path| format!("{prefix}/{path}")));
+            }
+        }
+        let mark = move |mut entry: TreeEntry| {
+            entry.mount_point |= mounts.contains(&entry.path);
+            entry
+        };
+        let walk = from.walk_with(self.fs, Scope::of_source(self.links), filter);
+        Ok(walk.map_ok(mark).boxed())
     }
 
     /// Syncs a tree with its store, regardless of `sync.interval`. The path need not exist.
@@ -454,15 +587,18 @@ impl TreeRunner<'_> {
         if !options.dry_run {
             return self.step(step, true, true).await;
         }
+        let mut bytes = 0;
         if let CopyStep::File { to, size, .. } = &step {
+            bytes = size.unwrap_or_default();
             (self.watch)(TreeEvent::Copied {
                 to: &to.to_string(),
-                bytes: size.unwrap_or_default(),
+                bytes,
                 read: &Default::default(),
             });
         }
         Ok(FileDone {
             uncounted: matches!(step, CopyStep::Directory { .. }),
+            bytes,
             ..FileDone::default()
         })
     }
@@ -590,6 +726,18 @@ fn stop_at_mounts(
         std::future::ready(Ok((!is_inside).then_some(entry)))
     };
     walk.try_filter_map(mark).boxed()
+}
+
+/// Drops the entries that are not at or below one of `tops`.
+fn only_subtrees(
+    walk: BoxStream<'static, Result<TreeEntry>>,
+    tops: HashSet<String>,
+) -> BoxStream<'static, Result<TreeEntry>> {
+    let is_inside = move |entry: &TreeEntry| {
+        let is_below_top = ancestors(&entry.path).any(|dir| tops.contains(dir));
+        std::future::ready(is_below_top || tops.contains(&entry.path))
+    };
+    walk.try_filter(is_inside).boxed()
 }
 
 /// What takes part of a walk.

@@ -5,6 +5,7 @@ use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
 use glob::{MatchOptions, Pattern};
 
+use super::place::ancestors;
 use crate::error::{FsError, Result};
 use crate::fs::{FileSystem, ListOptions, StatOptions};
 
@@ -14,34 +15,59 @@ const OPTIONS: MatchOptions = MatchOptions {
     require_literal_leading_dot: false,
 };
 
-/// What takes part in a mirror, by path below its top: what an `include` matches; without any, what no
-/// `exclude` matches.
+/// Selects the entries of a mirror by their paths relative to its top directory.
 ///
-/// A pattern that begins with a slash is about the whole path, any other about its end, behind a slash. One
-/// that ends with a slash means everything below a directory. Beside `*`, `?` and `**` there are `[ab]` and
-/// `{one,other}`; `rclone` reads them in the same way.
+/// A pattern with a leading slash matches the whole path, and any other matches its last components.
+/// `*`, `?`, `**`, `[ab]` and `{one,other}` are special. An exclude pattern matches files and
+/// directories, or only directories if it has a trailing slash, and covers everything under a
+/// directory that it matches. An include pattern matches files, or everything under a directory if it
+/// has a trailing slash.
+///
+/// If there are include patterns, a file must match one. That overrides the exclude patterns that
+/// match the file itself, but not those that match only a directory above it.
 #[derive(Debug, Clone, Default)]
 pub struct Filter {
     include: Vec<Pattern>,
-    exclude: Vec<Pattern>,
+    exclude: Vec<ExcludePattern>,
+}
+
+#[derive(Debug, Clone)]
+struct ExcludePattern {
+    pattern: Pattern,
+    only_directories: bool,
+}
+
+impl ExcludePattern {
+    fn matches_file(&self, path: &str) -> bool {
+        !self.only_directories && self.pattern.matches_with(path, OPTIONS)
+    }
+
+    /// Returns whether it matches a directory above `path`.
+    fn matches_ancestor(&self, path: &str) -> bool {
+        ancestors(path).any(|dir| self.pattern.matches_with(dir, OPTIONS))
+    }
 }
 
 impl Filter {
     /// Reads patterns.
     pub fn new(include: &[String], exclude: &[String]) -> Result<Self> {
-        let read = |patterns: &[String]| {
-            let mut read = Vec::new();
-            for typed in patterns {
-                for pattern in alternatives(typed) {
-                    read.push(compile(&of_path(&pattern), typed)?);
-                }
+        let mut filter = Self::default();
+        for typed in include {
+            for pattern in alternatives(typed) {
+                filter.include.push(compile(&of_path(&pattern), typed)?);
             }
-            Ok::<_, FsError>(read)
-        };
-        Ok(Self {
-            include: read(include)?,
-            exclude: read(exclude)?,
-        })
+        }
+        for typed in exclude {
+            for pattern in alternatives(typed) {
+                // A single slash is the top directory, and covers everything.
+                let directory = pattern.strip_suffix('/').filter(|dir| !dir.is_empty());
+                filter.exclude.push(ExcludePattern {
+                    pattern: compile(&of_path(directory.unwrap_or(&pattern)), typed)?,
+                    only_directories: directory.is_some(),
+                });
+            }
+        }
+        Ok(filter)
     }
 
     /// Whether nothing is left out.
@@ -51,9 +77,25 @@ impl Filter {
 
     /// Whether a file takes part.
     pub fn takes(&self, path: &str) -> bool {
-        let matches =
-            |patterns: &[Pattern]| patterns.iter().any(|one| one.matches_with(path, OPTIONS));
-        matches(&self.include) || (self.include.is_empty() && !matches(&self.exclude))
+        let mut exclude = self.exclude.iter();
+        if self.include.is_empty() {
+            return !exclude.any(|one| one.matches_file(path) || one.matches_ancestor(path));
+        }
+        self.include
+            .iter()
+            .any(|one| one.matches_with(path, OPTIONS))
+            && !exclude.any(|one| one.matches_ancestor(path) && !one.matches_file(path))
+    }
+
+    /// Returns whether an exclude pattern matches the directory `path` or one above it.
+    pub(super) fn excludes_directory(&self, path: &str) -> bool {
+        let mut exclude = self.exclude.iter();
+        exclude.any(|one| one.pattern.matches_with(path, OPTIONS) || one.matches_ancestor(path))
+    }
+
+    /// Returns whether no file under the directory `path` can be selected, so a walk may skip it.
+    pub(super) fn prunes(&self, path: &str) -> bool {
+        self.include.is_empty() && self.excludes_directory(path)
     }
 }
 
@@ -280,7 +322,6 @@ mod tests {
     fn filters_read_patterns_as_rclone_does() {
         let cases = [
             ("*.jpg", "a/b.jpg", true),
-            ("*.jpg", "a/b.jpg/c", false),
             ("/*.jpg", "a/b.jpg", false),
             ("/*.jpg", "b.jpg", true),
             ("dir/", "x/dir/a/b", true),
@@ -305,6 +346,22 @@ mod tests {
         let both = filter(&["keep.log"], &["*.log"]);
         assert!(both.takes("keep.log") && !both.takes("other.log") && !both.takes("other.txt"));
         assert!(Filter::new(&["a[".to_owned()], &[]).is_err());
+    }
+
+    #[test]
+    fn exclude_patterns_cover_directories() {
+        for pattern in ["cache", "cache/", "/cache", "/cache/", "c*e", "{x,cache}"] {
+            let filter = filter(&[], &[pattern]);
+            assert!(!filter.takes("cache/d/f"), "{pattern}");
+            assert!(filter.prunes("cache") && filter.prunes("cache/d"));
+            assert!(filter.takes("cache2/f") && !filter.prunes("cache2"));
+            assert_eq!(filter.takes("cache"), pattern.ends_with('/'));
+            assert_eq!(filter.takes("a/cache/f"), pattern.starts_with('/'));
+        }
+        assert!(!filter(&["*.jpg"], &[]).takes("a/b.jpg/c"));
+        assert!(filter(&["*.csv"], &["*"]).takes("d/a.csv"));
+        let both = filter(&["*.csv"], &[".git"]);
+        assert!(both.takes("d/a.csv") && !both.takes(".git/a.csv"));
     }
 
     #[test]

@@ -11,9 +11,10 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::local;
+use super::pattern::Filter;
 use crate::error::{FsError, Result};
 use crate::fs::{FileSystem, ListOptions, StatOptions};
-use crate::mount_table::system_mounts;
+use crate::mount_table::{SystemMount, system_mounts};
 
 /// Where a tree or a file is, or will be.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -55,6 +56,13 @@ pub(super) enum Scope {
     SameMount,
 }
 
+impl Scope {
+    /// Returns the scope for the source of a copy.
+    pub(super) fn of_source(keep_links: bool) -> Self {
+        if keep_links { Self::NoLinks } else { Self::All }
+    }
+}
+
 /// A name of a tree.
 #[derive(Debug, Clone)]
 pub struct TreeEntry {
@@ -70,7 +78,7 @@ pub struct TreeEntry {
     pub mode: u32,
     /// The ctime: the last change of content, attributes or name.
     pub changed: Timestamp,
-    /// Another mount starts here. For local directories, only the walk of a mirror target sets it.
+    /// Another mount starts here. For local directories, only the walks of a mirror set it.
     pub mount_point: bool,
     /// It is a symbolic link, and leads here.
     pub target: Option<String>,
@@ -143,17 +151,19 @@ impl Place {
     /// bytes. What cannot be seen is an error, and the walk goes on behind it. Links of the local disk are
     /// followed, unless they are to be kept.
     pub fn walk(&self, fs: &dyn FileSystem, links: bool) -> BoxStream<'static, Result<TreeEntry>> {
-        self.walk_with(fs, if links { Scope::NoLinks } else { Scope::All })
+        self.walk_with(fs, Scope::of_source(links), &Filter::default())
     }
 
-    /// Like [`walk`](Self::walk), but enters only what `scope` allows.
+    /// Like [`walk`](Self::walk), but enters only what `scope` allows. Local directories that
+    /// `filter` prunes are returned but not entered.
     pub(super) fn walk_with(
         &self,
         fs: &dyn FileSystem,
         scope: Scope,
+        filter: &Filter,
     ) -> BoxStream<'static, Result<TreeEntry>> {
         let top = match self {
-            Self::Local(path) => return local::walk(path.clone(), scope),
+            Self::Local(path) => return local::walk(path.clone(), scope, filter.clone()),
             Self::Namespace(path) => path.clone(),
         };
         let options = ListOptions {
@@ -214,20 +224,14 @@ impl Stores {
         nested.cloned().collect()
     }
 
-    /// Returns the operating system's mount points strictly below a place in a `file://` store,
-    /// relative to that place. The store shows them as ordinary entries.
+    /// Returns the operating system's mount points strictly below a place on the local disk or in a
+    /// `file://` store, relative to that place. A store shows them as ordinary entries.
     pub(super) fn system_mounts(&self, place: &Place) -> Result<Vec<String>> {
         let (store, top) = self.locate(place);
-        if !store.is_empty() || matches!(place, Place::Local(_)) {
+        if !store.is_empty() {
             return Ok(Vec::new());
         }
-        let mounts = system_mounts().map_err(|error| {
-            let message = format!("cannot read /proc/self/mountinfo ({error}); mount /proc first");
-            let error = FsError::new(ErrorKind::Unavailable, message);
-            error
-                .during("find the mounts in")
-                .at_text(&place.to_string())
-        })?;
+        let mounts = read_mount_table(place)?;
         let relative = mounts
             .iter()
             .filter_map(|mount| mount.path.strip_prefix(&top).ok()?.to_str());
@@ -244,7 +248,7 @@ impl Stores {
     }
 
     /// The store, and the path in it.
-    fn locate(&self, place: &Place) -> (String, PathBuf) {
+    pub(super) fn locate(&self, place: &Place) -> (String, PathBuf) {
         let path = match place {
             Place::Local(path) => return (String::new(), resolved(path)),
             Place::Namespace(path) => path,
@@ -266,6 +270,21 @@ impl Stores {
         let store = format!("{scheme} {}", endpoint.map_or("", String::as_str));
         (store, Path::new("/").join(rest).join(relative))
     }
+}
+
+/// Reads the operating system's mount table. `place` is only used in the error.
+pub(super) fn read_mount_table(place: &Place) -> Result<Vec<SystemMount>> {
+    system_mounts().map_err(|error| {
+        let message = format!("cannot read /proc/self/mountinfo ({error}); mount /proc first");
+        FsError::new(ErrorKind::Unavailable, message)
+            .during("find the mounts in")
+            .at_text(&place.to_string())
+    })
+}
+
+/// Returns the directories above a relative path, outermost first.
+pub(super) fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices('/').map(|(end, _)| &path[..end])
 }
 
 /// A local path without links, as far as it exists.

@@ -269,3 +269,100 @@ async fn t5_du_prints_its_maximum_depth_on_a_small_stack() {
         .envs(env.environment());
     assert_eq!(env.finish(command).await.ok().lines().count(), 256);
 }
+
+#[tokio::test]
+async fn t2_an_emptied_source_below_a_mount_root_counts_as_empty() {
+    let env = TestEnv::start().await;
+    env.file("outer/sub/own", b"x");
+    env.file("inner/f", b"x");
+    env.line("fs mount /s file://@/outer").await.ok();
+    env.line("fs mount /s/sub/n file://@/inner").await.ok();
+    let mirror = "fs mirror --delete /s/sub local:@/copy";
+    env.line(mirror).await.ok();
+    fs::remove_file(env.path("outer/sub/own")).unwrap();
+    env.line(mirror).await.did_a_part(&["--force"]);
+    assert!(env.path("copy/own").exists());
+}
+
+#[tokio::test]
+async fn t6_an_excluded_directory_is_neither_copied_nor_deleted() {
+    let env = TestEnv::mounted().await;
+    for name in [
+        "src/a",
+        "src/.git/new",
+        "src/d/cache/f",
+        "to/.git/HEAD",
+        "to/cache/f",
+        "to/extra",
+    ] {
+        env.file(name, b"x");
+    }
+    fs::create_dir(env.path("to/.git/refs")).unwrap();
+    // This would be an error if the walk entered the directory.
+    symlink("nowhere", env.path("src/.git/dangling")).unwrap();
+    env.line("fs mirror local:@/to /data/to").await.ok();
+    for target in ["local:@/to", "/data/to"] {
+        let line =
+            format!("fs mirror --delete --exclude .git --exclude /cache local:@/src {target}");
+        let out = env.line(&line).await.ok();
+        assert_eq!(out, "2 files (2 B) copied, 0 unchanged, 1 removed\n");
+    }
+    for kept in [".git/HEAD", ".git/refs", "cache/f", "d/cache/f"] {
+        assert!(env.path(&format!("to/{kept}")).exists(), "{kept}");
+        env.line(&format!("fs stat /data/to/{kept}")).await.ok();
+    }
+}
+
+#[tokio::test]
+async fn t8_delete_replaces_files_with_directories_and_the_reverse() {
+    let env = TestEnv::mounted().await;
+    for name in ["to/d/sub/x.log", "to/empty", "to/f", "src/d", "src/f/sub/x"] {
+        env.file(name, b"x");
+    }
+    fs::create_dir(env.path("src/empty")).unwrap();
+    env.line("fs mirror local:@/to /data/to").await.ok();
+    for target in ["local:@/to", "/data/to"] {
+        let mirror = async |flags: &str| {
+            let line = format!("fs mirror{flags} local:@/src {target}");
+            env.line(&line).await
+        };
+        for flags in ["", " --dry-run"] {
+            let done = mirror(flags).await;
+            assert_ne!(done.code, 0);
+            assert_eq!(done.err.matches("use --delete").count(), 3, "{done:?}");
+            let done = mirror(&format!("{flags} --delete --exclude *.log")).await;
+            assert!(
+                done.code != 0 && done.err.contains("d/sub/x.log is excluded"),
+                "{done:?}"
+            );
+            assert!(done.out.contains("unchanged, 0 "), "{done:?}");
+        }
+        let predicted = mirror(" --delete --dry-run").await.ok();
+        assert!(predicted.starts_with("2 files (2 B)"), "{predicted}");
+        assert_eq!(
+            mirror(" --delete").await.ok(),
+            predicted.replace("would be ", "")
+        );
+        assert!(
+            mirror(" --delete")
+                .await
+                .ok()
+                .ends_with("2 unchanged, 0 removed\n")
+        );
+    }
+    assert!(env.path("to/empty").is_dir());
+    assert_eq!(env.line("fs ls /data/to/empty").await.ok(), "");
+    assert_eq!(env.object("to/d"), "x");
+    assert_eq!(env.object("to/f/sub/x"), "x");
+}
+
+#[tokio::test]
+async fn mirror_rejects_an_empty_local_path() {
+    let env = TestEnv::mounted().await;
+    env.put("/data/f", b"x").await;
+    let mut command = env.command();
+    command.args(["fs", "mirror", "/data", "local:"]);
+    command.current_dir(env.folder.path());
+    env.finish(command).await.fails("NotFound", 3, &["empty"]);
+    assert!(!env.path("f").exists());
+}

@@ -198,9 +198,14 @@ impl Cluster {
     /// Runs the CLI, asserts that it succeeds, and returns its output.
     #[track_caller]
     pub(crate) fn cli(&self, arguments: &[&str]) -> String {
+        self.try_cli(arguments).ok()
+    }
+
+    /// Runs the CLI and returns its exit code and output, even if it fails.
+    pub(crate) fn try_cli(&self, arguments: &[&str]) -> Done {
         let mut command = Command::new(cli_binary());
         self.configure(command.args(arguments));
-        Done::of(command.output().unwrap()).ok()
+        Done::of(command.output().unwrap())
     }
 
     /// Waits until no write or store operation is pending, so the bucket matches the namespace.

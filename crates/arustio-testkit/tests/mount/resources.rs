@@ -385,3 +385,69 @@ fn t1_mirror_does_not_enter_an_operating_system_mount_in_a_file_store() {
         assert!(kept.exists() && !extra.exists());
     });
 }
+
+#[test]
+fn t2_an_empty_operating_system_mount_in_the_source_needs_force() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        fs::create_dir_all(cluster.path("source")).unwrap();
+        fs::write(cluster.path("source/a"), "x").unwrap();
+        // The mount point is `source/sub.cache`.
+        let _disk = SmallDisk::for_mount(&cluster, "source/sub", 1);
+        cluster.put("sub.cache/b", "x");
+        let path = cluster.path("source");
+        cluster.cli(&[
+            "fs",
+            "mount",
+            "/store",
+            &format!("file://{}", path.display()),
+        ]);
+        for source in [&format!("local:{}", path.display()), "/store"] {
+            let done = cluster.try_cli(&["fs", "mirror", "--delete", source, "/data"]);
+            assert!(done.code != 0 && done.err.contains("--force"), "{done:?}");
+            assert_eq!(cluster.text("sub.cache/b"), "x");
+        }
+    });
+}
+
+#[test]
+fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put_and_sync("o/sub/b", "x");
+        let _mount = cluster.mount("mount");
+        for dir in ["store/data", "outer/view"] {
+            fs::create_dir_all(cluster.path(dir)).unwrap();
+        }
+        fs::write(cluster.path("store/data/a"), "x").unwrap();
+        let view = SmallDisk(cluster.path("outer/view"));
+        rustix::mount::mount_bind(cluster.path("store/data"), &view.0).unwrap();
+        let store = format!("file://{}", cluster.path("store").display());
+        cluster.cli(&["fs", "mount", "/store", &store]);
+        let place = |name: &str| match name.starts_with('/') {
+            true => name.to_owned(),
+            false => format!("local:{}", cluster.path(name).display()),
+        };
+        let mirror =
+            |from, to| cluster.try_cli(&["fs", "mirror", "--delete", &place(from), &place(to)]);
+        for (from, to) in [
+            ("mount/o/sub", "/data/o"),
+            ("/data/o/sub", "mount/o"),
+            ("mount/o", "/data/o/new"),
+            ("outer/view", "store"),
+            ("outer/view", "/store"),
+            ("outer", "/store"),
+            ("/store", "outer/view"),
+        ] {
+            let done = mirror(from, to);
+            assert!(
+                done.code != 0 && done.err.contains("overlaps"),
+                "{from} {to}: {done:?}"
+            );
+        }
+        assert_eq!(cluster.text("o/sub/b"), "x");
+        assert!(view.0.join("a").exists());
+        mirror("mount/o", "/data/other").ok();
+        mirror("outer/view", "store/other").ok();
+    });
+}

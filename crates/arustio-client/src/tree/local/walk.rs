@@ -17,6 +17,7 @@ use rustix::fs::{AtFlags, CWD};
 use super::root::mount_id;
 use super::{link_target, local_error, not_utf8};
 use crate::error::{FsError, Result};
+use crate::tree::pattern::Filter;
 use crate::tree::place::{Scope, TreeEntry, TreeKind};
 
 /// A walk under way.
@@ -24,6 +25,7 @@ use crate::tree::place::{Scope, TreeEntry, TreeKind};
 pub(super) struct LocalWalk {
     top: PathBuf,
     scope: Scope,
+    filter: Filter,
     /// The mount that the top directory is on.
     mount: Option<u64>,
     /// Directories that are being walked, the innermost last.
@@ -60,8 +62,14 @@ impl LocalWalk {
             mount: mount_id(CWD, &top, AtFlags::empty()).ok(),
             top,
             scope,
+            filter: Filter::default(),
             least: Least::beside,
         }
+    }
+
+    /// Skips the contents of the directories that `filter` prunes.
+    pub(super) fn with_filter(self, filter: Filter) -> Self {
+        Self { filter, ..self }
     }
 
     /// What stands under a name; a directory is gone into next.
@@ -88,7 +96,7 @@ impl LocalWalk {
         }
         match entry.kind {
             TreeKind::File => {}
-            TreeKind::Directory if entry.mount_point => {}
+            TreeKind::Directory if entry.mount_point || self.filter.prunes(&entry.path) => {}
             TreeKind::Stream => {
                 let message = "it is a pipe, a socket or a device; name it by itself to copy what \
                                comes out of it";
