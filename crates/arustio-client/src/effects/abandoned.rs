@@ -24,7 +24,7 @@ use super::settle::Origin;
 use super::{EffectRunner, RunningGuard, Sent};
 use crate::error::Result;
 use crate::fs::LeaseHolder;
-use crate::metadata::unexpected;
+use crate::metadata::{clock_skew, unexpected};
 
 /// Bounds the background tasks during an outage. Work beyond this is only released, and is finished
 /// by a server or by the next client that uses the path.
@@ -177,13 +177,16 @@ impl EffectRunner {
     /// that a retry cannot fix, and leaves the work released.
     pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
         let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();
-        let expiry = work.in_doubt.map(|sent| self.sessions.expired_at(sent));
+        // The service was given `still_open`. Until that has passed by its clock, the work would look
+        // like another client's to the operations of this one.
+        let in_doubt_for = |sent| clock_skew::extend_for_skew(self.sessions.still_open(sent));
+        let in_doubt_for = work.in_doubt.map(in_doubt_for);
         let (runner, owed, running) = (Arc::downgrade(self), work.owed, work.running);
         // Dropped here unless it is needed, so that the caller's next operation does not wait.
-        let running = running.filter(|_| expiry.is_some());
+        let running = running.filter(|_| in_doubt_for.is_some());
         self.tasks.background(async move {
-            if let Some(expiry) = expiry {
-                tokio::time::sleep_until(expiry).await;
+            if let Some(wait) = in_doubt_for {
+                tokio::time::sleep(wait).await;
             }
             drop(running);
             if let Ok(_permit) = permit {
@@ -197,7 +200,7 @@ impl EffectRunner {
         // Its connections are closed. If its `late_request` is longer than ours, add the difference.
         let late_request = exited.late_request.min(MAX_LATE_REQUEST);
         let extra = late_request.saturating_sub(self.sessions.holder().late_request);
-        let last_request = Sent::now(crate::metadata::clock_skew::extend_for_skew(extra));
+        let last_request = Sent::now(clock_skew::extend_for_skew(extra));
         let revoke = Command::RevokeSessions {
             client: exited.client,
             at_most: self.sessions.still_open(last_request),
