@@ -284,11 +284,14 @@ impl Inner {
         seen: LogIndex,
         now: Moment,
     ) -> SyncTurn {
+        let checked = self.checked(&request.target);
         let turn = self
             .entries
             .get_mut(&request.target)
             .and_then(|entry| entry.turn.as_mut());
-        match turn.filter(|turn| turn.ticket == ticket) {
+        // A recursive sync of a parent overtakes the holder without taking its lock.
+        let is_newest = |turn: &Turn| checked.is_none_or(|at| at.elapsed <= turn.began.elapsed);
+        match turn.filter(|turn| turn.ticket == ticket && is_newest(turn)) {
             Some(turn) => {
                 turn.kept = now.elapsed;
                 turn.paused = request.paused;
@@ -373,6 +376,23 @@ mod tests {
         ask(Some(second), true);
         table.finish(second, true);
         assert!(matches!(ask(None, false), SyncTurn::Fresh { .. }));
+    }
+
+    #[test]
+    fn l2_a_lock_is_not_renewed_after_a_newer_sync_of_a_parent() {
+        let table = SyncTable::new(SyncLimits::default(), 1);
+        let ask = |dir, keep, now| {
+            let request = SyncRequest {
+                keep,
+                ..request(dir, None, Some(0))
+            };
+            table.ask(&request, LogIndex::new(9), at(now))
+        };
+        let child = ticket(&ask(5, None, 0));
+        let parent = ticket(&ask(4, None, 10));
+        assert_eq!(ticket(&ask(5, Some(child), 20)), child);
+        table.looked_below(parent, &[InodeId::new(5)]);
+        assert!(matches!(ask(5, Some(child), 30), SyncTurn::Busy { .. }));
     }
 
     #[test]

@@ -42,7 +42,7 @@ use crate::mounts::Mounted;
 const AHEAD: usize = 2;
 /// How long pages are merged under one position.
 const STAGE: Duration = Duration::from_secs(60);
-/// After a longer pause between two pages, the walk checks that it still has its sync lock.
+/// After a longer time for one page, the walk checks that it still has its sync lock.
 const MAX_UNCHECKED_PAUSE: Duration = Duration::from_millis(100);
 /// Stages that brought nothing new, one after the other, before a listing gives up.
 const MOST_IN_VAIN: usize = 8;
@@ -88,8 +88,8 @@ pub(crate) struct DirWalk<'a> {
     walked: Walked,
     /// Renews the sync lock, if another client may take it over while the walk is paused (L4).
     pub(crate) renewal: Option<SyncRequest>,
-    /// When the last page was merged.
-    merged_at: Instant,
+    /// When the work on the last page started.
+    page_started: Instant,
 }
 
 /// Pages that are merged under one position.
@@ -218,7 +218,7 @@ impl<'a> DirWalk<'a> {
             failed: false,
             walked: Walked::default(),
             renewal: None,
-            merged_at: Instant::now(),
+            page_started: Instant::now(),
         }
     }
 
@@ -233,7 +233,7 @@ impl<'a> DirWalk<'a> {
         self.failed = true;
         self.resume().await?;
         let covered = self.tell_next().await?;
-        (self.failed, self.merged_at) = (false, Instant::now());
+        self.failed = false;
         Ok(covered)
     }
 
@@ -241,7 +241,8 @@ impl<'a> DirWalk<'a> {
     /// is newer than those pages, and leaves no trace on the names that it found unchanged (L2).
     async fn resume(&mut self) -> Result<()> {
         let has_pages = !self.ended || self.rest.is_some();
-        let was_paused = has_pages && self.merged_at.elapsed() > MAX_UNCHECKED_PAUSE;
+        let was_paused = has_pages && self.page_started.elapsed() > MAX_UNCHECKED_PAUSE;
+        self.page_started = Instant::now();
         let Some(renewal) = self.renewal.clone().filter(|_| was_paused) else {
             return Ok(());
         };
