@@ -444,13 +444,13 @@ impl TreeRunner<'_> {
                 let message = "it is no directory";
                 return Err(refused(ErrorKind::NotADirectory, to, message));
             }
-            (Some(_), Place::Local(path)) => (
-                to.walk_with(self.fs, Scope::SameMount, &options.filter),
-                Some(LocalRoot::open(path)?),
-            ),
-            (Some(_), Place::Namespace(_)) => {
+            (Some(_), _) => {
+                let root = match to {
+                    Place::Local(path) => Some(LocalRoot::open(path)?),
+                    Place::Namespace(_) => None,
+                };
                 let walk = to.walk_with(self.fs, Scope::SameMount, &options.filter);
-                (stop_at_mounts(walk, system_mounts), None)
+                (stop_at_mounts(walk, system_mounts), root)
             }
             (None, _) => (nothing(), None),
         };

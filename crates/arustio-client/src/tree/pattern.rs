@@ -51,6 +51,10 @@ impl ExcludePattern {
 impl Filter {
     /// Reads patterns.
     pub fn new(include: &[String], exclude: &[String]) -> Result<Self> {
+        include
+            .iter()
+            .chain(exclude)
+            .try_for_each(|typed| check_syntax(typed))?;
         let mut filter = Self::default();
         for typed in include {
             for pattern in alternatives(typed) {
@@ -97,6 +101,24 @@ impl Filter {
     pub(super) fn prunes(&self, path: &str) -> bool {
         self.include.is_empty() && self.excludes_directory(path)
     }
+}
+
+/// Rejects patterns that mean something else in a shell or in rsync, and so would protect the wrong files.
+fn check_syntax(typed: &str) -> Result<()> {
+    let has_nested_braces = typed.split('}').any(|part| part.matches('{').count() > 1);
+    let reason = if typed.is_empty() {
+        "it is empty"
+    } else if has_nested_braces {
+        "nested braces are not supported; list the alternatives in one pair"
+    } else if typed.contains("[:") && typed.contains(":]") {
+        "character classes are not supported; use a range such as [a-z]"
+    } else if typed.contains("[^") {
+        "write [!ab] instead of [^ab]"
+    } else {
+        return Ok(());
+    };
+    let message = format!("invalid pattern {typed:?}: {reason}");
+    Err(FsError::new(ErrorKind::InvalidArgument, message))
 }
 
 /// `a{b,c}d` is `abd` and `acd`.
@@ -346,6 +368,17 @@ mod tests {
         let both = filter(&["keep.log"], &["*.log"]);
         assert!(both.takes("keep.log") && !both.takes("other.log") && !both.takes("other.txt"));
         assert!(Filter::new(&["a[".to_owned()], &[]).is_err());
+    }
+
+    #[test]
+    fn t6_patterns_with_unsupported_syntax_are_rejected() {
+        for pattern in ["", "{a,{b,keep}}", "[[:lower:]]eep", "[^f]*"] {
+            assert!(
+                Filter::new(&[], &[pattern.to_owned()]).is_err(),
+                "{pattern}"
+            );
+        }
+        assert!(!filter(&[], &["{a,b}{c,d}[!x]"]).takes("bcy"));
     }
 
     #[test]

@@ -224,7 +224,7 @@ impl Stores {
         nested.cloned().collect()
     }
 
-    /// Returns the operating system's mount points strictly below a place on the local disk or in a
+    /// Returns the mount points strictly below a place on the local disk or in a
     /// `file://` store, relative to that place. A store shows them as ordinary entries.
     pub(super) fn system_mounts(&self, place: &Place) -> Result<Vec<String>> {
         let (store, top) = self.locate(place);
@@ -232,13 +232,25 @@ impl Stores {
             return Ok(Vec::new());
         }
         let mounts = read_mount_table(place)?;
-        let relative = mounts
-            .iter()
-            .filter_map(|mount| mount.path.strip_prefix(&top).ok()?.to_str());
-        Ok(relative
-            .filter(|path| !path.is_empty())
-            .map(str::to_owned)
-            .collect())
+        let points = mounts.iter().flat_map(|mount| {
+            let nested = self.nested_in_fuse_mount(mount);
+            nested.into_iter().chain([mount.path.clone()])
+        });
+        let relative = |point: PathBuf| Some(point.strip_prefix(&top).ok()?.to_str()?.to_owned());
+        let relative = points.filter_map(relative);
+        Ok(relative.filter(|path| !path.is_empty()).collect())
+    }
+
+    /// Returns the local paths of the namespace's mount points if `mount` is an Arustio FUSE mount, which
+    /// shows them as ordinary directories.
+    fn nested_in_fuse_mount(&self, mount: &SystemMount) -> Vec<PathBuf> {
+        let local_path = |point: &FsPath| {
+            let inside = Path::new(point.as_str()).strip_prefix(mount.namespace_path()?);
+            let inside = Path::new("/").join(inside.ok()?);
+            Some(mount.path.join(inside.strip_prefix(&mount.root).ok()?))
+        };
+        let points = self.0.iter().map(|entry| &entry.spec.path);
+        points.filter_map(local_path).collect()
     }
 
     /// Whether `inner` lies in `outer`, or is it.

@@ -451,3 +451,28 @@ fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
         mirror("outer/view", "store/other").ok();
     });
 }
+
+#[test]
+fn t1_t2_mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put_and_sync("d/a", "x");
+        let mount = cluster.mount("mount");
+        for dir in ["store", "local/nested"] {
+            fs::create_dir_all(cluster.path(dir)).unwrap();
+        }
+        let store = format!("file://{}", cluster.path("store").display());
+        cluster.cli(&["fs", "mount", "/data/d/nested", &store]);
+        let [local, fuse] =
+            ["local", "mount/d"].map(|name| format!("local:{}", cluster.path(name).display()));
+        let copy = cluster.path("local/nested/file");
+        fs::write(&copy, "x").unwrap();
+        let done = cluster.try_cli(&["fs", "mirror", "--delete", &fuse, &local]);
+        assert!(done.err.contains("is empty") && copy.exists(), "{done:?}");
+
+        fs::remove_dir_all(cluster.path("local/nested")).unwrap();
+        mount.shell("echo precious > d/nested/file");
+        cluster.cli(&["fs", "mirror", "--delete", &local, &fuse]);
+        assert!(cluster.path("store/file").exists());
+    });
+}
