@@ -8,15 +8,14 @@
 //! - Reads continue to the end of the backing file, whatever size the inode reports.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use fuser::{BackingId, INodeNo, InitFlags, KernelConfig, Notifier, ReplyOpen};
 use parking_lot::Mutex;
+use rustix::thread::{CapabilitySet, capabilities};
 
-/// The number of `CAP_SYS_ADMIN`, from `capabilities(7)`.
-const CAP_SYS_ADMIN: u32 = 21;
 /// `OVERLAYFS_SUPER_MAGIC`, from `statfs(2)`.
 const OVERLAYFS_MAGIC: u64 = 0x794c_7630;
 
@@ -143,8 +142,5 @@ impl Kernel {
 }
 
 fn has_sys_admin() -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
-    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    mask.is_some_and(|mask| mask >> CAP_SYS_ADMIN & 1 == 1)
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_ADMIN))
 }

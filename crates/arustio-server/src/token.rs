@@ -189,7 +189,7 @@ impl Token {
     fn write_files(&self, directory: &Directory, paths: &[PathBuf]) -> Result<(), ServerError> {
         let (folder, mode) = (directory.path.as_path(), directory.file_mode);
         let created = directory.create();
-        created.map_err(ServerError::io("make the folder", folder))?;
+        created.map_err(ServerError::io("create the directory", folder))?;
         check_folder(folder).map_err(ServerError::io("use the folder", folder))?;
         for path in paths {
             write_whole(path, 0o600, |file| {
