@@ -18,7 +18,7 @@ use arustio_types::{
 use super::resolve::{self, Found, Missing, MountContext, Place};
 use super::txn::{Context, Step, Txn};
 use super::{dentry, directory, inode, owed, permission, settings, vacate};
-use crate::engine::record::{FileRecord, InodeRecord};
+use crate::engine::record::{Attributes, FileRecord, InodeRecord};
 
 /// Uploads that one intent remembers; a writer begins one, and one more after each
 /// request that got no answer.
@@ -189,8 +189,9 @@ pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, asked: &CommitWrite) -> S
         return published(txn, ctx, &intent.path);
     }
     let current = resolve::find(txn, &intent.path)?;
+    let mut as_written = None;
     if intent.published {
-        amend(txn, ctx, asked, &intent, current)?;
+        as_written = amend(txn, ctx, asked, &intent, current)?;
     } else if as_expected(&current, &intent) {
         publish(txn, ctx, asked, &intent, current)?;
     } else {
@@ -212,7 +213,13 @@ pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, asked: &CommitWrite) -> S
         intent.published = true;
         owed::put_intent(txn, &intent);
     }
-    published(txn, ctx, &intent.path)
+    let mut outcome = published(txn, ctx, &intent.path)?;
+    // The write took effect before any later change, and a client sets attributes that the response lacks.
+    if let (Outcome::Committed(status), Some(written)) = (&mut outcome, as_written) {
+        (status.mode, status.modified) = (written.mode, written.modified);
+        (status.owner, status.group) = (written.owner, written.group);
+    }
+    Ok(outcome)
 }
 
 /// An object with a write id, as a `HEAD` request returned it.
@@ -262,50 +269,89 @@ pub(crate) fn publish_stored(
         attributes: AttributeChange::default(),
         unanswered: None,
     };
-    publish(txn, ctx, &commit, &intent, current)?;
+    let attributes = publish(txn, ctx, &commit, &intent, current)?;
+    if ctx.limits.keeps_later_attributes {
+        // `amend` compares the file with these.
+        intent.attributes = AttributeChange {
+            mode: Some(attributes.mode),
+            owner: Some(attributes.owner),
+            group: Some(attributes.group),
+            modified: Some(attributes.modified),
+        };
+    }
     intent.published = true;
     owed::put_intent(txn, &intent);
     Ok(true)
 }
 
-/// Applies the writer's commit to a file that a merge has already published.
+/// Applies the writer's commit to a file that a merge has already published. Returns the attributes
+/// that the writer requested, if a later change has replaced any of them.
 fn amend(
     txn: &mut Txn<'_>,
     ctx: &Context,
     asked: &CommitWrite,
     intent: &Intent,
     current: Found,
-) -> Step<()> {
+) -> Step<Option<Attributes>> {
     let Found::Here(place) = current else {
-        return Ok(());
+        return Ok(None);
     };
     let file = place
         .file()
         .filter(|file| file.content == Some(intent.content));
     let (Some(mut file), Some(parent)) = (file.cloned(), place.parent) else {
-        return Ok(());
+        return Ok(None);
     };
     file.version = Some(asked.version.clone());
     file.target.clone_from(&asked.target);
-    file.attributes.modified = asked.modified;
-    let mut described = file.attributes.clone();
+    let mut written = file.attributes.clone();
+    written.modified = asked.modified;
+    let mut described = written.clone();
     if inode::change_attributes(&mut described, &asked.attributes, &intent.path).is_ok() {
-        file.attributes = described;
+        written = described;
     }
-    if place.file() == Some(&file) {
-        return Ok(());
+    // Only a merge records an mtime in the intent.
+    file.attributes = if intent.attributes.modified.is_some() {
+        with_later_changes(written.clone(), &intent.attributes, &file.attributes)
+    } else {
+        written.clone()
+    };
+    let replaced = (file.attributes != written).then_some(written);
+    if place.file() != Some(&file) {
+        inode::advance_ctime(&mut file.attributes, ctx.now);
+        let name = intent.path.name().unwrap_or_default();
+        let record = InodeRecord::File(file);
+        dentry::link(txn, parent, name, place.id, &record, ctx.at)?;
     }
-    inode::advance_ctime(&mut file.attributes, ctx.now);
-    let name = intent.path.name().unwrap_or_default();
-    dentry::link(
-        txn,
-        parent,
-        name,
-        place.id,
-        &InodeRecord::File(file),
-        ctx.at,
-    )?;
-    Ok(())
+    Ok(replaced)
+}
+
+/// Returns `written` with each attribute of `current` that has changed since the file was `merged`.
+fn with_later_changes(
+    mut written: Attributes,
+    merged: &AttributeChange,
+    current: &Attributes,
+) -> Attributes {
+    for (slot, merged, current) in [
+        (&mut written.owner, &merged.owner, &current.owner),
+        (&mut written.group, &merged.group, &current.group),
+    ] {
+        if merged.as_ref() != Some(current) {
+            slot.clone_from(current);
+            written.mode = mode_without_privileges(written.mode);
+        }
+    }
+    if merged.mode != Some(current.mode) {
+        written.mode = current.mode;
+        // These privileges were not granted by the owner that the writer requested.
+        if (&written.owner, &written.group) != (&current.owner, &current.group) {
+            written.mode = mode_without_privileges(written.mode);
+        }
+    }
+    if merged.modified != Some(current.modified) {
+        written.modified = current.modified;
+    }
+    written
 }
 
 fn as_expected(current: &Found, intent: &Intent) -> bool {
@@ -324,7 +370,7 @@ fn publish(
     asked: &CommitWrite,
     intent: &Intent,
     current: Found,
-) -> Step<()> {
+) -> Step<Attributes> {
     let old = match &current {
         Found::Here(place) => Some(place),
         Found::Missing(_) | Found::Blocked(_) => None,
@@ -366,7 +412,7 @@ fn publish(
         id: (file_id != id.into()).then_some(file_id),
         block_size: BlockSize::from_log2(intent.block_size_log2),
         target: asked.target.clone().filter(|_| ctx.limits.links),
-        ..inode::persisted(attributes, asked.length, asked.version.clone())
+        ..inode::persisted(attributes.clone(), asked.length, asked.version.clone())
     };
     let parent = directory::ensure_parent(txn, ctx, &intent.path)?;
     file.key = parent.key_to_record(&intent.path, &intent.key);
@@ -376,7 +422,7 @@ fn publish(
     if old.is_none_or(|old| old.file_id() != file_id) {
         dentry::entries_changed(txn, ctx, parent.id)?;
     }
-    Ok(())
+    Ok(attributes)
 }
 
 fn published(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Outcome> {

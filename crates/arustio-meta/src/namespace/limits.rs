@@ -64,6 +64,9 @@ pub struct Limits {
     pub revokes_sessions: bool,
     /// Paths whose key exceeds the store's limit are rejected. Otherwise only the store rejects them.
     pub checks_key_length: bool,
+    /// The commit of a write that a merge has published keeps the attributes that were changed since.
+    /// Otherwise it overwrites them.
+    pub keeps_later_attributes: bool,
 }
 
 impl Limits {
@@ -89,6 +92,7 @@ impl Limits {
         max_lost_files: 0,
         revokes_sessions: false,
         checks_key_length: false,
+        keeps_later_attributes: false,
     };
 
     /// What they had by the second ones.
@@ -131,14 +135,20 @@ impl Limits {
         ..Self::SIXTH
     };
 
-    /// What servers have.
-    pub const SERVER: Self = Self {
+    /// The rules of level 8.
+    const EIGHTH: Self = Self {
         protects_permissions: true,
         publishes_on_merge: true,
         max_lost_files: 1_000,
         revokes_sessions: true,
         checks_key_length: true,
         ..Self::SEVENTH
+    };
+
+    /// The rules of the newest level.
+    pub const SERVER: Self = Self {
+        keeps_later_attributes: true,
+        ..Self::EIGHTH
     };
 
     /// What servers have by the rules of each level, the first one's first. A row is never changed.
@@ -150,6 +160,7 @@ impl Limits {
         Self::FIFTH,
         Self::SIXTH,
         Self::SEVENTH,
+        Self::EIGHTH,
         Self::SERVER,
     ];
 
@@ -178,6 +189,7 @@ impl Limits {
         max_lost_files: 2,
         revokes_sessions: true,
         checks_key_length: true,
+        keeps_later_attributes: true,
     };
 }
 

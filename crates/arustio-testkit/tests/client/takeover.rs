@@ -12,6 +12,7 @@ use arustio_testkit::s3::{FaultAction, FaultRule, Profile, RuleId, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, LIMIT, TestCluster, eventually, p, within};
 use arustio_types::Timestamp;
 use arustio_types::meta::Command;
+use arustio_types::meta::command::AttributeChange;
 
 use crate::clients::{FileSystemExt as _, PROFILES, SHORT, Victim, client_with_hook, large};
 
@@ -256,6 +257,49 @@ async fn w3_writers_that_die_at_any_request_leave_the_whole_file_or_nothing() {
     let both = PROFILES.map(|profile| die_at_every_request(profile, &small, 6));
     futures::future::join_all(both).await;
     die_at_every_request(Profile::Aws, &[Work::WriteInParts], 9).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn w3_a_late_commit_keeps_attributes_that_changed_after_its_contents_became_visible() {
+    let change = |mode, owner: Option<&str>, millis: Option<i64>| AttributeChange {
+        mode,
+        owner: owner.map(str::to_owned),
+        group: None,
+        modified: millis.map(Timestamp::from_millis),
+    };
+    for (later, expected) in [
+        (change(None, None, None), (0o4755, "ann", 1_000)),
+        (change(Some(0o600), None, None), (0o600, "ann", 1_000)),
+        (change(Some(0o4711), None, None), (0o711, "ann", 1_000)),
+        (change(None, Some("bob"), None), (0o755, "bob", 1_000)),
+        (change(None, None, Some(7)), (0o4755, "ann", 7)),
+    ] {
+        let (cluster, fs) = TestCluster::mounted().await;
+        let path = p("/data/f");
+        cluster.put("f", "old");
+        let victim = Victim::with_session(&cluster, 10 * LIMIT).await;
+        let options = CreateOptions {
+            overwrite: true,
+            ..CreateOptions::default()
+        };
+        let mut writer = victim.fs.create(&path, options).await.unwrap();
+        writer.write("newer".into()).await.unwrap();
+        victim.cut_off();
+        writer.describe(change(Some(0o4755), Some("ann"), Some(1_000)));
+        let commit = victim.start(writer.commit());
+        eventually(async || match cluster.object("f").unwrap() {
+            object if object == "newer" => Ok(()),
+            object => Err(object),
+        })
+        .await;
+        assert_eq!(fs.read("/data/f").await.unwrap(), "newer");
+        fs.set_attributes(&path, later).await.unwrap();
+
+        victim.connect_again();
+        within(commit).await.unwrap().unwrap();
+        let now = fs.stat(&path, StatOptions::default()).await.unwrap();
+        assert_eq!((now.mode, &*now.owner, now.modified.millis()), expected);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
