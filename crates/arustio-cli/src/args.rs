@@ -548,7 +548,8 @@ pub struct MirrorArgs {
     /// Nothing is deleted after an error
     #[arg(long)]
     pub delete: bool,
-    /// With --delete, delete even if the source or a mount in it is empty
+    /// With --delete, delete even if the source or a mount in it is empty. A directory whose file system
+    /// is not mounted counts as an ordinary empty directory, so exclude mount points from backups
     #[arg(short, long)]
     pub force: bool,
     /// Change nothing, and say what would be done

@@ -1,10 +1,16 @@
 //! Reads the operating system's mount table.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+use arustio_types::path::MAX_PATH;
+use rustix::fs::{major, minor};
 
 /// The prefix of the source field of an Arustio FUSE mount. The namespace path follows it.
 pub const FUSE_SOURCE_PREFIX: &str = "arustio:";
+
+/// The extended attribute through which an Arustio FUSE mount reports a file's namespace path.
+pub const PATH_XATTR: &str = "user.arustio.path";
 
 /// One mount of this process's mount namespace. Bytes that are not UTF-8 are replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,6 +25,8 @@ pub struct SystemMount {
     pub fs_type: String,
     /// The device, or another name that the file system chooses.
     pub source: String,
+    /// The absolute paths of the directories that an overlay file system combines. Empty otherwise.
+    pub layers: Vec<PathBuf>,
 }
 
 impl SystemMount {
@@ -26,6 +34,25 @@ impl SystemMount {
     pub fn namespace_path(&self) -> Option<&str> {
         let path = self.source.strip_prefix(FUSE_SOURCE_PREFIX);
         path.filter(|_| self.fs_type.starts_with("fuse"))
+    }
+
+    /// Returns the namespace path that the mount point shows now, if this is an Arustio FUSE mount.
+    ///
+    /// A mount follows its directory through renames, so this queries the mount and blocks until it
+    /// responds. If that fails, or another mount hides this one, it returns the path that was mounted.
+    pub(crate) fn current_namespace_path(&self) -> Option<PathBuf> {
+        let mounted = join(Path::new(self.namespace_path()?), &self.root);
+        let query = || {
+            let device = rustix::fs::stat(&self.path).ok()?.st_dev;
+            let device = format!("{}:{}", major(device), minor(device));
+            let mut value = vec![0; MAX_PATH];
+            let length = rustix::fs::getxattr(&self.path, PATH_XATTR, &mut value[..]).ok()?;
+            value.truncate(length);
+            String::from_utf8(value)
+                .ok()
+                .filter(|_| device == self.device)
+        };
+        Some(query().map_or(mounted, PathBuf::from))
     }
 }
 
@@ -37,6 +64,12 @@ pub fn system_mounts() -> io::Result<Vec<SystemMount>> {
     let table = std::fs::read("/proc/self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
     Ok(table.lines().filter_map(parse_line).collect())
+}
+
+/// Appends `below` to `top`, even if `below` is absolute. The result has no trailing slash.
+pub(crate) fn join(top: &Path, below: &Path) -> PathBuf {
+    let below = below.strip_prefix("/").unwrap_or(below);
+    top.components().chain(below.components()).collect()
 }
 
 fn parse_line(line: &str) -> Option<SystemMount> {
@@ -51,7 +84,23 @@ fn parse_line(line: &str) -> Option<SystemMount> {
         path,
         fs_type: unescape(rest.next()?),
         source: unescape(rest.next()?),
+        layers: overlay_layers(rest.next().unwrap_or_default()),
     })
+}
+
+/// Returns the absolute directories among the options of an overlay mount.
+fn overlay_layers(options: &str) -> Vec<PathBuf> {
+    let mut layers = Vec::new();
+    for (name, value) in options.split(',').filter_map(|one| one.split_once('=')) {
+        let value = unescape(value);
+        match name {
+            "upperdir" | "lowerdir+" => layers.push(PathBuf::from(value)),
+            "lowerdir" => layers.extend(value.split(':').map(PathBuf::from)),
+            _ => {}
+        }
+    }
+    layers.retain(|layer| layer.is_absolute());
+    layers
 }
 
 /// Decodes the octal escapes that the mount table uses for spaces and backslashes.
@@ -86,6 +135,7 @@ mod tests {
             path: r"/mnt/my data\x".into(),
             fs_type: "ext4".to_owned(),
             source: "/dev/sda".to_owned(),
+            layers: Vec::new(),
         };
         assert_eq!(parse_line(line), Some(expected));
     }

@@ -718,12 +718,13 @@ impl Filesystem for Session {
         self.run(async move {
             let value = async {
                 let inode = inode?;
-                if let Some(entry) = inode.entry().filter(|_| xattr::needs_path(&name)) {
-                    publisher
+                if xattr::needs_path(&name) && !inode.is_unlinked() {
+                    // The root has no entry.
+                    let parent = inode.entry().map(|entry| entry.parent);
+                    let located = publisher
                         .namespace
-                        .locate(&entry.parent)
-                        .await
-                        .map_err(errno::log)?;
+                        .locate(parent.as_ref().unwrap_or(&inode));
+                    located.await.map_err(errno::log)?;
                 }
                 xattr::get(&inode, &publisher.failures, &name)
             };

@@ -7,7 +7,7 @@ use crate::failures::Failures;
 use crate::inode::Inode;
 
 /// The path in the namespace.
-const PATH: &str = "user.arustio.path";
+const PATH: &str = arustio_client::mount_table::PATH_XATTR;
 /// The object key, relative to the root of its mount.
 const KEY: &str = "user.arustio.key";
 /// The version of the object, such as its ETag.

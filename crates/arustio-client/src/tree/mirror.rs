@@ -25,7 +25,7 @@ use super::copy::{CopyStep, EmptyDirectories, Source, file_step};
 use super::local::LocalRoot;
 use super::modes::DirectoryModes;
 use super::names::NameList;
-use super::overlap::reject_overlap;
+use super::overlap::OverlapCheck;
 use super::pattern::Filter;
 use super::place::{
     Place, Scope, Stores, TreeEntry, TreeKind, ancestors, into_itself, is_below, nothing,
@@ -136,7 +136,7 @@ struct Comparison<'a> {
     to: &'a Place,
     source: Walk,
     target: Walk,
-    /// With a filter only those directories are made that something goes into.
+    /// `None` with include patterns, where only directories that receive a file are created.
     empty: Option<EmptyDirectories>,
     ready: VecDeque<Result<Difference>>,
     seen: &'a Mutex<Seen>,
@@ -162,14 +162,14 @@ impl<'a> Comparison<'a> {
         options: &'a MirrorOptions,
         modes: &'a DirectoryModes<'a>,
     ) -> Self {
-        let takes_all = options.filter.takes_all();
+        let copies_directories = options.filter.takes_directory("");
         Self {
             from,
             to: side.place,
             source: filtered(source, &options.filter),
             // Not filtered: an excluded link still blocks writes below it.
             target: Box::pin(target.peekable()),
-            empty: takes_all.then(|| EmptyDirectories::new(side.place.clone())),
+            empty: copies_directories.then(|| EmptyDirectories::new(side.place.clone())),
             ready: VecDeque::new(),
             seen,
             options,
@@ -332,7 +332,7 @@ impl<'a> Comparison<'a> {
         }
         match &mut self.blocked {
             Some((dir, error)) if *dir == source.path || is_below(&source.path, dir) => {
-                if !is_dir || self.options.filter.takes_all() {
+                if !is_dir || self.options.filter.takes_directory(&source.path) {
                     self.ready.extend(error.take().map(Err));
                 }
                 true
@@ -347,12 +347,13 @@ impl<'a> Comparison<'a> {
         if is_blocked && source.kind != TreeKind::Directory {
             return;
         }
+        let lazy = source.kind == TreeKind::Directory
+            && !self.options.filter.takes_directory(&source.path);
         if !self.options.dry_run && !is_blocked {
-            let lazy = !self.options.filter.takes_all();
             let visited = self.modes.visit(&source.path, source, lazy);
             self.ready.extend(visited.err().map(Err));
         }
-        if let Some(empty) = &mut self.empty {
+        if let Some(empty) = self.empty.as_mut().filter(|_| !lazy) {
             let step = empty.pass(source, self.to).transpose();
             self.ready
                 .extend(step.map(|step| step.map(Difference::Copy)));
@@ -422,7 +423,8 @@ impl TreeRunner<'_> {
         if mounts.chain([from.clone()]).any(overlaps) {
             return Err(into_itself(from, to));
         }
-        reject_overlap(&stores, from, to)?;
+        let overlap = OverlapCheck::new(stores.clone(), to.clone())?;
+        overlap.reject(from, |path| options.filter.prunes(path))?;
         for side in [from, to] {
             if let Place::Namespace(path) = side {
                 self.refresh(path).await?;
@@ -437,8 +439,9 @@ impl TreeRunner<'_> {
             None => return Err(refused(ErrorKind::NotFound, from, "no such directory")),
         };
         let source = self.walk_source(from, &stores, &options.filter)?;
-        let system_mounts = stores.system_mounts(to)?;
-        let has_mounts = !system_mounts.is_empty() || !stores.nested(to).is_empty();
+        let source = reject_links_into_target(source, from, overlap, &options.filter);
+        let target_mounts = stores.mount_points(to)?;
+        let has_mounts = !target_mounts.is_empty();
         let (target, root) = match (to.look(self.fs).await?, to) {
             (Some(found), _) if found.kind != TreeKind::Directory => {
                 let message = "it is no directory";
@@ -450,7 +453,7 @@ impl TreeRunner<'_> {
                     Place::Namespace(_) => None,
                 };
                 let walk = to.walk_with(self.fs, Scope::SameMount, &options.filter);
-                (stop_at_mounts(walk, system_mounts), root)
+                (stop_at_mounts(walk, target_mounts), root)
             }
             (None, _) => (nothing(), None),
         };
@@ -460,14 +463,13 @@ impl TreeRunner<'_> {
                 summary.fail(error);
             }
         }
-        let takes_all = options.filter.takes_all();
         let modes = DirectoryModes::new(to, false);
         if !options.dry_run {
-            modes.visit("", &top, !takes_all)?;
+            modes.visit("", &top, !options.filter.takes_directory(""))?;
         }
         let side = TargetSide {
             place: to,
-            delete_trees: takes_all && root.is_none() && !has_mounts,
+            delete_trees: options.filter.takes_all() && root.is_none() && !has_mounts,
             root,
         };
         let seen = Mutex::new(Seen::default());
@@ -505,20 +507,18 @@ impl TreeRunner<'_> {
         stores: &Stores,
         filter: &Filter,
     ) -> Result<BoxStream<'static, Result<TreeEntry>>> {
-        let mut mounts: HashSet<String> = stores.system_mounts(from)?.into_iter().collect();
-        if let Place::Namespace(top) = from {
-            for nested in stores.nested(from) {
-                let prefix = nested.relative_to(top).unwrap_or_default();
-                let below = stores.system_mounts(&Place::Namespace(nested.clone()))?;
-                mounts.extend(below.iter().map(|path| format!("{prefix}/{path}")));
-            }
-        }
-        let mark = move |mut entry: TreeEntry| {
-            entry.mount_point |= mounts.contains(&entry.path);
-            entry
-        };
+        let mut mounts = stores.mount_points(from)?;
         let walk = from.walk_with(self.fs, Scope::of_source(self.links), filter);
-        Ok(walk.map_ok(mark).boxed())
+        let (from, stores) = (from.clone(), stores.clone());
+        let mut mark = move |mut entry: TreeEntry| {
+            entry.mount_point |= mounts.contains(&entry.path);
+            if entry.followed_link && entry.kind == TreeKind::Directory {
+                let below = stores.mount_points(&from.join(&entry.path)?)?;
+                mounts.extend(below.iter().map(|path| format!("{}/{path}", entry.path)));
+            }
+            Ok(entry)
+        };
+        Ok(walk.map(move |entry| mark(entry?)).boxed())
     }
 
     /// Syncs a tree with its store, regardless of `sync.interval`. The path need not exist.
@@ -715,10 +715,41 @@ impl TreeRunner<'_> {
     }
 }
 
+/// Replaces each followed link that overlaps the target, and everything below it, with one error.
+fn reject_links_into_target(
+    walk: BoxStream<'static, Result<TreeEntry>>,
+    from: &Place,
+    overlap: OverlapCheck,
+    filter: &Filter,
+) -> BoxStream<'static, Result<TreeEntry>> {
+    let (from, filter) = (from.clone(), filter.clone());
+    let mut rejected: Option<String> = None;
+    let mut check = move |entry: TreeEntry| {
+        if rejected
+            .as_ref()
+            .is_some_and(|link| is_below(&entry.path, link))
+        {
+            return Ok(None);
+        }
+        let is_read = || match entry.kind {
+            TreeKind::Directory => !filter.prunes(&entry.path),
+            TreeKind::File | TreeKind::Stream => filter.takes(&entry.path),
+        };
+        if entry.followed_link && is_read() {
+            let is_pruned = |below: &str| filter.prunes(&format!("{}/{below}", entry.path));
+            let checked = overlap.reject(&from.join(&entry.path)?, is_pruned);
+            checked.inspect_err(|_| rejected = Some(entry.path.clone()))?;
+        }
+        Ok(Some(entry))
+    };
+    walk.try_filter_map(move |entry| std::future::ready(check(entry)))
+        .boxed()
+}
+
 /// Marks the entries at `mounts` as mount points, and drops everything below them.
 fn stop_at_mounts(
     walk: BoxStream<'static, Result<TreeEntry>>,
-    mounts: Vec<String>,
+    mounts: HashSet<String>,
 ) -> BoxStream<'static, Result<TreeEntry>> {
     let mark = move |mut entry: TreeEntry| {
         entry.mount_point |= mounts.contains(&entry.path);

@@ -1,4 +1,5 @@
-//! Detects a source and a target that share data through a bind mount or an Arustio FUSE mount.
+//! Detects a source and a target that share data through a symbolic link, a bind mount, an overlay or
+//! an Arustio FUSE mount.
 //!
 //! Each side is expanded to every location under which its data is known, and the locations are
 //! compared. When in doubt, the sides overlap: a FUSE mount is assumed to belong to this cluster, and a
@@ -6,17 +7,14 @@
 
 use std::collections::{HashSet, VecDeque};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
-use arustio_types::{ErrorKind, FsPath};
+use arustio_types::ErrorKind;
 
-use super::place::{Place, Stores, read_mount_table};
+use super::place::{MAX_MOUNT_CHAIN, Place, Stores, read_mount_table, shown_by_fuse};
 use super::plan::refused;
 use crate::error::Result;
-use crate::mount_table::SystemMount;
-
-/// The longest chain of FUSE mounts that is followed. A `file://` store that is inside a FUSE mount
-/// of the namespace can form a cycle.
-const MAX_FUSE_MOUNT_CHAIN: usize = 4;
+use crate::mount_table::{SystemMount, join};
 
 /// A directory tree in a store or on a device.
 #[derive(Debug)]
@@ -34,78 +32,109 @@ impl Location {
     }
 }
 
-/// Fails if the source `from` and the target `to` of a mirror share any data.
-pub(super) fn reject_overlap(stores: &Stores, from: &Place, to: &Place) -> Result<()> {
-    let (sources, targets) = (
-        locations(stores, from, true)?,
-        locations(stores, to, false)?,
-    );
-    for source in &sources {
-        if let Some(target) = targets.iter().find(|target| target.overlaps(source)) {
-            let message = format!(
-                "it overlaps the target {to} through a mount: the source includes {} and the target \
-                 includes {}; choose a target outside the source",
-                source.label, target.label
-            );
-            return Err(refused(ErrorKind::InvalidArgument, from, message));
-        }
-    }
-    Ok(())
+/// Checks sources against the target of a mirror.
+#[derive(Debug)]
+pub(super) struct OverlapCheck {
+    stores: Stores,
+    /// The operating system's mounts, read when the first local path is seen.
+    table: OnceLock<Vec<SystemMount>>,
+    target: Place,
+    target_locations: Vec<Location>,
 }
 
-/// Returns the locations of the data at `top`, and with `enter_mounts` of the mounts below it.
-fn locations(stores: &Stores, top: &Place, enter_mounts: bool) -> Result<Vec<Location>> {
-    let mut found = Vec::new();
-    let mut table: Option<Vec<SystemMount>> = None;
-    let mut visited = HashSet::new();
-    let mut queue = VecDeque::from([(top.clone(), enter_mounts, 0)]);
-    while let Some((place, enter_mounts, chain)) = queue.pop_front() {
-        if chain > MAX_FUSE_MOUNT_CHAIN || !visited.insert((place.clone(), enter_mounts)) {
-            continue;
-        }
-        if enter_mounts {
-            let nested = stores.nested(&place).into_iter();
-            queue.extend(nested.map(|path| (Place::Namespace(path), true, chain)));
-        }
-        let (store, path) = stores.locate(&place);
-        let is_local = store.is_empty();
-        found.push(Location {
-            store,
-            path: path.clone(),
-            label: place.to_string(),
-        });
-        if !is_local {
-            continue;
-        }
-        if table.is_none() {
-            table = Some(read_mount_table(top)?);
-        }
-        for mount in table.iter().flatten() {
-            let inner = match path.strip_prefix(&mount.path) {
-                Ok(relative) => join(&mount.root, relative),
-                Err(_) if enter_mounts && mount.path.starts_with(&path) => mount.root.clone(),
-                Err(_) => continue,
-            };
-            if let Some(mounted) = mount.namespace_path() {
-                let path = join(Path::new(mounted), &inner);
-                if let Ok(path) = FsPath::new(&path.to_string_lossy()) {
-                    // FUSE shows nested mounts as ordinary directories, so every walk enters them.
-                    queue.push_back((Place::Namespace(path), true, chain + 1));
-                }
+impl OverlapCheck {
+    pub(super) fn new(stores: Stores, target: Place) -> Result<Self> {
+        let mut check = Self {
+            stores,
+            table: OnceLock::new(),
+            target,
+            target_locations: Vec::new(),
+        };
+        check.target_locations = check.locations(&check.target, false, |_| false)?;
+        Ok(check)
+    }
+
+    /// Fails if `source` shares any data with the target. Local mounts below `source` are ignored if
+    /// `is_pruned` returns `true` for their relative path.
+    pub(super) fn reject(&self, source: &Place, is_pruned: impl Fn(&str) -> bool) -> Result<()> {
+        for location in self.locations(source, true, is_pruned)? {
+            let mut targets = self.target_locations.iter();
+            if let Some(target) = targets.find(|target| target.overlaps(&location)) {
+                let message = format!(
+                    "it overlaps the target {} through a mount or a link: the source includes {} and \
+                     the target includes {}; choose a target outside the source",
+                    self.target, location.label, target.label
+                );
+                return Err(refused(ErrorKind::InvalidArgument, source, message));
             }
-            let store = format!("device {}", mount.device);
-            found.push(Location {
-                label: format!("{} on {store}", inner.display()),
-                store,
-                path: inner,
-            });
         }
+        Ok(())
     }
-    Ok(found)
-}
 
-/// Appends `below` to `top`, even if `below` is absolute. The result has no trailing slash.
-fn join(top: &Path, below: &Path) -> PathBuf {
-    let below = below.strip_prefix("/").unwrap_or(below);
-    top.components().chain(below.components()).collect()
+    fn table(&self, place: &Place) -> Result<&[SystemMount]> {
+        if let Some(table) = self.table.get() {
+            return Ok(table);
+        }
+        let table = read_mount_table(place)?;
+        Ok(self.table.get_or_init(|| table))
+    }
+
+    /// Returns the locations of the data at `top`, and with `enter_mounts` of the mounts below it.
+    fn locations(
+        &self,
+        top: &Place,
+        enter_mounts: bool,
+        is_pruned: impl Fn(&str) -> bool,
+    ) -> Result<Vec<Location>> {
+        let mut found = Vec::new();
+        let mut visited = HashSet::new();
+        let mut queue = VecDeque::from([(top.clone(), enter_mounts, 0)]);
+        while let Some((place, enter_mounts, chain)) = queue.pop_front() {
+            if chain > MAX_MOUNT_CHAIN || !visited.insert((place.clone(), enter_mounts)) {
+                continue;
+            }
+            if enter_mounts {
+                let nested = self.stores.nested(&place).into_iter();
+                queue.extend(nested.map(|path| (Place::Namespace(path), true, chain)));
+            }
+            let (store, path) = self.stores.locate(&place);
+            let is_local = store.is_empty();
+            found.push(Location {
+                store,
+                path: path.clone(),
+                label: place.to_string(),
+            });
+            if !is_local {
+                continue;
+            }
+            let is_entered = |mount: &SystemMount| {
+                let below = mount.path.strip_prefix(&path).ok().and_then(Path::to_str);
+                enter_mounts && below.is_some_and(|below| place != *top || !is_pruned(below))
+            };
+            for mount in self.table(top)? {
+                let relative = match path.strip_prefix(&mount.path) {
+                    Ok(relative) => relative,
+                    Err(_) if is_entered(mount) => Path::new(""),
+                    Err(_) => continue,
+                };
+                if let Some(shown) = shown_by_fuse(mount, relative) {
+                    // FUSE shows nested mounts as ordinary directories, so every walk enters them.
+                    queue.push_back((shown, true, chain + 1));
+                }
+                let inner = join(&mount.root, relative);
+                // The layers of a container's root, for example, cannot be reached from inside it.
+                let is_reachable = |layer: &&PathBuf| !layer.starts_with(&mount.path);
+                for layer in mount.layers.iter().filter(is_reachable) {
+                    queue.push_back((Place::Local(join(layer, &inner)), false, chain + 1));
+                }
+                let store = format!("device {}", mount.device);
+                found.push(Location {
+                    label: format!("{} on {store}", inner.display()),
+                    store,
+                    path: inner,
+                });
+            }
+        }
+        Ok(found)
+    }
 }

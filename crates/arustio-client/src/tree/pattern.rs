@@ -97,6 +97,12 @@ impl Filter {
         exclude.any(|one| one.pattern.matches_with(path, OPTIONS) || one.matches_ancestor(path))
     }
 
+    /// Returns whether the directory `path` is copied even if no file under it is selected. The top
+    /// directory has an empty path.
+    pub(super) fn takes_directory(&self, path: &str) -> bool {
+        self.include.is_empty() && (path.is_empty() || !self.excludes_directory(path))
+    }
+
     /// Returns whether no file under the directory `path` can be selected, so a walk may skip it.
     pub(super) fn prunes(&self, path: &str) -> bool {
         self.include.is_empty() && self.excludes_directory(path)
@@ -105,11 +111,29 @@ impl Filter {
 
 /// Rejects patterns that mean something else in a shell or in rsync, and so would protect the wrong files.
 fn check_syntax(typed: &str) -> Result<()> {
-    let has_nested_braces = typed.split('}').any(|part| part.matches('{').count() > 1);
+    // A brace in a character class is literal, as in `[{]`.
+    let unquoted = typed.replace("[{]", "").replace("[}]", "");
+    let has_nested_braces = unquoted
+        .split('}')
+        .any(|part| part.matches('{').count() > 1);
+    let mut groups = unquoted.split('{').skip(1);
+    let is_list = |group: &str| {
+        group
+            .split_once('}')
+            .is_some_and(|(list, _)| list.contains(','))
+    };
+    let has_odd_component =
+        typed.contains("//") || typed.split('/').any(|name| name == "." || name == "..");
     let reason = if typed.is_empty() {
         "it is empty"
     } else if has_nested_braces {
         "nested braces are not supported; list the alternatives in one pair"
+    } else if !groups.all(is_list) {
+        "braces must enclose alternatives, as in {one,other}; write [{] for a literal brace"
+    } else if typed.replace("[\\]", "").contains('\\') {
+        "a backslash does not escape; put the character in brackets, as in [*]"
+    } else if has_odd_component {
+        "it has a `.`, `..` or empty component; start with / to match from the top directory"
     } else if typed.contains("[:") && typed.contains(":]") {
         "character classes are not supported; use a range such as [a-z]"
     } else if typed.contains("[^") {
@@ -123,9 +147,11 @@ fn check_syntax(typed: &str) -> Result<()> {
 
 /// `a{b,c}d` is `abd` and `acd`.
 fn alternatives(pattern: &str) -> Vec<String> {
-    let parts = pattern.split_once('{').and_then(|(before, rest)| {
-        let (inside, after) = rest.split_once('}')?;
-        Some((before, inside, after))
+    let is_literal = |at: &usize| pattern[..*at].ends_with('[') && pattern[*at..].starts_with("{]");
+    let mut braces = pattern.match_indices('{').map(|(at, _)| at);
+    let parts = braces.find(|at| !is_literal(at)).and_then(|at| {
+        let (inside, after) = pattern[at + 1..].split_once('}')?;
+        Some((&pattern[..at], inside, after))
     });
     let Some((before, inside, after)) = parts else {
         return vec![pattern.to_owned()];
@@ -372,13 +398,25 @@ mod tests {
 
     #[test]
     fn t6_patterns_with_unsupported_syntax_are_rejected() {
-        for pattern in ["", "{a,{b,keep}}", "[[:lower:]]eep", "[^f]*"] {
+        for pattern in [
+            "",
+            "{a,{b,keep}}",
+            "[[:lower:]]eep",
+            "[^f]*",
+            r"a\[1\]",
+            "./keep",
+            "keep//",
+            "log{1..3}",
+            "{abc}",
+            "{a,b",
+        ] {
             assert!(
                 Filter::new(&[], &[pattern.to_owned()]).is_err(),
                 "{pattern}"
             );
         }
         assert!(!filter(&[], &["{a,b}{c,d}[!x]"]).takes("bcy"));
+        assert!(!filter(&[], &[r"[{]a[}][\]{b,c}"]).takes(r"{a}\c"));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The two sides of a copy: the local disk and the namespace.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,11 @@ use super::local;
 use super::pattern::Filter;
 use crate::error::{FsError, Result};
 use crate::fs::{FileSystem, ListOptions, StatOptions};
-use crate::mount_table::{SystemMount, system_mounts};
+use crate::mount_table::{SystemMount, join, system_mounts};
+
+/// The longest chain of FUSE and overlay mounts that is followed. A `file://` store that is inside a
+/// FUSE mount of the namespace can form a cycle.
+pub(super) const MAX_MOUNT_CHAIN: usize = 4;
 
 /// Where a tree or a file is, or will be.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -78,8 +83,10 @@ pub struct TreeEntry {
     pub mode: u32,
     /// The ctime: the last change of content, attributes or name.
     pub changed: Timestamp,
-    /// Another mount starts here. For local directories, only the walks of a mirror set it.
+    /// Another mount starts here. For local directories, only walks set it.
     pub mount_point: bool,
+    /// The entry is what a local symbolic link at this path points to.
+    pub followed_link: bool,
     /// It is a symbolic link, and leads here.
     pub target: Option<String>,
 }
@@ -100,6 +107,7 @@ impl TreeEntry {
             mode: found.mode() & 0o777,
             changed: Timestamp::from_millis(found.ctime() * 1000 + found.ctime_nsec() / 1_000_000),
             mount_point: false,
+            followed_link: false,
             target: None,
         }
     }
@@ -116,6 +124,7 @@ impl TreeEntry {
             mode: status.mode & 0o777,
             changed: status.changed,
             mount_point: status.mount_point,
+            followed_link: false,
             target: status.target.clone(),
         }
     }
@@ -206,7 +215,7 @@ fn is_missing(error: &std::io::Error) -> bool {
 
 /// Where bytes really are: two places of the namespace, or one of them and one on the local disk, can be
 /// the same folder.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Stores(Vec<MountEntry>);
 
 impl Stores {
@@ -224,33 +233,45 @@ impl Stores {
         nested.cloned().collect()
     }
 
-    /// Returns the mount points strictly below a place on the local disk or in a
-    /// `file://` store, relative to that place. A store shows them as ordinary entries.
-    pub(super) fn system_mounts(&self, place: &Place) -> Result<Vec<String>> {
-        let (store, top) = self.locate(place);
-        if !store.is_empty() {
-            return Ok(Vec::new());
+    /// Returns the mount points of the namespace and the operating system that are strictly below a
+    /// place, relative to it. A `file://` store and a FUSE mount show them as ordinary directories.
+    pub(super) fn mount_points(&self, top: &Place) -> Result<HashSet<String>> {
+        let mut points = Vec::new();
+        // Each place appears at a path relative to `top`, behind a number of FUSE mounts.
+        let mut queue = vec![(top.clone(), PathBuf::new(), 0)];
+        while let Some((place, at, chain)) = queue.pop() {
+            let mut stores = vec![(place.clone(), at.clone())];
+            if let Place::Namespace(path) = &place {
+                for nested in self.nested(&place) {
+                    let at = at.join(nested.relative_to(path).unwrap_or_default());
+                    points.push(at.clone());
+                    stores.push((Place::Namespace(nested), at));
+                }
+            }
+            for (place, at) in stores {
+                let (store, path) = self.locate(&place);
+                if !store.is_empty() {
+                    continue;
+                }
+                for mount in read_mount_table(top)? {
+                    let (at, inside) = if let Ok(inside) = path.strip_prefix(&mount.path) {
+                        (at.clone(), inside)
+                    } else if let Ok(below) = mount.path.strip_prefix(&path) {
+                        points.push(at.join(below));
+                        (at.join(below), Path::new(""))
+                    } else {
+                        continue;
+                    };
+                    if chain < MAX_MOUNT_CHAIN
+                        && let Some(shown) = shown_by_fuse(&mount, inside)
+                    {
+                        queue.push((shown, at, chain + 1));
+                    }
+                }
+            }
         }
-        let mounts = read_mount_table(place)?;
-        let points = mounts.iter().flat_map(|mount| {
-            let nested = self.nested_in_fuse_mount(mount);
-            nested.into_iter().chain([mount.path.clone()])
-        });
-        let relative = |point: PathBuf| Some(point.strip_prefix(&top).ok()?.to_str()?.to_owned());
-        let relative = points.filter_map(relative);
-        Ok(relative.filter(|path| !path.is_empty()).collect())
-    }
-
-    /// Returns the local paths of the namespace's mount points if `mount` is an Arustio FUSE mount, which
-    /// shows them as ordinary directories.
-    fn nested_in_fuse_mount(&self, mount: &SystemMount) -> Vec<PathBuf> {
-        let local_path = |point: &FsPath| {
-            let inside = Path::new(point.as_str()).strip_prefix(mount.namespace_path()?);
-            let inside = Path::new("/").join(inside.ok()?);
-            Some(mount.path.join(inside.strip_prefix(&mount.root).ok()?))
-        };
-        let points = self.0.iter().map(|entry| &entry.spec.path);
-        points.filter_map(local_path).collect()
+        let text = |point: PathBuf| point.into_os_string().into_string().ok();
+        Ok(points.into_iter().filter_map(text).collect())
     }
 
     /// Whether `inner` lies in `outer`, or is it.
@@ -282,6 +303,13 @@ impl Stores {
         let store = format!("{scheme} {}", endpoint.map_or("", String::as_str));
         (store, Path::new("/").join(rest).join(relative))
     }
+}
+
+/// Returns the place in the namespace that `mount` shows at the relative path `inside`, if it is an
+/// Arustio FUSE mount.
+pub(super) fn shown_by_fuse(mount: &SystemMount, inside: &Path) -> Option<Place> {
+    let path = join(&mount.current_namespace_path()?, inside);
+    FsPath::new(path.to_str()?).ok().map(Place::Namespace)
 }
 
 /// Reads the operating system's mount table. `place` is only used in the error.

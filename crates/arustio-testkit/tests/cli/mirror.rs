@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::os::unix::net::UnixListener;
 use std::time::{Duration, UNIX_EPOCH};
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
@@ -310,6 +311,50 @@ async fn t6_an_excluded_directory_is_neither_copied_nor_deleted() {
     for kept in [".git/HEAD", ".git/refs", "cache/f", "d/cache/f"] {
         assert!(env.path(&format!("to/{kept}")).exists(), "{kept}");
         env.line(&format!("fs stat /data/to/{kept}")).await.ok();
+    }
+}
+
+#[tokio::test]
+async fn t6_exclude_keeps_empty_directories_and_skips_entries_that_cannot_be_copied() {
+    let env = TestEnv::mounted().await;
+    for name in ["src/a", "src/logs/x.tmp", "to/was-file", "to/extra"] {
+        env.file(name, b"x");
+    }
+    for dir in ["src/empty", "src/was-file", "src/d/skipped.tmp"] {
+        fs::create_dir_all(env.path(dir)).unwrap();
+    }
+    env.line("fs mirror local:@/to /data/to").await.ok();
+    symlink("nowhere", env.path("src/dangling.tmp")).unwrap();
+    let not_utf8 = <std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(b"caf\xe9.tmp");
+    fs::write(env.path("src").join(not_utf8), "x").unwrap();
+    let _sockets =
+        ["src/s.tmp", "to/t.tmp"].map(|name| UnixListener::bind(env.path(name)).unwrap());
+    for target in ["local:@/to", "/data/to"] {
+        let line = format!("fs mirror --delete --exclude *.tmp local:@/src {target}");
+        let out = env.line(&line).await.ok();
+        assert_eq!(out, "1 file (1 B) copied, 0 unchanged, 2 removed\n");
+    }
+    for dir in ["empty", "was-file", "logs", "d"] {
+        let entries = fs::read_dir(env.path(&format!("to/{dir}"))).unwrap();
+        assert_eq!(entries.count(), 0, "{dir}");
+        assert_eq!(env.line(&format!("fs ls /data/to/{dir}")).await.ok(), "");
+    }
+    assert!(env.path("to/t.tmp").exists());
+}
+
+#[tokio::test]
+async fn t7_mirror_rejects_a_followed_link_that_leads_into_the_target() {
+    for leads_to in ["to", "to/d", "to/d/f"] {
+        let env = TestEnv::start().await;
+        for name in ["src/a", "to/d/f"] {
+            env.file(name, b"x");
+        }
+        symlink(env.path(leads_to), env.path("src/link")).unwrap();
+        let mirror = "fs mirror --delete local:@/src local:@/to";
+        let done = env.line(mirror).await;
+        assert!(done.code != 0 && done.err.contains("overlaps"), "{done:?}");
+        assert!(env.path("to/d/f").exists() && !env.path("to/link").exists());
+        env.line(&format!("{mirror} --exclude link")).await.ok();
     }
 }
 

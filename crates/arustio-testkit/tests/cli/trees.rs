@@ -368,13 +368,13 @@ async fn a_mirror_sends_what_differs_and_removes_only_what_it_knows_to_be_gone()
 }
 
 #[tokio::test]
-async fn a_mirror_with_a_filter_makes_only_directories_that_something_goes_into() {
+async fn mirror_with_include_creates_only_directories_that_receive_a_file() {
     let env = TestEnv::mounted().await;
     for name in ["a/x.csv", "a/deep/y.csv", "b/z.log", "c/only/z.log"] {
         env.file(&format!("src/{name}"), b"x");
     }
     std::fs::create_dir(env.path("src/empty")).unwrap();
-    for filter in ["--include *.csv", "--exclude *.log"] {
+    for filter in ["--include *.csv", "--include *.csv --exclude *.log"] {
         for target in ["/data/copy", "local:@/copy"] {
             let line = format!("fs mirror {filter} local:@/src {target}");
             assert!(env.line(&line).await.ok().starts_with("2 files"), "{line}");

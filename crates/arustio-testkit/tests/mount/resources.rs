@@ -25,7 +25,10 @@ struct SmallDisk(PathBuf);
 impl SmallDisk {
     /// Mounts `mib` MiB where the mount named `name` will put its cache.
     fn for_mount(cluster: &Cluster, name: &str, mib: usize) -> Self {
-        let dir = cluster.path(&format!("{name}.cache"));
+        Self::at(cluster.path(&format!("{name}.cache")), mib)
+    }
+
+    fn at(dir: PathBuf, mib: usize) -> Self {
         fs::create_dir(&dir).unwrap();
         let size = std::ffi::CString::new(format!("size={mib}m")).unwrap();
         rustix::mount::mount("tmpfs", &dir, "tmpfs", MountFlags::empty(), &*size).unwrap();
@@ -453,6 +456,74 @@ fn t7_mirror_rejects_overlap_through_fuse_and_bind_mounts() {
 }
 
 #[test]
+fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put_and_sync("old/sub/b", "x");
+        let local = |name: &str| format!("local:{}", cluster.path(name).display());
+        let mirror =
+            |from: &str, to: &str| cluster.try_cli(&["fs", "mirror", "--delete", from, to]);
+        let assert_rejected = |from: &str, to: &str| {
+            let done = mirror(from, to);
+            assert!(done.code != 0 && done.err.contains("overlaps"), "{done:?}");
+        };
+        let options = MountOptions {
+            root: Some("/data/old"),
+            ..MountOptions::default()
+        };
+        fs::create_dir(cluster.path("home")).unwrap();
+        let _mount = cluster.mount_with("home/mount", &options);
+        cluster.cli(&["fs", "mv", "--wait", "/data/old", "/data/new"]);
+        assert_rejected(&local("home/mount/sub"), "/data/new");
+        assert_rejected("/data/new/sub", &local("home/mount"));
+        assert_rejected(&local("home"), "/data/new/backup");
+        assert_eq!(cluster.text("new/sub/b"), "x");
+        let home = local("home");
+        cluster.cli(&[
+            "fs",
+            "mirror",
+            "--exclude",
+            "/mount*",
+            &home,
+            "/data/new/backup",
+        ]);
+        mirror(&local("home/mount/sub"), "/data/old").ok();
+
+        let disk = SmallDisk::at(cluster.path("disk"), 1);
+        for dir in ["lower/d/sub", "upper", "work", "merged"] {
+            fs::create_dir_all(disk.0.join(dir)).unwrap();
+        }
+        fs::write(disk.0.join("lower/d/sub/f"), "x").unwrap();
+        let top = disk.0.display();
+        let options = format!("lowerdir={top}/lower,upperdir={top}/upper,workdir={top}/work");
+        let options = std::ffi::CString::new(options).unwrap();
+        let merged = SmallDisk(disk.0.join("merged"));
+        rustix::mount::mount("none", &merged.0, "overlay", MountFlags::empty(), &*options).unwrap();
+        assert_rejected(&local("disk/merged/d/sub"), &local("disk/lower/d"));
+        assert_rejected(&local("disk/merged/d/sub"), &local("disk/upper/d"));
+        mirror(&local("disk/merged/d"), &local("disk/merged/e")).ok();
+    });
+}
+
+#[test]
+fn t2_an_empty_mount_behind_a_symbolic_link_counts_as_empty() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        cluster.put_and_sync("link/disk/b", "x");
+        for dir in ["source", "media"] {
+            fs::create_dir_all(cluster.path(dir)).unwrap();
+            fs::write(cluster.path(dir).join("a"), "x").unwrap();
+        }
+        let _disk = SmallDisk::at(cluster.path("media/disk"), 1);
+        std::os::unix::fs::symlink("../media", cluster.path("source/link")).unwrap();
+        let source = format!("local:{}", cluster.path("source").display());
+        let done = cluster.try_cli(&["fs", "mirror", "--delete", &source, "/data"]);
+        assert!(done.code != 0 && done.err.contains("--force"), "{done:?}");
+        assert_eq!(cluster.text("link/disk/b"), "x");
+    });
+}
+
+#[test]
 fn t1_t2_mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
@@ -474,5 +545,36 @@ fn t1_t2_mirror_recognizes_a_nested_mount_behind_a_fuse_mount() {
         mount.shell("echo precious > d/nested/file");
         cluster.cli(&["fs", "mirror", "--delete", &local, &fuse]);
         assert!(cluster.path("store/file").exists());
+    });
+}
+
+#[test]
+fn t1_t2_mirror_recognizes_a_disk_in_a_local_store_behind_a_link_and_a_fuse_mount() {
+    isolated_as_root(|| {
+        let cluster = Cluster::start();
+        for dir in ["store", "linking", "copy/link/disk", "plain"] {
+            fs::create_dir_all(cluster.path(dir)).unwrap();
+        }
+        for file in ["store/a", "copy/link/disk/backup", "plain/a"] {
+            fs::write(cluster.path(file), "x").unwrap();
+        }
+        let disk = SmallDisk::at(cluster.path("store/disk"), 1);
+        let store = format!("file://{}", cluster.path("store").display());
+        cluster.cli(&["fs", "mount", "/data/d", &store]);
+        let mount = cluster.mount("mount");
+        std::os::unix::fs::symlink(mount.path("d"), cluster.path("linking/link")).unwrap();
+        let mirror = |names: [&str; 2]| {
+            let [from, to] = names.map(|name| format!("local:{}", cluster.path(name).display()));
+            cluster.try_cli(&["fs", "mirror", "--delete", &from, &to])
+        };
+        for names in [["linking", "copy"], ["mount/d", "copy/link"]] {
+            let done = mirror(names);
+            assert!(done.code != 0 && done.err.contains("is empty"), "{done:?}");
+            assert!(cluster.path("copy/link/disk/backup").exists());
+        }
+        fs::write(disk.0.join("precious"), "x").unwrap();
+        cluster.cli(&["fs", "sync", "-r", "/data/d"]);
+        mirror(["plain", "mount/d"]).ok();
+        assert!(disk.0.join("precious").exists());
     });
 }

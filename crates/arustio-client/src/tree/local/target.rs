@@ -334,6 +334,7 @@ mod tests {
             mode,
             changed: Timestamp::default(),
             mount_point: false,
+            followed_link: false,
             target: None,
         }
     }

@@ -8,7 +8,7 @@ use std::ffi::OsStr;
 use std::fs::{Metadata, read_dir};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use arustio_types::ErrorKind;
 use arustio_ufs::least::Least;
@@ -26,8 +26,6 @@ pub(super) struct LocalWalk {
     top: PathBuf,
     scope: Scope,
     filter: Filter,
-    /// The mount that the top directory is on.
-    mount: Option<u64>,
     /// Directories that are being walked, the innermost last.
     open: Vec<OpenFolder>,
     /// Names of all of them that are held.
@@ -40,6 +38,8 @@ struct OpenFolder {
     path: PathBuf,
     /// Device and inode, by which a link that leads back is recognised.
     id: Option<(u64, u64)>,
+    /// The mount that it is on.
+    mount: Option<u64>,
     /// The next names, in reverse order.
     names: Vec<Box<OsStr>>,
     rest: Rest,
@@ -57,9 +57,9 @@ enum Rest {
 impl LocalWalk {
     pub(super) fn new(top: PathBuf, scope: Scope) -> Self {
         let id = std::fs::metadata(&top).ok().as_ref().map(id);
+        let mount = mount_id(CWD, &top, AtFlags::empty()).ok();
         Self {
-            open: vec![OpenFolder::new(top.clone(), id)],
-            mount: mount_id(CWD, &top, AtFlags::empty()).ok(),
+            open: vec![OpenFolder::new(top.clone(), id, mount)],
             top,
             scope,
             filter: Filter::default(),
@@ -72,16 +72,26 @@ impl LocalWalk {
         Self { filter, ..self }
     }
 
+    /// Returns whether the filter excludes an entry that cannot be read, whatever its type is.
+    fn is_excluded(&self, path: &Path) -> bool {
+        let relative = path.strip_prefix(&self.top).unwrap_or(path);
+        let relative = relative.to_string_lossy();
+        let is_file = || std::fs::symlink_metadata(path).is_ok_and(|found| found.is_file());
+        !self.filter.takes(&relative) && (self.filter.prunes(&relative) || is_file())
+    }
+
     /// What stands under a name; a directory is gone into next.
     fn look(&mut self, path: PathBuf) -> Result<TreeEntry> {
-        let found = match self.scope {
-            Scope::NoLinks | Scope::SameMount => std::fs::symlink_metadata(&path),
-            Scope::All => std::fs::metadata(&path),
-        };
-        let found = found.map_err(|error| local_error("copy", &path, &error))?;
+        let failed = |error: io::Error| local_error("copy", &path, &error);
+        let mut found = std::fs::symlink_metadata(&path).map_err(failed)?;
         let relative = path.strip_prefix(&self.top).unwrap_or(&path);
         let relative = relative.to_str().ok_or_else(|| not_utf8(&path))?;
+        let follows = found.is_symlink() && self.scope == Scope::All;
+        if follows {
+            found = std::fs::metadata(&path).map_err(failed)?;
+        }
         let mut entry = TreeEntry::local(relative.to_owned(), &found);
+        entry.followed_link = follows;
         if found.is_symlink() {
             entry.target = Some(link_target(&path)?);
         }
@@ -89,17 +99,24 @@ impl LocalWalk {
             let error = FsError::new(kind, message).during("copy");
             Err(error.at_text(&path.to_string_lossy()))
         };
-        if self.scope == Scope::SameMount && entry.kind == TreeKind::Directory {
-            let mount = mount_id(CWD, &path, AtFlags::SYMLINK_NOFOLLOW);
-            let mount = mount.map_err(|error| local_error("copy", &path, &error))?;
-            entry.mount_point = Some(mount) != self.mount;
+        let mut mount = None;
+        if entry.kind == TreeKind::Directory {
+            let flags = if follows {
+                AtFlags::empty()
+            } else {
+                AtFlags::SYMLINK_NOFOLLOW
+            };
+            mount = Some(mount_id(CWD, &path, flags).map_err(failed)?);
+            entry.mount_point = self.open.last().is_some_and(|parent| parent.mount != mount);
         }
+        let leaves_scope = entry.mount_point && self.scope == Scope::SameMount;
         match entry.kind {
             TreeKind::File => {}
-            TreeKind::Directory if entry.mount_point || self.filter.prunes(&entry.path) => {}
+            TreeKind::Directory if leaves_scope || self.filter.prunes(&entry.path) => {}
+            TreeKind::Stream if !self.filter.takes(&entry.path) => {}
             TreeKind::Stream => {
-                let message = "it is a pipe, a socket or a device; name it by itself to copy what \
-                               comes out of it";
+                let message = "it is a pipe, a socket or a device; exclude it from a mirror, or copy it \
+                               by itself to read from it";
                 return refuse(ErrorKind::Unsupported, message.to_owned());
             }
             TreeKind::Directory => {
@@ -109,7 +126,7 @@ impl LocalWalk {
                     let message = format!("the link leads back to {above}, which it is in");
                     return refuse(ErrorKind::InvalidArgument, message);
                 }
-                self.open.push(OpenFolder::new(path, id));
+                self.open.push(OpenFolder::new(path, id, mount));
             }
         }
         Ok(entry)
@@ -125,7 +142,10 @@ impl Iterator for LocalWalk {
             let folder = self.open.last_mut()?;
             if let Some(name) = folder.names.pop() {
                 let path = folder.path.join(&*name);
-                return Some(self.look(path));
+                match self.look(path.clone()) {
+                    Err(_) if self.is_excluded(&path) => continue,
+                    entry => return Some(entry),
+                }
             }
             let read = match &folder.rest {
                 Rest::Nothing => {
@@ -148,10 +168,11 @@ impl Iterator for LocalWalk {
 }
 
 impl OpenFolder {
-    fn new(path: PathBuf, id: Option<(u64, u64)>) -> Self {
+    fn new(path: PathBuf, id: Option<(u64, u64)>, mount: Option<u64>) -> Self {
         Self {
             path,
             id,
+            mount,
             names: Vec::new(),
             rest: Rest::All,
         }
@@ -182,7 +203,6 @@ fn id(found: &Metadata) -> (u64, u64) {
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;
-    use std::path::Path;
 
     use super::*;
 
