@@ -2,8 +2,9 @@
 //!
 //! A file is added after it was read or written completely through this mount. It can then be read
 //! without a block node, modified without a download, and used for passthrough. The least recently used
-//! file that is not open is evicted first. The cache ends with the mount, so it needs no checksums or
-//! crash recovery.
+//! file that is not open is evicted first. The cache ends with the mount, so it needs no crash recovery.
+//! It has no checksums, which passthrough would bypass; a file that another process has modified is
+//! recognized by its mtime when it is opened.
 //!
 //! The key is the file id. All versions with one id share their common prefix, so an entry is valid up
 //! to its size for every one of them.
@@ -13,6 +14,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::SystemTime;
 
 use arustio_types::FileId;
 use bytes::Bytes;
@@ -45,6 +47,8 @@ struct Index {
 struct Entry {
     disk: DiskFile,
     size: u64,
+    /// The file's mtime after this mount's last write.
+    modified: Option<SystemTime>,
     last_used: u64,
     open: Weak<File>,
     /// The kernel was given the file for passthrough. A mapping of it can outlive every handle, so its
@@ -130,6 +134,7 @@ impl ReadCache {
         let entry = Entry {
             disk,
             size: cached.size,
+            modified: modified(&cached.file),
             last_used: index.clock,
             open: Arc::downgrade(&cached.file),
             may_be_mapped: false,
@@ -159,6 +164,7 @@ impl ReadCache {
         cached.size += length;
         if let Some(entry) = index.entry_of(cached) {
             entry.size += growth;
+            entry.modified = modified(&cached.file);
             index.bytes += growth;
         }
         Ok(())
@@ -230,18 +236,23 @@ impl Entry {
         self.open.strong_count() == 0
     }
 
-    /// Returns `None` if another process has deleted or truncated the file.
+    /// Returns `None` if another process has deleted or modified the file.
     fn open(&mut self) -> Option<Arc<File>> {
         if let Some(file) = self.open.upgrade() {
             return Some(file);
         }
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).open(&self.disk.path).ok()?;
-        let is_intact = file.metadata().ok()?.len() == self.size;
+        let is_intact =
+            file.metadata().ok()?.len() == self.size && modified(&file) == self.modified;
         let file = is_intact.then(|| Arc::new(file))?;
         self.open = Arc::downgrade(&file);
         Some(file)
     }
+}
+
+fn modified(file: &File) -> Option<SystemTime> {
+    file.metadata().and_then(|found| found.modified()).ok()
 }
 
 /// A file that is being added to the cache. It is discarded if it is dropped before it is complete.

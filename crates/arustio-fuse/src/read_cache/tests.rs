@@ -86,3 +86,17 @@ fn a_file_that_another_process_deleted_is_a_cache_miss() {
     assert!(cache.open(FileId::new(2), 4).is_none());
     assert_eq!(cache.dir.space.available(), 100);
 }
+
+#[test]
+fn a_file_that_another_process_modified_is_dropped() {
+    let (_base, cache) = cache(100);
+    let id = FileId::new(2);
+    add(&cache, 2, "ab").unwrap();
+    let path = cache.index.lock().entries[&id].disk.path.clone();
+    let other = OpenOptions::new().write(true).open(path).unwrap();
+    write_at(&other, 0, b"x").unwrap();
+    // The clock need not have advanced since the file was added.
+    other.set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    assert!(cache.take(id, 2, None).is_none());
+    assert!(cache.open(id, 2).is_none());
+}
