@@ -247,11 +247,16 @@ impl FileSystem for ArustioFileSystem {
         settled.map_err(|error| error.during("settle what is pending"))
     }
 
+    async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {
+        let dismissed = self.write.effects.dismiss_lost_files(lost).await;
+        dismissed.map_err(|error| error.during("dismiss the reports of lost files"))
+    }
+
     fn lease_holder(&self) -> Option<LeaseHolder> {
         Some(self.write.sessions.holder())
     }
 
-    async fn revoke_sessions(&self, exited: LeaseHolder) -> Result<()> {
+    async fn revoke_sessions(&self, exited: LeaseHolder) -> Result<Vec<PendingItem>> {
         self.write.tasks.check_open()?;
         let revoked = self.write.effects.revoke_sessions(exited).await;
         revoked.map_err(|error| error.during("end the sessions of an exited client"))

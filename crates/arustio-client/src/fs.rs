@@ -162,10 +162,13 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
 
     /// Ends everything that is pending and that nobody does. A move that cannot be finished gives
     /// the old name back; the report says what failed.
-    /// Each [`PendingKind::LostFile`] is reported as a failure and removed from the list.
     ///
     /// Waits up to `pending_wait` for released work whose last request may still arrive (P5).
     async fn settle_pending(&self) -> Result<PendingReport>;
+
+    /// Removes reports of lost files ([`PendingKind::LostFile`]) from the pending list. Call it after
+    /// they have been shown to the user. Items that are no longer listed, or have changed, are ignored.
+    async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()>;
 
     /// Returns this client's identity for [`revoke_sessions`](Self::revoke_sessions), or `None` if
     /// the implementation has no leases.
@@ -174,12 +177,12 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     }
 
     /// Ends the sessions of a client whose process has exited, without waiting for their leases. This
-    /// client finishes their work in the background once `late_request` has passed (P5).
+    /// client finishes their work in the background once `late_request` has passed (P5). Returns that work.
     ///
     /// The caller must be certain that the process has exited: a request that it sent later could
     /// overwrite or delete newer data. Fails if the metadata service is unavailable.
-    async fn revoke_sessions(&self, _exited: LeaseHolder) -> Result<()> {
-        Ok(())
+    async fn revoke_sessions(&self, _exited: LeaseHolder) -> Result<Vec<PendingItem>> {
+        Ok(Vec::new())
     }
 
     /// Files, directories and bytes at and below a path.

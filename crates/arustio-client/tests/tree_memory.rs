@@ -183,6 +183,9 @@ impl FileSystem for Endless {
     async fn settle_pending(&self) -> Result<PendingReport> {
         never()
     }
+    async fn dismiss_lost_files(&self, _: &[PendingItem]) -> Result<()> {
+        never()
+    }
     async fn usage(&self, _: &FsPath, _: UsageOptions) -> Result<Usage> {
         never()
     }

@@ -19,11 +19,13 @@ use crate::inode::{Entry, Inode, InodeTable, Observed};
 use crate::locks::NameLocks;
 use crate::namespace::Namespace;
 use crate::publish::Publisher;
+use crate::recovery::Recovery;
 
 /// The operations on names.
 #[derive(Debug)]
 pub(crate) struct Entries {
     pub(crate) namespace: Arc<Namespace>,
+    pub(crate) recovery: Recovery,
     pub(crate) inodes: Arc<InodeTable>,
     pub(crate) locks: Arc<NameLocks>,
     pub(crate) contents: Arc<Contents>,
@@ -33,6 +35,7 @@ pub(crate) struct Entries {
 impl Entries {
     /// Returns the inode at `entry` with one more kernel reference, or `ENOENT`.
     pub(crate) async fn lookup(&self, entry: &Entry) -> Result<Arc<Inode>> {
+        self.recovery.wait_for(entry).await;
         loop {
             // This comes before the lock, which a publish holds during its whole upload.
             if let Some(inode) = self.inodes.find_unpublished(entry) {

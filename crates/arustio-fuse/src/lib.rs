@@ -42,6 +42,7 @@ mod prefetch;
 mod publish;
 mod read_cache;
 mod reader;
+mod recovery;
 mod retry;
 mod session;
 mod setattr;
@@ -82,6 +83,7 @@ use owner::Owners;
 use prefetch::Prefetcher;
 use publish::Publisher;
 use read_cache::ReadCache;
+use recovery::Recovery;
 use session::Session;
 use tasks::Tasks;
 pub use unmount::{has_died, is_mounted, publish_delayed_appends, unmount};
@@ -242,8 +244,8 @@ impl Mount {
         let (dir, unpublished) = CacheDir::open(&base, &name, size, SystemClock.now())
             .map_err(|error| MountError::CacheDir(config.cache_dir.clone(), error))?;
         let cache_size = ByteSize(dir.space.limit());
-        revoke_dead_clients(&*fs, &dir).await;
-        let session = compose(fs, root, Arc::new(dir), &config);
+        let recovery = Recovery::start(Arc::clone(&fs), &dir, config.timeout).await;
+        let session = compose(fs, root, Arc::new(dir), recovery, &config);
         let publisher = Arc::clone(&session.publisher);
         let cleanup = start_cleanup(&session);
         // Mounting blocks until the kernel's first request is handled.
@@ -290,24 +292,12 @@ impl Mount {
     }
 }
 
-/// Ends the sessions of dead mounts, and lets the next mount do the same for this one. After a failure,
-/// the sessions still expire.
-async fn revoke_dead_clients(fs: &dyn FileSystem, dir: &CacheDir) {
-    if let Some(Err(error)) = fs.lease_holder().map(|holder| dir.record_client(holder)) {
-        tracing::debug!(%error, "cannot record the client in the cache directory");
-    }
-    for client in &dir.dead_clients {
-        if let Err(error) = fs.revoke_sessions(*client).await {
-            tracing::warn!("{error}; its paths stay busy until its lease expires");
-        }
-    }
-}
-
 /// Creates the parts of a mount, from the bottom up.
 fn compose(
     fs: Arc<dyn FileSystem>,
     root: FileStatus,
     dir: Arc<CacheDir>,
+    recovery: Recovery,
     config: &MountConfig,
 ) -> Session {
     let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
@@ -358,6 +348,7 @@ fn compose(
     });
     let entries = Arc::new(Entries {
         namespace,
+        recovery,
         inodes: Arc::clone(&inodes),
         locks,
         contents: Arc::clone(&contents),

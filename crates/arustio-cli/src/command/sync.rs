@@ -1,6 +1,7 @@
 //! `sync` and `pending`.
 
 use std::ffi::OsStr;
+use std::io::Write as _;
 
 use arustio_client::{ErrorKind, FileSystem, FsError, StatOptions, SyncOptions};
 use futures::TryStreamExt;
@@ -66,27 +67,31 @@ pub(crate) fn means_mirror() -> FsError {
 /// Ends what nobody does.
 pub(crate) async fn settle(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, FsError> {
     let report = fs.settle_pending().await?;
-    for failed in &report.failed {
-        eprintln!("{}", printable(failed));
+    let lost = report.lost.iter().map(|lost| {
+        let reason = lost.last_error.as_deref().unwrap_or_default();
+        format!("{}: {reason}", lost.what)
+    });
+    let failed: Vec<_> = report.failed.iter().cloned().chain(lost).collect();
+    let mut stderr = std::io::stderr();
+    let printed = (failed.iter()).try_for_each(|line| writeln!(stderr, "{}", printable(line)));
+    if printed.is_ok() && !report.lost.is_empty() {
+        fs.dismiss_lost_files(&report.lost).await?;
     }
     let left = report.seen - report.finished - report.failed.len();
-    match out.is_json() {
-        true => out.object(&json!({
+    if out.is_json() {
+        out.object(&json!({
             "finished": report.finished,
-            "failed": report.failed.len(),
+            "failed": failed.len(),
             "under_way": left,
-        }))?,
-        false => out.line(&format!(
+        }))?;
+    } else {
+        out.line(&format!(
             "{} finished, {} failed, {left} under way",
             report.finished,
-            report.failed.len()
-        ))?,
+            failed.len()
+        ))?;
     }
-    Ok(if report.failed.is_empty() {
-        0
-    } else {
-        PARTLY_DONE
-    })
+    Ok(if failed.is_empty() { 0 } else { PARTLY_DONE })
 }
 
 /// What is announced and what is owed.

@@ -23,7 +23,7 @@ use super::pending::ClaimResult;
 use super::settle::Origin;
 use super::{EffectRunner, RunningGuard, Sent};
 use crate::error::Result;
-use crate::fs::LeaseHolder;
+use crate::fs::{LeaseHolder, PendingItem};
 use crate::metadata::{clock_skew, unexpected};
 
 /// Bounds the background tasks during an outage. Work beyond this is only released, and is finished
@@ -195,8 +195,11 @@ impl EffectRunner {
         });
     }
 
-    /// Ends the sessions of an exited client and finishes their work in the background.
-    pub(crate) async fn revoke_sessions(self: &Arc<Self>, exited: LeaseHolder) -> Result<()> {
+    /// Ends the sessions of an exited client and finishes their work in the background. Returns that work.
+    pub(crate) async fn revoke_sessions(
+        self: &Arc<Self>,
+        exited: LeaseHolder,
+    ) -> Result<Vec<PendingItem>> {
         // Its connections are closed. If its `late_request` is longer than ours, add the difference.
         let late_request = exited.late_request.min(MAX_LATE_REQUEST);
         let extra = late_request.saturating_sub(self.sessions.holder().late_request);
@@ -208,9 +211,10 @@ impl EffectRunner {
         let revoked = match self.sessions.propose(revoke).await?.0 {
             Outcome::SessionsRevoked(sessions) => sessions,
             // Below feature level 8, the leases run until they expire.
-            Outcome::Done => return Ok(()),
+            Outcome::Done => return Ok(Vec::new()),
             other => return Err(unexpected("revoking sessions", &other)),
         };
+        let mut inherited = Vec::new();
         for work in self.pending_items().await? {
             if revoked.contains(&work.holder) {
                 self.finish_in_background(Abandoned {
@@ -221,9 +225,10 @@ impl EffectRunner {
                     in_doubt: Some(last_request),
                     reason: String::new(),
                 });
+                inherited.push(work.item);
             }
         }
-        Ok(())
+        Ok(inherited)
     }
 
     /// Abandons all work that the current session holds and no task is working on.

@@ -1,6 +1,6 @@
 //! Finding what is owed and nobody does, and waiting for what somebody does (P2, P4).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -303,7 +303,8 @@ impl EffectRunner {
             tokio::time::sleep(clock_skew::extend_for_skew(wait)).await;
             self.settle_items(blocked, &mut report).await;
         }
-        self.dismiss_lost_files(&mut report).await?;
+        let lost = self.pending_items().await?.into_iter();
+        report.lost = (lost.filter(|lost| !lost.is_work()).map(|lost| lost.item)).collect();
         Ok(report)
     }
 
@@ -335,23 +336,18 @@ impl EffectRunner {
         (blocked, longest)
     }
 
-    /// Moves the reports of lost files from the pending list into `report`.
-    async fn dismiss_lost_files(&self, report: &mut PendingReport) -> Result<()> {
+    /// Removes the reports of lost files that are still as in `shown`.
+    pub(crate) async fn dismiss_lost_files(&self, shown: &[PendingItem]) -> Result<()> {
+        // The text of a mount's last report changes when it counts further files.
+        let shown: HashSet<_> = shown.iter().map(|item| (item.id, &item.what)).collect();
         for lost in self.pending_items().await? {
-            let (Owed::Effect(effect), false) = (lost.owed, lost.is_work()) else {
-                continue;
-            };
-            let reason = lost.item.last_error.unwrap_or_default();
-            report.seen += 1;
-            report.failed.push(format!("{}: {reason}", lost.item.what));
-            let dismiss = Command::FinishEffect {
-                effect,
-                marker: None,
-            };
-            // Returning the error would discard the reports that are already dismissed.
-            if let Err(error) = self.sessions.propose(dismiss).await {
-                tracing::warn!(%error, "cannot dismiss the report of a lost file");
-                break;
+            if let Owed::Effect(effect) = lost.owed
+                && !lost.is_work()
+                && shown.contains(&(lost.item.id, &lost.item.what))
+            {
+                let marker = None;
+                let dismiss = Command::FinishEffect { effect, marker };
+                self.sessions.propose(dismiss).await?;
             }
         }
         Ok(())

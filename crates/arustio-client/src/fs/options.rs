@@ -156,6 +156,9 @@ pub struct PendingReport {
     pub finished: usize,
     /// Taken over, and failed: one line each.
     pub failed: Vec<String>,
+    /// The files that dropped out of a move. They are not counted in the other fields, and stay listed
+    /// until they are passed to [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files).
+    pub lost: Vec<PendingItem>,
 }
 
 /// How to remove.
@@ -342,7 +345,7 @@ pub enum PendingKind {
     /// Work owed to the under file system.
     Effect,
     /// A file that dropped out of a move after the rename had returned. It blocks nothing, and is
-    /// listed until [`settle_pending`](crate::FileSystem::settle_pending) reports it.
+    /// listed until [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files) removes it.
     LostFile,
 }
 

@@ -175,7 +175,8 @@ async fn u4_a_source_that_was_replaced_or_removed_before_the_copy_is_no_longer_m
             let left = if replaced { &["a"][..] } else { &[] };
             assert_eq!(cluster.keys(), left);
             assert_eq!(fs.names("/data").await, left);
-            assert_eq!(fs.owed().await, []);
+            let kinds: Vec<_> = fs.owed().await.iter().map(|item| item.kind).collect();
+            assert_eq!(kinds, [PendingKind::LostFile]);
         }
     }
 }
@@ -315,13 +316,34 @@ async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settle
         fs.mv("/data/e/003", "/data/e/001").await.unwrap();
 
         let report = fs.settle_pending().await.unwrap();
-        assert_eq!(
-            (report.seen, report.finished, report.failed.len()),
-            (2, 0, 2)
-        );
-        assert!(report.failed.concat().contains("/data/d/001"), "{report:?}");
+        assert_eq!((report.seen, report.lost.len()), (0, 2));
+        assert_eq!(fs.owed().await.len(), 2, "not shown to the user yet");
+        fs.dismiss_lost_files(&report.lost[..1]).await.unwrap();
+        assert_eq!(fs.owed().await.len(), 1);
+        fs.dismiss_lost_files(&report.lost).await.unwrap();
         assert_eq!(fs.owed().await, []);
     }
+}
+
+#[tokio::test]
+async fn u4_every_file_that_drops_out_of_an_awaited_move_is_listed() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    for key in ["d/a", "d/b", "d/c"] {
+        cluster.put(key, "old");
+    }
+    let bucket = cluster.bucket();
+    let mover = client_with_hook(&cluster, move |command| {
+        if matches!(command, Command::Rename { proofs, .. } if !proofs.is_empty()) {
+            bucket.delete(BUCKET, "d/a");
+            bucket.delete(BUCKET, "d/b");
+        }
+    });
+    let moved = mover.await.mv("/data/d", "/data/e").await;
+    fails(moved, ErrorKind::Conflict);
+    let lost = fs.settle_pending().await.unwrap().lost;
+    let mut paths: Vec<_> = lost.iter().map(|item| item.on.as_str()).collect();
+    paths.sort_unstable();
+    assert_eq!(paths, ["/data/e/a", "/data/e/b"]);
 }
 
 #[tokio::test]
@@ -332,7 +354,8 @@ async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
     moved.unwrap();
     cluster.put("a", "replaced");
     let report = fs.settle_pending().await.unwrap();
-    assert!(report.failed.concat().contains("dropped out"), "{report:?}");
+    assert!(report.lost[0].what.contains("dropped out"), "{report:?}");
+    fs.dismiss_lost_files(&report.lost).await.unwrap();
     assert_eq!(fs.owed().await, []);
 }
 

@@ -196,6 +196,44 @@ fn m14_mount_suspended_beyond_its_lease_resumes_without_overwriting_a_new_lock_f
 }
 
 #[test]
+fn p4_new_mount_edits_a_file_that_the_dead_mount_stored_but_did_not_commit() {
+    isolated(|| {
+        for exists in [true, false] {
+            let cluster = Cluster::start();
+            let dead = cluster.mount("mount");
+            if exists {
+                write(dead.path("f"), "old").unwrap();
+            }
+            let (faults, path) = (cluster.s3.faults(), dead.path("f"));
+            let mut file = File::create(&path).unwrap();
+            file.write_all(b"new").unwrap();
+            let lost_response = FaultRule::new(FaultAction::ApplyThenReset);
+            faults.add(lost_response.on(S3Operation::PutObject).times(1));
+            faults.add(FaultRule::new(FaultAction::Hang).on(S3Operation::PutObject));
+            thread::scope(|scope| {
+                scope.spawn(|| close(file));
+                eventually(|| cluster.get("f").filter(|f| f == "new").ok_or("not stored"));
+                dead.signal(Signal::KILL);
+            });
+            drop(dead);
+            faults.clear();
+
+            let _mount = cluster.mount("mount");
+            let mut options = File::options();
+            let mut file = options
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(&path)
+                .unwrap();
+            file.write_all(b"f").unwrap();
+            close(file).unwrap();
+            assert_eq!(cluster.text("f"), "few");
+        }
+    });
+}
+
+#[test]
 fn p4_new_mount_ends_the_session_of_the_dead_mount_in_its_cache_directory() {
     isolated(|| {
         let cluster = Cluster::start();

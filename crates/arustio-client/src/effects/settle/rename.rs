@@ -228,7 +228,8 @@ impl Settler {
         if let Destination::Ours(version) = self.destination(step).await? {
             return self.copied(version).await;
         }
-        let (effect, report) = (self.effect, !self.origin.command_waits);
+        // A waiting caller receives only one error, so every lost file is recorded.
+        let (effect, report) = (self.effect, true);
         self.record(Command::DropRename { effect, report }).await?;
         if step.is_marker() {
             // A marker carries no data, and the directory's entries are moved separately.
@@ -236,13 +237,13 @@ impl Settler {
         }
         let message = format!(
             "the object of {} was replaced or deleted in the under file system before it could be \
-             moved; the name is gone",
+             moved; the name is gone (`arustio fs pending` lists all such files)",
             step.old_path
         );
         let error = FsError::on(ErrorKind::Conflict, step.new_path, message);
-        if report {
+        if !self.origin.command_waits {
             // The rest of the move continues, and so does an operation that waited for this file.
-            tracing::warn!("{error}; see `arustio fs pending`");
+            tracing::warn!("{error}");
             return Ok(None);
         }
         Err(error.into())
