@@ -440,7 +440,7 @@ impl TreeRunner<'_> {
         };
         let source = self.walk_source(from, &stores, &options.filter)?;
         let source = reject_links_into_target(source, from, overlap, &options.filter);
-        let target_mounts = stores.mount_points(to)?;
+        let target_mounts = stores.mount_points(to, |path| options.filter.prunes(path))?;
         let has_mounts = !target_mounts.is_empty();
         let (target, root) = match (to.look(self.fs).await?, to) {
             (Some(found), _) if found.kind != TreeKind::Directory => {
@@ -507,13 +507,17 @@ impl TreeRunner<'_> {
         stores: &Stores,
         filter: &Filter,
     ) -> Result<BoxStream<'static, Result<TreeEntry>>> {
-        let mut mounts = stores.mount_points(from)?;
+        let mut mounts = stores.mount_points(from, |path| filter.prunes(path))?;
         let walk = from.walk_with(self.fs, Scope::of_source(self.links), filter);
-        let (from, stores) = (from.clone(), stores.clone());
+        let (from, stores, filter) = (from.clone(), stores.clone(), filter.clone());
         let mut mark = move |mut entry: TreeEntry| {
             entry.mount_point |= mounts.contains(&entry.path);
-            if entry.followed_link && entry.kind == TreeKind::Directory {
-                let below = stores.mount_points(&from.join(&entry.path)?)?;
+            if entry.followed_link
+                && entry.kind == TreeKind::Directory
+                && !filter.prunes(&entry.path)
+            {
+                let is_pruned = |below: &str| filter.prunes(&format!("{}/{below}", entry.path));
+                let below = stores.mount_points(&from.join(&entry.path)?, is_pruned)?;
                 mounts.extend(below.iter().map(|path| format!("{}/{path}", entry.path)));
             }
             Ok(entry)

@@ -235,7 +235,13 @@ impl Stores {
 
     /// Returns the mount points of the namespace and the operating system that are strictly below a
     /// place, relative to it. A `file://` store and a FUSE mount show them as ordinary directories.
-    pub(super) fn mount_points(&self, top: &Place) -> Result<HashSet<String>> {
+    ///
+    /// A FUSE mount at a path for which `is_pruned` returns `true` is not queried, since it may hang.
+    pub(super) fn mount_points(
+        &self,
+        top: &Place,
+        is_pruned: impl Fn(&str) -> bool,
+    ) -> Result<HashSet<String>> {
         let mut points = Vec::new();
         // Each place appears at a path relative to `top`, behind a number of FUSE mounts.
         let mut queue = vec![(top.clone(), PathBuf::new(), 0)];
@@ -263,6 +269,9 @@ impl Stores {
                         continue;
                     };
                     if chain < MAX_MOUNT_CHAIN
+                        && !at
+                            .to_str()
+                            .is_some_and(|at| !at.is_empty() && is_pruned(at))
                         && let Some(shown) = shown_by_fuse(&mount, inside)
                     {
                         queue.push((shown, at, chain + 1));

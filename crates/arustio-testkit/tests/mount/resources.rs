@@ -506,6 +506,28 @@ fn t7_mirror_rejects_overlap_through_a_renamed_fuse_root_and_an_overlay() {
 }
 
 #[test]
+fn t6_mirror_does_not_access_a_suspended_mount_in_an_excluded_directory() {
+    isolated(|| {
+        let cluster = Cluster::start();
+        fs::create_dir_all(cluster.path("source/skip")).unwrap();
+        fs::write(cluster.path("source/a"), "x").unwrap();
+        let mount = cluster.mount("source/skip/mount");
+        mount.signal(rustix::process::Signal::STOP);
+        let source = format!("local:{}", cluster.path("source").display());
+        cluster.cli(&[
+            "fs",
+            "mirror",
+            "--delete",
+            "--exclude",
+            "skip",
+            &source,
+            "/data/copy",
+        ]);
+        assert_eq!(cluster.text("copy/a"), "x");
+    });
+}
+
+#[test]
 fn t2_an_empty_mount_behind_a_symbolic_link_counts_as_empty() {
     isolated_as_root(|| {
         let cluster = Cluster::start();
