@@ -16,9 +16,9 @@ use arustio_client::metadata::{ClusterIdentity, MetadataClient, RemoteMetadata};
 use arustio_proto::convert;
 use arustio_proto::meta::v1 as wire;
 use arustio_types::meta::command::{AttributeChange, Principal};
-use arustio_types::meta::merge::{KeyRange, MAX_MERGE, Merge, MergeEntry, MergeKind};
+use arustio_types::meta::merge::{KeyRange, MAX_MERGE_ENTRIES, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::{
-    Answer, Command, Consistency, FileStatus, Outcome, Query, RequestContext,
+    Command, Consistency, FileStatus, Outcome, Query, QueryResponse, RequestContext,
 };
 use arustio_types::{
     FsPath, LogIndex, ObjectVersion, RequestId, SessionId, SystemClock, Timestamp, WallClock as _,
@@ -62,12 +62,12 @@ impl Loader {
     /// What stands under a name.
     pub(crate) async fn stat(&self, path: &FsPath) -> Result<FileStatus> {
         match self.ask(path).await? {
-            Answer::Status(status) => Ok(status),
+            QueryResponse::Status(status) => Ok(status),
             other => bail!("{path}: {other:?}"),
         }
     }
 
-    async fn ask(&self, path: &FsPath) -> Result<Answer> {
+    async fn ask(&self, path: &FsPath) -> Result<QueryResponse> {
         let query = Query::Stat {
             path: path.clone(),
             guards: Vec::new(),
@@ -94,7 +94,7 @@ impl Loader {
         };
         let status = self.made(&FsPath::new("/bench-sizes")?).await?;
         let response = wire::QueryResponse {
-            answer: Some((&Answer::Status(status)).into()),
+            answer: Some((&QueryResponse::Status(status)).into()),
             more: Vec::new(),
         };
         Ok(Sizes {
@@ -106,7 +106,7 @@ impl Loader {
     /// Bytes of a creation and of its answer as they travel, and of its entry in the log.
     pub(crate) async fn create_sizes(&self) -> Result<(Sizes, usize)> {
         let status = self.made(&FsPath::new("/bench-sizes-1000")?).await?;
-        let outcome = Outcome::DirectoryMade {
+        let outcome = Outcome::DirectoryCreated {
             status,
             effects: Vec::new(),
         };
@@ -152,7 +152,7 @@ impl Loader {
         let made = session.propose(&mkdir(path)).await?;
         session.close().await?;
         match made {
-            Outcome::DirectoryMade { status, .. } => Ok(status),
+            Outcome::DirectoryCreated { status, .. } => Ok(status),
             other => bail!("{path}: {other:?}"),
         }
     }
@@ -179,7 +179,7 @@ impl Loader {
             .query(Query::Identity, Consistency::Linearizable)
             .await?
         {
-            Answer::Identity { applied, .. } => Ok(applied),
+            QueryResponse::Identity { applied, .. } => Ok(applied),
             other => bail!("asking for the position: {other:?}"),
         }
     }
@@ -198,8 +198,8 @@ impl Loader {
         dir: &FsPath,
         files: Range<u64>,
     ) -> Result<()> {
-        let page = MAX_MERGE as u64;
-        let starts = files.clone().step_by(MAX_MERGE);
+        let page = MAX_MERGE_ENTRIES as u64;
+        let starts = files.clone().step_by(MAX_MERGE_ENTRIES);
         let pages = starts.map(|start| {
             let end = files.end.min(start + page);
             let entries: Vec<_> = (start..end).map(file).collect();
@@ -217,9 +217,9 @@ impl Loader {
 
     /// Makes directories `dir-000000...` in a directory of a mount.
     pub(crate) async fn directories(&self, dir: &FsPath, count: u64) -> Result<()> {
-        let starts = (0..count).step_by(MAX_MERGE);
+        let starts = (0..count).step_by(MAX_MERGE_ENTRIES);
         let pages = starts.map(|start| {
-            let end = count.min(start + MAX_MERGE as u64);
+            let end = count.min(start + MAX_MERGE_ENTRIES as u64);
             let entries = (start..end).map(|n| MergeEntry {
                 name: directory(n),
                 kind: MergeKind::Directory { marker: None },

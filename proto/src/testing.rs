@@ -12,8 +12,8 @@ use std::time::Duration;
 use arustio_types::cluster::{DataEndpoints, NodeChange, NodeEntry, NodeInfo};
 use arustio_types::content::Identity;
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, Owed, PendingOn, Principal, Proof,
-    Refusal, WriteGrant,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOn, PendingOp, Principal, Proof,
+    Rejection, WriteGrant,
 };
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
@@ -114,10 +114,10 @@ fn write_type() -> impl Strategy<Value = WriteType> {
     ]
 }
 
-fn owed() -> impl Strategy<Value = Owed> {
+fn owed() -> impl Strategy<Value = PendingOp> {
     prop_oneof![
-        intent_id().prop_map(Owed::Intent),
-        effect_id().prop_map(Owed::Effect),
+        intent_id().prop_map(PendingOp::Intent),
+        effect_id().prop_map(PendingOp::Effect),
     ]
 }
 
@@ -269,7 +269,7 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
             mode: first.5,
             owner: second.0,
             group: second.1,
-            content: second.2.map_or(Content::None, Content::Named),
+            content: second.2.map_or(Content::None, Content::Explicit),
             block_size: second.3,
             source: second.4,
             persistence: third.0,
@@ -331,10 +331,10 @@ pub fn intent() -> impl Strategy<Value = Intent> {
             block_size_log2: second.2,
             upload_ids: second.3,
             holder: SessionId::new(third.0),
-            unanswered_until: third.1,
+            in_doubt_until: third.1,
             published: third.2,
-            begun_at: third.3,
-            begun_time: third.4,
+            recorded_at: third.3,
+            recorded_time: third.4,
         })
         .boxed()
 }
@@ -397,7 +397,7 @@ pub fn effect() -> impl Strategy<Value = Effect> {
             mount: first.1,
             kind: first.2,
             executor: SessionId::new(first.3),
-            unanswered_until: second.0,
+            in_doubt_until: second.0,
             recorded_at: second.1,
             recorded_time: second.2,
             last_error: second.3,
@@ -461,8 +461,8 @@ fn error_kind() -> impl Strategy<Value = ErrorKind> {
     prop::sample::select(ErrorKind::ALL)
 }
 
-fn refusal() -> impl Strategy<Value = Refusal> {
-    (error_kind(), of(path()), TEXT).prop_map(|(kind, path, message)| Refusal {
+fn refusal() -> impl Strategy<Value = Rejection> {
+    (error_kind(), of(path()), TEXT).prop_map(|(kind, path, message)| Rejection {
         kind,
         path,
         message,
@@ -505,7 +505,7 @@ fn session_command() -> impl Strategy<Value = Command> {
         Just(Command::CloseSession),
         (any::<u64>(), duration()).prop_map(|(client, at_most)| Command::RevokeSessions {
             client: arustio_types::ClientId::new(client),
-            at_most
+            in_doubt_for: at_most
         }),
         mount_spec().prop_map(Command::Mount),
         mount_spec().prop_map(Command::UpdateMount),
@@ -606,7 +606,7 @@ fn name_command() -> impl Strategy<Value = Command> {
                     length,
                     version,
                     modified,
-                    unanswered,
+                    in_doubt: unanswered,
                     target: last.0,
                     attributes: last.1,
                 })
@@ -701,16 +701,16 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
 fn owed_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         (owed(), duration(), any::<bool>()).prop_map(|(owed, at_most, release)| {
-            Command::NoteUnanswered {
-                owed,
-                at_most,
+            Command::NoteInDoubt {
+                pending_op: owed,
+                in_doubt_for: at_most,
                 release,
             }
         }),
         merge().prop_map(Command::Merge),
-        owed().prop_map(|owed| Command::Claim { owed }),
+        owed().prop_map(|owed| Command::Claim { pending_op: owed }),
         (effect_id(), version())
-            .prop_map(|(effect, version)| Command::CopySettled { effect, version }),
+            .prop_map(|(effect, version)| Command::CopyCompleted { effect, version }),
         (effect_id(), of(version()))
             .prop_map(|(effect, marker)| Command::FinishEffect { effect, marker }),
         (effect_id(), vec(inode(), 0..4))
@@ -738,7 +738,7 @@ fn done_outcome() -> impl Strategy<Value = Outcome> {
             .prop_map(|(entry, already)| Outcome::Mounted { entry, already }),
         (mount_id(), vec(TEXT, 0..3))
             .prop_map(|(mount, abandoned)| Outcome::Unmounted { mount, abandoned }),
-        write_grant().prop_map(Outcome::WriteBegun),
+        write_grant().prop_map(Outcome::WriteStarted),
         status().prop_map(Outcome::Committed),
         status().prop_map(Outcome::AttributesSet),
         merge_report().prop_map(Outcome::Merged),
@@ -765,24 +765,24 @@ fn write_grant() -> impl Strategy<Value = WriteGrant> {
 fn owed_outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![
         (status(), effects())
-            .prop_map(|(status, effects)| Outcome::DirectoryMade { status, effects }),
+            .prop_map(|(status, effects)| Outcome::DirectoryCreated { status, effects }),
         (effects(), any::<u64>()).prop_map(|(effects, names)| Outcome::Deleted { effects, names }),
         effects().prop_map(|effects| Outcome::Renamed { effects }),
         intent().prop_map(Outcome::IntentClaimed),
         effect().prop_map(Outcome::EffectClaimed),
-        effect().prop_map(Outcome::CopySettled),
+        effect().prop_map(Outcome::CopyCompleted),
     ]
 }
 
 fn refused_outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![
-        refusal().prop_map(Outcome::Refused),
+        refusal().prop_map(Outcome::Rejected),
         (path(), of(NAME)).prop_map(|(dir, name)| Outcome::NeedsSync { dir, name }),
         (TEXT, TEXT, owed(), duration()).prop_map(|(on, what, owed, claimable_in)| {
             Outcome::Pending(PendingOn {
                 on,
                 what,
-                owed,
+                pending_op: owed,
                 claimable_in,
             })
         }),

@@ -21,7 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arustio_types::{BlockKey, BlockSelector, Regard, WallClock};
+use arustio_types::{BlockKey, BlockSelector, EvictionHint, WallClock};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -218,7 +218,7 @@ impl DiskTier {
     }
 
     /// What an earlier process left and was not looked at yet is not known here.
-    pub(crate) fn regard(&self, key: BlockKey, regard: Regard) {
+    pub(crate) fn regard(&self, key: BlockKey, regard: EvictionHint) {
         self.files.catalog.regard(key, regard);
     }
 

@@ -24,7 +24,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use arustio_types::{BlockKey, BlockSelector, Checksum, Regard};
+use arustio_types::{BlockKey, BlockSelector, Checksum, EvictionHint};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -548,13 +548,13 @@ impl BlockStore for MemoryTier {
     }
 
     /// A block that is unwanted is not worth a place on disk either.
-    fn regard(&self, key: BlockKey, regard: Regard) {
+    fn regard(&self, key: BlockKey, regard: EvictionHint) {
         let mut state = self.state.lock();
         let Some(mut entry) = state.blocks.place(key) else {
             return;
         };
         entry.regard(regard);
-        entry.wanted = regard == Regard::Wanted;
+        entry.wanted = regard == EvictionHint::Wanted;
         entry.dirty &= entry.wanted;
     }
 

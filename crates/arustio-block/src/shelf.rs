@@ -12,7 +12,7 @@ use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::ops::{Deref, DerefMut, Range};
 
-use arustio_types::{BlockKey, Regard};
+use arustio_types::{BlockKey, EvictionHint};
 use hashbrown::HashTable;
 
 use crate::eviction::{KeyFingerprint, S3Fifo, Slot, push_lean};
@@ -203,10 +203,10 @@ impl<E> ShelfEntry<'_, E> {
     }
 
     /// Something is expected of the entry.
-    pub fn regard(&mut self, regard: Regard) {
+    pub fn regard(&mut self, regard: EvictionHint) {
         match regard {
-            Regard::Wanted => self.policy.favour(self.slot),
-            Regard::Unwanted => self.policy.retire(self.slot),
+            EvictionHint::Wanted => self.policy.favour(self.slot),
+            EvictionHint::Unwanted => self.policy.retire(self.slot),
         }
     }
 

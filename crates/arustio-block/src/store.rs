@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arustio_types::block::gaps;
-use arustio_types::{BlockKey, BlockSelector, Checksum, MountId, Regard};
+use arustio_types::{BlockKey, BlockSelector, Checksum, EvictionHint, MountId};
 use async_trait::async_trait;
 use bytes::Bytes;
 
@@ -74,7 +74,7 @@ pub trait BlockStore: Send + Sync + fmt::Debug {
 
     /// Takes advice about a block that is there: the order of eviction follows from it, and
     /// nothing else.
-    fn regard(&self, key: BlockKey, regard: Regard);
+    fn regard(&self, key: BlockKey, regard: EvictionHint);
 
     /// Bytes in use, one entry for each tier, fastest first.
     fn usage(&self) -> Vec<TierUsage>;
@@ -112,7 +112,7 @@ pub struct BlockWrite {
     /// The memory file in which `payload` lies, if it lies in one and is all of it: a store
     /// may keep the file of a whole block instead of a copy.
     pub sealed: Option<Sealed>,
-    /// Applies the eviction hint [`Regard::Wanted`] together with the write, so that the block cannot
+    /// Applies the eviction hint [`EvictionHint::Wanted`] together with the write, so that the block cannot
     /// be dropped before a separate hint arrives.
     pub wanted: bool,
 }

@@ -7,7 +7,7 @@
 //! - What is on its way to disk is bounded in bytes. Beyond it blocks stay in memory,
 //!   or are forgotten if memory needs their space. A write goes directly to disk when
 //!   memory has no room for it at all.
-//! - An evicted block with the hint [`Regard::Wanted`] is not dropped. It *drains*: it occupies
+//! - An evicted block with the hint [`EvictionHint::Wanted`] is not dropped. It *drains*: it occupies
 //!   memory until it is on disk, and any write that needs that memory waits. If the disk stalls,
 //!   such blocks are dropped like others until it completes a write.
 //! - The second half of that room is for *proven* blocks: read since they came, or back
@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_types::{BlockKey, BlockSelector, Regard};
+use arustio_types::{BlockKey, BlockSelector, EvictionHint};
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -327,7 +327,7 @@ impl Inner {
         if spill.cancelled {
             self.disk.forget(BlockSelector::Block(key)).await;
         } else if spill.wanted {
-            self.disk.regard(key, Regard::Wanted);
+            self.disk.regard(key, EvictionHint::Wanted);
         }
         drop(spill);
         self.count_index();
@@ -509,10 +509,10 @@ impl BlockStore for TieredStore {
     }
 
     /// What is unwanted and on its way to disk does not stay there.
-    fn regard(&self, key: BlockKey, regard: Regard) {
+    fn regard(&self, key: BlockKey, regard: EvictionHint) {
         self.inner.memory.regard(key, regard);
         self.inner.disk.regard(key, regard);
-        if regard == Regard::Unwanted {
+        if regard == EvictionHint::Unwanted {
             self.inner.cancel(BlockSelector::Block(key));
         }
     }

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::cluster::NodeInfo;
-use arustio_types::{BlockKey, Checksum, ErrorKind, MountId, Regard};
+use arustio_types::{BlockKey, Checksum, ErrorKind, EvictionHint, MountId};
 use async_trait::async_trait;
 use bytes::Bytes;
 
@@ -86,7 +86,7 @@ pub trait BlockClient: Send + Sync + fmt::Debug {
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
-        regard: Option<Regard>,
+        regard: Option<EvictionHint>,
         deadline: Duration,
     ) -> Result<Vec<u64>, NodeError>;
 
@@ -226,7 +226,7 @@ pub struct NodeWrite {
     pub pieces: Vec<Bytes>,
     /// Of all pieces together, computed when they arrived from where they are true.
     pub checksum: Checksum,
-    /// Somebody counts on the block ([`Regard::Wanted`]).
+    /// Somebody counts on the block ([`EvictionHint::Wanted`]).
     pub wanted: bool,
 }
 

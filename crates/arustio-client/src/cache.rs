@@ -86,8 +86,9 @@ impl BlockCache {
     /// A file was removed or replaced, so its cached blocks are in the way.
     pub(crate) fn retire(&self, file: &FileStatus) {
         let content = file.content_id();
-        self.filler
-            .retire(content.map(|content| BlockExtent::of(content, file.block_size, file.size)));
+        self.filler.retire(
+            content.map(|content| BlockExtent::for_content(content, file.block_size, file.size)),
+        );
     }
 
     /// Makes every node forget; the number of nodes that could not be asked.

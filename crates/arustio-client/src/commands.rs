@@ -94,7 +94,7 @@ impl CommandRunner {
                     }
                 }
                 Outcome::Pending(on) if !is_final(&on) => waiting.step(&self.effects, &on).await?,
-                Outcome::Refused(refusal) => return Err(FsError::refused(refusal)),
+                Outcome::Rejected(refusal) => return Err(FsError::refused(refusal)),
                 outcome => {
                     return Ok(Executed {
                         outcome,

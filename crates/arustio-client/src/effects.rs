@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::SessionId;
-use arustio_types::meta::command::Owed;
+use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::{Command, Outcome};
 use arustio_ufs::Written;
 use parking_lot::Mutex;
@@ -83,7 +83,7 @@ impl std::fmt::Debug for EffectRunner {
 /// What this client is carrying out now: its own tasks wait for each other here instead
 /// of taking work away from themselves.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct InFlightEffects(Arc<Mutex<HashMap<Owed, InFlight>>>);
+pub(crate) struct InFlightEffects(Arc<Mutex<HashMap<PendingOp, InFlight>>>);
 
 #[derive(Debug)]
 struct InFlight {
@@ -97,12 +97,12 @@ struct InFlight {
 #[derive(Debug)]
 pub(crate) struct RunningGuard {
     running: InFlightEffects,
-    owed: Owed,
+    owed: PendingOp,
 }
 
 impl InFlightEffects {
     /// `None`: another task of this client is at it.
-    pub(crate) fn begin(&self, owed: Owed) -> Option<RunningGuard> {
+    pub(crate) fn begin(&self, owed: PendingOp) -> Option<RunningGuard> {
         let mut running = self.0.lock();
         if running.contains_key(&owed) {
             return None;
@@ -119,17 +119,17 @@ impl InFlightEffects {
     }
 
     /// Whether a task of this client is at it.
-    pub(crate) fn contains(&self, owed: Owed) -> bool {
+    pub(crate) fn contains(&self, owed: PendingOp) -> bool {
         self.0.lock().contains_key(&owed)
     }
 
     /// Returns whether the task that works on `owed` is a writer, or `None` if there is no task.
-    pub(crate) fn is_writer(&self, owed: Owed) -> Option<bool> {
+    pub(crate) fn is_writer(&self, owed: PendingOp) -> Option<bool> {
         self.0.lock().get(&owed).map(|work| work.is_writer)
     }
 
     /// Waits until no task of this client is at it, at most so long. False: none was.
-    pub(crate) async fn wait(&self, owed: Owed, most: Duration) -> bool {
+    pub(crate) async fn wait(&self, owed: PendingOp, most: Duration) -> bool {
         let subscribe = |work: &InFlight| work.ended.subscribe();
         let Some(mut ended) = self.0.lock().get(&owed).map(subscribe) else {
             return false;
@@ -164,13 +164,13 @@ impl EffectRunner {
     pub(crate) async fn note_unanswered(
         &self,
         session: SessionId,
-        owed: Owed,
+        owed: PendingOp,
         sent: Sent,
     ) -> Result<()> {
         let at_most = self.sessions.still_open(sent);
-        let note = Command::NoteUnanswered {
-            owed,
-            at_most,
+        let note = Command::NoteInDoubt {
+            pending_op: owed,
+            in_doubt_for: at_most,
             release: false,
         };
         // Superseded: whoever took over waits for the lease under which it was sent.
@@ -183,7 +183,7 @@ impl EffectRunner {
     pub(crate) async fn wait_for_lease_expiry(
         &self,
         session: SessionId,
-        owed: Owed,
+        owed: PendingOp,
         sent: Sent,
         what: &str,
     ) -> Result<()> {

@@ -9,7 +9,7 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use arustio_types::meta::{Guard, Refusal};
+use arustio_types::meta::{Guard, Rejection};
 use arustio_types::{Classify, ErrorKind, FsPath, InvalidPath};
 use arustio_ufs::UfsError;
 
@@ -59,7 +59,7 @@ impl FsError {
     }
 
     /// A refusal of the metadata service.
-    pub fn refused(refusal: Refusal) -> Self {
+    pub fn refused(refusal: Rejection) -> Self {
         let mut error = Self::new(refusal.kind, refusal.message);
         error.0.path = refusal.path.map(|path| path.to_string());
         error

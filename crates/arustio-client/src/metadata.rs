@@ -19,11 +19,11 @@ use std::fmt;
 use std::sync::Arc;
 
 use arustio_types::LogIndex;
+use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::entries::Entries;
-use arustio_types::meta::sync::{Looked, SyncRequest, SyncTarget, SyncTurn};
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query, RequestContext};
-use arustio_types::used::ClientUsage;
+use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{ClusterId, ErrorKind, Incarnation};
 use async_trait::async_trait;
 
@@ -55,7 +55,7 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply>;
 
     /// Reads the namespace.
-    async fn query(&self, query: Query, consistency: Consistency) -> Result<Answer>;
+    async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse>;
 
     /// Reads a page of a directory, and its entries only when they are taken: meanwhile the
     /// next page can be on its way. Anything but a page is told as it is.
@@ -64,10 +64,11 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
     }
 
     /// Asks for the turn to look at an under file system (L4).
-    async fn begin_sync(&self, request: SyncRequest) -> Result<SyncTurn>;
+    async fn begin_sync(&self, request: SyncRequest) -> Result<SyncLockResult>;
 
     /// Gives the turn back, and says what was looked at.
-    async fn end_sync(&self, target: SyncTarget, ticket: u64, looked: Looked) -> Result<()>;
+    async fn end_sync(&self, target: SyncTarget, ticket: u64, looked: SyncCompletion)
+    -> Result<()>;
 
     /// Tells what this client did since it told last; told twice when an answer is lost.
     async fn tell_used(&self, _used: &ClientUsage) -> Result<()> {
@@ -85,9 +86,13 @@ pub trait MetadataClient: Send + Sync + fmt::Debug {
 
 impl dyn MetadataClient {
     /// Asks; a refusal becomes an error.
-    pub(crate) async fn ask(&self, query: Query, consistency: Consistency) -> Result<Answer> {
+    pub(crate) async fn ask(
+        &self,
+        query: Query,
+        consistency: Consistency,
+    ) -> Result<QueryResponse> {
         match self.query(query, consistency).await? {
-            Answer::Refused(refusal) => Err(FsError::refused(refusal)),
+            QueryResponse::Rejected(refusal) => Err(FsError::refused(refusal)),
             answer => Ok(answer),
         }
     }
@@ -107,13 +112,13 @@ pub enum PageAnswer {
     /// A page.
     Page(ArrivedPage),
     /// A refusal, or that the directory is not there.
-    Other(Box<Answer>),
+    Other(Box<QueryResponse>),
 }
 
-impl From<Answer> for PageAnswer {
-    fn from(answer: Answer) -> Self {
+impl From<QueryResponse> for PageAnswer {
+    fn from(answer: QueryResponse) -> Self {
         match answer {
-            Answer::Page(page) => Self::Page(ArrivedPage {
+            QueryResponse::Page(page) => Self::Page(ArrivedPage {
                 next: page.next,
                 entries: Box::new(|| Ok(page.entries)),
             }),

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::{MountEntry, MountSpec};
-use arustio_types::meta::{Answer, Consistency, Query};
+use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{Classify, ErrorKind, FsPath, MountId, UfsKey};
 use arustio_ufs::key::{directory_key, file_key};
 use arustio_ufs::registry::{Environment, OpenRequest, UfsRegistry};
@@ -251,7 +251,7 @@ impl MountTable {
     async fn ask_mount(&self, mount: MountId, kept: Option<Arc<Mounted>>) -> Result<Arc<Mounted>> {
         let query = Query::OpenMount { mount };
         let (entry, secrets) = match self.metadata.ask(query, Consistency::Linearizable).await {
-            Ok(Answer::OpenedMount { entry, secrets }) => (entry, secrets),
+            Ok(QueryResponse::OpenedMount { entry, secrets }) => (entry, secrets),
             Ok(other) => return Err(unexpected("opening a mount", &other)),
             Err(error) => {
                 if error.kind() == ErrorKind::Stale {
@@ -323,7 +323,7 @@ fn secrets_of(
         let asked = async move {
             let query = Query::OpenMount { mount };
             match metadata.query(query, Consistency::Linearizable).await {
-                Ok(Answer::OpenedMount { secrets, .. }) => Some(secrets),
+                Ok(QueryResponse::OpenedMount { secrets, .. }) => Some(secrets),
                 Ok(_) | Err(_) => None,
             }
         };

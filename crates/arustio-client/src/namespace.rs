@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use arustio_types::meta::command::{AttributeChange, PendingOn, Proof};
 use arustio_types::meta::setting::PathConf;
-use arustio_types::meta::{Answer, Command, Consistency, FileStatus, Guard, Outcome, Query};
+use arustio_types::meta::{Command, Consistency, FileStatus, Guard, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, SessionId};
 use futures::TryStreamExt as _;
 
@@ -99,8 +99,8 @@ impl NamespaceOps {
                 guards: guards.to_vec(),
             };
             return match self.metadata.ask(query, Consistency::Stale).await? {
-                Answer::Status(status) => Ok(status),
-                Answer::Absent(_) => Err(not_found(path)),
+                QueryResponse::Status(status) => Ok(status),
+                QueryResponse::Absent(_) => Err(not_found(path)),
                 other => Err(unexpected("looking at a name", &other)),
             };
         }
@@ -119,7 +119,7 @@ impl NamespaceOps {
                 answer => answer?,
             };
             match answer {
-                Answer::Status(status) => {
+                QueryResponse::Status(status) => {
                     if refreshed {
                         return Ok(status);
                     }
@@ -129,7 +129,7 @@ impl NamespaceOps {
                     }
                     refreshed = true;
                 }
-                Answer::Absent(absent) => {
+                QueryResponse::Absent(absent) => {
                     let missing = absent.dir.join(&absent.name)?;
                     let outcome = self
                         .ufs_sync
@@ -146,7 +146,7 @@ impl NamespaceOps {
                             // have moved away before that, together with the missing object.
                             if !guards.is_empty()
                                 && self.ufs_sync.freshness.noted() != noted
-                                && let Answer::Status(status) =
+                                && let QueryResponse::Status(status) =
                                     self.metadata.ask_stat_guarded(path, guards).await?
                             {
                                 return Ok(status);
@@ -215,7 +215,7 @@ impl NamespaceOps {
         }
         let above = path.ancestors().into_iter().rev();
         for path in [path.clone()].into_iter().chain(above) {
-            if let Ok(Answer::Status(status)) = self.metadata.ask_stat(&path).await {
+            if let Ok(QueryResponse::Status(status)) = self.metadata.ask_stat(&path).await {
                 let outcome = match force {
                     true => self.ufs_sync.check_version(&status).await,
                     false => self.ufs_sync.refresh(&status, false).await,
@@ -271,7 +271,7 @@ impl NamespaceOps {
             proofs,
         };
         let mut executed = self.execute_at(path, |_| false, make).await?;
-        if let (Outcome::DirectoryMade { status, effects }, _) = &executed
+        if let (Outcome::DirectoryCreated { status, effects }, _) = &executed
             && effects.is_empty()
         {
             // The namespace already has the directory, but it may have been deleted in the store.
@@ -281,7 +281,7 @@ impl NamespaceOps {
             }
         }
         match executed {
-            (Outcome::DirectoryMade { status, effects }, session) => {
+            (Outcome::DirectoryCreated { status, effects }, session) => {
                 // One that was there keeps its own attributes. What is made in a mount owes a marker.
                 let made = !options.exist_ok || !effects.is_empty();
                 self.effects.settle(effects, session).await?;
@@ -304,7 +304,8 @@ impl NamespaceOps {
         let there = matches!(self.known_now(from, guards, true).await?, Presence::Here(_));
         let mut replaced = None;
         if options.replace
-            && let Ok(Answer::Status(status)) = self.metadata.ask_stat_guarded(to, guards).await
+            && let Ok(QueryResponse::Status(status)) =
+                self.metadata.ask_stat_guarded(to, guards).await
         {
             // What is replaced is the version that is there now, as when it is written anew.
             let checked = self.ufs_sync.check_version(&status).await;
@@ -484,10 +485,10 @@ impl NamespaceOps {
     ) -> Result<Presence> {
         let mut directory = None;
         match self.metadata.ask_stat_guarded(path, guards).await {
-            Ok(Answer::Status(status)) if status.is_dir() && !check_directory => {
+            Ok(QueryResponse::Status(status)) if status.is_dir() && !check_directory => {
                 return Ok(Presence::Here(Box::new(status)));
             }
-            Ok(Answer::Status(status)) => {
+            Ok(QueryResponse::Status(status)) => {
                 let outcome = self.ufs_sync.check_version(&status).await;
                 if outcome.map_err(|error| error.unguarded(guards))? == SyncOutcome::Nothing {
                     return Ok(Presence::Here(Box::new(status)));
@@ -586,7 +587,7 @@ impl NamespaceOps {
 
     pub(crate) async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
         let known = match self.metadata.ask_stat(path).await {
-            Ok(Answer::Status(known)) => Some(known),
+            Ok(QueryResponse::Status(known)) => Some(known),
             Ok(_) => None,
             // The store may have something else there by now.
             Err(error) if error.kind() == ErrorKind::NotADirectory => None,

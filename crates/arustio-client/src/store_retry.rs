@@ -16,8 +16,8 @@ use crate::error::{FsError, Result};
 
 /// The maximum is low so that an outage costs little more than its length.
 const BACKOFF: Backoff = Backoff {
-    first: Duration::from_millis(100),
-    longest: Duration::from_secs(1),
+    initial: Duration::from_millis(100),
+    max: Duration::from_secs(1),
 };
 
 /// The retry state of one step of an operation. The timeout starts at the step's first failure.
@@ -61,7 +61,7 @@ impl StoreRetry {
             self.timed_out.store(true, Ordering::Relaxed);
             return false;
         }
-        let delay = self.entropy.jitter(BACKOFF.pause(self.failures));
+        let delay = self.entropy.jitter(BACKOFF.delay(self.failures));
         self.failures = self.failures.saturating_add(1);
         tracing::debug!(%error, ?delay, "retrying after a store error");
         tokio::time::sleep(delay.min(time_left)).await;
@@ -115,7 +115,7 @@ mod tests {
             false => Ok(()),
         };
         retry().run(step).await.unwrap();
-        assert!(started.elapsed() <= outage + 2 * BACKOFF.longest);
+        assert!(started.elapsed() <= outage + 2 * BACKOFF.max);
     }
 
     #[tokio::test(start_paused = true)]

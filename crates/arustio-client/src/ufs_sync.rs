@@ -31,8 +31,8 @@ use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeReport};
 use arustio_types::meta::query::Absent;
 use arustio_types::meta::setting::SyncInterval;
 use arustio_types::meta::status::Persistence;
-use arustio_types::meta::sync::{SyncRequest, SyncTarget, SyncTurn};
-use arustio_types::meta::{Answer, Command, Consistency, FileStatus, Outcome};
+use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
+use arustio_types::meta::{Command, Consistency, FileStatus, Outcome, QueryResponse};
 use arustio_types::{FsPath, InodeId, LogIndex, MountId};
 use tokio::time::Instant;
 
@@ -114,7 +114,7 @@ impl UfsSync {
         if status.mount_point || status.persistence != Persistence::Persisted {
             return Ok(SyncOutcome::Nothing);
         }
-        if !force && status.freshness.is_some_and(|known| known.holds()) {
+        if !force && status.freshness.is_some_and(|known| known.is_fresh()) {
             return Ok(SyncOutcome::Nothing);
         }
         let mounted = self.mounts.mounted(mount).await?;
@@ -166,7 +166,7 @@ impl UfsSync {
             return Ok(Some(dir));
         }
         Ok(match self.metadata.ask_stat(parent).await? {
-            Answer::Status(dir) => Some(dir.inode),
+            QueryResponse::Status(dir) => Some(dir.inode),
             _ => None,
         })
     }
@@ -275,7 +275,7 @@ impl UfsSync {
     async fn look_up(&self, dir: &FsPath, name: &str) -> Result<(LookDir, NameLook)> {
         let path = dir.join(name)?;
         let (look, known) = match self.metadata.ask_stat(&path).await? {
-            Answer::Absent(absent) if absent.dir == *dir && absent.name == name => {
+            QueryResponse::Absent(absent) if absent.dir == *dir && absent.name == name => {
                 let mount = absent.mount.ok_or_else(|| outside(&path))?;
                 let look = LookDir {
                     path: absent.dir,
@@ -286,7 +286,7 @@ impl UfsSync {
                 };
                 (look, None)
             }
-            Answer::Status(status) => (self.look_dir(dir).await?, Some(status)),
+            QueryResponse::Status(status) => (self.look_dir(dir).await?, Some(status)),
             _ => (self.look_dir(dir).await?, None),
         };
         let began = Instant::now();
@@ -329,7 +329,7 @@ impl UfsSync {
         };
         match self.sessions.propose(Command::Merge(merge)).await?.0 {
             Outcome::Merged(report) => Ok(report),
-            Outcome::Refused(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
             other => Err(unexpected("merging a listing", &other)),
         }
     }
@@ -360,8 +360,8 @@ impl UfsSync {
             };
             let asked = Instant::now();
             match self.metadata.begin_sync(request).await? {
-                SyncTurn::Fresh { .. } => return Ok(None),
-                SyncTurn::Yours { ticket, seen } => {
+                SyncLockResult::Fresh { .. } => return Ok(None),
+                SyncLockResult::Acquired { ticket, seen } => {
                     let metadata = Arc::clone(&self.metadata);
                     let held =
                         ticket::SyncTicketGuard::new(metadata, self.tasks.clone(), target, ticket);
@@ -371,14 +371,14 @@ impl UfsSync {
                         held: Some(held),
                     }));
                 }
-                SyncTurn::Busy { .. } if began.elapsed() >= patience => {
+                SyncLockResult::Busy { .. } if began.elapsed() >= patience => {
                     return Ok(Some(Ticket {
                         began: Instant::now(),
                         seen: self.metadata.position().await?,
                         held: None,
                     }));
                 }
-                SyncTurn::Busy { retry_in } => {
+                SyncLockResult::Busy { retry_in } => {
                     let wait = retry_in.clamp(Duration::from_millis(5), Duration::from_secs(1));
                     tokio::time::sleep(self.entropy.jitter(wait)).await;
                 }

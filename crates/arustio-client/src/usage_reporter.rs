@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_types::used::ClientUsage;
+use arustio_types::client_usage::ClientUsage;
 use arustio_ufs::layer::{Operation, UfsMetrics};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
@@ -49,7 +49,7 @@ impl UsageCounters {
     /// Tells what is new. What does not arrive stays untold.
     async fn tell(&self, metadata: &dyn MetadataClient) {
         let news = self.take();
-        if news.is_nothing() {
+        if news.is_zero() {
             return;
         }
         if let Err(error) = metadata.tell_used(&news).await {
@@ -88,7 +88,7 @@ impl UsageCounters {
 fn counts(store: &UfsMetrics) -> ClientUsage {
     let mut used = ClientUsage::default();
     for operation in Operation::ALL {
-        used.ufs[ClientUsage::place(operation.name())] = store.of(operation);
+        used.ufs[ClientUsage::operation_index(operation.name())] = store.of(operation);
     }
     used
 }
@@ -114,15 +114,15 @@ mod tests {
     #[test]
     fn each_operation_has_a_name_of_its_own_and_is_told_once() {
         let tally = UsageCounters::default();
-        let places = Operation::ALL.map(|operation| ClientUsage::place(operation.name()));
+        let places = Operation::ALL.map(|operation| ClientUsage::operation_index(operation.name()));
         let mut sorted = places.to_vec();
         sorted.sort_unstable();
         sorted.dedup();
         assert_eq!(sorted.len(), Operation::ALL.len());
-        assert!(!places.contains(&ClientUsage::place("other")));
+        assert!(!places.contains(&ClientUsage::operation_index("other")));
         tally.cached(7);
         assert_eq!(tally.take().cache_bytes, 7);
-        assert!(tally.take().is_nothing());
+        assert!(tally.take().is_zero());
         tally.cached(1);
         assert_eq!(tally.take().cache_bytes, 1);
     }
@@ -131,7 +131,7 @@ mod tests {
     fn stores_that_are_closed_count_on_and_are_let_go() {
         let tally = UsageCounters::default();
         tally.watch(Arc::default());
-        assert!(tally.take().is_nothing());
+        assert!(tally.take().is_zero());
         assert!(tally.stores.lock().open.is_empty());
     }
 }

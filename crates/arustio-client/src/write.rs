@@ -17,9 +17,9 @@ pub(crate) mod writer;
 use std::sync::Arc;
 
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CreateMode, Owed, PendingOn, Proof, WriteGrant,
+    AttributeChange, BeginWrite, CreateMode, PendingOn, PendingOp, Proof, WriteGrant,
 };
-use arustio_types::meta::{Answer, Command, FileStatus, Outcome};
+use arustio_types::meta::{Command, FileStatus, Outcome, QueryResponse};
 use arustio_types::path::check_target;
 use arustio_types::{ErrorKind, FsPath, SessionId, Timestamp, WallClock, WriteId};
 use arustio_ufs::{Support, UfsError, WriteMode};
@@ -76,8 +76,8 @@ impl PendingWrite {
     }
 
     /// The intent.
-    pub(crate) fn owed(&self) -> Owed {
-        Owed::Intent(self.grant.intent)
+    pub(crate) fn owed(&self) -> PendingOp {
+        PendingOp::Intent(self.grant.intent)
     }
 
     /// The object, for messages.
@@ -249,7 +249,8 @@ impl WritePath {
         let unguarded = |error: FsError| error.unguarded(guards);
         let mut replaced = None;
         if options.overwrite
-            && let Ok(Answer::Status(status)) = self.metadata.ask_stat_guarded(path, guards).await
+            && let Ok(QueryResponse::Status(status)) =
+                self.metadata.ask_stat_guarded(path, guards).await
             && !status.is_dir()
         {
             // What is replaced is the version that is there now, not one of a minute ago.
@@ -263,7 +264,9 @@ impl WritePath {
             // The look may have found another version.
             let there = self.metadata.ask_stat_guarded(path, guards).await?;
             replaced = match there {
-                Answer::Status(status) if status.content_id() == Some(wanted) => Some(status),
+                QueryResponse::Status(status) if status.content_id() == Some(wanted) => {
+                    Some(status)
+                }
                 _ => return Err(replaced_by_others(path)),
             };
         }
@@ -306,16 +309,16 @@ impl WritePath {
         };
         // A writer whose lease is over is none: what he left is finished first.
         let is_taken = |on: &PendingOn| {
-            let own_writer = self.effects.running.is_writer(on.owed);
+            let own_writer = self.effects.running.is_writer(on.pending_op);
             let is_written = own_writer.unwrap_or(!on.claimable_in.is_zero());
             options.no_wait
-                && matches!(on.owed, Owed::Intent(_))
+                && matches!(on.pending_op, PendingOp::Intent(_))
                 && on.on == path.as_str()
                 && is_written
         };
         let answer = self.namespace.execute_at(path, is_taken, make).await?;
         let (grant, session) = match answer {
-            (Outcome::WriteBegun(grant), session) => (grant, session),
+            (Outcome::WriteStarted(grant), session) => (grant, session),
             (Outcome::Pending(_), _) => {
                 let message =
                     "somebody else is writing it; choose another name, or wait until it is there";
@@ -351,7 +354,7 @@ impl WritePath {
                 status.content_id() == options.replaces && version == expected.as_ref()
             };
             match self.metadata.ask_stat(path).await {
-                Ok(Answer::Status(status)) if is_moved(&status) => {
+                Ok(QueryResponse::Status(status)) if is_moved(&status) => {
                     announced.replaced = Some(status);
                 }
                 _ => {

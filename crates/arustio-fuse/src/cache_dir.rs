@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use arustio_client::LeaseHolder;
 use arustio_types::Timestamp;
-use arustio_types::block::FILE_WRITE;
+use arustio_types::block::FILE_WRITE_BYTES;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::buffer::spare_capacity;
@@ -342,8 +342,8 @@ pub(crate) fn read_at(file: &File, offset: u64, length: u64) -> io::Result<Bytes
 
 /// Writes all of `data` at `offset`, in slices that the page cache allocates efficiently.
 pub(crate) fn write_at(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
-    let offsets = (offset..).step_by(FILE_WRITE);
-    let mut slices = data.chunks(FILE_WRITE).zip(offsets);
+    let offsets = (offset..).step_by(FILE_WRITE_BYTES);
+    let mut slices = data.chunks(FILE_WRITE_BYTES).zip(offsets);
     slices.try_for_each(|(slice, offset)| file.write_all_at(slice, offset))
 }
 

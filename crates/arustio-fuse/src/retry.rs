@@ -7,8 +7,8 @@ use arustio_types::Backoff;
 use tokio::time::{Instant, sleep, timeout};
 
 const BACKOFF: Backoff = Backoff {
-    first: Duration::from_millis(50),
-    longest: Duration::from_secs(1),
+    initial: Duration::from_millis(50),
+    max: Duration::from_secs(1),
 };
 
 /// Returns whether the same request may succeed later.
@@ -68,7 +68,7 @@ impl Retry {
         if self.is_expired() {
             return false;
         }
-        sleep(BACKOFF.pause(self.failures).min(self.time_left())).await;
+        sleep(BACKOFF.delay(self.failures).min(self.time_left())).await;
         self.failures += 1;
         true
     }

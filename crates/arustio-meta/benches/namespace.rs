@@ -146,7 +146,10 @@ impl World {
         let outcomes = self.namespace.apply(&entries).expect("entries apply");
         self.last += entries.len() as u64;
         let refused = |outcome: &&Option<Outcome>| {
-            matches!(outcome, Some(Outcome::Refused(_) | Outcome::SessionExpired))
+            matches!(
+                outcome,
+                Some(Outcome::Rejected(_) | Outcome::SessionExpired)
+            )
         };
         let refused = outcomes.iter().find(refused);
         assert!(refused.is_none(), "{refused:?}");

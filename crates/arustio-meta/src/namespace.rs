@@ -56,9 +56,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arustio_proto::convert::{self, ConvertError};
-use arustio_types::meta::command::{Command, Outcome, Refusal};
+use arustio_types::meta::command::{Command, Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
-use arustio_types::meta::{Answer, Query, RequestContext};
+use arustio_types::meta::{Query, QueryResponse, RequestContext};
 use arustio_types::{ClusterId, ErrorKind, Incarnation, InodeId, LogIndex, MountId, Timestamp};
 
 use crate::engine::gaps::Gaps;
@@ -220,8 +220,8 @@ impl Namespace {
         }
         if entry.payload == UNSEALED {
             let message = "a credential was proposed unsealed; this is a defect of the server";
-            let refusal = Refusal::new(ErrorKind::Internal, message);
-            return Ok(Some(Outcome::Refused(refusal)));
+            let refusal = Rejection::new(ErrorKind::Internal, message);
+            return Ok(Some(Outcome::Rejected(refusal)));
         }
         let (request, command) = convert::decode_entry(entry.payload).map_err(unreadable)?;
         let outcome = apply::apply(
@@ -273,7 +273,7 @@ impl StateMachine for Namespace {
     type Command = Command;
     type Outcome = Outcome;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = QueryResponse;
 
     fn encode(context: &RequestContext, command: &Command) -> Vec<u8> {
         convert::encode_entry(context, command).unwrap_or_else(|_| UNSEALED.to_vec())
@@ -324,7 +324,7 @@ impl StateMachine for Namespace {
         self.applied
     }
 
-    fn query(&self, query: Query) -> Result<Answer, StateMachineError> {
+    fn query(&self, query: Query) -> Result<QueryResponse, StateMachineError> {
         let view = View {
             txn: Txn::new(&*self.engine).with_settings(self.settings),
             applied: self.applied,

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::time::Duration;
 
-use arustio_types::meta::sync::{SyncRequest, SyncTarget, SyncTurn};
+use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::{InodeId, LogIndex, Timestamp};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -110,7 +110,7 @@ impl SyncTable {
 
     /// Asks for the turn. `applied` is the position that this server has applied; a merge
     /// names it as `seen`.
-    pub fn ask(&self, request: &SyncRequest, applied: LogIndex, now: Moment) -> SyncTurn {
+    pub fn ask(&self, request: &SyncRequest, applied: LogIndex, now: Moment) -> SyncLockResult {
         let mut inner = self.inner.lock();
         if let Some(ticket) = request.keep {
             return inner.keep(request, ticket, applied, now);
@@ -123,7 +123,7 @@ impl SyncTable {
                 .is_none_or(|max| !max.is_zero() && age <= max);
             if fresh {
                 inner.touch(&request.target);
-                return SyncTurn::Fresh {
+                return SyncLockResult::Fresh {
                     checked_at: checked.wall,
                 };
             }
@@ -133,7 +133,7 @@ impl SyncTable {
             let silent = now.elapsed.saturating_sub(turn.kept);
             if silent < self.limits.turn && !turn.paused {
                 let left = self.limits.turn - silent;
-                return SyncTurn::Busy {
+                return SyncLockResult::Busy {
                     retry_in: left.min(self.limits.retry),
                 };
             }
@@ -141,7 +141,7 @@ impl SyncTable {
         }
         let ticket = inner.grant(&request.target, now);
         inner.bound(self.limits.entries);
-        SyncTurn::Yours {
+        SyncLockResult::Acquired {
             ticket,
             seen: applied,
         }
@@ -283,7 +283,7 @@ impl Inner {
         ticket: u64,
         seen: LogIndex,
         now: Moment,
-    ) -> SyncTurn {
+    ) -> SyncLockResult {
         let checked = self.checked(&request.target);
         let turn = self
             .entries
@@ -295,9 +295,9 @@ impl Inner {
             Some(turn) => {
                 turn.kept = now.elapsed;
                 turn.paused = request.paused;
-                SyncTurn::Yours { ticket, seen }
+                SyncLockResult::Acquired { ticket, seen }
             }
-            None => SyncTurn::Busy {
+            None => SyncLockResult::Busy {
                 retry_in: Duration::ZERO,
             },
         }
@@ -345,9 +345,9 @@ mod tests {
         }
     }
 
-    fn ticket(turn: &SyncTurn) -> u64 {
+    fn ticket(turn: &SyncLockResult) -> u64 {
         match turn {
-            SyncTurn::Yours { ticket, .. } => *ticket,
+            SyncLockResult::Acquired { ticket, .. } => *ticket,
             other => panic!("expected a turn, got {other:?}"),
         }
     }
@@ -366,16 +366,16 @@ mod tests {
         let first = ticket(&ask(None, false));
         ask(Some(first), true);
         ask(Some(first), false);
-        assert!(matches!(ask(None, false), SyncTurn::Busy { .. }));
+        assert!(matches!(ask(None, false), SyncLockResult::Busy { .. }));
 
         ask(Some(first), true);
         let second = ticket(&ask(None, false));
         table.finish(first, true);
-        assert!(matches!(ask(None, false), SyncTurn::Busy { .. }));
+        assert!(matches!(ask(None, false), SyncLockResult::Busy { .. }));
 
         ask(Some(second), true);
         table.finish(second, true);
-        assert!(matches!(ask(None, false), SyncTurn::Fresh { .. }));
+        assert!(matches!(ask(None, false), SyncLockResult::Fresh { .. }));
     }
 
     #[test]
@@ -392,7 +392,10 @@ mod tests {
         let parent = ticket(&ask(4, None, 10));
         assert_eq!(ticket(&ask(5, Some(child), 20)), child);
         table.looked_below(parent, &[InodeId::new(5)]);
-        assert!(matches!(ask(5, Some(child), 30), SyncTurn::Busy { .. }));
+        assert!(matches!(
+            ask(5, Some(child), 30),
+            SyncLockResult::Busy { .. }
+        ));
     }
 
     #[test]
@@ -400,11 +403,11 @@ mod tests {
         let table = SyncTable::new(SyncLimits::default(), 1);
         let ask = |now| table.ask(&request(5, None, Some(60_000)), LogIndex::new(9), at(now));
         let first = ask(0);
-        assert!(matches!(first, SyncTurn::Yours { seen, .. } if seen == LogIndex::new(9)));
-        assert!(matches!(ask(1), SyncTurn::Busy { .. }));
+        assert!(matches!(first, SyncLockResult::Acquired { seen, .. } if seen == LogIndex::new(9)));
+        assert!(matches!(ask(1), SyncLockResult::Busy { .. }));
         table.finish(ticket(&first), true);
-        assert!(matches!(ask(2), SyncTurn::Fresh { checked_at } if checked_at == at(0).wall));
-        assert!(matches!(ask(60_001), SyncTurn::Yours { .. }));
+        assert!(matches!(ask(2), SyncLockResult::Fresh { checked_at } if checked_at == at(0).wall));
+        assert!(matches!(ask(60_001), SyncLockResult::Acquired { .. }));
     }
 
     #[test]
@@ -414,10 +417,10 @@ mod tests {
         let first = ask(0);
         table.finish(ticket(&first), false);
         let second = ask(1);
-        assert!(matches!(ask(5_000), SyncTurn::Busy { .. }));
+        assert!(matches!(ask(5_000), SyncLockResult::Busy { .. }));
         let third = ask(5_001);
         table.finish(ticket(&second), true);
-        assert!(matches!(ask(5_002), SyncTurn::Busy { .. }));
+        assert!(matches!(ask(5_002), SyncLockResult::Busy { .. }));
         table.finish(ticket(&third), true);
         assert_eq!(
             table.checked_at(InodeId::new(5), Some("a")),
@@ -438,13 +441,16 @@ mod tests {
         };
         let first = ticket(&ask(0));
         for now in [4_000, 8_000, 12_000] {
-            assert!(matches!(keep(first, now), SyncTurn::Yours { .. }));
+            assert!(matches!(keep(first, now), SyncLockResult::Acquired { .. }));
         }
-        assert!(matches!(ask(16_999), SyncTurn::Busy { .. }));
+        assert!(matches!(ask(16_999), SyncLockResult::Busy { .. }));
         let second = ticket(&ask(17_000));
-        assert!(matches!(keep(first, 17_001), SyncTurn::Busy { .. }));
-        assert!(matches!(ask(21_999), SyncTurn::Busy { .. }));
-        assert!(matches!(keep(second, 21_999), SyncTurn::Yours { .. }));
+        assert!(matches!(keep(first, 17_001), SyncLockResult::Busy { .. }));
+        assert!(matches!(ask(21_999), SyncLockResult::Busy { .. }));
+        assert!(matches!(
+            keep(second, 21_999),
+            SyncLockResult::Acquired { .. }
+        ));
     }
 
     #[test]
@@ -456,7 +462,7 @@ mod tests {
         let late = ask(&before, 0);
         let current = ask(&now, 1);
         now.finish(ticket(&late), true);
-        assert!(matches!(ask(&now, 2), SyncTurn::Busy { .. }));
+        assert!(matches!(ask(&now, 2), SyncLockResult::Busy { .. }));
         assert_eq!(now.checked_at(InodeId::new(5), None), None);
         now.finish(ticket(&current), true);
         assert_eq!(now.checked_at(InodeId::new(5), None), Some(at(1).wall));
@@ -471,9 +477,9 @@ mod tests {
         assert_eq!(age(10), Some(Duration::from_millis(10)));
         assert_eq!(table.look(InodeId::new(6), "a", at(10)), None);
         let named = |max| table.ask(&request(5, Some("a"), max), LogIndex::new(1), at(10));
-        assert!(matches!(named(Some(10)), SyncTurn::Fresh { .. }));
-        assert!(matches!(named(None), SyncTurn::Fresh { .. }));
-        assert!(matches!(named(Some(0)), SyncTurn::Yours { .. }));
+        assert!(matches!(named(Some(10)), SyncLockResult::Fresh { .. }));
+        assert!(matches!(named(None), SyncLockResult::Fresh { .. }));
+        assert!(matches!(named(Some(0)), SyncLockResult::Acquired { .. }));
         assert_eq!(
             table.checked_at(InodeId::new(5), Some("b")),
             Some(at(0).wall)
@@ -500,8 +506,8 @@ mod tests {
             [5, 6, 7].map(checked),
             [10, 10, 20].map(|n| Some(at(n).wall))
         );
-        assert!(matches!(ask(6, 110), SyncTurn::Fresh { .. }));
-        assert!(matches!(ask(6, 111), SyncTurn::Yours { .. }));
+        assert!(matches!(ask(6, 110), SyncLockResult::Fresh { .. }));
+        assert!(matches!(ask(6, 111), SyncLockResult::Acquired { .. }));
         table.looked_below(tree, &[InodeId::new(8)]);
         assert_eq!(checked(8), None, "its turn was over");
     }

@@ -17,9 +17,9 @@ use arustio_meta::state_machine::{
     FeatureLevel, LogEntry, LogPosition, ReplicatedTime, StateMachine,
 };
 use arustio_meta::{ConsensusBuilder, MemberIdentity, MetaConfig, MetadataStore};
-use arustio_types::meta::command::{AttributeChange, Owed};
+use arustio_types::meta::command::{AttributeChange, PendingOp};
 use arustio_types::meta::credential::Credential;
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query, RequestContext};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{
     Classify, ClusterId, ErrorKind, FsPath, Incarnation, IntentId, LogIndex, MountId, NodeId,
     RequestId, SessionId, Timestamp, WriteId,
@@ -98,7 +98,7 @@ fn stat(namespace: &Namespace, path: &str) -> arustio_types::meta::FileStatus {
         })
         .unwrap()
     {
-        Answer::Status(status) => status,
+        QueryResponse::Status(status) => status,
         other => panic!("{other:?}"),
     }
 }
@@ -204,7 +204,7 @@ fn n9_a_restored_cluster_has_the_same_names_and_no_number_twice() {
     let session = direct.open();
     assert!(session > 1 << 32);
     let made = direct.apply(session, 1, &mkdir("/x"));
-    assert!(matches!(made, Outcome::DirectoryMade { .. }), "{made:?}");
+    assert!(matches!(made, Outcome::DirectoryCreated { .. }), "{made:?}");
     assert!(stat(&direct.namespace, "/x").inode.get() > 1 << 32);
     assert!(direct.namespace.verify().unwrap().is_sound());
 }
@@ -234,7 +234,7 @@ fn p5_what_was_owed_is_taken_over_when_the_lost_clients_are_surely_silent() {
     let mut direct = Direct::new(target.namespace());
     let session = direct.open();
     let claim = Command::Claim {
-        owed: Owed::Intent(IntentId::new(2)),
+        pending_op: PendingOp::Intent(IntentId::new(2)),
     };
     let waits = direct.apply(session, 1, &claim);
     let Outcome::Pending(pending) = waits else {
@@ -300,7 +300,7 @@ async fn n9_a_restored_member_leads_its_group_of_one_from_the_position_of_the_ba
     let found = store
         .query(Query::Mounts, Consistency::Linearizable.into())
         .await;
-    assert!(matches!(found.unwrap(), Answer::Mounts(mounts) if mounts.len() == 2));
+    assert!(matches!(found.unwrap(), QueryResponse::Mounts(mounts) if mounts.len() == 2));
     store.close().await.unwrap();
 }
 

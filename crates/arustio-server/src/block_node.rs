@@ -135,7 +135,7 @@ pub(crate) async fn register(
     match proposed.outcome {
         Outcome::NodeRegistered(node) => Ok(Some(node)),
         // The metadata are served all the same; who announces the node says so.
-        Outcome::Refused(_) => Ok(None),
+        Outcome::Rejected(_) => Ok(None),
         other => {
             let reason = format!("it was answered with {other:?}");
             Err(ServerError::start("register the block node")(reason))

@@ -11,7 +11,7 @@ use std::time::Duration;
 use arustio_block::{BlockStore, FillOffer, FillRefusal, FillWant, Fills, Look, Rejection, Tier};
 use arustio_proto::failure::Failure;
 use arustio_proto::node::v1::TierUsage;
-use arustio_types::{BlockKey, ByteSize, ErrorKind, NodeId, Regard};
+use arustio_types::{BlockKey, ByteSize, ErrorKind, EvictionHint, NodeId};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -120,7 +120,7 @@ pub(crate) fn clipped(key: &BlockKey, offset: u64, length: u64) -> Range<u64> {
 pub(crate) async fn present(
     store: &dyn BlockStore,
     extents: &[(BlockKey, u64)],
-    regard: Option<Regard>,
+    regard: Option<EvictionHint>,
 ) -> Result<Vec<u64>, Failure> {
     let wanted = extents.iter().map(|(_, blocks)| *blocks);
     if wanted.fold(0, u64::saturating_add) > MOST_COUNTED {

@@ -43,8 +43,8 @@ pub(crate) const PIECE: usize = 1 << 20;
 /// Pauses after a stream broke: short, so that a member that was started
 /// again is heard before anybody calls an election.
 const PAUSES: Backoff = Backoff {
-    first: Duration::from_millis(50),
-    longest: Duration::from_millis(500),
+    initial: Duration::from_millis(50),
+    max: Duration::from_millis(500),
 };
 /// Peers outside the group whose addresses are remembered.
 const MOST_HINTS: usize = 64;
@@ -238,7 +238,7 @@ impl Inner {
     /// The pause after a failure that so many came before in a row, with jitter.
     fn pause(&self, failures: u32) -> Duration {
         PAUSES
-            .pause(failures)
+            .delay(failures)
             .mul_f64(self.chance.lock().random_range(0.5..1.0))
     }
 }

@@ -240,7 +240,7 @@ impl Announcement {
                 *self.identity.node.lock() = Some(node);
                 Ok(node)
             }
-            Outcome::Refused(refusal) => {
+            Outcome::Rejected(refusal) => {
                 let reason = refusal.message.clone();
                 self.refused
                     .send_replace(Some(Arc::new(ServerError::Refused { reason })));

@@ -18,7 +18,7 @@ use arustio_server::{Engine, Role, Server, ServerConfig, ServerError};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query, RequestContext};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{Classify as _, ErrorKind, FsPath, SessionId, WriteId};
 use bytes::Bytes;
 use tonic::transport::Endpoint;
@@ -94,7 +94,7 @@ impl Client {
         Ok(convert::decode_outcome(&answer.outcome).unwrap())
     }
 
-    async fn query(&mut self, query: &Query) -> Answer {
+    async fn query(&mut self, query: &Query) -> QueryResponse {
         let request = meta::QueryRequest {
             consistency: Some((&Consistency::Linearizable).into()),
             query: Some(query.into()),
@@ -148,8 +148,8 @@ async fn names_are_made_and_found_over_grpc() {
     let mut client = Client::connect(&server).await;
 
     let made = client.propose(&mkdir("/a/b")).await;
-    assert!(matches!(made, Outcome::DirectoryMade { .. }), "{made:?}");
-    let Answer::Status(status) = client
+    assert!(matches!(made, Outcome::DirectoryCreated { .. }), "{made:?}");
+    let QueryResponse::Status(status) = client
         .query(&Query::Stat {
             path: path("/a/b"),
             guards: Vec::new(),
@@ -160,7 +160,7 @@ async fn names_are_made_and_found_over_grpc() {
     };
     assert!(status.is_dir());
     let again = client.propose(&mkdir("/a/b")).await;
-    let Outcome::Refused(refusal) = again else {
+    let Outcome::Rejected(refusal) = again else {
         panic!("{again:?}");
     };
     assert_eq!(refusal.kind, ErrorKind::AlreadyExists);
@@ -199,7 +199,7 @@ async fn a_client_of_an_earlier_release_gets_its_listing_as_it_reads_it() {
         let answer = answer.answer.unwrap();
         let is_packed = matches!(answer.kind, Some(meta::answer::Kind::PackedPage(_)));
         assert_eq!(is_packed, packed > 0, "{answer:?}");
-        let Answer::Page(page) = Answer::try_from(answer).unwrap() else {
+        let QueryResponse::Page(page) = QueryResponse::try_from(answer).unwrap() else {
             panic!("no page");
         };
         pages.push(page);
@@ -231,9 +231,9 @@ async fn names_that_are_asked_about_together_are_answered_in_order() {
     let asked = together(&[stat("/a/b"), stat("/none"), stat("/")]);
     let answered = client.service.query(asked).await.unwrap().into_inner();
     let all = answered.answer.into_iter().chain(answered.more);
-    let names = all.map(|answer| match Answer::try_from(answer).unwrap() {
-        Answer::Status(status) => status.path.to_string(),
-        Answer::Absent(absent) => format!("no {}", absent.name),
+    let names = all.map(|answer| match QueryResponse::try_from(answer).unwrap() {
+        QueryResponse::Status(status) => status.path.to_string(),
+        QueryResponse::Absent(absent) => format!("no {}", absent.name),
         other => panic!("neither: {other:?}"),
     });
     assert_eq!(names.collect::<Vec<_>>(), ["/a", "/a/b", "no none", "/"]);
@@ -252,7 +252,7 @@ async fn a_view_names_the_block_node_of_this_process() {
     let folder = tempfile::tempdir().unwrap();
     let server = start(small(&folder), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
-    let Answer::ClusterView(view) = client.query(&Query::ClusterView).await else {
+    let QueryResponse::ClusterView(view) = client.query(&Query::ClusterView).await else {
         panic!("no view");
     };
     assert_eq!(view.nodes.len(), 1);
@@ -279,7 +279,7 @@ async fn a_block_node_of_its_own_joins_the_view_and_leaves_it() {
     let mut client = Client::connect(&metadata).await;
     let mut seen = async |wanted: usize| {
         for _ in 0..6000 {
-            if let Answer::ClusterView(view) = client.query(&Query::ClusterView).await
+            if let QueryResponse::ClusterView(view) = client.query(&Query::ClusterView).await
                 && view.nodes.len() == wanted
             {
                 return view;
@@ -309,11 +309,11 @@ async fn c1_a_secret_is_returned_to_who_opens_the_mount_and_shown_to_nobody() {
         panic!("{outcome:?}");
     };
     let answer = client.query(&Query::OpenMount { mount: entry.id }).await;
-    let Answer::OpenedMount { secrets, .. } = answer else {
+    let QueryResponse::OpenedMount { secrets, .. } = answer else {
         panic!("{answer:?}");
     };
     assert_eq!(secrets.reveal()["secret_access_key"], SECRET);
-    let Answer::Mounts(mounts) = client.query(&Query::Mounts).await else {
+    let QueryResponse::Mounts(mounts) = client.query(&Query::Mounts).await else {
         panic!("no mounts");
     };
     assert_eq!(mounts[0].spec.credential, Credential::Sealed(Vec::new()));
@@ -558,13 +558,13 @@ async fn a_restart_keeps_everything_and_no_file_holds_a_secret() {
             path: path("/kept"),
         })
         .await;
-    assert!(matches!(kept, Answer::Status(_)), "{kept:?}");
+    assert!(matches!(kept, QueryResponse::Status(_)), "{kept:?}");
     let answer = client.query(&Query::OpenMount { mount: entry.id }).await;
-    let Answer::OpenedMount { secrets, .. } = answer else {
+    let QueryResponse::OpenedMount { secrets, .. } = answer else {
         panic!("{answer:?}");
     };
     assert_eq!(secrets.reveal()["secret_access_key"], SECRET);
-    let Answer::ClusterView(view) = client.query(&Query::ClusterView).await else {
+    let QueryResponse::ClusterView(view) = client.query(&Query::ClusterView).await else {
         panic!("no view");
     };
     assert_eq!(view.nodes.len(), 1, "the node kept its number");

@@ -1,22 +1,25 @@
-//! How long to wait between tries.
+//! Exponential backoff between retries.
 
 use std::time::Duration;
 
-/// Pauses between tries that fail one after the other: each is twice as long as the one before,
-/// up to a bound. Callers add their own jitter.
+/// An exponential backoff policy: the delay doubles after each consecutive failure, up to a
+/// maximum. Callers add their own jitter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Backoff {
-    /// The pause after the first failure.
-    pub first: Duration,
-    /// The longest pause.
-    pub longest: Duration,
+    /// The delay after the first failure.
+    pub initial: Duration,
+    /// The maximum delay.
+    pub max: Duration,
 }
 
 impl Backoff {
-    /// The pause after a failure that `earlier` others came before in a row.
-    pub fn pause(self, earlier: u32) -> Duration {
-        let doubled = self.first.saturating_mul(1 << earlier.min(31));
-        doubled.min(self.longest)
+    /// Returns the delay before the next retry: `initial * 2^earlier_failures`, capped at `max`.
+    ///
+    /// `earlier_failures` is the number of consecutive failures before the latest one, so it is 0
+    /// for the first retry.
+    pub fn delay(self, earlier_failures: u32) -> Duration {
+        let doubled = self.initial.saturating_mul(1 << earlier_failures.min(31));
+        doubled.min(self.max)
     }
 }
 
@@ -25,12 +28,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_bound() {
+    fn delays_double_up_to_the_maximum() {
         let backoff = Backoff {
-            first: Duration::from_millis(50),
-            longest: Duration::from_millis(300),
+            initial: Duration::from_millis(50),
+            max: Duration::from_millis(300),
         };
-        let pauses = [0, 1, 2, 3, 40, u32::MAX].map(|earlier| backoff.pause(earlier).as_millis());
-        assert_eq!(pauses, [50, 100, 200, 300, 300, 300]);
+        let delays = [0, 1, 2, 3, 40, u32::MAX]
+            .map(|earlier_failures| backoff.delay(earlier_failures).as_millis());
+        assert_eq!(delays, [50, 100, 200, 300, 300, 300]);
     }
 }

@@ -1,8 +1,8 @@
-//! Blocks: how a content is cut for caching.
+//! Blocks, the units into which a file's content is split for caching.
 //!
-//! Block `i` of a content of length `len` holds bytes `[i*B, min((i+1)*B, len))`,
-//! `B` a power of two. The size is part of the key, so that changing the block
-//! size of a path can never mix blocks of two cuts.
+//! With a block size `B`, which is a power of two, block `i` of a content of length `len` holds the
+//! bytes `[i*B, min((i+1)*B, len))`. The block size is part of the cache key, so changing a path's
+//! block size can never mix up blocks of different sizes.
 
 use std::fmt;
 use std::ops::Range;
@@ -10,28 +10,31 @@ use std::ops::Range;
 use crate::content::ContentId;
 use crate::id::MountId;
 
-/// Bytes of a chunk, the unit in which a block may be partially present at a node: what
-/// readers bring and wait for begins and ends where chunks do, or with the block.
+/// The size of a chunk in bytes. A block node can cache part of a block, in whole chunks. The
+/// ranges that readers fill and wait for are aligned to chunks, except at the end of a block.
 pub const CHUNK: u64 = 32 << 10;
 
-/// Bytes that are written to a local file with one call. Linux takes memory for the page cache in pieces
-/// as large as the write. Larger ones than this gain nothing, and took three times as long on a virtual
-/// machine that had none at hand.
-pub const FILE_WRITE: usize = 128 << 10;
+/// The number of bytes to write to a local file per system call.
+///
+/// Linux allocates page cache memory in units as large as the write. Larger writes were no faster,
+/// and took three times as long on a virtual machine that had no such units available.
+pub const FILE_WRITE_BYTES: usize = 128 << 10;
 
-/// A power of two between 64 KiB and 256 MiB.
+/// The size of a cache block: a power of two from 64 KiB to 256 MiB.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockSize(u8);
 
 impl BlockSize {
-    /// 4 MiB, unless the mount or path says otherwise.
+    /// The default block size, 4 MiB. The `block.size` setting of a mount or path overrides it.
     pub const DEFAULT: BlockSize = BlockSize(22);
-    /// Smallest: below it the index would cost more than it saves.
+    /// The minimum block size, 64 KiB. With smaller blocks, the cache index would cost more than it
+    /// saves.
     pub const MIN: BlockSize = BlockSize(16);
-    /// Largest: a block has to fit in memory.
+    /// The maximum block size, 256 MiB. A block must fit in memory.
     pub const MAX: BlockSize = BlockSize(28);
 
-    /// From a number of bytes; `None` unless a power of two within the bounds.
+    /// Creates a block size from a byte count. Returns `None` unless it is a power of two from
+    /// [`Self::MIN`] to [`Self::MAX`].
     pub fn from_bytes(bytes: u64) -> Option<Self> {
         if !bytes.is_power_of_two() {
             return None;
@@ -39,24 +42,25 @@ impl BlockSize {
         Self::from_log2(u8::try_from(bytes.trailing_zeros()).ok()?)
     }
 
-    /// From the exponent; `None` outside the bounds.
+    /// Creates a block size of `2^log2` bytes. Returns `None` if that is below [`Self::MIN`] or
+    /// above [`Self::MAX`].
     pub fn from_log2(log2: u8) -> Option<Self> {
         (Self::MIN.0..=Self::MAX.0)
             .contains(&log2)
             .then_some(Self(log2))
     }
 
-    /// The exponent.
+    /// Returns the base-2 logarithm of the size in bytes.
     pub fn log2(self) -> u8 {
         self.0
     }
 
-    /// The size in bytes.
+    /// Returns the size in bytes.
     pub fn bytes(self) -> u64 {
         1 << self.0
     }
 
-    /// The block that holds the byte at `offset`.
+    /// Returns the index of the block that contains the byte at `offset`.
     pub fn index_of(self, offset: u64) -> u64 {
         offset >> self.0
     }
@@ -74,24 +78,25 @@ impl fmt::Debug for BlockSize {
     }
 }
 
-/// Names the immutable bytes of one block.
+/// The cache key of a block. The bytes that a key identifies never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BlockKey {
-    /// The content that was cut.
+    /// The content that the block is part of.
     pub content: ContentId,
-    /// The cut.
+    /// The block size with which the content was split.
     pub size: BlockSize,
-    /// Which block, from 0.
+    /// The zero-based index of the block within the content.
     pub index: u64,
 }
 
 impl BlockKey {
-    /// Offset in the content of the block's first byte.
+    /// Returns the offset of the block's first byte within the content.
     pub fn start(&self) -> u64 {
         self.index.saturating_mul(self.size.bytes())
     }
 
-    /// Bytes in this block of a content of `length` bytes; 0 past the end.
+    /// Returns this block's length in a content of `length` bytes, or 0 if the block starts past
+    /// the end.
     pub fn len_in(&self, length: u64) -> u64 {
         length.saturating_sub(self.start()).min(self.size.bytes())
     }
@@ -103,19 +108,19 @@ impl fmt::Display for BlockKey {
     }
 }
 
-/// Which cached blocks to forget.
+/// Selects the cached blocks to evict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockSelector {
-    /// One block.
+    /// The block with this key.
     Block(BlockKey),
-    /// All blocks of a content.
+    /// All blocks of this content.
     Content(ContentId),
-    /// All blocks of a mount.
+    /// All blocks that were cached for this mount.
     Mount(MountId),
 }
 
 impl BlockSelector {
-    /// Whether a block of this mount is among them.
+    /// Returns `true` if the selector includes the block `key`, which was cached for `mount`.
     pub fn matches(&self, key: &BlockKey, mount: MountId) -> bool {
         match self {
             Self::Block(block) => block == key,
@@ -125,22 +130,22 @@ impl BlockSelector {
     }
 }
 
-/// Blocks of one content that follow one another.
+/// A range of consecutive blocks of one content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockExtent {
-    /// Which content.
+    /// The content that the blocks are part of.
     pub content: ContentId,
-    /// Into which blocks it is cut.
+    /// The block size with which the content was split.
     pub size: BlockSize,
-    /// The first of them; below 2^56, where no content ends.
+    /// The index of the first block. It is below 2^56, which no content reaches.
     pub first: u64,
-    /// How many of them.
+    /// The number of blocks in the range.
     pub blocks: u64,
 }
 
 impl BlockExtent {
-    /// All blocks of a content of `length` bytes.
-    pub fn of(content: ContentId, size: BlockSize, length: u64) -> Self {
+    /// Returns the extent that covers all blocks of a content of `length` bytes.
+    pub fn for_content(content: ContentId, size: BlockSize, length: u64) -> Self {
         Self {
             content,
             size,
@@ -150,25 +155,28 @@ impl BlockExtent {
     }
 }
 
-/// What is expected of a cached block: advice about who goes first.
+/// A client's hint to a block node about how soon to evict a cached block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Regard {
-    /// Somebody counts on it: it stays as long as any other that is not pinned.
+pub enum EvictionHint {
+    /// The block is expected to be read. It stays cached at least as long as any other unpinned
+    /// block.
     Wanted,
-    /// Its file was removed or replaced: it goes first, unless it is read all the same.
+    /// The block's file was deleted or replaced. The block is evicted first, unless it is read
+    /// again.
     Unwanted,
 }
 
-/// A part of one block that a byte range of a content falls on.
+/// The part of a byte range that falls within one block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockSlice {
-    /// Which block.
+    /// The index of the block within the content.
     pub index: u64,
-    /// Bytes of it, relative to the block's start.
+    /// The byte range, relative to the start of the block.
     pub range: Range<u64>,
 }
 
-/// What of `wanted` is not covered by `present` (ascending), in order.
+/// Returns the parts of `wanted` that no range in `present` covers, in ascending order. `present`
+/// must be sorted in ascending order.
 pub fn gaps(wanted: &Range<u64>, present: impl Iterator<Item = Range<u64>>) -> Vec<Range<u64>> {
     let mut gaps = Vec::new();
     let mut at = wanted.start;
@@ -184,8 +192,8 @@ pub fn gaps(wanted: &Range<u64>, present: impl Iterator<Item = Range<u64>>) -> V
     gaps
 }
 
-/// Cuts `range` of a content into block slices, in order; the range is clipped to
-/// `length`.
+/// Splits a byte range of a content into one slice per block, in order. The range is clamped to the
+/// content's `length`.
 pub fn slices(size: BlockSize, range: Range<u64>, length: u64) -> impl Iterator<Item = BlockSlice> {
     let end = range.end.min(length);
     let start = range.start.min(end);

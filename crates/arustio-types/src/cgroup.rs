@@ -1,16 +1,19 @@
-//! Where Linux says how much memory the control groups of a process may use.
+//! Locates the cgroup files that limit a process's memory on Linux.
 //!
-//! In a container the memory of the machine is no measure. This is only the names of the
-//! files, of both versions of control groups; whoever needs the limits reads them.
+//! In a container, the machine's total memory does not reflect what a process may use. This module
+//! only computes the file paths, for both cgroup v1 and v2; the caller reads the files.
 
 use std::path::{Path, PathBuf};
 
-/// Where the system shows control groups.
+/// The mount point of the cgroup file system.
 pub const ROOT: &str = "/sys/fs/cgroup";
 
-/// The files that may hold a limit, for every group of a process and all their parents.
-/// `groups` is its `/proc/self/cgroup`. In a container the path of a group may not be visible;
-/// then the root of the hierarchy is its own.
+/// Returns the paths of the files that may contain a memory limit, for each cgroup of a process and
+/// all its ancestors.
+///
+/// `groups` is the content of `/proc/self/cgroup`, and `root` is normally [`ROOT`]. Some of the
+/// files may not exist: in a container, the cgroup's path may be hidden, and the root of the
+/// hierarchy is then the container's own cgroup.
 pub fn memory_limits(groups: &str, root: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {
@@ -36,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_looked_for_in_every_parent_of_both_versions() {
+    fn limit_files_cover_all_ancestors_in_cgroup_v1_and_v2() {
         let limit_files = |groups| memory_limits(groups, Path::new(ROOT));
         let v2: Vec<_> = limit_files("0::/a/b\n");
         assert_eq!(

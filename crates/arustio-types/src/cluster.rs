@@ -1,67 +1,70 @@
-//! Who serves: nodes and the view of them that clients place blocks by.
+//! Block node membership, and the cluster view that clients use to place blocks.
 
 use crate::id::NodeId;
 
-/// One block node as the cluster knows it.
+/// The ID, addresses and placement settings of a block node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// Its number; never reused for another data directory.
+    /// The node's ID. It is never reused for another data directory.
     pub id: NodeId,
-    /// Where its gRPC is reached, `host:port`.
+    /// The node's gRPC address, as `host:port`.
     pub address: String,
-    /// Share of the blocks relative to other nodes; at 0 it owns none, and is not asked.
+    /// The node's share of the blocks, relative to other nodes. A node with weight 0 owns no blocks
+    /// and receives no reads.
     pub weight: u32,
-    /// It gets no new blocks, and is still asked for those that its weight gave it.
+    /// Whether the node is draining. A draining node receives no new blocks, but still serves the
+    /// blocks that its weight assigned to it.
     pub draining: bool,
-    /// Faster ways to its bytes.
+    /// The endpoints for transferring block data, which are faster than gRPC.
     pub data: DataEndpoints,
 }
 
-/// One block node as it is recorded, whether it lives or not.
+/// The replicated record of a block node, which exists whether or not the node is alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEntry {
-    /// What clients may be told of it.
+    /// The information about the node that clients receive.
     pub node: NodeInfo,
-    /// Names its data directory.
+    /// The unique ID of the node's data directory.
     pub instance: u128,
-    /// It was removed: its number stays taken, and its data directory is refused.
+    /// Whether an operator removed the node. Its ID stays reserved, and its data directory cannot
+    /// register again.
     pub removed: bool,
 }
 
-/// What an operator decides about a block node.
+/// A change that an operator makes to a block node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeChange {
-    /// Its share of the blocks, whatever the node itself says.
+    /// Sets the node's weight, overriding the weight that the node registered with.
     Weight(u32),
-    /// Whether it gets no new blocks.
+    /// Starts (`true`) or stops (`false`) draining. A draining node receives no new blocks.
     Draining(bool),
-    /// It never comes back.
+    /// Removes the node permanently.
     Remove,
 }
 
-/// Largest share of one node: ratios beyond it mean nothing.
+/// The maximum weight of a block node. Larger ratios between nodes have no practical meaning.
 pub const MAX_WEIGHT: u32 = 1_000_000;
 
-/// Ways to the bytes of a block node beside gRPC, as far as it offers them.
+/// The optional endpoints through which a block node serves block data, in addition to gRPC.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DataEndpoints {
-    /// Where the framed protocol is spoken, `host:port`.
+    /// The TCP address of the frame protocol, as `host:port`.
     pub frames: Option<String>,
-    /// The path of the UNIX socket where it is spoken, for clients on the node's host.
+    /// The path of the UNIX socket for the frame protocol, for clients on the node's host.
     pub socket: Option<String>,
-    /// Names the running system that the node is on: who has the same name can try the
-    /// socket.
+    /// Identifies the running system that hosts the node. A client whose own value is the same can
+    /// try to connect to `socket`.
     pub host: Option<String>,
 }
 
-/// The block nodes that live, with an epoch that rises at every change.
+/// A versioned list of the live block nodes.
 ///
-/// Correctness never depends on it: a client with an old view gets right bytes,
-/// only fewer from the cache.
+/// Correctness never depends on the view. A client with an outdated view reads correct data and
+/// only has more cache misses.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterView {
-    /// Rises with every change.
+    /// The view's version, which increases with every change.
     pub epoch: u64,
-    /// Live nodes, by id.
+    /// The live nodes, sorted by ID.
     pub nodes: Vec<NodeInfo>,
 }

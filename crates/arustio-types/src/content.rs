@@ -1,9 +1,9 @@
-//! What names bytes: contents, identities, versions, sources.
+//! Types that identify file data: content ids, object keys, object versions and checksums.
 //!
-//! A [`ContentId`] names one immutable sequence of bytes for ever. Where those
-//! bytes can be fetched now is a [`Source`], and a source may change (a rename, a
-//! persist) without the content id changing. That is why cached blocks are never
-//! invalidated for correctness, only forgotten for space.
+//! A [`ContentId`] permanently identifies one immutable sequence of bytes. A [`Source`] is the
+//! location from which those bytes can currently be read. The source may change, for example when
+//! the file is renamed or persisted, while the content id stays the same. Cached blocks therefore
+//! never need to be invalidated for correctness; they are evicted only to free space.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,26 +12,28 @@ use sha2::{Digest, Sha256};
 
 use crate::id::{Incarnation, MountId, bits_id};
 
-/// Longest key an object store accepts, with room to spare; longer ones are refused.
+/// The maximum length of an object key in bytes. It is well above what object stores accept; longer
+/// keys are rejected.
 pub const MAX_KEY: usize = 8192;
-/// Longest identity that is taken from a store.
+/// The maximum length in bytes of an [`Identity`] that is accepted from a store.
 pub const MAX_IDENTITY: usize = 1024;
 
 bits_id!(
-    /// 128 bits that name one immutable sequence of bytes for ever.
+    /// A 128-bit ID that permanently identifies one immutable sequence of bytes.
     ContentId
 );
 bits_id!(
-    /// Random per attempt of a write; stands in the object's metadata so that our
-    /// own repeated write is told apart from somebody else's object (W2).
+    /// A random ID for one write attempt, stored in the object's metadata. It lets a writer that
+    /// retries distinguish its own object from another writer's (W2).
     WriteId
 );
 
 impl ContentId {
-    /// The content id of an object that was found in a UFS.
+    /// Derives the content id of an object that was discovered in a store, by hashing all arguments
+    /// with SHA-256.
     ///
-    /// `generation` is the mount's: it rises when the mount is changed so that a
-    /// key may name other bytes.
+    /// `generation` is the mount's generation, which increases when the mount changes in a way that
+    /// could make a key refer to different bytes.
     pub fn derived(
         incarnation: Incarnation,
         mount: MountId,
@@ -57,19 +59,21 @@ impl ContentId {
     }
 }
 
-/// A key of a UFS below the mount's own root, raw as the store returns it.
+/// An object key in a UFS (the store behind a mount), relative to the mount's root and exactly as
+/// the store returns it.
 ///
-/// Deliberately not a path: stores hold `a//b`, `dir/` with bytes, and worse.
+/// A key is deliberately not a path: stores can contain keys such as `a//b`, or a non-empty object
+/// named `dir/`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct UfsKey(Arc<str>);
 
 impl UfsKey {
-    /// Takes a key literally.
+    /// Creates a key from a string, without validating or normalizing it.
     pub fn new(key: &str) -> Self {
         Self(Arc::from(key))
     }
 
-    /// The key as text.
+    /// Returns the key as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -87,20 +91,21 @@ impl fmt::Debug for UfsKey {
     }
 }
 
-/// The one field of an object version that LIST, HEAD, GET and PUT all return.
+/// An opaque string that identifies one version of an object, such as an ETag. It is the only
+/// version field that LIST, HEAD, GET and PUT all return.
 ///
-/// S3: the strong ETag without quotes; local directory: device, inode, ctime,
-/// mtime and size; memory: a random generation and a counter. Opaque here.
+/// For S3, it is the strong ETag without quotes. For a local directory, it combines the device,
+/// inode, ctime, mtime and size. For the in-memory store, it is a random generation and a counter.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Identity(Arc<str>);
 
 impl Identity {
-    /// Takes an identity as the store states it.
+    /// Creates an identity from the string that the store reported.
     pub fn new(identity: &str) -> Self {
         Self(Arc::from(identity))
     }
 
-    /// The identity as text.
+    /// Returns the identity as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -118,20 +123,20 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// One version of an object: its identity, and the store's version id as a hint.
+/// One version of an object in a store: its identity and, optionally, the store's version ID.
 ///
-/// Two versions are the same when their identities are; the hint only helps to ask
-/// for it, so it takes no part in equality.
+/// Two versions are equal if their identities are equal. The version ID is only a hint for
+/// requesting the version and is ignored in comparisons.
 #[derive(Debug, Clone)]
 pub struct ObjectVersion {
-    /// What tells this version from every other one of the key.
+    /// The value that distinguishes this version from all other versions of the same key.
     pub identity: Identity,
-    /// The store's version id where the bucket is versioned.
+    /// The store's version ID, if the bucket has versioning enabled.
     pub version_id: Option<String>,
 }
 
 impl ObjectVersion {
-    /// A version without a version id.
+    /// Creates a version with the given identity and no version ID.
     pub fn new(identity: &str) -> Self {
         Self {
             identity: Identity::new(identity),
@@ -148,26 +153,28 @@ impl PartialEq for ObjectVersion {
 
 impl Eq for ObjectVersion {}
 
-/// Where the bytes of a content can be fetched now.
+/// The object in a store from which a content's bytes can currently be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Source {
-    /// The object, relative to the mount's root in the UFS.
+    /// The object's key, relative to the mount's root in the store.
     pub key: UfsKey,
-    /// The version that holds the content; reads carry it as a precondition (R1).
+    /// The object version that holds the content. Reads send it as a precondition (R1).
     pub version: ObjectVersion,
 }
 
-/// CRC32C (Castagnoli) of a run of bytes.
+/// The CRC32C (Castagnoli) checksum of a byte sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Checksum(pub u32);
 
 impl Checksum {
-    /// That of these bytes and `length` others behind them, whose checksum is `next`.
+    /// Returns the checksum of the concatenation of two byte sequences. `self` is the checksum of
+    /// the first sequence; `next` is the checksum of the second, which is `length` bytes long.
     ///
-    /// The crate `crc32c` squares matrices for it, which takes longer than to read a small block again.
+    /// The equivalent function in the `crc32c` crate uses matrix squaring, which takes longer than
+    /// rereading a small block.
     pub fn followed_by(self, next: Self, mut length: u64) -> Self {
-        // Zeros behind the bytes multiply the checksum by `x` to the power of their bits. The highest
-        // bit is 1, the next one `x`.
+        // Appending `n` zero bits multiplies the checksum by `x^n`. The bit order is reflected: the
+        // highest bit is the coefficient of 1, and the next is that of `x`.
         let mut sum = self.0;
         let mut power = 1 << (31 - u8::BITS);
         while length > 0 && sum != 0 {
@@ -181,7 +188,7 @@ impl Checksum {
     }
 }
 
-/// The product of two polynomials over GF(2), modulo that of CRC32C.
+/// Multiplies two polynomials over GF(2), modulo the CRC32C polynomial.
 fn product(one: u32, mut other: u32) -> u32 {
     const POLYNOMIAL: u32 = 0x82F6_3B78;
     let mut sum = 0;
@@ -208,12 +215,12 @@ mod tests {
     }
 
     #[test]
-    fn derived_content_ids_differ_in_every_part_and_never_change() {
+    fn derived_content_ids_depend_on_each_input_and_are_stable() {
         let base = derive("a/b", "etag", 3);
         assert_eq!(base, derive("a/b", "etag", 3));
         assert_ne!(base, derive("a/be", "tag", 3));
         assert_ne!(base, derive("a/b", "etag", 4));
-        // Golden: cached blocks on disk are found again by this number.
+        // Golden value: cached blocks on disk are looked up by this ID, so it must never change.
         assert_eq!(base.to_string(), "33e21a272e48c8eb4e682fde8307cf30");
     }
 

@@ -1,43 +1,44 @@
-//! The shared vocabulary of failure.
+//! Error kinds shared by all Arustio crates.
 //!
-//! Callers decide by kind, people by message. A kind says what the caller should
-//! do next; this table is the only one, and everything else (gRPC codes, exit
-//! codes, errnos) is mapped from it without a wildcard.
+//! Code should branch on an error's kind; the message is for people. Each kind indicates what the
+//! caller should do next. This module has the only table of kinds. gRPC codes, exit codes and errno
+//! values are mapped from it by exhaustive matches.
 
 use std::fmt;
 use std::str::FromStr;
 
 macro_rules! kinds {
     ($($(#[$doc:meta])* $name:ident = $code:literal, exit $exit:literal, $retry:ident;)*) => {
-        /// What the caller should do about a failure. Stable on the wire.
+        /// The category of an error, which indicates what the caller should do next. The numeric
+        /// codes are stable on the wire.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum ErrorKind { $($(#[$doc])* $name,)* }
 
         impl ErrorKind {
-            /// Every kind, in the order of their codes.
+            /// All error kinds, ordered by code.
             pub const ALL: &'static [ErrorKind] = &[$(ErrorKind::$name,)*];
 
-            /// The number on the wire; never reused.
+            /// Returns the kind's numeric wire code. Codes are never reused.
             pub const fn code(self) -> u32 {
                 match self { $(Self::$name => $code,)* }
             }
 
-            /// The kind with this number on the wire.
+            /// Returns the kind with the given wire code, or `None` if the code is unknown.
             pub const fn from_code(code: u32) -> Option<Self> {
                 match code { $($code => Some(Self::$name),)* _ => None }
             }
 
-            /// The exit code of the command line.
+            /// Returns the CLI's exit code for this kind.
             pub const fn exit_code(self) -> u8 {
                 match self { $(Self::$name => $exit,)* }
             }
 
-            /// Whether repeating can help.
+            /// Returns whether an operation that failed with this kind is worth retrying.
             pub const fn advice(self) -> RetryAdvice {
                 match self { $(Self::$name => RetryAdvice::$retry,)* }
             }
 
-            /// The name that `error[KIND]` shows.
+            /// Returns the kind's name, which the CLI prints as `error[KIND]`.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$name => stringify!($name),)* }
             }
@@ -46,54 +47,56 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// There is no such thing; decide.
+    /// The file, directory or other resource does not exist.
     NotFound = 1, exit 3, Never;
-    /// The name is taken; decide.
+    /// A file or directory already exists at the path.
     AlreadyExists = 2, exit 4, Never;
-    /// A directory was needed; decide.
+    /// The operation requires a directory, but found a file.
     NotADirectory = 3, exit 9, Never;
-    /// A file was needed; decide.
+    /// The operation requires a file, but found a directory.
     IsADirectory = 4, exit 9, Never;
-    /// The directory has entries; decide.
+    /// The operation requires an empty directory, but the directory has entries.
     NotEmpty = 5, exit 9, Never;
-    /// The path breaks a rule; fix the call.
+    /// The path is malformed or too long. Correct the path.
     InvalidPath = 6, exit 2, Never;
-    /// An argument makes no sense; fix the call.
+    /// An argument is invalid. Correct the call.
     InvalidArgument = 7, exit 2, Never;
-    /// This cannot be done here; the message says what to do instead.
+    /// The operation is not supported here. The error message suggests an alternative.
     Unsupported = 8, exit 9, Never;
-    /// The mount is read-only; write elsewhere.
+    /// The operation would modify a read-only mount.
     ReadOnly = 9, exit 9, Never;
-    /// The rights do not suffice; fix them.
+    /// The caller lacks the permissions that the operation requires.
     PermissionDenied = 10, exit 5, Never;
-    /// Nobody knows who is asking; fix the credentials.
+    /// The caller could not be authenticated. Check the credentials.
     Unauthenticated = 11, exit 5, Never;
-    /// Somebody else's update is there; re-read, then decide.
+    /// The operation conflicts with another client's update. Read the current state before deciding
+    /// whether to retry.
     Conflict = 12, exit 6, Never;
-    /// This version is gone; open again.
+    /// The version of the file that was opened no longer exists. Reopen the file.
     Stale = 13, exit 6, Never;
-    /// Full; free something or wait.
+    /// There is not enough space. Free some, or retry later.
     NoSpace = 14, exit 8, Later;
-    /// Not reachable now; repeat with back-off and the same request id.
+    /// A server or store is temporarily unreachable. Retry with backoff and the same request ID.
     Unavailable = 15, exit 7, Later;
-    /// It took too long; repeat with back-off and the same request id.
+    /// The operation timed out. Retry with backoff and the same request ID.
     Timeout = 16, exit 7, Later;
-    /// This copy cannot be trusted; an operator should look.
+    /// A copy of the data is corrupt and cannot be trusted. An operator should investigate.
     Corrupt = 17, exit 1, Never;
-    /// The outcome could not be established; look before repeating.
+    /// It could not be determined whether the operation took effect. Check the current state before
+    /// retrying.
     Unknown = 18, exit 10, Never;
-    /// A defect of ours; report it.
+    /// An internal error, which indicates a bug in Arustio. Please report it.
     Internal = 19, exit 1, Never;
     /// A path no longer resolves to the expected id, and nothing was changed; resolve it again.
     Moved = 20, exit 6, Never;
 }
 
-/// Whether repeating the same call can succeed.
+/// Whether retrying a failed call can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryAdvice {
-    /// The answer will not change by itself.
+    /// Do not retry: the call will fail again unless something else changes.
     Never,
-    /// Repeat after a back-off.
+    /// Retry after a backoff.
     Later,
 }
 
@@ -114,21 +117,22 @@ impl FromStr for ErrorKind {
     }
 }
 
-/// A name that is no [`ErrorKind`].
+/// The error returned when a string is not the name of an [`ErrorKind`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not the name of an error kind")]
 pub struct UnknownKind;
 
-/// An error that knows its kind.
+/// An error that can be classified as an [`ErrorKind`].
 ///
 /// # Contract
-/// Implemented by an exhaustive match without a wildcard arm, so that a new variant
-/// forces a decision. Never changes for one value.
+/// Implementations use an exhaustive match without a wildcard arm, so that each new variant must be
+/// classified explicitly. The kind of a given error value never changes.
 pub trait Classify: std::error::Error {
-    /// What the caller should do.
+    /// Returns the error's kind, which indicates what the caller should do next.
     fn kind(&self) -> ErrorKind;
 
-    /// Whether repeating can help; follows the kind unless the error knows better.
+    /// Returns whether the failed call is worth retrying. Defaults to the advice for the error's
+    /// kind.
     fn advice(&self) -> RetryAdvice {
         self.kind().advice()
     }

@@ -1,7 +1,7 @@
-//! Ids and positions, each a type of its own so that none is passed for another.
+//! IDs and log positions. Each has its own type, so that one cannot be passed in place of another.
 //!
-//! Numbers that the state machine hands out ([`InodeId`], [`MountId`], ...) come
-//! from replicated counters and are never reused, not even after a restore (N9).
+//! IDs that the metadata state machine assigns, such as [`InodeId`] and [`MountId`], come from
+//! replicated counters. They are never reused, even after a restore (N9).
 
 use std::fmt;
 use std::num::ParseIntError;
@@ -15,12 +15,12 @@ macro_rules! number_id {
         pub struct $name(u64);
 
         impl $name {
-            /// Wraps a raw number.
+            /// Creates a value from its raw number.
             pub const fn new(raw: u64) -> Self {
                 Self(raw)
             }
 
-            /// The raw number.
+            /// Returns the raw number.
             pub const fn get(self) -> u64 {
                 self.0
             }
@@ -42,7 +42,7 @@ macro_rules! number_id {
 }
 
 number_id!(
-    /// A file or directory: never changes with its name, never reused.
+    /// The inode number of a file or directory. It is unaffected by renames and is never reused.
     InodeId
 );
 number_id!(
@@ -53,45 +53,47 @@ number_id!(
     FileId
 );
 number_id!(
-    /// One mounting of a UFS; mounting again at the same path is a new id (N8).
+    /// The ID of a mount. Mounting a store again at the same path assigns a new ID (N8).
     MountId
 );
 number_id!(
-    /// A server of the cluster.
+    /// The ID of a block node or a metadata server.
     NodeId
 );
 number_id!(
-    /// A client's session, opened by a command (N2); 0 is "no session".
+    /// The ID of a client's session with the metadata service (N2). 0 means no session.
     SessionId
 );
 number_id!(
-    /// One running client. It is the upper half of the nonce of each session that the client opens.
+    /// The ID of one running client. It forms the upper half of the nonce of each session that the
+    /// client opens.
     ClientId
 );
 number_id!(
-    /// A writer's durable announcement (W3).
+    /// The ID of an intent, the durable record of a write in progress (W3).
     IntentId
 );
 number_id!(
-    /// Work owed to a UFS (P1).
+    /// The ID of an effect, a pending operation on a store (P1).
     EffectId
 );
 number_id!(
-    /// A position in the replicated log; the order of everything (L2).
+    /// A position in the replicated metadata log, which orders all changes (L2).
     LogIndex
 );
 number_id!(
-    /// Minted when a cluster is formed and again when one is restored (N9).
+    /// Distinguishes a cluster from its restored copies. A new value is generated when the cluster
+    /// is bootstrapped and each time it is restored from a backup (N9).
     Incarnation
 );
 
 impl InodeId {
-    /// The inode of `/`.
+    /// The inode number of the root directory, `/`.
     pub const ROOT: InodeId = InodeId(1);
 }
 
 impl FileId {
-    /// The ids that a writer may mint. The inode counter never reaches this range.
+    /// The range of IDs that writers may generate themselves. The inode counter never reaches it.
     pub const MINTED: std::ops::Range<u64> = 1 << 62..1 << 63;
 
     /// Returns `true` if the id is in [`Self::MINTED`].
@@ -113,12 +115,12 @@ macro_rules! bits_id {
         pub struct $name(u128);
 
         impl $name {
-            /// Wraps raw bits.
+            /// Creates an ID from its raw 128-bit value.
             pub const fn new(raw: u128) -> Self {
                 Self(raw)
             }
 
-            /// The raw bits.
+            /// Returns the raw 128-bit value.
             pub const fn get(self) -> u128 {
                 self.0
             }
@@ -149,24 +151,27 @@ macro_rules! bits_id {
 }
 pub(crate) use bits_id;
 
-/// A text that is not 32 hexadecimal digits.
+/// The error returned when a 128-bit ID is parsed from a string that is not 32 hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected 32 hexadecimal digits")]
 pub struct InvalidBits;
 
 bits_id!(
-    /// 128 random bits that name a cluster for ever.
+    /// A random 128-bit ID that permanently identifies a cluster.
     #[derive(Default)]
     ClusterId
 );
 
-/// Names one mutation of one client, so that it is applied exactly once (N2).
+/// Identifies one mutation from one client, so that it is applied exactly once even if it is
+/// retried (N2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct RequestId {
-    /// The session it belongs to.
+    /// The session in which the request was sent.
     pub session: SessionId,
-    /// Rises by one with each mutation of the session, from 1.
+    /// The request's sequence number. It starts at 1 and increases by one with each mutation in the
+    /// session.
     pub sequence: u64,
-    /// Every sequence number below this one has been answered and may be forgotten.
+    /// The lowest sequence number that may still await a response. The server may discard the
+    /// recorded outcomes of all earlier requests.
     pub first_unacked: u64,
 }

@@ -1,16 +1,17 @@
-//! The nouns every Arustio crate agrees on.
+//! Core types shared by all Arustio crates.
 //!
-//! Paths, ids, contents, blocks, the commands that change the namespace and the
-//! queries that read it. This crate does no I/O, has no async function and knows
-//! no wire format: wire and durable types live elsewhere and convert explicitly.
+//! This crate defines paths, IDs, contents, blocks, the commands that change the namespace and the
+//! queries that read it. It performs no I/O and has no async functions. Wire and storage formats
+//! are defined in other crates, which convert to and from these types explicitly.
 //!
-//! Read [`path`], [`content`] and [`block`] first: a cached byte is never wrong
-//! because its key names an immutable content, and everything else follows.
+//! Start with [`path`], [`content`] and [`block`]. They establish the central invariant: a cached
+//! block is never stale, because its key identifies an immutable sequence of bytes.
 #![forbid(unsafe_code)]
 
 pub mod backoff;
 pub mod block;
 pub mod cgroup;
+pub mod client_usage;
 pub mod cluster;
 pub mod content;
 pub mod error;
@@ -20,10 +21,9 @@ pub mod path;
 pub mod placement;
 pub mod time;
 pub mod unit;
-pub mod used;
 
 pub use backoff::Backoff;
-pub use block::{BlockExtent, BlockKey, BlockSelector, BlockSize, BlockSlice, Regard};
+pub use block::{BlockExtent, BlockKey, BlockSelector, BlockSize, BlockSlice, EvictionHint};
 pub use content::{Checksum, ContentId, Identity, ObjectVersion, Source, UfsKey, WriteId};
 pub use error::{Classify, ErrorKind, RetryAdvice};
 pub use id::{

@@ -1,9 +1,8 @@
-//! What is said to the metadata service, and what it answers.
+//! Requests to the metadata service, and its responses.
 //!
-//! A [`Command`] changes the namespace and is applied exactly
-//! once; its [`Outcome`] is the same on every replica, refusals
-//! included. A [`Query`] reads. Both resolve paths where they are
-//! applied, at one instant.
+//! A [`Command`] changes the namespace and is applied exactly once. Its [`Outcome`] is the same on
+//! every replica, even if it is a rejection. A [`Query`] only reads. Both resolve their paths on
+//! the server, atomically with the operation.
 
 pub mod command;
 pub mod credential;
@@ -18,7 +17,7 @@ pub mod setting;
 pub mod status;
 pub mod sync;
 
-pub use command::{Command, Outcome, Refusal, RequestContext};
+pub use command::{Command, Outcome, Rejection, RequestContext};
 pub use guard::Guard;
-pub use query::{Answer, Consistency, Query};
+pub use query::{Consistency, Query, QueryResponse};
 pub use status::{FileKind, FileStatus, Freshness, mode_without_privileges};

@@ -1,19 +1,19 @@
-//! Paths of the namespace.
+//! Paths in the namespace.
 //!
-//! An [`FsPath`] is absolute, normalised and checked once, at construction (N6):
-//! whoever holds one needs no further check. Nothing is decoded, expanded or
-//! folded: a path is taken literally, and what is not a path is refused with the
-//! component and the reason.
+//! An [`FsPath`] is absolute and normalized. It is validated once, at construction (N6), so code
+//! that receives one needs no further checks. Paths are taken literally, with no decoding,
+//! expansion or case folding. An invalid path is rejected with the offending component and the
+//! reason.
 
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Longest path in bytes (N6).
+/// The maximum length of a path in bytes (N6).
 pub const MAX_PATH: usize = 4096;
-/// Longest single name in bytes (N6).
+/// The maximum length of one path component in bytes (N6).
 pub const MAX_NAME: usize = 255;
-/// Longest target of a symbolic link in bytes, as on Linux.
+/// The maximum length of a symbolic link's target in bytes, the same as on Linux.
 pub const MAX_TARGET: usize = 4095;
 
 /// An absolute, `/`-separated, UTF-8 path without empty, `.` or `..` components.
@@ -23,33 +23,41 @@ pub const MAX_TARGET: usize = 4095;
 pub struct FsPath(Arc<str>);
 
 impl FsPath {
-    /// The root of the namespace.
+    /// Returns the root of the namespace, `/`.
     pub fn root() -> Self {
         Self(Arc::from("/"))
     }
 
-    /// Checks and takes a path. One trailing `/` is dropped, as shells add it.
+    /// Validates `path` and creates an `FsPath`. One trailing `/` is removed, because shells often
+    /// add it.
+    ///
+    /// # Errors
+    /// Fails if the path is relative or too long, or if a component is empty, `.`, `..`, too long
+    /// or contains NUL.
     pub fn new(path: &str) -> Result<Self, InvalidPath> {
         if path == "/" {
             return Ok(Self::root());
         }
-        let refuse = |component: &str, reason| Err(InvalidPath::new(path, component, reason));
+        let reject = |component: &str, reason| Err(InvalidPath::new(path, component, reason));
         let Some(rest) = path.strip_prefix('/') else {
-            return refuse("", PathFault::Relative);
+            return reject("", PathFault::Relative);
         };
         if path.len() > MAX_PATH {
-            return refuse("", PathFault::TooLong);
+            return reject("", PathFault::TooLong);
         }
         let rest = rest.strip_suffix('/').unwrap_or(rest);
         for name in rest.split('/') {
             if let Some(fault) = name_fault(name) {
-                return refuse(name, fault);
+                return reject(name, fault);
             }
         }
         Ok(Self(Arc::from(&path[..=rest.len()])))
     }
 
-    /// Takes a path that may not be UTF-8, as the operating system hands it over.
+    /// Creates a path from raw bytes, such as a command-line argument.
+    ///
+    /// # Errors
+    /// Fails if the bytes are not valid UTF-8 or if [`FsPath::new`] rejects the path.
     pub fn from_bytes(path: &[u8]) -> Result<Self, InvalidPath> {
         match std::str::from_utf8(path) {
             Ok(text) => Self::new(text),
@@ -61,54 +69,57 @@ impl FsPath {
         }
     }
 
-    /// The path as text.
+    /// Returns the path as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether this is `/`.
+    /// Returns `true` if this is the root, `/`.
     pub fn is_root(&self) -> bool {
         self.0.len() == 1
     }
 
-    /// The directory that holds this path; `None` for the root.
+    /// Returns the parent directory, or `None` for the root.
     pub fn parent(&self) -> Option<Self> {
         if self.is_root() {
             return None;
         }
-        let cut = self.0.rfind('/').unwrap_or(0);
-        Some(if cut == 0 {
+        let last_slash = self.0.rfind('/').unwrap_or(0);
+        Some(if last_slash == 0 {
             Self::root()
         } else {
-            Self(Arc::from(&self.0[..cut]))
+            Self(Arc::from(&self.0[..last_slash]))
         })
     }
 
-    /// The last component; `None` for the root.
+    /// Returns the last component, or `None` for the root.
     pub fn name(&self) -> Option<&str> {
-        let cut = self.0.bytes().rposition(|byte| byte == b'/')?;
-        self.0.get(cut + 1..).filter(|name| !name.is_empty())
+        let last_slash = self.0.bytes().rposition(|byte| byte == b'/')?;
+        self.0.get(last_slash + 1..).filter(|name| !name.is_empty())
     }
 
-    /// The components in order; none for the root.
+    /// Returns an iterator over the path's components. The root has none.
     pub fn components(&self) -> impl DoubleEndedIterator<Item = &str> {
         self.0.split('/').filter(|name| !name.is_empty())
     }
 
-    /// Number of components; 0 for the root.
+    /// Returns the number of components, which is 0 for the root.
     pub fn depth(&self) -> usize {
         self.components().count()
     }
 
-    /// This path with one more component.
+    /// Returns this path with the single component `name` appended.
+    ///
+    /// # Errors
+    /// Fails if `name` is not a valid component or if the resulting path is too long.
     pub fn join(&self, name: &str) -> Result<Self, InvalidPath> {
         self.check_child(name)?;
         Ok(Self(Arc::from(self.child_text(name))))
     }
 
-    /// Whether this path can have one more component.
+    /// Checks that appending the component `name` would give a valid path.
     pub(crate) fn check_child(&self, name: &str) -> Result<(), InvalidPath> {
-        // The separator counts for the root too, which can only refuse a name that is
+        // The separator is counted even for the root. That can only reject a name that is already
         // too long by itself.
         match name_fault(name) {
             Some(fault) => Err(InvalidPath::new(&self.child_text(name), name, fault)),
@@ -121,8 +132,9 @@ impl FsPath {
         }
     }
 
-    /// A text that [`FsPath::check_child`] has accepted, with what it was accepted for.
-    pub(crate) fn of_checked(text: &str) -> Self {
+    /// Creates a path without validating it. `text` must be a path joined with a name that
+    /// [`FsPath::check_child`] has accepted for it.
+    pub(crate) fn new_unchecked(text: &str) -> Self {
         Self(Arc::from(text))
     }
 
@@ -131,7 +143,11 @@ impl FsPath {
         [&*self.0, slash, name].concat()
     }
 
-    /// This path with a relative path of any depth below it; `""` is the path itself.
+    /// Returns this path with `relative` appended, which may have any number of components. An
+    /// empty string returns the path itself.
+    ///
+    /// # Errors
+    /// Fails if the result is not a valid path.
     pub fn join_relative(&self, relative: &str) -> Result<Self, InvalidPath> {
         if relative.is_empty() {
             return Ok(self.clone());
@@ -140,13 +156,13 @@ impl FsPath {
         Self::new(&format!("{}{slash}{relative}", self.0))
     }
 
-    /// Whether this path is `ancestor` or lies below it, compared by component.
+    /// Returns `true` if this path equals `ancestor` or is under it. Only whole components match.
     pub fn starts_with(&self, ancestor: &FsPath) -> bool {
         self.relative_to(ancestor).is_some()
     }
 
-    /// What follows `ancestor`, without a leading `/`; `""` when they are equal,
-    /// `None` when this path does not lie below it.
+    /// Returns the part of this path after `ancestor`, without a leading `/`. Returns `""` if the
+    /// paths are equal, and `None` if this path is not under `ancestor`.
     pub fn relative_to(&self, ancestor: &FsPath) -> Option<&str> {
         if ancestor.is_root() {
             return Some(&self.0[1..]);
@@ -158,27 +174,27 @@ impl FsPath {
         rest.strip_prefix('/')
     }
 
-    /// Every ancestor from the root down to the parent; none for the root.
+    /// Returns all ancestors, from the root down to the parent. The root has none.
     pub fn ancestors(&self) -> Vec<FsPath> {
-        let mut found = Vec::new();
+        let mut ancestors = Vec::new();
         let mut next = self.parent();
         while let Some(path) = next {
             next = path.parent();
-            found.push(path);
+            ancestors.push(path);
         }
-        found.reverse();
-        found
+        ancestors.reverse();
+        ancestors
     }
 }
 
-/// Why `name` cannot be one component of a path; `None` when it can.
+/// Returns the reason why `name` is not a valid path component, or `None` if it is valid.
 pub fn name_fault(name: &str) -> Option<PathFault> {
     match name {
         "" => Some(PathFault::Empty),
         "." => Some(PathFault::Dot),
         ".." => Some(PathFault::DotDot),
         _ if name.len() > MAX_NAME => Some(PathFault::NameTooLong),
-        // Nearly every name has neither; looked at without a branch for each byte.
+        // Fast path: almost no name contains NUL or `/`, so scan without branching on each byte.
         _ if !name
             .bytes()
             .fold(false, |bad, byte| bad | (byte == 0) | (byte == b'/')) =>
@@ -190,8 +206,11 @@ pub fn name_fault(name: &str) -> Option<PathFault> {
     }
 }
 
-/// Checks the target of a symbolic link. Any text will do, relative or absolute: whoever follows
-/// the link makes sense of it, and that is never the namespace.
+/// Validates the target of a symbolic link. It may be any relative or absolute text, because the
+/// namespace never follows links; the caller interprets them.
+///
+/// # Errors
+/// Fails if the target is empty, is longer than [`MAX_TARGET`] bytes or contains NUL.
 pub fn check_target(target: &str) -> Result<(), InvalidPath> {
     if (1..=MAX_TARGET).contains(&target.len()) && !target.contains('\0') {
         return Ok(());
@@ -224,28 +243,28 @@ impl AsRef<str> for FsPath {
     }
 }
 
-/// The rule that a refused path broke.
+/// The reason why a path is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathFault {
-    /// It does not start with `/`.
+    /// The path does not start with `/`.
     Relative,
-    /// More than [`MAX_PATH`] bytes.
+    /// The path is longer than [`MAX_PATH`] bytes.
     TooLong,
-    /// A component of no characters.
+    /// The path has an empty component, as in `/a//b`.
     Empty,
-    /// A component `.`.
+    /// The path has a `.` component.
     Dot,
-    /// A component `..`.
+    /// The path has a `..` component.
     DotDot,
-    /// A component of more than [`MAX_NAME`] bytes.
+    /// A component is longer than [`MAX_NAME`] bytes.
     NameTooLong,
-    /// A component with a NUL character.
+    /// A component contains a NUL character.
     Nul,
-    /// A name that contains the separator.
+    /// A name that should be a single component contains `/`.
     Slash,
-    /// Bytes that are not UTF-8.
+    /// The path is not valid UTF-8.
     NotUtf8,
-    /// No target that a symbolic link can have.
+    /// A symbolic link's target is empty, is longer than [`MAX_TARGET`] bytes or contains NUL.
     Target,
 }
 
@@ -266,7 +285,7 @@ impl fmt::Display for PathFault {
     }
 }
 
-/// A path that was refused, with the component that broke the rule.
+/// The error returned for an invalid path. It includes the offending component and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidPath {
     path: String,
@@ -283,7 +302,7 @@ impl InvalidPath {
         }
     }
 
-    /// The rule that was broken.
+    /// Returns the reason why the path is invalid.
     pub fn fault(&self) -> PathFault {
         self.fault
     }
@@ -301,13 +320,13 @@ impl fmt::Display for InvalidPath {
 
 impl std::error::Error for InvalidPath {}
 
-/// Keeps messages readable when a path is absurdly long.
+/// Truncates very long text, to keep error messages readable.
 fn shorten(text: &str) -> String {
-    const SHOWN: usize = 120;
-    if text.chars().count() <= SHOWN {
+    const MAX_SHOWN_CHARS: usize = 120;
+    if text.chars().count() <= MAX_SHOWN_CHARS {
         return text.to_owned();
     }
-    let head: String = text.chars().take(SHOWN).collect();
+    let head: String = text.chars().take(MAX_SHOWN_CHARS).collect();
     format!("{head}... ({} bytes)", text.len())
 }
 
@@ -321,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn n6_paths_that_break_a_rule_are_refused_with_it() {
+    fn n6_invalid_paths_are_rejected_with_the_reason() {
         assert_eq!(fault("a/b"), PathFault::Relative);
         assert_eq!(fault(""), PathFault::Relative);
         assert_eq!(fault("/a//b"), PathFault::Empty);

@@ -1,24 +1,27 @@
-//! Which nodes own a block: weighted rendezvous hashing.
+//! Assigns blocks to nodes with weighted rendezvous hashing.
 //!
-//! A pure function, here because clients and nodes must compute the same answer
-//! without asking. When a node leaves, only its own blocks move. Method: Thaler and
-//! Ravishankar 1998, with the logarithmic weights of Schindelhauer and Schomaker
-//! 2005.
+//! Placement is a pure function, so clients and nodes compute the same result without
+//! communicating. When a node leaves, only its own blocks move. The method is from Thaler and
+//! Ravishankar (1998), with the logarithmic weights of Schindelhauer and Schomaker (2005).
 
 use crate::block::BlockKey;
 use crate::cluster::{ClusterView, NodeInfo};
 
-/// The nodes of `view` that may take `key`, best first: those of weight 0 and those that
-/// drain are left out. The first so many, as replicas are wanted, own it.
+/// Returns the nodes that may cache the block `key`, in order of preference. With `n` replicas, the
+/// first `n` nodes own the block. Draining nodes and nodes with weight 0 are excluded.
 pub fn ranked<'a>(view: &'a ClusterView, key: &BlockKey) -> Vec<&'a NodeInfo> {
     let mut nodes = scored(view, key);
     nodes.retain(|node| !node.draining);
     nodes
 }
 
-/// The nodes that drain and would be among the first `replicas` if they did not, best
-/// first: what they were given before is found there.
-pub fn former<'a>(view: &'a ClusterView, key: &BlockKey, replicas: usize) -> Vec<&'a NodeInfo> {
+/// Returns the draining nodes that would otherwise be among the first `replicas` owners of `key`,
+/// in order of preference. They may still have the block cached.
+pub fn draining_owners<'a>(
+    view: &'a ClusterView,
+    key: &BlockKey,
+    replicas: usize,
+) -> Vec<&'a NodeInfo> {
     if !view.nodes.iter().any(|node| node.draining) {
         return Vec::new();
     }
@@ -37,25 +40,27 @@ fn scored<'a>(view: &'a ClusterView, key: &BlockKey) -> Vec<&'a NodeInfo> {
     scored.into_iter().map(|(_, node)| node).collect()
 }
 
-/// The node that owns `key`; `None` when no node lives.
+/// Returns the primary owner of the block `key`, or `None` if no live node accepts blocks.
 pub fn owner<'a>(view: &'a ClusterView, key: &BlockKey) -> Option<&'a NodeInfo> {
     ranked(view, key).into_iter().next()
 }
 
-/// How much a block belongs on one of several places, which are told apart by their `salt`:
-/// it belongs on the one with the highest score.
+/// Returns the rendezvous hashing score of the block `key` for one candidate, such as a node or a
+/// directory. `salt` identifies the candidate. The block belongs on the candidate with the highest
+/// score.
 pub fn score(salt: u64, weight: f64, key: &BlockKey) -> f64 {
     let content = key.content.get();
     let mut hash = mix(salt ^ 0x9e37_79b9_7f4a_7c15);
     hash = mix(hash ^ (content as u64));
     hash = mix(hash ^ ((content >> 64) as u64));
     hash = mix(hash ^ key.index.rotate_left(8) ^ u64::from(key.size.log2()));
-    // 53 bits, never 0 and never 1, so that the logarithm is finite and negative.
+    // Map 53 bits of the hash into the open interval (0, 1), so that the logarithm is finite and
+    // negative.
     let unit = ((hash >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
     -weight / unit.ln()
 }
 
-/// The finaliser of SplitMix64 (Steele, Lea and Flood 2014).
+/// Mixes the bits of `z` with the SplitMix64 finalizer (Steele, Lea and Flood, 2014).
 fn mix(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -118,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_draining_node_owns_nothing_and_is_known_for_what_it_owned() {
+    fn draining_node_owns_nothing_but_is_listed_for_its_former_blocks() {
         let before = view(&[1, 1, 1]);
         let mut after = before.clone();
         after.nodes[1].draining = true;
@@ -126,7 +131,10 @@ mod tests {
         for i in 0..2_000 {
             let owned = owner(&before, &key(i)).unwrap().id;
             let owns = owner(&after, &key(i)).unwrap().id;
-            let former: Vec<_> = former(&after, &key(i), 1).iter().map(|n| n.id).collect();
+            let former: Vec<_> = draining_owners(&after, &key(i), 1)
+                .iter()
+                .map(|n| n.id)
+                .collect();
             assert_ne!(owns, two);
             assert!(owned == two || owned == owns);
             assert_eq!(former, if owned == two { vec![two] } else { Vec::new() });

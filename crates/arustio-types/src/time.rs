@@ -1,35 +1,36 @@
-//! Wall-clock time as a parameter.
+//! Timestamps and an injectable wall clock.
 //!
-//! Code that needs the time takes a [`WallClock`]; only [`SystemClock`] asks the
-//! machine. Wall-clock time is for people (modification times, ages): safety never
-//! depends on it, leases and sessions expire by replicated time.
+//! Code that needs the current time takes a [`WallClock`]; only [`SystemClock`] reads the operating
+//! system's clock. Wall-clock time is informational, as in modification times and ages. Safety
+//! never depends on it, because leases and sessions expire by the replicated time in the metadata
+//! log.
 
 use std::fmt;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Milliseconds since 1970-01-01T00:00:00Z.
+/// A wall-clock time, in milliseconds since the Unix epoch (1970-01-01T00:00:00Z).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(i64);
 
 impl Timestamp {
-    /// From milliseconds since the epoch.
+    /// Creates a timestamp from milliseconds since the Unix epoch.
     pub const fn from_millis(millis: i64) -> Self {
         Self(millis)
     }
 
-    /// Milliseconds since the epoch.
+    /// Returns the number of milliseconds since the Unix epoch.
     pub const fn millis(self) -> i64 {
         self.0
     }
 
-    /// Time since `earlier`; zero when that lies in the future.
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later than `self`.
     pub fn since(self, earlier: Timestamp) -> Duration {
         let millis = self.0.saturating_sub(earlier.0).max(0);
         Duration::from_millis(millis.unsigned_abs())
     }
 
-    /// This time plus a duration, saturating.
+    /// Returns this timestamp plus `duration`, saturating on overflow.
     pub fn plus(self, duration: Duration) -> Timestamp {
         let millis = i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
         Timestamp(self.0.saturating_add(millis))
@@ -62,11 +63,11 @@ impl From<Timestamp> for SystemTime {
 /// # Contract
 /// Callable from any thread, never blocks. Time may jump in either direction.
 pub trait WallClock: Send + Sync + fmt::Debug {
-    /// The time now.
+    /// Returns the current time.
     fn now(&self) -> Timestamp;
 }
 
-/// The machine's clock.
+/// A [`WallClock`] that reads the operating system's clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemClock;
 
@@ -80,17 +81,17 @@ impl WallClock for SystemClock {
     }
 }
 
-/// A clock that moves only when a test moves it.
+/// A [`WallClock`] for tests, which moves only when [`ManualClock::advance`] is called.
 #[derive(Debug, Default)]
 pub struct ManualClock(AtomicI64);
 
 impl ManualClock {
-    /// A clock that stands at `start`.
+    /// Creates a clock that is set to `start`.
     pub fn new(start: Timestamp) -> Self {
         Self(AtomicI64::new(start.0))
     }
 
-    /// Moves the clock forward.
+    /// Moves the clock forward by the given duration.
     pub fn advance(&self, by: Duration) {
         let millis = i64::try_from(by.as_millis()).unwrap_or(i64::MAX);
         self.0.fetch_add(millis, Ordering::SeqCst);

@@ -1,13 +1,13 @@
-//! Sizes and durations as people write them: `64MiB`, `10s`.
+//! Parsing and formatting of human-readable sizes and durations, such as `64MiB` and `10s`.
 //!
-//! Parsing accepts what [`std::fmt::Display`] prints, exactly; config files and
-//! flags use these instead of bare numbers.
+//! Values that are formatted with [`std::fmt::Display`] parse back exactly. Configuration files and
+//! flags use these forms instead of bare numbers.
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A number of bytes that reads as `4MiB`.
+/// A number of bytes that is parsed and formatted with a unit, such as `4MiB`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ByteSize(pub u64);
 
@@ -26,27 +26,27 @@ const DECIMAL: [(&str, u64); 4] = [
 ];
 
 impl ByteSize {
-    /// Whole kibibytes.
+    /// Creates a size of `n` kibibytes.
     pub const fn kib(n: u64) -> Self {
         Self(n << 10)
     }
 
-    /// Whole mebibytes.
+    /// Creates a size of `n` mebibytes.
     pub const fn mib(n: u64) -> Self {
         Self(n << 20)
     }
 
-    /// Whole gibibytes.
+    /// Creates a size of `n` gibibytes.
     pub const fn gib(n: u64) -> Self {
         Self(n << 30)
     }
 
-    /// The number of bytes.
+    /// Returns the size in bytes.
     pub const fn get(self) -> u64 {
         self.0
     }
 
-    /// Rounded for people, one decimal: `1.5 GiB`.
+    /// Formats the size with a binary unit, rounded to at most one decimal, such as `1.5 GiB`.
     pub fn human(self) -> String {
         let (unit, factor) = UNITS
             .iter()
@@ -80,17 +80,17 @@ impl FromStr for ByteSize {
             .unwrap_or(trimmed.len());
         let (digits, unit) = trimmed.split_at(split);
         let unit = unit.trim();
-        let refuse = || InvalidUnit {
+        let reject = || InvalidUnit {
             text: text.to_owned(),
             expected: "a size such as 64MiB, 10GiB or 4096",
         };
-        let number: u64 = digits.parse().map_err(|_| refuse())?;
+        let number: u64 = digits.parse().map_err(|_| reject())?;
         let factor = if unit.is_empty() {
             1
         } else {
-            size_factor(unit).ok_or_else(refuse)?
+            size_factor(unit).ok_or_else(reject)?
         };
-        number.checked_mul(factor).map(ByteSize).ok_or_else(refuse)
+        number.checked_mul(factor).map(ByteSize).ok_or_else(reject)
     }
 }
 
@@ -104,17 +104,21 @@ fn size_factor(unit: &str) -> Option<u64> {
 }
 
 /// Parses a duration such as `10s`, `1m`, `250ms`, `2h`, `1d` or `0`.
+///
+/// # Errors
+/// Fails on overflow, or if the text is not a whole number with a known unit. Only `0` may omit the
+/// unit.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidUnit> {
     let trimmed = text.trim();
     let split = trimmed
         .find(|c: char| !c.is_ascii_digit())
         .unwrap_or(trimmed.len());
     let (digits, unit) = trimmed.split_at(split);
-    let refuse = || InvalidUnit {
+    let reject = || InvalidUnit {
         text: text.to_owned(),
         expected: "a duration such as 10s, 1m, 250ms or 2h",
     };
-    let number: u64 = digits.parse().map_err(|_| refuse())?;
+    let number: u64 = digits.parse().map_err(|_| reject())?;
     let millis = match unit.trim() {
         "ms" => 1,
         "s" => 1_000,
@@ -122,15 +126,16 @@ pub fn parse_duration(text: &str) -> Result<Duration, InvalidUnit> {
         "h" => 3_600_000,
         "d" => 86_400_000,
         "" if number == 0 => 1,
-        _ => return Err(refuse()),
+        _ => return Err(reject()),
     };
     number
         .checked_mul(millis)
         .map(Duration::from_millis)
-        .ok_or_else(refuse)
+        .ok_or_else(reject)
 }
 
-/// Prints a duration in its largest whole unit; [`parse_duration`] reads it back.
+/// Formats a duration in the largest unit that divides it evenly, such as `90s` or `2m`.
+/// [`parse_duration`] parses the result.
 pub fn format_duration(duration: Duration) -> String {
     let millis = duration.as_millis();
     for (unit, factor) in [
@@ -146,7 +151,8 @@ pub fn format_duration(duration: Duration) -> String {
     format!("{millis}ms")
 }
 
-/// A text that is neither size nor duration, with what was expected.
+/// The error returned when a string is not a valid size or duration. Its message describes the
+/// expected format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot read {text:?}: expected {expected}")]
 pub struct InvalidUnit {
@@ -182,19 +188,20 @@ mod with_serde {
     }
 }
 
-/// Durations in config files, as text: `#[serde(with = "arustio_types::unit::duration")]`.
+/// Serializes a `Duration` as text such as `10s`, for configuration files. Use it with
+/// `#[serde(with = "arustio_types::unit::duration")]`.
 #[cfg(feature = "serde")]
 pub mod duration {
     use super::{Duration, format_duration, parse_duration};
     use serde::de::Error as _;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    /// Writes `10s`.
+    /// Serializes a duration as a string such as `10s`.
     pub fn serialize<S: Serializer>(value: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&format_duration(*value))
     }
 
-    /// Reads `10s`.
+    /// Deserializes a duration from a string such as `10s`.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
         let text = String::deserialize(deserializer)?;
         parse_duration(&text).map_err(D::Error::custom)
@@ -207,7 +214,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn sizes_and_durations_of_every_form_are_read() {
+    fn parses_all_forms_of_sizes_and_durations() {
         assert_eq!("64MiB".parse(), Ok(ByteSize::mib(64)));
         assert_eq!("1G".parse(), Ok(ByteSize::gib(1)));
         assert_eq!("10 kb".parse(), Ok(ByteSize(10_000)));
@@ -222,7 +229,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_is_read_back(bytes in any::<u64>(), millis in 0u64..1 << 40) {
+        fn formatted_sizes_and_durations_round_trip(bytes in any::<u64>(), millis in 0u64..1 << 40) {
             prop_assert_eq!(ByteSize(bytes).to_string().parse(), Ok(ByteSize(bytes)));
             let duration = Duration::from_millis(millis);
             prop_assert_eq!(parse_duration(&format_duration(duration)), Ok(duration));

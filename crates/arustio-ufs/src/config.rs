@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn options_that_lead_to_no_other_store_are_known_and_not_secret() {
-        for key in MountSpec::SAME_BYTES {
+        for key in MountSpec::ACCESS_ONLY_OPTIONS {
             let spec = find(Scheme::S3, key).unwrap();
             assert!(spec.key == key && spec.says != Says::Secretly, "{key}");
         }

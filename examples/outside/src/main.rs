@@ -1,6 +1,8 @@
-//! What somebody writes who has only `arustio-client`: connect, mount, write, read.
+//! A third-party application that depends only on `arustio-client`. It connects, mounts a store,
+//! writes a file and reads it back.
 //!
-//! `outside SERVERS FOLDER` mounts a local folder; whatever goes wrong ends it with a message.
+//! `outside SERVERS DIR` mounts the local directory `DIR` as the store. On any error, it exits with
+//! a message.
 
 use std::error::Error;
 

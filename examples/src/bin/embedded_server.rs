@@ -1,7 +1,7 @@
-//! A whole server inside a program: what a test of yours can run against.
+//! Runs a complete server inside the application, for example as a fixture for your own tests.
 //!
-//! Ports are free ones of loopback, metadata is in memory, and the store lives in the
-//! process too: two such tests never meet.
+//! The server listens on free loopback ports and keeps both the metadata and the store in memory,
+//! so concurrent tests do not interfere with each other.
 
 use anyhow::{Result, ensure};
 use arustio_client::{
@@ -13,8 +13,8 @@ use bytes::Bytes;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let config = ServerConfig::ephemeral(folder.path()).validate()?;
+    let dir = tempfile::tempdir()?;
+    let config = ServerConfig::ephemeral(dir.path()).validate()?;
     let server = Server::start(config, Engine::Memory).await?;
     println!("{}", server.ready_line());
 
@@ -23,16 +23,17 @@ async fn main() -> Result<()> {
     fs.mount(MountRequest::new(mount.clone(), "mem://test".to_owned()))
         .await?;
 
-    let (draft, done) = (mount.join("draft")?, mount.join("done")?);
-    let mut writer = fs.create(&draft, CreateOptions::default()).await?;
+    let (old_path, new_path) = (mount.join("draft")?, mount.join("done")?);
+    let mut writer = fs.create(&old_path, CreateOptions::default()).await?;
     writer.write(Bytes::from_static(b"content")).await?;
     writer.commit().await?;
-    fs.rename(&draft, &done, RenameOptions::default()).await?;
-    let reader = fs.open(&done, OpenOptions::default()).await?;
+    fs.rename(&old_path, &new_path, RenameOptions::default())
+        .await?;
+    let reader = fs.open(&new_path, OpenOptions::default()).await?;
     ensure!(reader.read_at(0, 100).await? == "content", "other bytes");
-    fs.delete(&done, DeleteOptions::default()).await?;
+    fs.delete(&new_path, DeleteOptions::default()).await?;
 
-    // In this order: the client says good-bye while somebody listens.
+    // Close the client first, so that it can end its session while the server is still running.
     fs.close().await?;
     server.stop().await;
     println!("stopped");

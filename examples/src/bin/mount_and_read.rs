@@ -1,28 +1,28 @@
-//! Mount a store, list what lies in it, read a file, and look where its bytes came from.
+//! Mounts a store, lists its contents, reads a file and shows how many bytes came from the cache.
 //!
-//! The store is a directory; an S3 bucket is mounted by `s3://bucket/prefix` and the
-//! options `access_key_id`, `secret_access_key` and `endpoint`.
+//! The store here is a local directory. To mount an S3 bucket, use the URI `s3://bucket/prefix`
+//! with the options `access_key_id`, `secret_access_key` and `endpoint`.
 
 use anyhow::{Context as _, Result};
 use arustio_client::{FileSystem, FsPath, ListOptions, MountRequest, OpenOptions};
-use arustio_examples::Stage;
+use arustio_examples::ExampleEnv;
 use futures::TryStreamExt as _;
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let stage = Stage::start().await?;
-    let fs = stage.connect().await?;
+    let env = ExampleEnv::start().await?;
+    let fs = env.connect().await?;
 
-    // Files that are there before anybody mounts them are simply there.
-    let uri = stage.directory("store")?;
-    let folder = uri.strip_prefix("file://").context("a directory")?;
-    std::fs::create_dir(format!("{folder}/reports"))?;
-    std::fs::write(format!("{folder}/reports/may.csv"), "day,sold\n1,7\n2,9\n")?;
+    // Files that are already in the store appear in the namespace without an import step.
+    let uri = env.directory("store")?;
+    let dir = uri.strip_prefix("file://").context("a directory")?;
+    std::fs::create_dir(format!("{dir}/reports"))?;
+    std::fs::write(format!("{dir}/reports/may.csv"), "day,sold\n1,7\n2,9\n")?;
 
     let path = FsPath::new(&format!("/example-{}", std::process::id()))?;
     fs.mount(MountRequest::new(path.clone(), uri)).await?;
 
-    // A listing is a stream: a directory of a million files costs no memory here.
+    // Listings are streamed, so memory use stays low even for a directory with millions of files.
     let mut entries = fs.list(
         &path,
         ListOptions {
@@ -34,7 +34,7 @@ async fn main() -> Result<()> {
         println!("{:>8}  {}", entry.size, entry.path);
     }
 
-    // A handle stays at the version it was opened at, whatever happens to the name.
+    // A reader keeps reading the version that it opened, even if the path is replaced or renamed.
     let file = path.join("reports")?.join("may.csv")?;
     let reader = fs.open(&file, OpenOptions::default()).await?;
     let header = reader.read_at(0, 8).await?;
@@ -42,7 +42,7 @@ async fn main() -> Result<()> {
     let all: Vec<_> = reader.stream(0..u64::MAX).try_collect().await?;
     println!(
         "{} bytes",
-        all.iter().map(|piece| piece.len()).sum::<usize>()
+        all.iter().map(|chunk| chunk.len()).sum::<usize>()
     );
     let stats = reader.stats();
     println!(
@@ -52,6 +52,6 @@ async fn main() -> Result<()> {
 
     fs.unmount(&path, false).await?;
     fs.close().await?;
-    stage.stop().await;
+    env.stop().await;
     Ok(())
 }

@@ -1,24 +1,24 @@
-//! Write a file: it appears whole when it is committed, or not at all.
+//! Writes a file, which appears atomically when it is committed.
 
 use anyhow::{Result, bail, ensure};
 use arustio_client::{
     CreateOptions, ErrorKind, FileSystem, FsPath, MountRequest, OpenOptions, SequentialReader,
     SequentialWriter, StatOptions,
 };
-use arustio_examples::Stage;
+use arustio_examples::ExampleEnv;
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let stage = Stage::start().await?;
-    let fs = stage.connect().await?;
+    let env = ExampleEnv::start().await?;
+    let fs = env.connect().await?;
     let mount = FsPath::new(&format!("/example-{}", std::process::id()))?;
-    let uri = stage.directory("store")?;
+    let uri = env.directory("store")?;
     fs.mount(MountRequest::new(mount.clone(), uri)).await?;
     let path = mount.join("greeting")?;
 
-    // Nobody sees it while it is being written.
+    // The file is not visible until it is committed.
     let mut writer = fs.create(&path, CreateOptions::default()).await?;
     writer.write(Bytes::from_static(b"hello, ")).await?;
     match fs.stat(&path, StatOptions::default()).await {
@@ -29,8 +29,9 @@ async fn main() -> Result<()> {
     let committed = writer.commit().await?;
     println!("{} bytes at {path}", committed.stats.bytes);
 
-    // A name that is taken is refused; replacing is asked for, and then it is a
-    // replacement of the version that was there, never of one that came meanwhile.
+    // Creating an existing file fails unless `overwrite` is set. An overwrite replaces only the
+    // version that existed when the write started, never a version that another writer has created
+    // since.
     match fs.create(&path, CreateOptions::default()).await {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => println!("{error}"),
         other => bail!("it was created twice: {other:?}"),
@@ -39,7 +40,8 @@ async fn main() -> Result<()> {
         overwrite: true,
         ..CreateOptions::default()
     };
-    // The same as tokio's AsyncWrite and AsyncRead, for whatever copies between those.
+    // These adapters implement tokio's `AsyncWrite` and `AsyncRead`, for use with code that expects
+    // them.
     let mut writer = SequentialWriter::new(fs.create(&path, replace.clone()).await?);
     writer.write_all(b"good bye\n").await?;
     writer.commit().await?;
@@ -50,7 +52,7 @@ async fn main() -> Result<()> {
         .await?;
     ensure!(text == "good bye\n", "read {text:?}");
 
-    // Giving up leaves what was there.
+    // Aborting a write leaves the existing file unchanged.
     let mut writer = fs.create(&path, replace).await?;
     writer.write(Bytes::from_static(b"never seen")).await?;
     writer.abort().await?;
@@ -59,6 +61,6 @@ async fn main() -> Result<()> {
 
     fs.unmount(&mount, false).await?;
     fs.close().await?;
-    stage.stop().await;
+    env.stop().await;
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Answers.
 
 use arustio_types::cluster::ClusterView;
-use arustio_types::meta::Answer;
+use arustio_types::meta::QueryResponse;
 use arustio_types::meta::query::{Absent, DetachedFile, MAX_UNLOADED, UsagePart};
 use arustio_types::{ClusterId, ContentId, FsPath, Incarnation, InodeId, LogIndex, MountId};
 
@@ -12,21 +12,21 @@ use super::field::{
 };
 use crate::meta::v1 as wire;
 
-impl From<&Answer> for wire::Answer {
-    fn from(answer: &Answer) -> Self {
+impl From<&QueryResponse> for wire::Answer {
+    fn from(answer: &QueryResponse) -> Self {
         use wire::answer::Kind;
         let kind = match answer {
-            Answer::Status(status) => Kind::Status(status.into()),
-            Answer::Absent(absent) => Kind::Absent(absent.into()),
-            Answer::Page(page) => Kind::PackedPage(page.into()),
-            Answer::Mounts(entries) => Kind::Mounts(wire::MountList {
+            QueryResponse::Status(status) => Kind::Status(status.into()),
+            QueryResponse::Absent(absent) => Kind::Absent(absent.into()),
+            QueryResponse::Page(page) => Kind::PackedPage(page.into()),
+            QueryResponse::Mounts(entries) => Kind::Mounts(wire::MountList {
                 entries: messages(entries),
             }),
-            Answer::OpenedMount { entry, secrets } => Kind::OpenedMount(wire::OpenedMount {
+            QueryResponse::OpenedMount { entry, secrets } => Kind::OpenedMount(wire::OpenedMount {
                 entry: Some(entry.into()),
                 secrets: Some(secrets.into()),
             }),
-            Answer::Conf {
+            QueryResponse::Conf {
                 own,
                 effective,
                 origins,
@@ -35,7 +35,7 @@ impl From<&Answer> for wire::Answer {
                 effective: Some(effective.into()),
                 origins: messages(origins),
             }),
-            Answer::Pending {
+            QueryResponse::Pending {
                 intents,
                 effects,
                 now,
@@ -46,7 +46,7 @@ impl From<&Answer> for wire::Answer {
                 now: *now,
                 next: next.as_ref().map(Into::into),
             }),
-            Answer::Detached {
+            QueryResponse::Detached {
                 files,
                 next,
                 incarnation,
@@ -55,12 +55,12 @@ impl From<&Answer> for wire::Answer {
                 next: next.map(InodeId::get),
                 incarnation: incarnation.get(),
             }),
-            Answer::Usage(part) => Kind::Usage(part.into()),
-            Answer::ClusterView(view) => Kind::ClusterView(view.into()),
-            Answer::Nodes(nodes) => Kind::Nodes(wire::NodeList {
+            QueryResponse::Usage(part) => Kind::Usage(part.into()),
+            QueryResponse::ClusterView(view) => Kind::ClusterView(view.into()),
+            QueryResponse::Nodes(nodes) => Kind::Nodes(wire::NodeList {
                 nodes: messages(nodes),
             }),
-            Answer::Identity {
+            QueryResponse::Identity {
                 cluster,
                 incarnation,
                 applied,
@@ -69,13 +69,13 @@ impl From<&Answer> for wire::Answer {
                 incarnation: incarnation.get(),
                 applied: applied.get(),
             }),
-            Answer::Refused(refusal) => Kind::Refused(refusal.into()),
+            QueryResponse::Rejected(refusal) => Kind::Refused(refusal.into()),
         };
         Self { kind: Some(kind) }
     }
 }
 
-impl TryFrom<wire::Answer> for Answer {
+impl TryFrom<wire::Answer> for QueryResponse {
     type Error = ConvertError;
     fn try_from(answer: wire::Answer) -> Result<Self, ConvertError> {
         use wire::answer::Kind;
@@ -113,7 +113,7 @@ impl TryFrom<wire::Answer> for Answer {
                 incarnation: Incarnation::new(identity.incarnation),
                 applied: LogIndex::new(identity.applied),
             },
-            Kind::Refused(refusal) => Self::Refused(refusal.try_into()?),
+            Kind::Refused(refusal) => Self::Rejected(refusal.try_into()?),
         })
     }
 }

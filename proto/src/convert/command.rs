@@ -5,7 +5,7 @@ use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, MAX_PROOFS,
 };
 use arustio_types::meta::guard::MAX_GUARDS;
-use arustio_types::meta::merge::MAX_MERGE;
+use arustio_types::meta::merge::MAX_MERGE_ENTRIES;
 use arustio_types::{ClientId, ContentId, EffectId, FileId, InodeId, IntentId, WriteId};
 
 use super::field::{
@@ -21,7 +21,7 @@ use crate::meta::v1 as wire;
 /// Settings that one command returns to what they inherit.
 const MAX_UNSET: usize = 64;
 /// Inodes of a detached tree that one command frees.
-const MAX_FREED: usize = 10 * MAX_MERGE;
+const MAX_FREED: usize = 10 * MAX_MERGE_ENTRIES;
 
 impl From<&Command> for wire::Command {
     fn from(command: &Command) -> Self {
@@ -48,7 +48,10 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             ttl: millis(*ttl),
         }),
         Command::KeepSession => Kind::KeepSession(wire::KeepSession { revoke: None }),
-        Command::RevokeSessions { client, at_most } => Kind::KeepSession(wire::KeepSession {
+        Command::RevokeSessions {
+            client,
+            in_doubt_for: at_most,
+        } => Kind::KeepSession(wire::KeepSession {
             revoke: Some(wire::RevokeSessions {
                 client: client.get(),
                 at_most: millis(*at_most),
@@ -87,9 +90,9 @@ fn to_wire(command: &Command) -> wire::command::Kind {
         Command::AbortWrite { intent } => Kind::AbortWrite(wire::AbortWrite {
             intent: intent.get(),
         }),
-        Command::NoteUnanswered {
-            owed,
-            at_most,
+        Command::NoteInDoubt {
+            pending_op: owed,
+            in_doubt_for: at_most,
             release,
         } => Kind::NoteUnanswered(wire::NoteUnanswered {
             owed: Some(owed.into()),
@@ -148,10 +151,10 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             unset: unset.clone(),
         }),
         Command::Merge(merge) => Kind::Merge(merge.into()),
-        Command::Claim { owed } => Kind::Claim(wire::Claim {
+        Command::Claim { pending_op: owed } => Kind::Claim(wire::Claim {
             owed: Some(owed.into()),
         }),
-        Command::CopySettled { effect, version } => Kind::CopySettled(wire::CopySettled {
+        Command::CopyCompleted { effect, version } => Kind::CopySettled(wire::CopySettled {
             effect: effect.get(),
             version: Some(version.into()),
         }),
@@ -206,7 +209,7 @@ impl TryFrom<wire::Command> for Command {
                 None => Self::KeepSession,
                 Some(revoke) => Self::RevokeSessions {
                     client: ClientId::new(revoke.client),
-                    at_most: required_duration(revoke.at_most, "revoke_sessions.at_most")?,
+                    in_doubt_for: required_duration(revoke.at_most, "revoke_sessions.at_most")?,
                 },
             },
             Kind::CloseSession(_) => Self::CloseSession,
@@ -234,9 +237,9 @@ impl TryFrom<wire::Command> for Command {
             Kind::AbortWrite(abort) => Self::AbortWrite {
                 intent: IntentId::new(abort.intent),
             },
-            Kind::NoteUnanswered(note) => Self::NoteUnanswered {
-                owed: message(note.owed, "note_unanswered.owed")?,
-                at_most: required_duration(note.at_most, "note_unanswered.at_most")?,
+            Kind::NoteUnanswered(note) => Self::NoteInDoubt {
+                pending_op: message(note.owed, "note_unanswered.owed")?,
+                in_doubt_for: required_duration(note.at_most, "note_unanswered.at_most")?,
                 release: note.release,
             },
             Kind::Delete(delete) => Self::Delete {
@@ -264,9 +267,9 @@ impl TryFrom<wire::Command> for Command {
             },
             Kind::Merge(merge) => Self::Merge(merge.try_into()?),
             Kind::Claim(claim) => Self::Claim {
-                owed: message(claim.owed, "claim.owed")?,
+                pending_op: message(claim.owed, "claim.owed")?,
             },
-            Kind::CopySettled(settled) => Self::CopySettled {
+            Kind::CopySettled(settled) => Self::CopyCompleted {
                 effect: EffectId::new(settled.effect),
                 version: version(settled.version, "copy_settled.version")?,
             },
@@ -389,7 +392,7 @@ impl From<&CommitWrite> for wire::CommitWrite {
             length: commit.length,
             version: Some((&commit.version).into()),
             modified: commit.modified.millis(),
-            unanswered: commit.unanswered.and_then(millis),
+            unanswered: commit.in_doubt.and_then(millis),
             target: commit.target.clone(),
             attributes: attribute_change(&commit.attributes),
         }
@@ -404,7 +407,7 @@ impl TryFrom<wire::CommitWrite> for CommitWrite {
             length: commit.length,
             version: version(commit.version, "commit_write.version")?,
             modified: timestamp(commit.modified),
-            unanswered: commit.unanswered.map(Into::into),
+            in_doubt: commit.unanswered.map(Into::into),
             target: target(commit.target, "commit_write.target")?,
             attributes: read_attribute_change(commit.attributes)?,
         })

@@ -1,6 +1,6 @@
 //! Intents and effects.
 
-use arustio_types::meta::command::{Owed, Proof};
+use arustio_types::meta::command::{PendingOp, Proof};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::{EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId};
@@ -15,18 +15,18 @@ use crate::meta::v1 as wire;
 /// Uploads of one intent.
 const MAX_UPLOADS: usize = 4096;
 
-impl From<&Owed> for wire::Owed {
-    fn from(owed: &Owed) -> Self {
+impl From<&PendingOp> for wire::Owed {
+    fn from(owed: &PendingOp) -> Self {
         use wire::owed::Kind;
         let kind = match owed {
-            Owed::Intent(id) => Kind::Intent(id.get()),
-            Owed::Effect(id) => Kind::Effect(id.get()),
+            PendingOp::Intent(id) => Kind::Intent(id.get()),
+            PendingOp::Effect(id) => Kind::Effect(id.get()),
         };
         Self { kind: Some(kind) }
     }
 }
 
-impl TryFrom<wire::Owed> for Owed {
+impl TryFrom<wire::Owed> for PendingOp {
     type Error = ConvertError;
     fn try_from(owed: wire::Owed) -> Result<Self, ConvertError> {
         use wire::owed::Kind;
@@ -69,12 +69,12 @@ impl From<&Intent> for wire::Intent {
             block_size_log2: intent.block_size_log2.into(),
             upload_ids: intent.upload_ids.clone(),
             holder: intent.holder.get(),
-            unanswered_until: intent.unanswered_until,
+            unanswered_until: intent.in_doubt_until,
             published: intent.published,
-            begun_at: intent.begun_at.get(),
+            begun_at: intent.recorded_at.get(),
             file_id: intent.file_id.map(FileId::get),
             attributes: attribute_change(&intent.attributes),
-            begun_time: intent.begun_time,
+            begun_time: intent.recorded_time,
         }
     }
 }
@@ -93,12 +93,12 @@ impl TryFrom<wire::Intent> for Intent {
             block_size_log2: small(intent.block_size_log2, "intent.block_size")?,
             upload_ids: texts(intent.upload_ids, MAX_UPLOADS, "intent.upload_ids")?,
             holder: SessionId::new(intent.holder),
-            unanswered_until: intent.unanswered_until,
+            in_doubt_until: intent.unanswered_until,
             published: intent.published,
-            begun_at: LogIndex::new(intent.begun_at),
+            recorded_at: LogIndex::new(intent.begun_at),
             file_id: intent.file_id.map(FileId::new),
             attributes: read_attribute_change(intent.attributes)?,
-            begun_time: intent.begun_time,
+            recorded_time: intent.begun_time,
         })
     }
 }
@@ -109,7 +109,7 @@ impl From<&Effect> for wire::Effect {
             id: effect.id.get(),
             mount: effect.mount.get(),
             executor: effect.executor.get(),
-            unanswered_until: effect.unanswered_until,
+            unanswered_until: effect.in_doubt_until,
             recorded_at: effect.recorded_at.get(),
             recorded_time: effect.recorded_time,
             last_error: effect.last_error.clone(),
@@ -126,7 +126,7 @@ impl TryFrom<wire::Effect> for Effect {
             mount: MountId::new(effect.mount),
             kind: required(effect.kind, "effect.kind")?.try_into()?,
             executor: SessionId::new(effect.executor),
-            unanswered_until: effect.unanswered_until,
+            in_doubt_until: effect.unanswered_until,
             recorded_at: LogIndex::new(effect.recorded_at),
             recorded_time: effect.recorded_time,
             last_error: optional_text(effect.last_error, "effect.last_error")?,

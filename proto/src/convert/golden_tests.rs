@@ -12,11 +12,11 @@ use arustio_types::cluster::{DataEndpoints, NodeChange};
 use arustio_types::content::{ObjectVersion, UfsKey, WriteId};
 use arustio_types::meta::Guard;
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, Owed, PendingOn, Principal, Proof,
-    Refusal, WriteGrant,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOn, PendingOp, Principal, Proof,
+    Rejection, WriteGrant,
 };
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
-use arustio_types::meta::entries::{Entries, Shared};
+use arustio_types::meta::entries::{Entries, SharedEntryFields};
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind, MergeReport};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec, WriteType};
@@ -110,7 +110,8 @@ fn samples() -> Vec<(String, Vec<u8>)> {
         ..status()
     };
     let mut page = pages().remove(0).1;
-    page.entries = Entries::of(page.entries.shared().clone(), std::slice::from_ref(&file)).unwrap();
+    page.entries =
+        Entries::from_statuses(page.entries.shared().clone(), std::slice::from_ref(&file)).unwrap();
     found.push((
         "packed_page.with_ids".to_owned(),
         wire::PackedPage::from(&page).encode_to_vec(),
@@ -329,7 +330,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 length: 1 << 40,
                 version: version(),
                 modified: Timestamp::from_millis(1_700_000_000_000),
-                unanswered: Some(Duration::from_millis(1500)),
+                in_doubt: Some(Duration::from_millis(1500)),
                 target: None,
                 attributes: AttributeChange::default(),
             }),
@@ -341,7 +342,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 length: 4,
                 version: version(),
                 modified: Timestamp::from_millis(1_700_000_000_000),
-                unanswered: None,
+                in_doubt: None,
                 target: None,
                 attributes: described(),
             }),
@@ -365,7 +366,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 length: 4,
                 version: version(),
                 modified: Timestamp::from_millis(1_700_000_000_000),
-                unanswered: None,
+                in_doubt: None,
                 target: Some("../b".to_owned()),
                 attributes: AttributeChange::default(),
             }),
@@ -433,9 +434,9 @@ fn owed_commands() -> Vec<(&'static str, Command)> {
     vec![
         (
             "note_unanswered",
-            Command::NoteUnanswered {
-                owed: Owed::Effect(effect),
-                at_most: Duration::from_secs(60),
+            Command::NoteInDoubt {
+                pending_op: PendingOp::Effect(effect),
+                in_doubt_for: Duration::from_secs(60),
                 release: false,
             },
         ),
@@ -443,12 +444,12 @@ fn owed_commands() -> Vec<(&'static str, Command)> {
         (
             "claim",
             Command::Claim {
-                owed: Owed::Intent(IntentId::new(4)),
+                pending_op: PendingOp::Intent(IntentId::new(4)),
             },
         ),
         (
             "copy_settled",
-            Command::CopySettled {
+            Command::CopyCompleted {
                 effect,
                 version: version(),
             },
@@ -531,10 +532,10 @@ fn pages() -> Vec<(&'static str, Page)> {
         incarnation: Incarnation::new(3),
         generation: 1,
     };
-    let shared = Shared::new(&dir, UfsKey::default(), Some(derivation));
+    let shared = SharedEntryFields::new(&dir, UfsKey::default(), Some(derivation));
     let page = |statuses: &[FileStatus]| Page {
         dir: dir.clone(),
-        entries: Entries::of(shared.clone(), statuses).unwrap(),
+        entries: Entries::from_statuses(shared.clone(), statuses).unwrap(),
         next: Some("g".to_owned()),
         position: LogIndex::new(50),
     };
@@ -593,7 +594,7 @@ fn status() -> FileStatus {
         mode: 0o644,
         owner: "ada".to_owned(),
         group: "staff".to_owned(),
-        content: Content::Named(ContentId::new(10)),
+        content: Content::Explicit(ContentId::new(10)),
         block_size: BlockSize::DEFAULT,
         source: Some(Source {
             key: UfsKey::new("f"),
@@ -618,7 +619,7 @@ fn effect(kind: EffectKind) -> Effect {
         mount: MountId::new(2),
         kind,
         executor: SessionId::new(5),
-        unanswered_until: 99,
+        in_doubt_until: 99,
         recorded_at: LogIndex::new(43),
         recorded_time: 90,
         last_error: Some("access denied".to_owned()),
@@ -682,7 +683,7 @@ fn done_outcomes() -> Vec<(&'static str, Outcome)> {
         ),
         (
             "directory_made",
-            Outcome::DirectoryMade {
+            Outcome::DirectoryCreated {
                 status: status(),
                 effects: vec![effect(EffectKind::PutMarker {
                     key: UfsKey::new("d/"),
@@ -693,7 +694,7 @@ fn done_outcomes() -> Vec<(&'static str, Outcome)> {
         ),
         (
             "write_begun",
-            Outcome::WriteBegun(WriteGrant {
+            Outcome::WriteStarted(WriteGrant {
                 intent: IntentId::new(4),
                 mount: MountId::new(2),
                 key: UfsKey::new("f"),
@@ -773,20 +774,20 @@ fn other_outcomes() -> Vec<(&'static str, Outcome)> {
         block_size_log2: 22,
         upload_ids: vec!["upload".to_owned()],
         holder: SessionId::new(5),
-        unanswered_until: 100,
+        in_doubt_until: 100,
         published: true,
-        begun_at: LogIndex::new(42),
-        begun_time: 80,
+        recorded_at: LogIndex::new(42),
+        recorded_time: 80,
         file_id: None,
         attributes: AttributeChange::default(),
     };
     vec![
         ("intent_claimed", Outcome::IntentClaimed(intent)),
         ("effect_claimed", Outcome::EffectClaimed(rename_effect())),
-        ("copy_settled", Outcome::CopySettled(delete_effect())),
+        ("copy_settled", Outcome::CopyCompleted(delete_effect())),
         (
             "refused",
-            Outcome::Refused(Refusal::on(
+            Outcome::Rejected(Rejection::on(
                 ErrorKind::NotEmpty,
                 &path("/data/d"),
                 "the directory has entries",
@@ -804,7 +805,7 @@ fn other_outcomes() -> Vec<(&'static str, Outcome)> {
             Outcome::Pending(PendingOn {
                 on: "/data/f".to_owned(),
                 what: "somebody writes it".to_owned(),
-                owed: Owed::Intent(IntentId::new(4)),
+                pending_op: PendingOp::Intent(IntentId::new(4)),
                 claimable_in: Duration::from_millis(2500),
             }),
         ),

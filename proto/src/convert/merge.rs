@@ -1,7 +1,9 @@
 //! What a UFS said, and what that did.
 
 use arustio_types::content::WriteId;
-use arustio_types::meta::merge::{KeyRange, MAX_MERGE, Merge, MergeEntry, MergeKind, MergeReport};
+use arustio_types::meta::merge::{
+    KeyRange, MAX_MERGE_ENTRIES, Merge, MergeEntry, MergeKind, MergeReport,
+};
 use arustio_types::{InodeId, LogIndex, MountId};
 
 use super::ConvertError;
@@ -37,7 +39,7 @@ impl TryFrom<wire::Merge> for Merge {
                 from: text(merge.range_from, MAX_TEXT, "merge.range.from")?,
                 to: optional_text(merge.range_to, "merge.range.to")?,
             },
-            entries: list(merge.entries, MAX_MERGE, "merge.entries")?,
+            entries: list(merge.entries, MAX_MERGE_ENTRIES, "merge.entries")?,
         })
     }
 }

@@ -18,7 +18,7 @@
 //! allocated for it.
 
 use arustio_types::content::{MAX_IDENTITY, MAX_KEY};
-use arustio_types::meta::entries::{Entries, Entry, EntrySource, Shared};
+use arustio_types::meta::entries::{Entries, Entry, EntrySource, SharedEntryFields};
 use arustio_types::meta::query::Page;
 use arustio_types::meta::status::{Content, Derivation, FileKind, Persistence};
 use arustio_types::path::{MAX_TARGET, check_target};
@@ -120,7 +120,7 @@ impl TryFrom<wire::PackedPage> for Page {
             incarnation: Incarnation::new(derivation.incarnation),
             generation: derivation.generation,
         });
-        let shared = Shared::new(&dir, key(&page.prefix, "page.prefix")?, derivation);
+        let shared = SharedEntryFields::new(&dir, key(&page.prefix, "page.prefix")?, derivation);
         let count = usize::try_from(page.count).unwrap_or(usize::MAX);
         bounded(count, page.entries.len() / LEAST, FIELD)?;
         Ok(Self {
@@ -163,8 +163,8 @@ impl TryFrom<wire::Page> for Page {
     fn try_from(page: wire::Page) -> Result<Self, ConvertError> {
         let dir = message(page.dir, "page.dir")?;
         let statuses: Vec<_> = list(page.entries, MAX_LIST, FIELD)?;
-        let shared = Shared::new(&dir, UfsKey::default(), None);
-        let entries = Entries::of(shared, &statuses);
+        let shared = SharedEntryFields::new(&dir, UfsKey::default(), None);
+        let entries = Entries::from_statuses(shared, &statuses);
         Ok(Self {
             entries: entries.map_err(|source| ConvertError::Path {
                 field: FIELD,
@@ -215,7 +215,7 @@ fn pack(entries: &Entries) -> Vec<u8> {
         let content = match entry.content {
             Content::Derived(how) if Some(how) != entries.shared().derivation() => {
                 let named = entries.status(&entry).content_id();
-                named.map_or(Content::None, Content::Named)
+                named.map_or(Content::None, Content::Explicit)
             }
             usual => usual,
         };
@@ -226,7 +226,12 @@ fn pack(entries: &Entries) -> Vec<u8> {
     to
 }
 
-fn pack_entry(to: &mut Vec<u8>, entry: &Entry<'_>, before: &Before<'_>, shared: &Shared) {
+fn pack_entry(
+    to: &mut Vec<u8>,
+    entry: &Entry<'_>,
+    before: &Before<'_>,
+    shared: &SharedEntryFields,
+) {
     let flags = flags(entry, before, shared);
     let has = |flag| flags & flag != 0;
     put_number(to, flags);
@@ -263,7 +268,7 @@ fn pack_rare(to: &mut Vec<u8>, entry: &Entry<'_>, flags: u64) {
     if let Some(id) = entry.source.and_then(|source| source.version_id) {
         put_text(to, id);
     }
-    if let Content::Named(content) = entry.content {
+    if let Content::Explicit(content) = entry.content {
         to.extend_from_slice(&content.get().to_be_bytes());
     }
     if has(flag::BLOCK_SIZE) {
@@ -289,7 +294,7 @@ fn pack_rare(to: &mut Vec<u8>, entry: &Entry<'_>, flags: u64) {
     }
 }
 
-fn flags(entry: &Entry<'_>, before: &Before<'_>, shared: &Shared) -> u64 {
+fn flags(entry: &Entry<'_>, before: &Before<'_>, shared: &SharedEntryFields) -> u64 {
     let when = |holds, flag| if holds { flag } else { 0 };
     let other_mount = entry.mount != shared.mount();
     let other_check = entry.checked_at != before.checked_at;
@@ -306,7 +311,7 @@ fn flags(entry: &Entry<'_>, before: &Before<'_>, shared: &Shared) -> u64 {
             entry.source.is_some_and(|s| s.version_id.is_some()),
             flag::VERSION_ID,
         )
-        | when(matches!(entry.content, Content::Named(_)), flag::NAMED)
+        | when(matches!(entry.content, Content::Explicit(_)), flag::NAMED)
         | when(entry.block_size != shared.block_size(), flag::BLOCK_SIZE)
         | match entry.persistence {
             Persistence::Persisted => 0,
@@ -347,7 +352,11 @@ fn put_signed(to: &mut Vec<u8>, value: i64) {
     put_number(to, ((value << 1) ^ (value >> 63)) as u64);
 }
 
-fn unpack(shared: Shared, count: usize, mut bytes: &[u8]) -> Result<Entries, ConvertError> {
+fn unpack(
+    shared: SharedEntryFields,
+    count: usize,
+    mut bytes: &[u8],
+) -> Result<Entries, ConvertError> {
     let mut entries = Entries::with_capacity(shared, count);
     let mut before = Before::default();
     for at in 0..count {
@@ -375,7 +384,11 @@ fn unpack(shared: Shared, count: usize, mut bytes: &[u8]) -> Result<Entries, Con
 /// A value, or why there is none.
 type Took<T> = Result<T, &'static str>;
 
-fn unpack_entry<'a>(from: &mut &'a [u8], before: &Before<'a>, shared: &Shared) -> Took<Entry<'a>> {
+fn unpack_entry<'a>(
+    from: &mut &'a [u8],
+    before: &Before<'a>,
+    shared: &SharedEntryFields,
+) -> Took<Entry<'a>> {
     let flags = take_number(from)?;
     if flags >= flag::END {
         return Err("it has a flag that this release does not know");
@@ -429,7 +442,7 @@ fn unpack_rare<'a>(from: &mut &'a [u8], entry: &mut Entry<'a>, flags: u64) -> To
     }
     if has(flag::NAMED) {
         let (bits, rest) = from.split_first_chunk().ok_or("its content is cut short")?;
-        entry.content = Content::Named(ContentId::new(u128::from_be_bytes(*bits)));
+        entry.content = Content::Explicit(ContentId::new(u128::from_be_bytes(*bits)));
         *from = rest;
     }
     if has(flag::BLOCK_SIZE) {
@@ -484,7 +497,7 @@ fn take_source<'a>(from: &mut &'a [u8], there: bool) -> Took<Option<EntrySource<
     })
 }
 
-fn take_derived(derived: bool, shared: &Shared) -> Took<Content> {
+fn take_derived(derived: bool, shared: &SharedEntryFields) -> Took<Content> {
     take_if(derived, Content::None, || {
         let derivation = shared.derivation();
         let how = derivation.ok_or("its content is derived, and not said from what")?;

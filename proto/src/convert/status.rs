@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use arustio_types::content::{Identity, MAX_IDENTITY};
 use arustio_types::meta::Guard;
-use arustio_types::meta::command::Refusal;
+use arustio_types::meta::command::Rejection;
 use arustio_types::meta::status::{Content, FileKind, FileStatus, Freshness, Persistence};
 use arustio_types::{ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion, Source};
 
@@ -106,7 +106,7 @@ impl TryFrom<wire::FileStatus> for FileStatus {
             owner: text(status.owner, MAX_TEXT, "status.owner")?,
             group: text(status.group, MAX_TEXT, "status.group")?,
             content: match status.content {
-                Some(bits) => Content::Named(ContentId::new(bits.into())),
+                Some(bits) => Content::Explicit(ContentId::new(bits.into())),
                 None => Content::None,
             },
             block_size: block_size(status.block_size_log2, "status.block_size")?,
@@ -178,8 +178,8 @@ impl TryFrom<wire::Guard> for Guard {
     }
 }
 
-impl From<&Refusal> for wire::Refusal {
-    fn from(refusal: &Refusal) -> Self {
+impl From<&Rejection> for wire::Refusal {
+    fn from(refusal: &Rejection) -> Self {
         Self {
             kind: refusal.kind.code(),
             path: refusal.path.as_ref().map(|path| path.as_str().to_owned()),
@@ -188,7 +188,7 @@ impl From<&Refusal> for wire::Refusal {
     }
 }
 
-impl TryFrom<wire::Refusal> for Refusal {
+impl TryFrom<wire::Refusal> for Rejection {
     type Error = ConvertError;
     fn try_from(refusal: wire::Refusal) -> Result<Self, ConvertError> {
         Ok(Self {

@@ -1,6 +1,6 @@
 //! Whose turn it is to ask a UFS.
 
-use arustio_types::meta::sync::{SyncRequest, SyncTarget, SyncTurn};
+use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::{InodeId, LogIndex};
 
 use super::ConvertError;
@@ -49,18 +49,18 @@ impl TryFrom<wire::SyncRequest> for SyncRequest {
     }
 }
 
-impl From<&SyncTurn> for wire::SyncTurn {
-    fn from(turn: &SyncTurn) -> Self {
+impl From<&SyncLockResult> for wire::SyncTurn {
+    fn from(turn: &SyncLockResult) -> Self {
         use wire::sync_turn::Kind;
         let kind = match turn {
-            SyncTurn::Fresh { checked_at } => Kind::Fresh(wire::SyncFresh {
+            SyncLockResult::Fresh { checked_at } => Kind::Fresh(wire::SyncFresh {
                 checked_at: checked_at.millis(),
             }),
-            SyncTurn::Yours { ticket, seen } => Kind::Yours(wire::SyncYours {
+            SyncLockResult::Acquired { ticket, seen } => Kind::Yours(wire::SyncYours {
                 ticket: *ticket,
                 seen: seen.get(),
             }),
-            SyncTurn::Busy { retry_in } => Kind::Busy(wire::SyncBusy {
+            SyncLockResult::Busy { retry_in } => Kind::Busy(wire::SyncBusy {
                 retry_in: millis(*retry_in),
             }),
         };
@@ -68,7 +68,7 @@ impl From<&SyncTurn> for wire::SyncTurn {
     }
 }
 
-impl TryFrom<wire::SyncTurn> for SyncTurn {
+impl TryFrom<wire::SyncTurn> for SyncLockResult {
     type Error = ConvertError;
     fn try_from(turn: wire::SyncTurn) -> Result<Self, ConvertError> {
         use wire::sync_turn::Kind;
@@ -76,7 +76,7 @@ impl TryFrom<wire::SyncTurn> for SyncTurn {
             Kind::Fresh(fresh) => Self::Fresh {
                 checked_at: timestamp(fresh.checked_at),
             },
-            Kind::Yours(yours) => Self::Yours {
+            Kind::Yours(yours) => Self::Acquired {
                 ticket: yours.ticket,
                 seen: LogIndex::new(yours.seen),
             },

@@ -6,8 +6,8 @@ use arustio_types::FsPath;
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::query::Page;
-use arustio_types::meta::sync::{SyncRequest, SyncTurn};
-use arustio_types::meta::{Answer, Consistency, Query};
+use arustio_types::meta::sync::{SyncLockResult, SyncRequest};
+use arustio_types::meta::{Consistency, Query, QueryResponse};
 use proptest::prelude::*;
 
 use super::*;
@@ -55,7 +55,7 @@ proptest! {
 
     #[test]
     fn answers_round_trip(answer in testing::answer()) {
-        let back = Answer::try_from(travelled(wire::Answer::from(&answer))).unwrap();
+        let back = QueryResponse::try_from(travelled(wire::Answer::from(&answer))).unwrap();
         prop_assert_eq!(&back, &answer);
         same(&back, &answer)?;
     }
@@ -94,7 +94,7 @@ proptest! {
     fn sync_turns_round_trip(request in testing::sync_request(), turn in testing::sync_turn()) {
         let back = SyncRequest::try_from(travelled(wire::SyncRequest::from(&request))).unwrap();
         same(&back, &request)?;
-        let back = SyncTurn::try_from(travelled(wire::SyncTurn::from(&turn))).unwrap();
+        let back = SyncLockResult::try_from(travelled(wire::SyncTurn::from(&turn))).unwrap();
         same(&back, &turn)?;
     }
 

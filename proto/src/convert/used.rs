@@ -1,6 +1,6 @@
 //! What clients did.
 
-use arustio_types::used::{ClientUsage, StoreUsage, UFS_OPERATIONS};
+use arustio_types::client_usage::{ClientUsage, StoreUsage, UFS_OPERATIONS};
 
 use super::ConvertError;
 use crate::meta::v1 as wire;
@@ -35,7 +35,7 @@ impl TryFrom<wire::Used> for ClientUsage {
             ..Self::default()
         };
         for one in used.ufs.into_iter().take(MOST_OPERATIONS) {
-            let place = Self::place(&one.operation);
+            let place = Self::operation_index(&one.operation);
             sum.ufs[place] = sum.ufs[place].plus(&StoreUsage {
                 requests: one.requests,
                 errors: one.errors,
@@ -57,8 +57,8 @@ mod tests {
             cache_bytes: 5,
             ..ClientUsage::default()
         };
-        used.ufs[ClientUsage::place("read")].bytes_in = 3;
-        used.ufs[ClientUsage::place("list")].requests = 1;
+        used.ufs[ClientUsage::operation_index("read")].bytes_in = 3;
+        used.ufs[ClientUsage::operation_index("list")].requests = 1;
         let mut sent = wire::Used::from(&used);
         assert_eq!(sent.ufs.len(), 2);
         assert_eq!(ClientUsage::try_from(sent.clone()).unwrap(), used);
@@ -70,6 +70,6 @@ mod tests {
             });
         }
         let read = ClientUsage::try_from(sent).unwrap();
-        assert_eq!(read.ufs[ClientUsage::place("other")].requests, 4);
+        assert_eq!(read.ufs[ClientUsage::operation_index("other")].requests, 4);
     }
 }

@@ -1,11 +1,11 @@
 //! Strategies that generate queries and their responses.
 
 use arustio_types::cluster::ClusterView;
-use arustio_types::meta::entries::{Entries, Shared};
+use arustio_types::meta::entries::{Entries, SharedEntryFields};
 use arustio_types::meta::query::{Absent, DetachedFile, Page, UsagePart};
 use arustio_types::meta::status::{Content, Derivation, FileStatus};
-use arustio_types::meta::sync::{SyncRequest, SyncTarget, SyncTurn};
-use arustio_types::meta::{Answer, Consistency, Query};
+use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
+use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ClusterId, Incarnation, UfsKey};
 use proptest::collection::vec;
 use proptest::option::of;
@@ -57,7 +57,7 @@ pub fn query() -> impl Strategy<Value = Query> {
 }
 
 /// Generates an arbitrary query response.
-pub fn answer() -> impl Strategy<Value = Answer> {
+pub fn answer() -> impl Strategy<Value = QueryResponse> {
     prop_oneof![name_answer(), table_answer()]
 }
 
@@ -78,9 +78,10 @@ pub fn page() -> impl Strategy<Value = Page> {
             let usual =
                 |(status, name, usual)| usual_entry(&dir, &prefix, derivation, status, name, usual);
             let statuses: Vec<FileStatus> = entries.into_iter().map(usual).collect();
-            let shared = Shared::new(&dir, prefix.clone(), derivation);
+            let shared = SharedEntryFields::new(&dir, prefix.clone(), derivation);
             Page {
-                entries: Entries::of(shared, &statuses).expect("the names break no rule"),
+                entries: Entries::from_statuses(shared, &statuses)
+                    .expect("the names break no rule"),
                 dir,
                 next,
                 position,
@@ -112,7 +113,7 @@ fn usual_entry(
     entry
 }
 
-fn name_answer() -> impl Strategy<Value = Answer> {
+fn name_answer() -> impl Strategy<Value = QueryResponse> {
     let absent = (path(), inode(), of(mount_id()), NAME, index(), path_conf()).prop_map(
         |(dir, dir_inode, mount, name, position, conf)| Absent {
             interval: conf.sync_interval,
@@ -124,14 +125,14 @@ fn name_answer() -> impl Strategy<Value = Answer> {
         },
     );
     prop_oneof![
-        status().prop_map(Answer::Status),
-        absent.prop_map(Answer::Absent),
-        page().prop_map(Answer::Page),
-        refusal().prop_map(Answer::Refused),
+        status().prop_map(QueryResponse::Status),
+        absent.prop_map(QueryResponse::Absent),
+        page().prop_map(QueryResponse::Page),
+        refusal().prop_map(QueryResponse::Rejected),
     ]
 }
 
-fn table_answer() -> impl Strategy<Value = Answer> {
+fn table_answer() -> impl Strategy<Value = QueryResponse> {
     let cut = (any::<u64>(), of(content()), of(block_size()));
     let file = (inode(), of(source()), cut).prop_map(|(inode, source, cut)| DetachedFile {
         inode,
@@ -141,18 +142,18 @@ fn table_answer() -> impl Strategy<Value = Answer> {
         block_size: cut.2,
     });
     prop_oneof![
-        vec(mount_entry(), 0..3).prop_map(Answer::Mounts),
+        vec(mount_entry(), 0..3).prop_map(QueryResponse::Mounts),
         (mount_entry(), secrets())
-            .prop_map(|(entry, secrets)| Answer::OpenedMount { entry, secrets }),
+            .prop_map(|(entry, secrets)| QueryResponse::OpenedMount { entry, secrets }),
         (path_conf(), path_conf(), vec(origin(), 0..3)).prop_map(|(own, effective, origins)| {
-            Answer::Conf {
+            QueryResponse::Conf {
                 own,
                 effective,
                 origins,
             }
         }),
         (vec(intent(), 0..3), effects(), any::<u64>(), of(owed())).prop_map(
-            |(intents, effects, now, next)| Answer::Pending {
+            |(intents, effects, now, next)| QueryResponse::Pending {
                 intents,
                 effects,
                 now,
@@ -160,27 +161,29 @@ fn table_answer() -> impl Strategy<Value = Answer> {
             }
         ),
         (vec(file, 0..3), of(inode()), any::<u64>()).prop_map(|(files, next, incarnation)| {
-            Answer::Detached {
+            QueryResponse::Detached {
                 files,
                 next,
                 incarnation: Incarnation::new(incarnation),
             }
         }),
         (any::<[u64; 3]>(), vec(path(), 0..3), of(path()), index()).prop_map(
-            |([files, directories, bytes], unloaded, next, position)| Answer::Usage(UsagePart {
-                files,
-                directories,
-                bytes,
-                unloaded,
-                next,
-                position,
-            })
+            |([files, directories, bytes], unloaded, next, position)| QueryResponse::Usage(
+                UsagePart {
+                    files,
+                    directories,
+                    bytes,
+                    unloaded,
+                    next,
+                    position,
+                }
+            )
         ),
         (any::<u64>(), vec(node_info(), 0..3))
-            .prop_map(|(epoch, nodes)| Answer::ClusterView(ClusterView { epoch, nodes })),
-        vec(node_entry(), 0..3).prop_map(Answer::Nodes),
+            .prop_map(|(epoch, nodes)| QueryResponse::ClusterView(ClusterView { epoch, nodes })),
+        vec(node_entry(), 0..3).prop_map(QueryResponse::Nodes),
         (any::<u128>(), any::<u64>(), index()).prop_map(|(cluster, incarnation, applied)| {
-            Answer::Identity {
+            QueryResponse::Identity {
                 cluster: ClusterId::new(cluster),
                 incarnation: Incarnation::new(incarnation),
                 applied,
@@ -207,10 +210,11 @@ pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
 }
 
 /// Generates an arbitrary turn response.
-pub fn sync_turn() -> impl Strategy<Value = SyncTurn> {
+pub fn sync_turn() -> impl Strategy<Value = SyncLockResult> {
     prop_oneof![
-        timestamp().prop_map(|checked_at| SyncTurn::Fresh { checked_at }),
-        (any::<u64>(), index()).prop_map(|(ticket, seen)| SyncTurn::Yours { ticket, seen }),
-        duration().prop_map(|retry_in| SyncTurn::Busy { retry_in }),
+        timestamp().prop_map(|checked_at| SyncLockResult::Fresh { checked_at }),
+        (any::<u64>(), index())
+            .prop_map(|(ticket, seen)| SyncLockResult::Acquired { ticket, seen }),
+        duration().prop_map(|retry_in| SyncLockResult::Busy { retry_in }),
     ]
 }

@@ -18,7 +18,7 @@ use std::collections::{HashMap, HashSet};
 use std::io;
 use std::ops::Range;
 
-use arustio_types::{BlockKey, MountId, Regard};
+use arustio_types::{BlockKey, EvictionHint, MountId};
 use parking_lot::{Condvar, Mutex};
 
 use super::format;
@@ -130,7 +130,7 @@ impl Catalog {
     }
 
     /// Something is expected of the block.
-    pub(crate) fn regard(&self, key: BlockKey, regard: Regard) {
+    pub(crate) fn regard(&self, key: BlockKey, regard: EvictionHint) {
         if let Some(mut entry) = self.index.lock().blocks.place(key) {
             entry.regard(regard);
         }

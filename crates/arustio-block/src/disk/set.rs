@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::{BlockKey, BlockSelector, Regard, WallClock, placement};
+use arustio_types::{BlockKey, BlockSelector, EvictionHint, WallClock, placement};
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
@@ -218,7 +218,7 @@ impl Disks {
     }
 
     /// Something is expected of the block.
-    pub(crate) fn regard(&self, key: BlockKey, regard: Regard) {
+    pub(crate) fn regard(&self, key: BlockKey, regard: EvictionHint) {
         for tier in self.serving() {
             tier.regard(key, regard);
         }

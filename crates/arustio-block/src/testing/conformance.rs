@@ -6,7 +6,7 @@ use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
 
-use arustio_types::{BlockKey, BlockSelector, Checksum, MountId, Regard};
+use arustio_types::{BlockKey, BlockSelector, Checksum, EvictionHint, MountId};
 use bytes::Bytes;
 
 use super::{content_bytes, small_key};
@@ -307,9 +307,9 @@ async fn heeds_what_is_expected(store: &dyn BlockStore) {
         store_block(store, key(index)).await;
         assert!(!read(store, key(index), 0..LEN).await.is_empty());
     }
-    store.regard(key(999), Regard::Unwanted);
+    store.regard(key(999), EvictionHint::Unwanted);
     for index in 4..8 {
-        store.regard(key(index), Regard::Unwanted);
+        store.regard(key(index), EvictionHint::Unwanted);
         let there = store.contains(key(index)).await;
         assert!(
             there.expect("asking does not fail").is_some(),

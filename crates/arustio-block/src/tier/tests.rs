@@ -297,7 +297,7 @@ async fn load(store: &TieredStore, key: BlockKey, parts: u64) {
             ..write(key, part * LEN / parts..(part + 1) * LEN / parts)
         };
         assert_eq!(store.write(wanted).await.unwrap(), WriteOutcome::Stored);
-        store.regard(key, Regard::Wanted);
+        store.regard(key, EvictionHint::Wanted);
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use arustio_proto::admin::v1 as wire;
 use arustio_proto::admin::v1::admin_client::AdminClient;
 use arustio_types::Classify as _;
-use arustio_types::used::ClientUsage;
+use arustio_types::client_usage::ClientUsage;
 
 use super::Admin;
 use crate::error::{FsError, Result};

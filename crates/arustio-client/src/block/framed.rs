@@ -29,7 +29,7 @@ use std::time::Duration;
 use arustio_proto::frame::io::BufferPool;
 use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_EXTENTS, Status, body};
 use arustio_types::cluster::NodeInfo;
-use arustio_types::{BlockKey, ErrorKind, Regard};
+use arustio_types::{BlockKey, ErrorKind, EvictionHint};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -446,7 +446,7 @@ impl BlockClient for FramedBlocks {
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
-        regard: Option<Regard>,
+        regard: Option<EvictionHint>,
         deadline: Duration,
     ) -> Result<Vec<u64>, NodeError> {
         let until = Instant::now() + deadline;
@@ -537,15 +537,15 @@ impl FramedBlocks {
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
-        regard: Option<Regard>,
+        regard: Option<EvictionHint>,
         deadline: Duration,
     ) -> Result<Vec<u64>, NodeError> {
         let payload = body::encode_extents(extents);
         let mut header = Header::request(FrameOperation::Stat, 0).with(&payload);
         header.flags = match regard {
             None => Flags::NONE,
-            Some(Regard::Wanted) => Flags::WANTED,
-            Some(Regard::Unwanted) => Flags::UNWANTED,
+            Some(EvictionHint::Wanted) => Flags::WANTED,
+            Some(EvictionHint::Unwanted) => Flags::UNWANTED,
         };
         let runs = extents.iter().any(|extent| extent.first > 0);
         let question = Question {

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use arustio_proto::frame::io::{Buffer, BufferPool};
 use arustio_types::cluster::NodeInfo;
-use arustio_types::{BlockKey, Regard};
+use arustio_types::{BlockKey, EvictionHint};
 use async_trait::async_trait;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -413,7 +413,7 @@ impl BlockClient for LocalBlocks {
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
-        regard: Option<Regard>,
+        regard: Option<EvictionHint>,
         deadline: Duration,
     ) -> Result<Vec<u64>, NodeError> {
         self.shared

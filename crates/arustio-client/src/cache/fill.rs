@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_types::cluster::NodeInfo;
-use arustio_types::{Checksum, NodeId, Regard};
+use arustio_types::{Checksum, EvictionHint, NodeId};
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -264,7 +264,7 @@ impl Filler {
             return false;
         }
         if let Ok(view) = self.metadata.cluster_view().await {
-            let unwanted = Some(Regard::Unwanted);
+            let unwanted = Some(EvictionHint::Unwanted);
             let told = view
                 .nodes
                 .iter()

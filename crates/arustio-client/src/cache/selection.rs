@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const AVOIDANCE: Backoff = Backoff {
-    first: Duration::from_millis(500),
-    longest: Duration::from_secs(30),
+    initial: Duration::from_millis(500),
+    max: Duration::from_secs(30),
 };
 /// How long a probe is waited for before another one is sent: more than a read may take. One
 /// that was dropped keeps the others away for no longer.
@@ -88,7 +88,7 @@ impl NodeSelector {
         let copies = copies.into_iter().take(replicas);
         let copies = copies.filter(|node| Some(node.id) != first);
         copies
-            .chain(placement::former(view, key, replicas))
+            .chain(placement::draining_owners(view, key, replicas))
             .collect()
     }
 
@@ -143,7 +143,7 @@ impl Health {
         if self.until > now && !self.probed {
             return;
         }
-        self.until = now + AVOIDANCE.pause(self.failures);
+        self.until = now + AVOIDANCE.delay(self.failures);
         self.failures = self.failures.saturating_add(1);
         self.lost = 0;
         self.probed = false;

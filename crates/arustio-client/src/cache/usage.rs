@@ -66,6 +66,6 @@ fn some(files: &[FileStatus]) -> usize {
 }
 
 pub(super) fn extent(file: &FileStatus) -> Option<BlockExtent> {
-    let extent = BlockExtent::of(file.content_id()?, file.block_size, file.size);
+    let extent = BlockExtent::for_content(file.content_id()?, file.block_size, file.size);
     (extent.blocks <= MOST_BLOCKS).then_some(extent)
 }

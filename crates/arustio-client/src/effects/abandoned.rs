@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_types::meta::command::Owed;
+use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::{Command, Outcome};
 use arustio_types::{Backoff, EffectId, IntentId, SessionId};
 use parking_lot::Mutex;
@@ -36,14 +36,14 @@ const MAX_LATE_REQUEST: Duration = Duration::from_secs(24 * 60 * 60);
 /// Each attempt costs two metadata commands. An operation that needs the path does not wait for the
 /// next attempt: it claims the work itself.
 const BACKOFF: Backoff = Backoff {
-    first: Duration::from_millis(250),
-    longest: Duration::from_secs(5),
+    initial: Duration::from_millis(250),
+    max: Duration::from_secs(5),
 };
 
 /// An intent or effect that its task has stopped working on.
 #[derive(Debug)]
 pub(super) struct Abandoned {
-    pub(super) owed: Owed,
+    pub(super) owed: PendingOp,
     /// The session that holds it, which may have expired.
     pub(super) session: SessionId,
     pub(super) running: Option<RunningGuard>,
@@ -57,7 +57,7 @@ impl Abandoned {
     /// Describes an effect that has no request in doubt.
     pub(super) fn effect(id: EffectId, session: SessionId, running: Option<RunningGuard>) -> Self {
         Self {
-            owed: Owed::Effect(id),
+            owed: PendingOp::Effect(id),
             session,
             running,
             in_doubt: None,
@@ -71,7 +71,7 @@ impl Abandoned {
 #[derive(Debug)]
 pub(crate) struct IntentGuard {
     runner: Arc<EffectRunner>,
-    owed: Owed,
+    owed: PendingOp,
     session: SessionId,
     running: Option<RunningGuard>,
     in_doubt: Mutex<Option<Sent>>,
@@ -81,7 +81,7 @@ pub(crate) struct IntentGuard {
 impl IntentGuard {
     /// Takes ownership of an intent that `session` has just recorded.
     pub(crate) fn new(runner: &Arc<EffectRunner>, intent: IntentId, session: SessionId) -> Self {
-        let owed = Owed::Intent(intent);
+        let owed = PendingOp::Intent(intent);
         let running = runner.running.begin(owed);
         Self {
             runner: Arc::clone(runner),
@@ -155,14 +155,14 @@ impl EffectRunner {
     async fn try_release(&self, work: &Abandoned) -> Result<()> {
         let (owed, session) = (work.owed, work.session);
         let command = match owed {
-            Owed::Intent(_) => Command::NoteUnanswered {
-                owed,
-                at_most: work
+            PendingOp::Intent(_) => Command::NoteInDoubt {
+                pending_op: owed,
+                in_doubt_for: work
                     .in_doubt
                     .map_or(Duration::ZERO, |sent| self.sessions.still_open(sent)),
                 release: true,
             },
-            Owed::Effect(effect) => {
+            PendingOp::Effect(effect) => {
                 if let Some(sent) = work.in_doubt {
                     self.note_unanswered(session, owed, sent).await?;
                 }
@@ -206,7 +206,7 @@ impl EffectRunner {
         let last_request = Sent::now(clock_skew::extend_for_skew(extra));
         let revoke = Command::RevokeSessions {
             client: exited.client,
-            at_most: self.sessions.still_open(last_request),
+            in_doubt_for: self.sessions.still_open(last_request),
         };
         let revoked = match self.sessions.propose(revoke).await?.0 {
             Outcome::SessionsRevoked(sessions) => sessions,
@@ -264,9 +264,9 @@ impl EffectRunner {
     }
 }
 
-async fn claim_until_ended(runner: Weak<EffectRunner>, owed: Owed) {
+async fn claim_until_ended(runner: Weak<EffectRunner>, owed: PendingOp) {
     for attempt in 0..u32::MAX {
-        tokio::time::sleep(BACKOFF.pause(attempt)).await;
+        tokio::time::sleep(BACKOFF.delay(attempt)).await;
         let Some(runner) = runner.upgrade() else {
             return;
         };
@@ -292,7 +292,7 @@ pub(crate) async fn sweep_orphans(
 ) {
     while failed_commands.changed().await.is_ok() {
         for attempt in 0..u32::MAX {
-            tokio::time::sleep(BACKOFF.pause(attempt)).await;
+            tokio::time::sleep(BACKOFF.delay(attempt)).await;
             let Some(runner) = runner.upgrade() else {
                 return;
             };

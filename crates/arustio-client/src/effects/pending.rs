@@ -4,10 +4,10 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_types::meta::command::{Owed, PendingOn};
+use arustio_types::meta::command::{PendingOn, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{Backoff, MountId, SessionId};
 use futures::StreamExt as _;
 use tokio::time::Instant;
@@ -19,13 +19,13 @@ use crate::fs::{PendingItem, PendingKind, PendingReport};
 use crate::metadata::{clock_skew, unexpected};
 
 const WAITS: Backoff = Backoff {
-    first: Duration::from_millis(20),
-    longest: Duration::from_secs(1),
+    initial: Duration::from_millis(20),
+    max: Duration::from_secs(1),
 };
 /// After a failure, before a daemon tries again; doubled with each.
 const PAUSES: Backoff = Backoff {
-    first: Duration::from_secs(1),
-    longest: Duration::from_secs(60),
+    initial: Duration::from_secs(1),
+    max: Duration::from_secs(60),
 };
 /// Between two looks of a client at what others left, and the most that it does each time.
 const COME_BY: Duration = Duration::from_secs(60);
@@ -41,7 +41,7 @@ pub struct PendingRounds {
     /// Numbers rise and never come back: everything up to these was seen.
     intents: u64,
     effects: u64,
-    tried: HashMap<Owed, NextTry>,
+    tried: HashMap<PendingOp, NextTry>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -63,11 +63,11 @@ impl PendingRounds {
     /// Whether a piece of work is worth a try in this round, which meets it now.
     fn is_due(&mut self, round: &mut PendingRound, work: &OwedItem) -> bool {
         let was_seen = match work.owed {
-            Owed::Intent(id) => {
+            PendingOp::Intent(id) => {
                 self.intents = self.intents.max(id.get());
                 id.get() <= round.seen.0
             }
-            Owed::Effect(id) => {
+            PendingOp::Effect(id) => {
                 self.effects = self.effects.max(id.get());
                 id.get() <= round.seen.1
             }
@@ -79,7 +79,7 @@ impl PendingRounds {
         (was_seen || work.holder.get() == 0) && turn.is_none_or(|turn| turn.not_before <= round.now)
     }
 
-    fn turn(&mut self, owed: Owed) -> &mut NextTry {
+    fn turn(&mut self, owed: PendingOp) -> &mut NextTry {
         let now = Instant::now();
         self.tried.entry(owed).or_insert(NextTry {
             not_before: now,
@@ -87,13 +87,13 @@ impl PendingRounds {
         })
     }
 
-    fn later(&mut self, owed: Owed, pause: Duration) {
-        self.turn(owed).not_before = Instant::now() + pause.clamp(WAITS.first, PAUSES.longest);
+    fn later(&mut self, owed: PendingOp, pause: Duration) {
+        self.turn(owed).not_before = Instant::now() + pause.clamp(WAITS.initial, PAUSES.max);
     }
 
-    fn failed(&mut self, owed: Owed) {
+    fn failed(&mut self, owed: PendingOp) {
         let turn = self.turn(owed);
-        let pause = PAUSES.pause(turn.failures);
+        let pause = PAUSES.delay(turn.failures);
         turn.failures = turn.failures.saturating_add(1);
         self.later(owed, pause);
     }
@@ -105,13 +105,13 @@ struct PendingRound {
     now: Instant,
     /// What had been seen when it began.
     seen: (u64, u64),
-    before: HashMap<Owed, NextTry>,
+    before: HashMap<PendingOp, NextTry>,
 }
 
 /// Something owed, and how it is shown.
 #[derive(Debug)]
 pub(crate) struct OwedItem {
-    pub(crate) owed: Owed,
+    pub(crate) owed: PendingOp,
     pub(crate) mount: MountId,
     /// The session that holds it; zero if it was released.
     pub(super) holder: SessionId,
@@ -146,7 +146,7 @@ pub(crate) struct PendingWait {
     /// Time spent waiting for other clients' write intents.
     blocked_by_writers: Duration,
     waits: u32,
-    announced: Option<Owed>,
+    announced: Option<PendingOp>,
 }
 
 impl PendingWait {
@@ -163,9 +163,9 @@ impl PendingWait {
     /// time is used up.
     pub(crate) async fn step(&mut self, runner: &Arc<EffectRunner>, on: &PendingOn) -> Result<()> {
         let step_started = Instant::now();
-        let is_other_writer = matches!(on.owed, Owed::Intent(_))
+        let is_other_writer = matches!(on.pending_op, PendingOp::Intent(_))
             && !on.claimable_in.is_zero()
-            && !runner.running.contains(on.owed);
+            && !runner.running.contains(on.pending_op);
         let (timeout, waited) = match is_other_writer {
             true => (runner.busy_timeout, self.blocked_by_writers),
             false => (runner.pending_wait, self.started.elapsed()),
@@ -174,21 +174,21 @@ impl PendingWait {
         if left.is_zero() {
             return Err(busy(on, timeout));
         }
-        if runner.running.wait(on.owed, left).await {
+        if runner.running.wait(on.pending_op, left).await {
             return Ok(());
         }
         if on.claimable_in.is_zero()
-            && runner.take_over(Origin::MET, on.owed).await? == ClaimResult::Ended
+            && runner.take_over(Origin::MET, on.pending_op).await? == ClaimResult::Ended
         {
             return Ok(());
         }
-        if self.announced != Some(on.owed) {
-            self.announced = Some(on.owed);
+        if self.announced != Some(on.pending_op) {
+            self.announced = Some(on.pending_op);
             let seconds = left.as_secs() + 1;
             let line = format!("waiting for {} on {}, at most {seconds} s", on.what, on.on);
             (runner.notice)(&line);
         }
-        let wait = WAITS.pause(self.waits).min(left);
+        let wait = WAITS.delay(self.waits).min(left);
         self.waits += 1;
         tokio::time::sleep(runner.entropy.jitter(wait)).await;
         if is_other_writer {
@@ -213,9 +213,12 @@ impl EffectRunner {
     pub(super) async fn take_over(
         self: &Arc<Self>,
         origin: Origin,
-        owed: Owed,
+        owed: PendingOp,
     ) -> Result<ClaimResult> {
-        let (outcome, session) = self.sessions.propose(Command::Claim { owed }).await?;
+        let (outcome, session) = self
+            .sessions
+            .propose(Command::Claim { pending_op: owed })
+            .await?;
         match outcome {
             // Another task of this client is working on it, or has just released it.
             Outcome::EffectClaimed(_) | Outcome::IntentClaimed(_)
@@ -234,7 +237,7 @@ impl EffectRunner {
             // It has ended meanwhile.
             Outcome::Superseded | Outcome::Done => Ok(ClaimResult::Ended),
             Outcome::Pending(on) => Ok(ClaimResult::NotFor(on.claimable_in)),
-            Outcome::Refused(_) => Ok(ClaimResult::Refused),
+            Outcome::Rejected(_) => Ok(ClaimResult::Refused),
             other => Err(unexpected("taking over", &other)),
         }
     }
@@ -341,7 +344,7 @@ impl EffectRunner {
         // The text of a mount's last report changes when it counts further files.
         let shown: HashSet<_> = shown.iter().map(|item| (item.id, &item.what)).collect();
         for lost in self.pending_items().await? {
-            if let Owed::Effect(effect) = lost.owed
+            if let PendingOp::Effect(effect) = lost.owed
                 && !lost.is_work()
                 && shown.contains(&(lost.item.id, &lost.item.what))
             {
@@ -440,14 +443,14 @@ impl EffectRunner {
     /// Some of it, and after what there is more.
     pub(super) async fn pending_page(
         &self,
-        after: Option<Owed>,
-    ) -> Result<(Vec<OwedItem>, Option<Owed>)> {
+        after: Option<PendingOp>,
+    ) -> Result<(Vec<OwedItem>, Option<PendingOp>)> {
         let query = Query::Pending {
             after,
             limit: MAX_PAGE,
         };
         let answer = self.metadata.ask(query, Consistency::Linearizable).await?;
-        let Answer::Pending {
+        let QueryResponse::Pending {
             intents,
             effects,
             now,
@@ -469,14 +472,14 @@ impl EffectRunner {
                 } else {
                     format!("a write of {}", intent.path)
                 },
-                age: age(intent.begun_time),
+                age: age(intent.recorded_time),
                 last_error: None,
             };
             items.push(OwedItem {
-                owed: Owed::Intent(intent.id),
+                owed: PendingOp::Intent(intent.id),
                 mount: intent.mount,
                 holder: intent.holder,
-                in_doubt_for: time_until(intent.unanswered_until),
+                in_doubt_for: time_until(intent.in_doubt_until),
                 depth: usize::MAX,
                 item,
             });
@@ -496,10 +499,10 @@ impl EffectRunner {
                 last_error: effect.last_error,
             };
             items.push(OwedItem {
-                owed: Owed::Effect(effect.id),
+                owed: PendingOp::Effect(effect.id),
                 mount: effect.mount,
                 holder: effect.executor,
-                in_doubt_for: time_until(effect.unanswered_until),
+                in_doubt_for: time_until(effect.in_doubt_until),
                 depth: depth_of(&effect.kind),
                 item,
             });
@@ -568,7 +571,7 @@ mod tests {
 
     fn work(id: u64) -> OwedItem {
         OwedItem {
-            owed: Owed::Effect(EffectId::new(id)),
+            owed: PendingOp::Effect(EffectId::new(id)),
             mount: MountId::new(1),
             holder: SessionId::new(1),
             in_doubt_for: Duration::ZERO,

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::meta::command::{AttributeChange, CommitWrite, Owed};
+use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
 use arustio_types::meta::intent::Intent;
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, SessionId, UfsKey};
 use arustio_ufs::{AbortOptions, UploadId};
 use futures::StreamExt as _;
@@ -32,7 +32,7 @@ impl EffectRunner {
         intent: Intent,
         session: SessionId,
     ) -> Result<()> {
-        let owed = Owed::Intent(intent.id);
+        let owed = PendingOp::Intent(intent.id);
         let Some(running) = self.running.begin(owed) else {
             return Ok(());
         };
@@ -55,7 +55,7 @@ impl EffectRunner {
 
     async fn publish_or_clear(&self, intent: Intent, session: SessionId) -> Result<()> {
         let mounted = self.mounts.mounted(intent.mount).await?;
-        let younger = self.age(intent.begun_time).await?;
+        let younger = self.age(intent.recorded_time).await?;
         self.abort_uploads(&mounted, &intent.key, &intent.upload_ids, younger, session)
             .await?;
         let found = mounted.ufs.head(&intent.key).await;
@@ -71,15 +71,15 @@ impl EffectRunner {
                 length: object.size,
                 version: object.version,
                 modified: object.modified,
-                unanswered: None,
+                in_doubt: None,
                 target,
                 attributes: AttributeChange::default(),
             });
             match self.retry_until_quiesced(session, commit).await? {
                 Outcome::Committed(_) | Outcome::Done | Outcome::Superseded => return Ok(()),
                 // The name changed meanwhile: the object stays, the next sync shows it.
-                Outcome::Refused(refusal) if refusal.kind == ErrorKind::Conflict => {}
-                Outcome::Refused(refusal) => return Err(FsError::refused(refusal)),
+                Outcome::Rejected(refusal) if refusal.kind == ErrorKind::Conflict => {}
+                Outcome::Rejected(refusal) => return Err(FsError::refused(refusal)),
                 other => return Err(unexpected("publishing a write", &other)),
             }
         }
@@ -90,7 +90,7 @@ impl EffectRunner {
         let abort = Command::AbortWrite { intent: intent.id };
         match self.retry_until_quiesced(session, abort).await? {
             Outcome::Done | Outcome::Superseded => Ok(()),
-            Outcome::Refused(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
             other => Err(unexpected("clearing an intent", &other)),
         }
     }
@@ -133,7 +133,7 @@ impl EffectRunner {
             limit: 1,
         };
         let now = match self.metadata.ask(query, Consistency::Linearizable).await? {
-            Answer::Pending { now, .. } => now,
+            QueryResponse::Pending { now, .. } => now,
             other => return Err(unexpected("asking for the time", &other)),
         };
         Ok(Duration::from_millis(now.saturating_sub(time)) + UPLOAD_SLACK)

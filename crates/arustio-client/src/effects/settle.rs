@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arustio_types::meta::command::Owed;
+use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::DetachedFile;
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{
     Classify, ContentId, EffectId, ErrorKind, Incarnation, InodeId, MountId, ObjectVersion,
     RetryAdvice, SessionId, Source, UfsKey, WriteId,
@@ -96,7 +96,7 @@ impl EffectRunner {
     /// Effects that no other task of this client is at, marked as being carried out.
     fn begin(&self, effects: Vec<Effect>) -> Vec<(Effect, RunningGuard)> {
         let begin = |effect: Effect| {
-            let running = self.running.begin(Owed::Effect(effect.id))?;
+            let running = self.running.begin(PendingOp::Effect(effect.id))?;
             Some((effect, running))
         };
         effects.into_iter().filter_map(begin).collect()
@@ -618,7 +618,7 @@ impl Settler {
         };
         let content = file.content.or_else(|| file.source.as_ref().map(derived));
         let size = file.block_size.unwrap_or_default();
-        Some(BlockExtent::of(content?, size, file.size))
+        Some(BlockExtent::for_content(content?, size, file.size))
     }
 
     /// The first pages of a removed tree.
@@ -632,7 +632,7 @@ impl Settler {
             };
             let metadata = &self.runner.metadata;
             let answer = metadata.ask(query, Consistency::Linearizable).await?;
-            let Answer::Detached {
+            let QueryResponse::Detached {
                 files,
                 next,
                 incarnation,
@@ -756,7 +756,7 @@ impl Settler {
         let recorded = self.runner.retry_until_quiesced(self.session, command);
         match recorded.await? {
             Outcome::Superseded => Err(Stop::Superseded),
-            Outcome::Refused(refusal) => Err(FsError::refused(refusal).into()),
+            Outcome::Rejected(refusal) => Err(FsError::refused(refusal).into()),
             outcome => Ok(outcome),
         }
     }
@@ -782,7 +782,7 @@ impl Settler {
     }
 
     async fn wait_for_lease_expiry(&self, sent: Sent, key: &UfsKey) -> Result<()> {
-        let owed = Owed::Effect(self.effect);
+        let owed = PendingOp::Effect(self.effect);
         let what = self.mounted.ufs.describe().place(key).to_string();
         let waited = self
             .runner

@@ -43,8 +43,8 @@ use crate::error::Result as FsResult;
 use crate::net::{Channel, is_connect_error};
 
 const PAUSES: Backoff = Backoff {
-    first: Duration::from_millis(50),
-    longest: Duration::from_secs(1),
+    initial: Duration::from_millis(50),
+    max: Duration::from_secs(1),
 };
 /// How long a server that has answered before is waited for at first: longer than an
 /// election takes, so that there is somebody else to ask then.
@@ -451,7 +451,7 @@ impl LeaderRouter {
             true => run.call.timeout,
             false => self.connect_timeout.min(run.call.timeout),
         };
-        let pause = PAUSES.pause(run.pauses);
+        let pause = PAUSES.delay(run.pauses);
         if most.saturating_sub(run.began.elapsed()) <= pause + FIRST_ANSWER {
             return Err(run.failed(None));
         }

@@ -1,8 +1,8 @@
 //! Questions to the metadata service that more than one part of the client asks.
 
 use arustio_types::meta::guard::MAX_GUARDS;
-use arustio_types::meta::query::{MAX_LISTED, Page};
-use arustio_types::meta::{Answer, Consistency, FileStatus, Guard, Query};
+use arustio_types::meta::query::{MAX_LIST_ENTRIES, Page};
+use arustio_types::meta::{Consistency, FileStatus, Guard, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex};
 
 use super::{ArrivedPage, MetadataClient, PageAnswer, unexpected};
@@ -11,12 +11,16 @@ use crate::fs::PathConfView;
 
 impl dyn MetadataClient {
     /// Asks the namespace alone.
-    pub(crate) async fn ask_stat(&self, path: &FsPath) -> Result<Answer> {
+    pub(crate) async fn ask_stat(&self, path: &FsPath) -> Result<QueryResponse> {
         self.ask_stat_guarded(path, &[]).await
     }
 
     /// Queries the namespace for one path. Fails with `Moved` unless all `guards` hold.
-    pub(crate) async fn ask_stat_guarded(&self, path: &FsPath, guards: &[Guard]) -> Result<Answer> {
+    pub(crate) async fn ask_stat_guarded(
+        &self,
+        path: &FsPath,
+        guards: &[Guard],
+    ) -> Result<QueryResponse> {
         // Stats are sent in batches, and the server rejects a batch if one query is malformed.
         if guards.len() > MAX_GUARDS {
             let message = format!("a request can have at most {MAX_GUARDS} guards");
@@ -35,7 +39,7 @@ impl dyn MetadataClient {
             .ask(Query::Locate { directory }, Consistency::Linearizable)
             .await?
         {
-            Answer::Status(status) => Ok(status),
+            QueryResponse::Status(status) => Ok(status),
             other => Err(unexpected("locating a directory", &other)),
         }
     }
@@ -43,7 +47,7 @@ impl dyn MetadataClient {
     pub(crate) async fn path_conf(&self, path: &FsPath) -> Result<PathConfView> {
         let query = Query::Conf { path: path.clone() };
         match self.ask(query, Consistency::Linearizable).await? {
-            Answer::Conf {
+            QueryResponse::Conf {
                 own,
                 effective,
                 origins,
@@ -83,7 +87,7 @@ impl dyn MetadataClient {
             limit,
         };
         match self.ask(query, consistency).await? {
-            Answer::Page(page) => Ok(page),
+            QueryResponse::Page(page) => Ok(page),
             other => Err(no_page(dir, other)),
         }
     }
@@ -99,7 +103,7 @@ impl dyn MetadataClient {
         let query = Query::List {
             path: dir.clone(),
             after,
-            limit: MAX_LISTED,
+            limit: MAX_LIST_ENTRIES,
             guards,
         };
         match self.query_page(query, consistency).await? {
@@ -111,17 +115,17 @@ impl dyn MetadataClient {
     /// The position of the log that a look which begins now is merged under.
     pub(crate) async fn position(&self) -> Result<LogIndex> {
         match self.ask(Query::Identity, Consistency::Linearizable).await? {
-            Answer::Identity { applied, .. } => Ok(applied),
+            QueryResponse::Identity { applied, .. } => Ok(applied),
             other => Err(unexpected("asking for the position", &other)),
         }
     }
 }
 
 /// What was said instead of a page.
-fn no_page(dir: &FsPath, answer: Answer) -> FsError {
+fn no_page(dir: &FsPath, answer: QueryResponse) -> FsError {
     match answer {
-        Answer::Refused(refusal) => FsError::refused(refusal),
-        Answer::Absent(_) => crate::error::not_found(dir),
+        QueryResponse::Rejected(refusal) => FsError::refused(refusal),
+        QueryResponse::Absent(_) => crate::error::not_found(dir),
         other => unexpected("listing a directory", &other),
     }
 }

@@ -14,12 +14,12 @@ use arustio_proto::convert::{decode_outcome, encode_command_with_secrets};
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::answer::Kind;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use arustio_types::client_usage::ClientUsage;
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::query::Page;
-use arustio_types::meta::sync::{Looked, SyncRequest, SyncTarget, SyncTurn};
-use arustio_types::meta::{Answer, Command, Consistency, Query, RequestContext};
-use arustio_types::used::ClientUsage;
+use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
+use arustio_types::meta::{Command, Consistency, Query, QueryResponse, RequestContext};
 use arustio_types::{ErrorKind, InodeId, LogIndex};
 use async_trait::async_trait;
 use parking_lot::Mutex;
@@ -71,7 +71,7 @@ pub struct RemoteMetadata {
     this: Weak<Self>,
     route: Arc<LeaderRouter>,
     /// Questions about names, each with its deadline.
-    stats: RequestBatcher<(Query, Instant), Answer>,
+    stats: RequestBatcher<(Query, Instant), QueryResponse>,
     /// Commands of the session.
     proposals: RequestBatcher<Proposal, Option<CommandReply>>,
     view: Mutex<Option<(Instant, Arc<ClusterView>)>>,
@@ -134,20 +134,23 @@ impl RemoteMetadata {
         timeout: Duration,
         query: Query,
         consistency: Consistency,
-    ) -> Result<Answer> {
+    ) -> Result<QueryResponse> {
         let (answer, _) = self.ask_all(want, timeout, &[query], consistency).await?;
-        Answer::try_from(answer).map_err(unreadable)
+        QueryResponse::try_from(answer).map_err(unreadable)
     }
 
     /// Asks about names, until the deadline of the first.
-    async fn stat_all(&self, all: Vec<(Query, Instant)>) -> Result<(Answer, Vec<Answer>)> {
+    async fn stat_all(
+        &self,
+        all: Vec<(Query, Instant)>,
+    ) -> Result<(QueryResponse, Vec<QueryResponse>)> {
         let left = all.first().map(|(_, until)| *until - Instant::now());
         let queries: Vec<_> = all.into_iter().map(|(query, _)| query).collect();
         let (left, consistency) = (left.unwrap_or_default(), Consistency::Linearizable);
         let asked = self.ask_all(wanted(consistency), left, &queries, consistency);
         let (own, others) = asked.await?;
-        let others: Result<_, _> = others.into_iter().map(Answer::try_from).collect();
-        let own = Answer::try_from(own).map_err(unreadable)?;
+        let others: Result<_, _> = others.into_iter().map(QueryResponse::try_from).collect();
+        let own = QueryResponse::try_from(own).map_err(unreadable)?;
         Ok((own, others.map_err(unreadable)?))
     }
 
@@ -314,7 +317,7 @@ impl MetadataClient for RemoteMetadata {
         reply.ok_or_else(|| unreadable("it gives no reason"))
     }
 
-    async fn query(&self, query: Query, consistency: Consistency) -> Result<Answer> {
+    async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse> {
         if matches!(query, Query::Stat { .. }) && consistency == Consistency::Linearizable {
             let until = Instant::now() + self.request_timeout;
             return self.stats.ask((query, until)).await;
@@ -333,11 +336,11 @@ impl MetadataClient for RemoteMetadata {
                 entries: Box::new(|| Ok(Page::try_from(page).map_err(unreadable)?.entries)),
             }));
         }
-        let answer = Answer::try_from(answer).map_err(unreadable)?;
+        let answer = QueryResponse::try_from(answer).map_err(unreadable)?;
         Ok(answer.into())
     }
 
-    async fn begin_sync(&self, asked: SyncRequest) -> Result<SyncTurn> {
+    async fn begin_sync(&self, asked: SyncRequest) -> Result<SyncLockResult> {
         let (caller, asked) = (self.caller(), &asked);
         let begun = self
             .route
@@ -350,10 +353,15 @@ impl MetadataClient for RemoteMetadata {
             });
         let turn = begun.await.map_err(Failed::explain)?.value.turn;
         let turn = turn.ok_or_else(|| unreadable("it is empty"))?;
-        SyncTurn::try_from(turn).map_err(unreadable)
+        SyncLockResult::try_from(turn).map_err(unreadable)
     }
 
-    async fn end_sync(&self, target: SyncTarget, ticket: u64, looked: Looked) -> Result<()> {
+    async fn end_sync(
+        &self,
+        target: SyncTarget,
+        ticket: u64,
+        looked: SyncCompletion,
+    ) -> Result<()> {
         let (caller, target) = (self.caller(), &target);
         let below: Vec<u64> = looked.below.into_iter().map(InodeId::get).collect();
         let below = &below;
@@ -430,7 +438,7 @@ impl RemoteMetadata {
         let query = Query::ClusterView;
         let asked = self.ask(Want::Leader, timeout, query, Consistency::Stale);
         let view = match (asked.await, self.known_view(Duration::MAX)) {
-            (Ok(Answer::ClusterView(view)), _) => {
+            (Ok(QueryResponse::ClusterView(view)), _) => {
                 self.epoch.settle(view.epoch);
                 Arc::new(view)
             }

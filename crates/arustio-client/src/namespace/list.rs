@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arustio_types::meta::entries::Entries;
-use arustio_types::meta::query::MAX_LISTED;
+use arustio_types::meta::query::MAX_LIST_ENTRIES;
 use arustio_types::meta::sync::SyncTarget;
 use arustio_types::meta::{FileStatus, Guard};
 use arustio_types::{ErrorKind, FsPath};
@@ -469,7 +469,13 @@ impl<'a> Lister<'a> {
     ) -> Result<(Entries, bool)> {
         let consistency = self.knowledge.consistency();
         let metadata = &self.namespace.metadata;
-        let page = metadata.page_guarded(dir, after.clone(), MAX_LISTED, consistency, &self.guards);
+        let page = metadata.page_guarded(
+            dir,
+            after.clone(),
+            MAX_LIST_ENTRIES,
+            consistency,
+            &self.guards,
+        );
         let mut page = page.await?;
         let settled = page.entries.iter().take_while(|e| e.name < below).count();
         let is_last = settled < page.entries.len() || page.next.is_none();

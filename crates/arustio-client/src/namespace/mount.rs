@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
-use arustio_types::meta::command::Refusal;
+use arustio_types::meta::command::Rejection;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec};
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 use arustio_ufs::key::directory_key;
 use arustio_ufs::probe::{LeadTo, TwoWays, probe, reach};
@@ -32,7 +32,7 @@ impl NamespaceOps {
             .ask(Query::Mounts, Consistency::Linearizable)
             .await?
         {
-            Answer::Mounts(mounts) => Ok(mounts),
+            QueryResponse::Mounts(mounts) => Ok(mounts),
             other => Err(unexpected("listing the mounts", &other)),
         }
     }
@@ -90,7 +90,7 @@ impl NamespaceOps {
             opened => opened?,
         };
         match opened {
-            Answer::OpenedMount { secrets, .. } => {
+            QueryResponse::OpenedMount { secrets, .. } => {
                 let mut kept = secrets.reveal().clone();
                 kept.extend(open.options.secret.reveal().clone());
                 open.options.secret = SecretOptions::new(kept);
@@ -268,7 +268,7 @@ fn overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
         "{} overlaps {}, which is mounted writable at {}; mount one of them with --readonly",
         spec.uri, other.uri, other.path
     );
-    FsError::refused(Refusal::on(ErrorKind::Conflict, &spec.path, message))
+    FsError::refused(Rejection::on(ErrorKind::Conflict, &spec.path, message))
 }
 
 fn may_overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
@@ -278,7 +278,7 @@ fn may_overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
          with --readonly",
         spec.uri, other.path
     );
-    FsError::refused(Refusal::on(ErrorKind::Conflict, &spec.path, message))
+    FsError::refused(Rejection::on(ErrorKind::Conflict, &spec.path, message))
 }
 
 fn below(uri: &str, ancestor: &str) -> bool {

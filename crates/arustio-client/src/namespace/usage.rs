@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use arustio_types::meta::query::UsagePart;
-use arustio_types::meta::{Answer, Consistency, Query};
+use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
 use super::{Knowledge, NamespaceOps};
@@ -78,8 +78,8 @@ impl NamespaceOps {
             after,
         };
         match self.metadata.ask(query, consistency).await? {
-            Answer::Usage(part) => Ok(part),
-            Answer::Absent(_) => Err(not_found(path)),
+            QueryResponse::Usage(part) => Ok(part),
+            QueryResponse::Absent(_) => Err(not_found(path)),
             other => Err(unexpected("counting", &other)),
         }
     }

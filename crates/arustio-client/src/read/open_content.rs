@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_types::meta::{Answer, FileStatus};
+use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{Backoff, BlockSize, ContentId, ErrorKind, Source};
 use parking_lot::Mutex;
 
@@ -16,8 +16,8 @@ use crate::read::ReadPath;
 
 /// A store that renames in one step has done so a moment before the namespace is told.
 const ARRIVAL: Backoff = Backoff {
-    first: Duration::from_millis(5),
-    longest: Duration::from_secs(1),
+    initial: Duration::from_millis(5),
+    max: Duration::from_secs(1),
 };
 /// Looks for that; about three seconds.
 const ARRIVAL_LOOKS: u32 = 10;
@@ -70,7 +70,9 @@ impl OpenContent {
         let path = &self.status.path;
         for look in 0..ARRIVAL_LOOKS {
             let now = match read_path.namespace.metadata.ask_stat(path).await {
-                Ok(Answer::Status(now)) if now.content_id() == Some(self.content) => now.source,
+                Ok(QueryResponse::Status(now)) if now.content_id() == Some(self.content) => {
+                    now.source
+                }
                 _ => return false,
             };
             if let Some(now) = now.filter(|now| now != gone) {
@@ -81,7 +83,7 @@ impl OpenContent {
             if !is_moving || !self.mounted.ufs.capabilities().atomic_rename {
                 break;
             }
-            tokio::time::sleep(ARRIVAL.pause(look)).await;
+            tokio::time::sleep(ARRIVAL.delay(look)).await;
         }
         false
     }

@@ -7,7 +7,7 @@
 //! names to write one file. What others put there after the look hides the file, which keeps its bytes (U3).
 
 use arustio_types::FsPath;
-use arustio_types::meta::Answer;
+use arustio_types::meta::QueryResponse;
 use arustio_types::meta::command::Proof;
 use arustio_types::meta::query::Absent;
 
@@ -26,7 +26,7 @@ impl UfsSync {
             return Ok(vec![Proof { path, seen }]);
         }
         // What is wrong with the path the command says.
-        let Ok(Answer::Absent(absent)) = self.metadata.ask_stat(path).await else {
+        let Ok(QueryResponse::Absent(absent)) = self.metadata.ask_stat(path).await else {
             return Ok(Vec::new());
         };
         let missing = absent.dir.join(&absent.name)?;

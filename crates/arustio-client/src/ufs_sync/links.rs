@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::meta::{Answer, Consistency, FileStatus};
+use arustio_types::meta::{Consistency, FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, LogIndex};
 use futures::StreamExt as _;
 use parking_lot::Mutex;
@@ -115,7 +115,7 @@ impl UfsSync {
         }
         // Another batch may have ended since the caller's query.
         let status = match self.metadata.ask_stat(path).await {
-            Ok(Answer::Status(status)) if status.maybe_link => status,
+            Ok(QueryResponse::Status(status)) if status.maybe_link => status,
             Err(error) if error.kind() != ErrorKind::NotADirectory => return Err(error),
             Ok(_) | Err(_) => return Ok(()),
         };

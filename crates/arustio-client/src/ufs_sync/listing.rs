@@ -21,8 +21,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_types::meta::sync::{Looked, MAX_LOOKED_BELOW, SyncRequest, SyncTurn};
-use arustio_types::meta::{Answer, FileStatus};
+use arustio_types::meta::sync::{MAX_SYNCED_SUBDIRS, SyncCompletion, SyncLockResult, SyncRequest};
+use arustio_types::meta::{FileStatus, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex, UfsKey};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -150,8 +150,8 @@ impl Default for Walked {
 
 impl Walked {
     /// What the turn to look ends with.
-    pub(crate) fn looked(&self) -> Looked {
-        Looked {
+    pub(crate) fn looked(&self) -> SyncCompletion {
+        SyncCompletion {
             complete: self.complete,
             below: self.below.clone(),
         }
@@ -162,7 +162,7 @@ impl Walked {
         self.add_summary(&more.summary);
         self.complete &= more.complete;
         self.max_key_len = self.max_key_len.max(more.max_key_len);
-        let room = MAX_LOOKED_BELOW.saturating_sub(self.below.len());
+        let room = MAX_SYNCED_SUBDIRS.saturating_sub(self.below.len());
         self.below.extend(more.below.iter().take(room));
     }
 
@@ -247,7 +247,7 @@ impl<'a> DirWalk<'a> {
             return Ok(());
         };
         match self.sync.metadata.begin_sync(renewal).await? {
-            SyncTurn::Yours { .. } => Ok(()),
+            SyncLockResult::Acquired { .. } => Ok(()),
             _ => self.next_stage().await,
         }
     }
@@ -406,7 +406,7 @@ impl<'a> DirWalk<'a> {
                 self.walked.left.extend(one.left);
                 if let Some((dir, summary)) = one.finished {
                     self.walked.add_summary(&summary);
-                    if self.walked.below.len() < MAX_LOOKED_BELOW {
+                    if self.walked.below.len() < MAX_SYNCED_SUBDIRS {
                         self.walked.below.push(dir);
                     }
                 }
@@ -488,7 +488,7 @@ impl<'a> DirWalk<'a> {
 
     /// The directory of a prefix, which the namespace was told of when its holder was.
     async fn open_dir(&self, holder: &Holder, path: &FsPath, prefix: UfsKey) -> Result<Opened> {
-        let Answer::Status(status) = self.sync.metadata.ask_stat(path).await? else {
+        let QueryResponse::Status(status) = self.sync.metadata.ask_stat(path).await? else {
             return Ok(Opened::Changed);
         };
         let mount = self.mounted.id();

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use arustio_types::meta::FileStatus;
-use arustio_types::meta::merge::{KeyRange, MAX_MERGE, MergeEntry, MergeKind};
+use arustio_types::meta::merge::{KeyRange, MAX_MERGE_ENTRIES, MergeEntry, MergeKind};
 use arustio_types::path::name_fault;
 use arustio_types::{ErrorKind, ObjectVersion, UfsKey};
 use arustio_ufs::key::{Child, child};
@@ -267,8 +267,8 @@ pub(crate) fn cut(slice: Slice) -> Vec<(KeyRange, Vec<MergeEntry>)> {
     let mut parts = Vec::new();
     let mut from = slice.range.from;
     let mut rest = slice.entries;
-    while rest.len() > MAX_MERGE {
-        let tail = rest.split_off(MAX_MERGE);
+    while rest.len() > MAX_MERGE_ENTRIES {
+        let tail = rest.split_off(MAX_MERGE_ENTRIES);
         let to = rest.last().map(|last| format!("{}\0", child_key(last)));
         let range = KeyRange {
             from: std::mem::replace(&mut from, to.clone().unwrap_or_default()),

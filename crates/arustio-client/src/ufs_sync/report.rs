@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use arustio_types::FsPath;
-use arustio_types::meta::Answer;
+use arustio_types::meta::QueryResponse;
 use arustio_ufs::key::{KeyFault, meaning};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::stream::BoxStream;
@@ -24,8 +24,8 @@ impl UfsSync {
     ) -> BoxStream<'static, Result<SyncFinding>> {
         let begun = async move {
             let mount = match self.metadata.ask_stat(&path).await? {
-                Answer::Status(status) => status.mount,
-                Answer::Absent(absent) => absent.mount,
+                QueryResponse::Status(status) => status.mount,
+                QueryResponse::Absent(absent) => absent.mount,
                 other => return Err(unexpected("looking at a name", &other)),
             };
             let mounted = self

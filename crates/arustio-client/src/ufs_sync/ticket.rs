@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arustio_types::LogIndex;
-use arustio_types::meta::sync::{Looked, SyncRequest, SyncTarget};
+use arustio_types::meta::sync::{SyncCompletion, SyncRequest, SyncTarget};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -67,11 +67,12 @@ impl Ticket {
     /// Gives the turn back; `complete` says that the look was, and is merged.
     pub(crate) async fn give_back(self, complete: bool) {
         let below = Vec::new();
-        self.give_back_after(Looked { complete, below }).await;
+        self.give_back_after(SyncCompletion { complete, below })
+            .await;
     }
 
     /// Gives the turn back, and says what was looked at.
-    pub(crate) async fn give_back_after(mut self, looked: Looked) {
+    pub(crate) async fn give_back_after(mut self, looked: SyncCompletion) {
         if let Some(held) = &self.held {
             held.give_back(looked).await;
         }
@@ -86,7 +87,7 @@ impl Drop for Ticket {
             && tokio::runtime::Handle::try_current().is_ok()
         {
             let tasks = held.tasks.clone();
-            tasks.lingering(async move { held.give_back(Looked::default()).await });
+            tasks.lingering(async move { held.give_back(SyncCompletion::default()).await });
         }
     }
 }
@@ -115,7 +116,7 @@ impl SyncTicketGuard {
         }
     }
 
-    async fn give_back(&self, looked: Looked) {
+    async fn give_back(&self, looked: SyncCompletion) {
         let target = self.target.clone();
         if let Err(error) = self.metadata.end_sync(target, self.number, looked).await {
             tracing::debug!(%error, "a turn to look could not be given back");

@@ -148,7 +148,7 @@ impl PendingWrite {
             length,
             version,
             modified: modified.unwrap_or_else(|| self.write_path.clock.now()),
-            unanswered: open.map(still_open),
+            in_doubt: open.map(still_open),
             target: self.target.clone(),
             attributes: attributes.clone(),
         });
@@ -168,7 +168,7 @@ impl PendingWrite {
                 namespace.described(status, attributes).await
             }
             Outcome::Superseded => Err(self.lost()),
-            Outcome::Refused(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
             other => Err(unexpected("publishing a write", &other)),
         }
     }
@@ -195,7 +195,7 @@ impl PendingWrite {
             .retry_until_quiesced(self.session, abort)
             .await?
         {
-            Outcome::Refused(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
             _ => {
                 self.intent.set_ended();
                 Ok(())

@@ -170,7 +170,7 @@ impl PendingWrite {
             .await?
         {
             Outcome::Done => Ok(()),
-            Outcome::Refused(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
             _ => Err(self.lost()),
         }
     }

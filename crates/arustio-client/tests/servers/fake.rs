@@ -13,7 +13,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_server::{MetadataService, MetadataServiceServer};
 use arustio_types::meta::command::Principal;
-use arustio_types::meta::{Answer, Outcome};
+use arustio_types::meta::{Outcome, QueryResponse};
 use arustio_types::{ErrorKind, Incarnation, LogIndex};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
@@ -310,7 +310,7 @@ impl MetadataService for Fake {
         let answer = {
             let mut log = self.log.lock();
             log.readers.push(self.address.clone());
-            Answer::Identity {
+            QueryResponse::Identity {
                 cluster: arustio_types::ClusterId::new(self.cluster),
                 incarnation: Incarnation::new(1),
                 applied: LogIndex::new(log.applied.len() as u64),

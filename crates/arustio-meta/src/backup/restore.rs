@@ -265,12 +265,12 @@ impl<'e> StateWriter<'e> {
             }
             Family::Intents if owed => {
                 let mut intent = Intent::decode_stored(value)?;
-                intent.unanswered_until = intent.unanswered_until.max(self.silent_at);
+                intent.in_doubt_until = intent.in_doubt_until.max(self.silent_at);
                 intent.encode()
             }
             Family::Effects if owed => {
                 let mut effect = Effect::decode_stored(value)?;
-                effect.unanswered_until = effect.unanswered_until.max(self.silent_at);
+                effect.in_doubt_until = effect.in_doubt_until.max(self.silent_at);
                 effect.encode()
             }
             _ => value.to_vec(),

@@ -78,7 +78,7 @@ impl Stepped {
     pub fn propose(&mut self, commands: u64) -> Result<u64, FatalError> {
         let payloads = (0..commands).map(|_| self.creation()).collect();
         let outcomes = self.agree(payloads)?;
-        let made = |outcome: &&Outcome| matches!(outcome, Outcome::DirectoryMade { .. });
+        let made = |outcome: &&Outcome| matches!(outcome, Outcome::DirectoryCreated { .. });
         Ok(outcomes.iter().filter(made).count() as u64)
     }
 

@@ -76,11 +76,11 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::RecordUpload { .. }
         | Command::CommitWrite(_)
         | Command::AbortWrite { .. }
-        | Command::NoteUnanswered { .. }
+        | Command::NoteInDoubt { .. }
         | Command::Delete { .. }
         | Command::SetAttributes { .. }
         | Command::Claim { .. }
-        | Command::CopySettled { .. }
+        | Command::CopyCompleted { .. }
         | Command::FinishEffect { .. }
         | Command::FreeDetached { .. }
         | Command::ExpandRename { .. }
@@ -114,7 +114,10 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
         Command::OpenSession { nonce, ttl } => session::open(txn, ctx.time, *nonce, *ttl),
         Command::KeepSession => session::keep(txn, ctx.time, ctx.session),
         Command::CloseSession => session::close(txn, ctx.session),
-        Command::RevokeSessions { client, at_most } if ctx.limits.revokes_sessions => {
+        Command::RevokeSessions {
+            client,
+            in_doubt_for: at_most,
+        } if ctx.limits.revokes_sessions => {
             session::revoke(txn, *client, owed::silent_at(ctx, *at_most))
         }
         // Servers of earlier releases decode it as a renewal.
@@ -147,9 +150,9 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
         }
         Command::CommitWrite(asked) => intent::commit(txn, ctx, asked),
         Command::AbortWrite { intent } => intent::abort(txn, ctx, *intent),
-        Command::NoteUnanswered {
-            owed,
-            at_most,
+        Command::NoteInDoubt {
+            pending_op: owed,
+            in_doubt_for: at_most,
             release,
         } => owed::note_unanswered(txn, ctx, *owed, *at_most, *release),
         Command::Delete {
@@ -198,8 +201,8 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             settings::change(txn, path, set, unset, &ctx.limits)
         }
         Command::Merge(asked) => merge::merge(txn, ctx, asked),
-        Command::Claim { owed } => owed::claim(txn, ctx, *owed),
-        Command::CopySettled { effect, version } => {
+        Command::Claim { pending_op: owed } => owed::claim(txn, ctx, *owed),
+        Command::CopyCompleted { effect, version } => {
             effect::copy_settled(txn, ctx, *effect, version)
         }
         Command::FinishEffect { effect, marker } => {

@@ -1,6 +1,6 @@
 //! Sealed credentials of mounts (C1): stored as they came, never looked into.
 
-use arustio_types::meta::command::Refusal;
+use arustio_types::meta::command::Rejection;
 use arustio_types::meta::credential::Credential;
 use arustio_types::{ErrorKind, MountId};
 
@@ -16,7 +16,7 @@ pub(crate) fn store(txn: &mut Txn<'_>, mount: MountId, credential: &Credential) 
         }
         Credential::Clear(_) => {
             let message = "a credential reached the log unsealed; this is a defect of the server";
-            return Err(Refusal::new(ErrorKind::Internal, message).into());
+            return Err(Rejection::new(ErrorKind::Internal, message).into());
         }
     }
     Ok(())

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use arustio_types::meta::command::{Outcome, Proof, Refusal};
+use arustio_types::meta::command::{Outcome, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, WriteId};
@@ -67,9 +67,9 @@ pub(crate) fn absent(
     path: &FsPath,
     missing: &Missing,
     proofs: &[Proof],
-) -> Step<Refusal> {
+) -> Step<Rejection> {
     vacate::no_name(txn, ctx, path, missing, proofs)?;
-    Ok(Refusal::on(
+    Ok(Rejection::on(
         ErrorKind::NotFound,
         path,
         "no such file or directory",
@@ -78,7 +78,7 @@ pub(crate) fn absent(
 
 /// Refuses to move or remove `/`, mount points, and what holds one (N7).
 pub(crate) fn refuse_fixed(txn: &Txn<'_>, place: &Place, verb: &str) -> Step<()> {
-    let refuse = |message: String| Refusal::on(ErrorKind::Unsupported, &place.path, message);
+    let refuse = |message: String| Rejection::on(ErrorKind::Unsupported, &place.path, message);
     if place.is_mount_point() {
         let path = &place.path;
         let message = format!(
@@ -149,7 +149,7 @@ fn delete_empty(
     };
     if dir.children > 0 {
         let message = "the directory has entries; pass --recursive to remove them too";
-        return Err(Refusal::on(ErrorKind::NotEmpty, asked.path, message).into());
+        return Err(Rejection::on(ErrorKind::NotEmpty, asked.path, message).into());
     }
     let mut marker = None;
     if let Some(under) = &place.under {
@@ -229,11 +229,11 @@ pub(crate) fn free_detached(
     let effect = owed::own_effect(txn, ctx, effect)?;
     let EffectKind::DeleteTree { root, prefix } = effect.kind else {
         let message = "this effect removes no tree; this is a defect of the client";
-        return Err(Refusal::new(ErrorKind::InvalidArgument, message).into());
+        return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     };
     if inodes.len() > MAX_PAGE {
         let message = format!("at most {MAX_PAGE} files are freed at once; send fewer");
-        return Err(Refusal::new(ErrorKind::InvalidArgument, message).into());
+        return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
     let mut wanted: BTreeSet<InodeId> = inodes.iter().copied().collect();
     let mut doomed = Vec::new();

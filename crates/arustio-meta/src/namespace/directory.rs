@@ -1,7 +1,7 @@
 //! Making directories, and the parents that something needs.
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{AttributeChange, Outcome, Proof, Refusal};
+use arustio_types::meta::command::{AttributeChange, Outcome, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::{ErrorKind, FsPath, WriteId};
 
@@ -36,7 +36,7 @@ fn exists(txn: &Txn<'_>, ctx: &Context, asked: &Mkdir<'_>, place: &Place) -> Ste
     {
         vacate::await_name(txn, ctx, under, asked.path)?;
     }
-    let taken = |message: &str| Refusal::on(ErrorKind::AlreadyExists, asked.path, message);
+    let taken = |message: &str| Rejection::on(ErrorKind::AlreadyExists, asked.path, message);
     if place.dir().is_none() {
         return Err(taken("a file of this name exists; choose another name or remove it").into());
     }
@@ -118,7 +118,7 @@ pub(crate) fn keep_parent(
 
 fn made(txn: &Txn<'_>, ctx: &Context, place: &Place, effects: Vec<Effect>) -> Step<Outcome> {
     let conf = settings::effective(txn, &place.path)?;
-    Ok(Outcome::DirectoryMade {
+    Ok(Outcome::DirectoryCreated {
         status: inode::status(place, &conf, ctx.incarnation),
         effects,
     })
@@ -131,7 +131,7 @@ pub(crate) fn require_parent(path: &FsPath, missing: &Missing) -> Step<()> {
     }
     let first = first_missing(missing)?;
     let message = format!("the directory {first} does not exist; make it first (mkdir --parents)");
-    Err(Refusal::on(ErrorKind::NotFound, path, message).into())
+    Err(Rejection::on(ErrorKind::NotFound, path, message).into())
 }
 
 /// Makes the first `count` of the directories that are missing. Where their absence was

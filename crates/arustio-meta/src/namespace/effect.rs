@@ -5,7 +5,7 @@
 //! effect covers and as a removal in their directories: a listing that was read
 //! before may still show what is gone.
 
-use arustio_types::meta::command::{Outcome, Owed, Refusal};
+use arustio_types::meta::command::{Outcome, PendingOp, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::{
     EffectId, ErrorKind, FsPath, InodeId, ObjectVersion, SessionId, Source, UfsKey,
@@ -33,7 +33,7 @@ struct Moving {
 fn ending(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<(Effect, MountContext)> {
     let effect = owed::own_effect(txn, ctx, id)?;
     let on = owed::describe_target(txn, &effect)?;
-    owed::await_silence(ctx, Owed::Effect(id), on, effect.unanswered_until)?;
+    owed::await_silence(ctx, PendingOp::Effect(id), on, effect.in_doubt_until)?;
     let under = owed::mount_of(txn, effect.mount)?;
     Ok((effect, under))
 }
@@ -61,7 +61,7 @@ fn moving(effect: &Effect) -> Step<Moving> {
                 "this effect is a {} and not, or no longer, a rename; look at it again",
                 other.name()
             );
-            Err(Refusal::new(ErrorKind::InvalidArgument, message).into())
+            Err(Rejection::new(ErrorKind::InvalidArgument, message).into())
         }
     }
 }
@@ -87,7 +87,7 @@ pub(crate) fn copy_settled(
     };
     owed::put_effect(txn, &effect);
     dentry::touch_path(txn, ctx, &moving.new_path)?;
-    Ok(Outcome::CopySettled(effect))
+    Ok(Outcome::CopyCompleted(effect))
 }
 
 /// Records the object that an inode has now, under the key of its path.
@@ -146,7 +146,7 @@ pub(crate) fn finish(
         }
         EffectKind::Rename { .. } | EffectKind::RenameTree(_) => {
             let message = "a rename ends with its copy settled, undone or dropped, never so";
-            return Err(Refusal::new(ErrorKind::InvalidArgument, message).into());
+            return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
         }
     }
     owed::delete_effect(txn, &effect);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use arustio_types::meta::command::{AttributeChange, Outcome, Refusal};
+use arustio_types::meta::command::{AttributeChange, Outcome, Rejection};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::status::{Content, Derivation, Persistence};
 use arustio_types::meta::{FileKind, FileStatus};
@@ -111,7 +111,7 @@ pub(crate) fn content(
     incarnation: Incarnation,
 ) -> Content {
     match named {
-        Some(named) => Content::Named(named),
+        Some(named) => Content::Explicit(named),
         None if has_source => Content::Derived(derivation(under, incarnation)),
         None => Content::None,
     }
@@ -224,7 +224,7 @@ pub(crate) fn set_attributes(
     expected: &AttributeChange,
 ) -> Step<Outcome> {
     let mut place = resolve::lookup(txn, path)?
-        .map_err(|_| Refusal::on(ErrorKind::NotFound, path, "no such file or directory"))?;
+        .map_err(|_| Rejection::on(ErrorKind::NotFound, path, "no such file or directory"))?;
     if let Some(under) = &place.under {
         permission::writable(under, path)?;
     }
@@ -233,7 +233,7 @@ pub(crate) fn set_attributes(
     let current = status(&place, &conf, ctx.incarnation);
     if ctx.limits.protects_permissions && !is_expected(&current, expected) {
         let message = "another client has changed the attributes; read them again and retry";
-        return Err(Refusal::on(ErrorKind::Conflict, path, message).into());
+        return Err(Rejection::on(ErrorKind::Conflict, path, message).into());
     }
     change_attributes(place.inode.attributes_mut(), change, path)?;
     advance_ctime(place.inode.attributes_mut(), ctx.now);
@@ -257,7 +257,7 @@ pub(crate) fn change_attributes(
     attributes: &mut Attributes,
     change: &AttributeChange,
     path: &FsPath,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     if let Some(mode) = change.mode {
         permission::valid_mode(mode, path)?;
         attributes.mode = mode;
@@ -269,7 +269,7 @@ pub(crate) fn change_attributes(
         let Some(name) = name else { continue };
         if name.len() > MAX_PRINCIPAL {
             let message = "an owner or group has at most 255 bytes";
-            return Err(Refusal::on(ErrorKind::InvalidArgument, path, message));
+            return Err(Rejection::on(ErrorKind::InvalidArgument, path, message));
         }
         slot.clone_from(name);
     }

@@ -7,7 +7,7 @@
 //! object therefore publishes it without waiting for the writer, which may have died (ADR 0045).
 
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, Owed, Refusal, WriteGrant,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, PendingOp, Rejection, WriteGrant,
 };
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::{FileKind, mode_without_privileges};
@@ -55,15 +55,15 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, asked: &BeginWrite) -> Ste
         block_size_log2: block_size.log2(),
         upload_ids: Vec::new(),
         holder: ctx.session,
-        unanswered_until: 0,
+        in_doubt_until: 0,
         published: false,
-        begun_at: ctx.at,
-        begun_time: ctx.time,
+        recorded_at: ctx.at,
+        recorded_time: ctx.time,
         file_id: granted_id(ctx, asked, current.as_ref().ok()),
         attributes,
     };
     owed::put_intent(txn, &intent);
-    Ok(Outcome::WriteBegun(WriteGrant {
+    Ok(Outcome::WriteStarted(WriteGrant {
         intent: intent.id,
         mount: intent.mount,
         key: intent.key,
@@ -109,9 +109,9 @@ fn id_of_new_version(
     }
 }
 
-fn outside(path: &FsPath) -> Refusal {
+fn outside(path: &FsPath) -> Rejection {
     let message = "outside mounts only directories exist; mount a UFS first (arustio fs mount)";
-    Refusal::on(ErrorKind::Unsupported, path, message)
+    Rejection::on(ErrorKind::Unsupported, path, message)
 }
 
 /// A name that is there: the version that may be replaced.
@@ -124,7 +124,7 @@ fn replaced(
     let path = &asked.path;
     if place.dir().is_some() {
         let message = "it is a directory; name a file in it";
-        return Err(Refusal::on(ErrorKind::IsADirectory, path, message).into());
+        return Err(Rejection::on(ErrorKind::IsADirectory, path, message).into());
     }
     let (Some(under), Some(file)) = (&place.under, place.file()) else {
         return Err(outside(path).into());
@@ -133,7 +133,7 @@ fn replaced(
     if asked.mode == CreateMode::Exclusive {
         vacate::await_name(txn, ctx, under, path)?;
         let message = "a file of this name exists; choose another name, or replace it (-f)";
-        return Err(Refusal::on(ErrorKind::AlreadyExists, path, message).into());
+        return Err(Rejection::on(ErrorKind::AlreadyExists, path, message).into());
     }
     vacate::key(txn, ctx, under, path)?;
     Ok((under.clone(), file.version.clone()))
@@ -167,7 +167,7 @@ pub(crate) fn record_upload(
     upload_id: &str,
 ) -> Step<Outcome> {
     let mut intent = owed::own_intent(txn, ctx, id)?;
-    let refuse = |message: &str| Refusal::on(ErrorKind::InvalidArgument, &intent.path, message);
+    let refuse = |message: &str| Rejection::on(ErrorKind::InvalidArgument, &intent.path, message);
     if upload_id.is_empty() || upload_id.len() > MAX_UPLOAD_ID {
         return Err(refuse("the store's upload id is empty or longer than 4096 bytes").into());
     }
@@ -197,17 +197,17 @@ pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, asked: &CommitWrite) -> S
     } else {
         give_up(txn, ctx, &intent)?;
         let message = "another version took this name meanwhile; look, then write again";
-        return Ok(Outcome::Refused(Refusal::on(
+        return Ok(Outcome::Rejected(Rejection::on(
             ErrorKind::Conflict,
             &intent.path,
             message,
         )));
     }
     let until = asked
-        .unanswered
+        .in_doubt
         .map_or(0, |at_most| owed::silent_at(ctx, at_most));
-    intent.unanswered_until = intent.unanswered_until.max(until);
-    if owed::is_silent(ctx, intent.unanswered_until) {
+    intent.in_doubt_until = intent.in_doubt_until.max(until);
+    if owed::is_silent(ctx, intent.in_doubt_until) {
         owed::delete_intent(txn, &intent);
     } else {
         intent.published = true;
@@ -242,7 +242,7 @@ pub(crate) fn publish_stored(
     path: &FsPath,
     object: StoredWrite,
 ) -> Step<bool> {
-    let Some(Owed::Intent(id)) = owed::on_name(txn, under, path)? else {
+    let Some(PendingOp::Intent(id)) = owed::on_name(txn, under, path)? else {
         return Ok(false);
     };
     let wrote_object = |intent: &Intent| {
@@ -267,7 +267,7 @@ pub(crate) fn publish_stored(
         modified: object.modified,
         target: object.target,
         attributes: AttributeChange::default(),
-        unanswered: None,
+        in_doubt: None,
     };
     let attributes = publish(txn, ctx, &commit, &intent, current)?;
     if ctx.limits.keeps_later_attributes {
@@ -444,7 +444,7 @@ fn published(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Outcome> {
 pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outcome> {
     let intent = owed::own_intent(txn, ctx, id)?;
     let on = intent.path.to_string();
-    owed::await_silence(ctx, Owed::Intent(id), on, intent.unanswered_until)?;
+    owed::await_silence(ctx, PendingOp::Intent(id), on, intent.in_doubt_until)?;
     give_up(txn, ctx, &intent)?;
     Ok(Outcome::Done)
 }

@@ -7,9 +7,9 @@
 
 use std::ops::Range;
 
-use arustio_types::meta::Answer;
-use arustio_types::meta::entries::{Entries, Entry, EntrySource, Shared};
-use arustio_types::meta::query::{MAX_LISTED, Page};
+use arustio_types::meta::QueryResponse;
+use arustio_types::meta::entries::{Entries, Entry, EntrySource, SharedEntryFields};
+use arustio_types::meta::query::{MAX_LIST_ENTRIES, Page};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::status::{Content, FileKind, FileStatus, Persistence};
 use arustio_types::path::InvalidPath;
@@ -30,15 +30,15 @@ pub(super) fn page(
     path: &FsPath,
     after: Option<&str>,
     limit: usize,
-) -> Read<Answer> {
+) -> Read<QueryResponse> {
     let place = match resolve::find(&view.txn, path)? {
         Found::Here(place) if place.dir().is_some() => place,
         Found::Missing(missing) => return absent(view, &missing),
         Found::Here(file) | Found::Blocked(file) => {
-            return Ok(Answer::Refused(resolve::blocked(path, &file)));
+            return Ok(QueryResponse::Rejected(resolve::blocked(path, &file)));
         }
     };
-    let limit = limit.clamp(1, MAX_LISTED);
+    let limit = limit.clamp(1, MAX_LIST_ENTRIES);
     let names = Names::read(view, place.id, after, limit)?;
     let records = Records::read(view, &names)?;
     let dir = Dir::new(view, place)?;
@@ -50,7 +50,7 @@ pub(super) fn page(
     }
     let last = names.rows.last().filter(|_| names.rows.len() == limit);
     let next = last.and_then(|last| names.text.get(last.name.clone()));
-    Ok(Answer::Page(Page {
+    Ok(QueryResponse::Page(Page {
         entries,
         next: next.map(str::to_owned),
         position: view.applied.position.index,
@@ -143,12 +143,12 @@ impl<'v> Dir<'v> {
         })
     }
 
-    fn shared(&self) -> Shared {
+    fn shared(&self) -> SharedEntryFields {
         let under = self.place.under.as_ref();
         let prefix = under.map(|under| under.marker_at(&self.place.path));
         let derivation =
             under.map(|under| inode::derivation(under, self.view.identity.incarnation));
-        Shared::new(&self.status, prefix.unwrap_or_default(), derivation)
+        SharedEntryFields::new(&self.status, prefix.unwrap_or_default(), derivation)
     }
 
     fn push(
@@ -264,11 +264,11 @@ impl<'v> Dir<'v> {
         let txn = &self.view.txn;
         let place = resolve::entered(txn, &self.place, name, named, record)?;
         let conf = match self.own_settings {
-            true => settings::own(txn, &place.path)?.over(&self.conf),
+            true => settings::own(txn, &place.path)?.inherit_from(&self.conf),
             false => self.conf.clone(),
         };
         let status = inode::status(&place, &conf, self.view.identity.incarnation);
-        let entry = Entry::of(&status, to.shared());
+        let entry = Entry::from_status(&status, to.shared());
         to.push(&entry).map_err(no_name)
     }
 }

@@ -15,8 +15,10 @@
 use std::collections::BTreeMap;
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{Outcome, Refusal};
-use arustio_types::meta::merge::{KeyRange, MAX_MERGE, Merge, MergeEntry, MergeKind, MergeReport};
+use arustio_types::meta::command::{Outcome, Rejection};
+use arustio_types::meta::merge::{
+    KeyRange, MAX_MERGE_ENTRIES, Merge, MergeEntry, MergeKind, MergeReport,
+};
 use arustio_types::path::{MAX_NAME, MAX_TARGET, name_fault};
 use arustio_types::{ErrorKind, FsPath, LogIndex, ObjectVersion, Timestamp, UfsKey};
 
@@ -149,9 +151,9 @@ fn record_links(txn: &mut Txn<'_>, dir: &Place, entries: &[MergeEntry]) -> Read<
 }
 
 fn check(asked: &Merge, links_only: bool) -> Step<()> {
-    let refuse = |message: String| Refusal::on(ErrorKind::InvalidArgument, &asked.dir, message);
-    if asked.entries.len() > MAX_MERGE {
-        let message = format!("a merge has at most {MAX_MERGE} names; send pages");
+    let refuse = |message: String| Rejection::on(ErrorKind::InvalidArgument, &asked.dir, message);
+    if asked.entries.len() > MAX_MERGE_ENTRIES {
+        let message = format!("a merge has at most {MAX_MERGE_ENTRIES} names; send pages");
         return Err(refuse(message).into());
     }
     for entry in &asked.entries {

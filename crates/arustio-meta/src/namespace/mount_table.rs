@@ -1,6 +1,6 @@
 //! Which UFS stands where (N7, N8).
 
-use arustio_types::meta::command::{Outcome, Refusal};
+use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
@@ -20,7 +20,7 @@ const MAX_ABANDONED: usize = 100_000;
 const MAX_NAMED: usize = 1_000;
 
 fn refuse(kind: ErrorKind, path: &FsPath, message: impl Into<String>) -> super::txn::CommandAbort {
-    Refusal::on(kind, path, message).into()
+    Rejection::on(kind, path, message).into()
 }
 
 /// Mounts a UFS.
@@ -206,7 +206,7 @@ pub(crate) fn update(txn: &mut Txn<'_>, spec: &MountSpec) -> Step<Outcome> {
     refuse_overlap(&txn.mounts()?, spec)?;
     credential::store(txn, entry.id, &spec.credential)?;
     // Nothing that was cached of another store is taken for this one's.
-    if !entry.spec.names_the_same_bytes(spec) {
+    if !entry.spec.refers_to_same_data(spec) {
         entry.generation += 1;
     }
     entry.spec = without_credential(spec);

@@ -7,7 +7,7 @@
 use arustio_types::cluster::{
     ClusterView, DataEndpoints, MAX_WEIGHT, NodeChange, NodeEntry, NodeInfo,
 };
-use arustio_types::meta::command::{Outcome, Refusal};
+use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::{ErrorKind, NodeId};
 
 use super::txn::{Read, Step, Txn};
@@ -31,7 +31,7 @@ pub(crate) fn register(
     let long = |way: &str| way.is_empty() || way.len() > MAX_ADDRESS;
     if long(address) || ways.into_iter().flatten().any(|way| long(way)) {
         let message = "each address of a block node has at most 512 bytes, and is not empty";
-        return Err(Refusal::new(ErrorKind::InvalidArgument, message).into());
+        return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
     let known = txn.number(Family::Nodes, &key::node_instance(instance))?;
     let id = NodeId::new(match known {
@@ -62,13 +62,13 @@ pub(crate) fn register(
 
 /// Its data folder is known for ever, so that nobody takes what it holds for that of a new
 /// node.
-fn gone(id: NodeId) -> Refusal {
+fn gone(id: NodeId) -> Rejection {
     let message = format!(
         "block node {id} was removed, and its number never comes back: give this one an \
          empty data folder, and it becomes a new node; a server that holds metadata as well goes \
          on without blocks (--role metadata)"
     );
-    Refusal::new(ErrorKind::Conflict, message)
+    Rejection::new(ErrorKind::Conflict, message)
 }
 
 /// An operator decides about a node.
@@ -76,7 +76,7 @@ pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<
     let before: Option<NodeRecord> = txn.get(Family::Nodes, &key::node(id))?;
     let Some(before) = before else {
         let message = format!("there is no block node {id}; see: arustio admin node list");
-        return Err(Refusal::new(ErrorKind::NotFound, message).into());
+        return Err(Rejection::new(ErrorKind::NotFound, message).into());
     };
     let mut record = before.clone();
     match change {
@@ -86,12 +86,12 @@ pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<
                 "block node {id} was removed, and its number never comes back; see: arustio \
                  admin node list"
             );
-            return Err(Refusal::new(ErrorKind::Conflict, message).into());
+            return Err(Rejection::new(ErrorKind::Conflict, message).into());
         }
         NodeChange::Weight(weight) if weight > MAX_WEIGHT => {
             let message =
                 format!("a weight is at most {MAX_WEIGHT}; 100 is what a node begins with");
-            return Err(Refusal::new(ErrorKind::InvalidArgument, message).into());
+            return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
         }
         NodeChange::Weight(weight) => record.decided.weight = Some(weight),
         NodeChange::Draining(draining) => record.decided.draining = draining,

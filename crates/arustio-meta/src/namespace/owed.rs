@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use arustio_types::meta::command::{Outcome, Owed, PendingOn};
+use arustio_types::meta::command::{Outcome, PendingOn, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::meta::intent::Intent;
 use arustio_types::{EffectId, FsPath, IntentId, MountId, SessionId, UfsKey};
@@ -49,7 +49,7 @@ pub(crate) fn new_effect(
         mount,
         kind,
         executor: ctx.session,
-        unanswered_until: 0,
+        in_doubt_until: 0,
         recorded_at: ctx.at,
         recorded_time: ctx.time,
         last_error: None,
@@ -129,17 +129,21 @@ pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
 
 /// What lies on a name: on the key of its file, on that of its directory, or on a tree
 /// that it would be part of.
-pub(crate) fn on_name(txn: &Txn<'_>, under: &MountContext, path: &FsPath) -> Read<Option<Owed>> {
+pub(crate) fn on_name(
+    txn: &Txn<'_>,
+    under: &MountContext,
+    path: &FsPath,
+) -> Read<Option<PendingOp>> {
     let relative = under.relative(path);
     let mount = under.id();
     let keys = [relative.to_owned(), format!("{relative}/")];
     for exact in &keys {
         let prefix = key::owed_exactly_on(mount, exact);
         if let Some(id) = first(txn, Family::Intents, &prefix)? {
-            return Ok(Some(Owed::Intent(IntentId::new(id))));
+            return Ok(Some(PendingOp::Intent(IntentId::new(id))));
         }
         if let Some(id) = first(txn, Family::Effects, &prefix)? {
-            return Ok(Some(Owed::Effect(EffectId::new(id))));
+            return Ok(Some(PendingOp::Effect(EffectId::new(id))));
         }
     }
     tree_around(txn, under, path)
@@ -162,31 +166,31 @@ pub(crate) fn tree_around(
     txn: &Txn<'_>,
     under: &MountContext,
     path: &FsPath,
-) -> Read<Option<Owed>> {
+) -> Read<Option<PendingOp>> {
     let key = under.dir_key(path);
     let (mount, key) = (under.id(), key.as_str());
     for (at, _) in key.match_indices('/') {
         let prefix = key::tree_exactly_on(mount, &key[..=at]);
         if let Some(id) = first(txn, Family::Effects, &prefix)? {
-            return Ok(Some(Owed::Effect(EffectId::new(id))));
+            return Ok(Some(PendingOp::Effect(EffectId::new(id))));
         }
     }
     Ok(None)
 }
 
 /// What lies on any key below a directory, its own marker included.
-pub(crate) fn below(txn: &Txn<'_>, under: &MountContext, dir: &FsPath) -> Read<Option<Owed>> {
+pub(crate) fn below(txn: &Txn<'_>, under: &MountContext, dir: &FsPath) -> Read<Option<PendingOp>> {
     let prefix = under.dir_key(dir);
     let (mount, prefix) = (under.id(), prefix.as_str());
     if let Some(id) = first(txn, Family::Intents, &key::owed_below(mount, prefix))? {
-        return Ok(Some(Owed::Intent(IntentId::new(id))));
+        return Ok(Some(PendingOp::Intent(IntentId::new(id))));
     }
     for index in [
         key::owed_below(mount, prefix),
         key::trees_below(mount, prefix),
     ] {
         if let Some(id) = first(txn, Family::Effects, &index)? {
-            return Ok(Some(Owed::Effect(EffectId::new(id))));
+            return Ok(Some(PendingOp::Effect(EffectId::new(id))));
         }
     }
     Ok(None)
@@ -238,30 +242,30 @@ pub(crate) fn await_below(
 }
 
 /// The answer to a command that has to wait.
-pub(crate) fn pending(txn: &Txn<'_>, ctx: &Context, owed: Owed) -> Read<Outcome> {
+pub(crate) fn pending(txn: &Txn<'_>, ctx: &Context, owed: PendingOp) -> Read<Outcome> {
     let missing = || StateMachineError::Corrupt {
         what: "the index of intents and effects",
         detail: format!("{owed:?} lies on a key and has no record"),
     };
     let (on, what, holder, until) = match owed {
-        Owed::Intent(id) => {
+        PendingOp::Intent(id) => {
             let intent = txn.intent(id)?.ok_or_else(missing)?;
-            let until = intent.unanswered_until;
+            let until = intent.in_doubt_until;
             let what = "a write that is not finished".to_owned();
             (intent.path.to_string(), what, intent.holder, until)
         }
-        Owed::Effect(id) => {
+        PendingOp::Effect(id) => {
             let effect = txn.effect(id)?.ok_or_else(missing)?;
             let on = describe_target(txn, &effect)?;
             let what = format!("a {} that the store has not finished", effect.kind.name());
-            (on, what, effect.executor, effect.unanswered_until)
+            (on, what, effect.executor, effect.in_doubt_until)
         }
     };
     let wait = wait_for(txn, ctx, holder, until)?;
     Ok(Outcome::Pending(PendingOn {
         on,
         what,
-        owed,
+        pending_op: owed,
         claimable_in: Duration::from_millis(wait),
     }))
 }
@@ -298,21 +302,21 @@ fn wait_for(txn: &Txn<'_>, ctx: &Context, holder: SessionId, unanswered_until: u
 }
 
 /// Takes over an intent or effect (P4, W3).
-pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, owed: Owed) -> Step<Outcome> {
+pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, owed: PendingOp) -> Step<Outcome> {
     match owed {
-        Owed::Intent(id) => {
+        PendingOp::Intent(id) => {
             let mut intent = txn.intent(id)?.ok_or(Outcome::Superseded)?;
-            if wait_for(txn, ctx, intent.holder, intent.unanswered_until)? > 0 {
+            if wait_for(txn, ctx, intent.holder, intent.in_doubt_until)? > 0 {
                 return Err(pending(txn, ctx, owed)?.into());
             }
             intent.holder = ctx.session;
             put_intent(txn, &intent);
             Ok(Outcome::IntentClaimed(intent))
         }
-        Owed::Effect(id) => {
+        PendingOp::Effect(id) => {
             let is_work = |effect: &Effect| !matches!(effect.kind, EffectKind::LostFile { .. });
             let mut effect = txn.effect(id)?.filter(is_work).ok_or(Outcome::Superseded)?;
-            if wait_for(txn, ctx, effect.executor, effect.unanswered_until)? > 0 {
+            if wait_for(txn, ctx, effect.executor, effect.in_doubt_until)? > 0 {
                 return Err(pending(txn, ctx, owed)?.into());
             }
             effect.executor = ctx.session;
@@ -344,7 +348,7 @@ pub(crate) fn own_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Eff
 /// be carried out (P5).
 pub(crate) fn await_silence(
     ctx: &Context,
-    owed: Owed,
+    owed: PendingOp,
     on: String,
     unanswered_until: u64,
 ) -> Step<()> {
@@ -355,7 +359,7 @@ pub(crate) fn await_silence(
     let pending = PendingOn {
         on,
         what: "a request that got no answer and may still be carried out".to_owned(),
-        owed,
+        pending_op: owed,
         claimable_in: Duration::from_millis(left),
     };
     Err(Outcome::Pending(pending).into())
@@ -377,23 +381,23 @@ pub(crate) fn silent_at(ctx: &Context, at_most: Duration) -> u64 {
 pub(crate) fn note_unanswered(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    owed: Owed,
+    owed: PendingOp,
     at_most: Duration,
     release: bool,
 ) -> Step<Outcome> {
     let until = silent_at(ctx, at_most);
     match owed {
-        Owed::Intent(id) => {
+        PendingOp::Intent(id) => {
             let mut intent = own_intent(txn, ctx, id)?;
-            intent.unanswered_until = intent.unanswered_until.max(until);
+            intent.in_doubt_until = intent.in_doubt_until.max(until);
             if release && ctx.limits.releases_intents {
                 intent.holder = SessionId::new(0);
             }
             put_intent(txn, &intent);
         }
-        Owed::Effect(id) => {
+        PendingOp::Effect(id) => {
             let mut effect = own_effect(txn, ctx, id)?;
-            effect.unanswered_until = effect.unanswered_until.max(until);
+            effect.in_doubt_until = effect.in_doubt_until.max(until);
             put_effect(txn, &effect);
         }
     }

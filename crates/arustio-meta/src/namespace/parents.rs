@@ -6,7 +6,7 @@
 
 use std::ops::ControlFlow;
 
-use arustio_types::meta::{FileKind, Refusal};
+use arustio_types::meta::{FileKind, Rejection};
 use arustio_types::path::MAX_PATH;
 use arustio_types::{ErrorKind, FsPath, InodeId};
 
@@ -22,13 +22,13 @@ const BACKFILL_BATCH: usize = 10_000;
 ///
 /// Each step adds at least two bytes to the path, so `MAX_PATH` bounds the walk even if the
 /// pointers form a cycle.
-pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, Refusal>> {
+pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, Rejection>> {
     let root = txn.root()?;
     let (mut current, mut names, mut path_bytes) = (directory, Vec::new(), 0);
     while current != root && path_bytes <= MAX_PATH {
         let Some(parent) = linked_parent(txn, current)? else {
             let message = format!("there is no directory with inode {directory}");
-            return Ok(Err(Refusal::new(ErrorKind::NotFound, message)));
+            return Ok(Err(Rejection::new(ErrorKind::NotFound, message)));
         };
         path_bytes += 1 + parent.name.len();
         names.push(parent.name);
@@ -40,7 +40,7 @@ pub(crate) fn path_of(txn: &Txn<'_>, directory: InodeId) -> Read<Result<FsPath, 
             "the path of directory {directory} is longer than {MAX_PATH} bytes; move one of its \
              ancestors to a shorter path"
         );
-        Refusal::new(ErrorKind::InvalidPath, message)
+        Rejection::new(ErrorKind::InvalidPath, message)
     }))
 }
 

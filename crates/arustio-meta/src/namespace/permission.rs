@@ -6,7 +6,7 @@
 
 use arustio_types::ErrorKind;
 use arustio_types::FsPath;
-use arustio_types::meta::command::{Principal, Refusal};
+use arustio_types::meta::command::{Principal, Rejection};
 
 use super::resolve::MountContext;
 use crate::engine::record::Attributes;
@@ -40,7 +40,7 @@ pub fn grants(attributes: &Attributes, principal: &Principal, access: Access) ->
 }
 
 /// Refuses a change below a read-only mount (U5).
-pub(crate) fn writable(under: &MountContext, path: &FsPath) -> Result<(), Refusal> {
+pub(crate) fn writable(under: &MountContext, path: &FsPath) -> Result<(), Rejection> {
     if !under.entry.spec.readonly {
         return Ok(());
     }
@@ -48,14 +48,14 @@ pub(crate) fn writable(under: &MountContext, path: &FsPath) -> Result<(), Refusa
         "{} is mounted read-only; mount it again without --readonly to change it",
         under.entry.spec.path
     );
-    Err(Refusal::on(ErrorKind::ReadOnly, path, message))
+    Err(Rejection::on(ErrorKind::ReadOnly, path, message))
 }
 
 /// Refuses permission bits that are none.
-pub(crate) fn valid_mode(mode: u32, path: &FsPath) -> Result<(), Refusal> {
+pub(crate) fn valid_mode(mode: u32, path: &FsPath) -> Result<(), Rejection> {
     match mode & !0o7777 {
         0 => Ok(()),
-        _ => Err(Refusal::on(
+        _ => Err(Rejection::on(
             ErrorKind::InvalidArgument,
             path,
             format!("mode {mode:o} is out of range; give at most 7777"),

@@ -3,11 +3,11 @@
 use std::ops::ControlFlow;
 
 use arustio_types::meta::Freshness;
-use arustio_types::meta::command::{Owed, Refusal};
+use arustio_types::meta::command::{PendingOp, Rejection};
 use arustio_types::meta::credential::SecretOptions;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::intent::Intent;
-use arustio_types::meta::query::{Absent, Answer, DetachedFile, MAX_PAGE, Query, UsagePart};
+use arustio_types::meta::query::{Absent, DetachedFile, MAX_PAGE, Query, QueryResponse, UsagePart};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source, UfsKey};
 
 use super::detached::Detached;
@@ -28,11 +28,11 @@ pub(crate) struct View<'e> {
 }
 
 /// Answers a question.
-pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<Answer> {
+pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<QueryResponse> {
     if let Query::Stat { guards, .. } | Query::List { guards, .. } = query
         && let Some(refusal) = guard::first_failure(&view.txn, guards)?
     {
-        return Ok(Answer::Refused(refusal));
+        return Ok(QueryResponse::Rejected(refusal));
     }
     match query {
         Query::Stat { path, .. } => stat(view, path),
@@ -41,11 +41,11 @@ pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<Answer> {
         } => listing::page(view, path, after.as_deref(), *limit),
         Query::Locate { directory } => match parents::path_of(&view.txn, *directory)? {
             Ok(path) => stat(view, &path),
-            Err(refusal) => Ok(Answer::Refused(refusal)),
+            Err(refusal) => Ok(QueryResponse::Rejected(refusal)),
         },
-        Query::Mounts => Ok(Answer::Mounts(mount_table::list(&view.txn)?)),
+        Query::Mounts => Ok(QueryResponse::Mounts(mount_table::list(&view.txn)?)),
         Query::OpenMount { mount } => open_mount(view, *mount),
-        Query::Conf { path } => Ok(Answer::Conf {
+        Query::Conf { path } => Ok(QueryResponse::Conf {
             own: settings::own(&view.txn, path)?,
             effective: settings::effective(&view.txn, path)?,
             origins: settings::origins(&view.txn, path)?,
@@ -53,9 +53,9 @@ pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<Answer> {
         Query::Pending { after, limit } => pending(view, *after, *limit),
         Query::Detached { root, after, limit } => detached(view, *root, *after, *limit),
         Query::Usage { path, after } => usage(view, path, after.as_ref()),
-        Query::Nodes => Ok(Answer::Nodes(nodes::entries(&view.txn)?)),
-        Query::ClusterView => Ok(Answer::ClusterView(nodes::view(&view.txn)?)),
-        Query::Identity => Ok(Answer::Identity {
+        Query::Nodes => Ok(QueryResponse::Nodes(nodes::entries(&view.txn)?)),
+        Query::ClusterView => Ok(QueryResponse::ClusterView(nodes::view(&view.txn)?)),
+        Query::Identity => Ok(QueryResponse::Identity {
             cluster: view.identity.cluster,
             incarnation: view.identity.incarnation,
             applied: view.applied.position.index,
@@ -63,7 +63,7 @@ pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<Answer> {
     }
 }
 
-fn stat(view: &View<'_>, path: &FsPath) -> Read<Answer> {
+fn stat(view: &View<'_>, path: &FsPath) -> Read<QueryResponse> {
     Ok(match resolve::find(&view.txn, path)? {
         Found::Here(place) => {
             let conf = settings::effective(&view.txn, path)?;
@@ -76,27 +76,27 @@ fn stat(view: &View<'_>, path: &FsPath) -> Read<Answer> {
                 append_delay: conf.append_delay.unwrap_or_default(),
                 read_only: place.under.is_some_and(|under| under.entry.spec.readonly),
             });
-            Answer::Status(status)
+            QueryResponse::Status(status)
         }
         Found::Missing(missing) => absent(view, &missing)?,
-        Found::Blocked(file) => Answer::Refused(resolve::blocked(path, &file)),
+        Found::Blocked(file) => QueryResponse::Rejected(resolve::blocked(path, &file)),
     })
 }
 
-fn usage(view: &View<'_>, path: &FsPath, after: Option<&FsPath>) -> Read<Answer> {
+fn usage(view: &View<'_>, path: &FsPath, after: Option<&FsPath>) -> Read<QueryResponse> {
     Ok(match resolve::find(&view.txn, path)? {
-        Found::Here(place) => Answer::Usage(UsagePart {
+        Found::Here(place) => QueryResponse::Usage(UsagePart {
             position: view.applied.position.index,
             ..usage::part(&view.txn, place, after)?
         }),
         Found::Missing(missing) => absent(view, &missing)?,
-        Found::Blocked(file) => Answer::Refused(resolve::blocked(path, &file)),
+        Found::Blocked(file) => QueryResponse::Rejected(resolve::blocked(path, &file)),
     })
 }
 
-pub(super) fn absent(view: &View<'_>, missing: &Missing) -> Read<Answer> {
+pub(super) fn absent(view: &View<'_>, missing: &Missing) -> Read<QueryResponse> {
     let conf = settings::effective(&view.txn, &first_missing(missing)?)?;
-    Ok(Answer::Absent(Absent {
+    Ok(QueryResponse::Absent(Absent {
         dir: missing.dir.path.clone(),
         dir_inode: missing.dir.id,
         mount: missing.dir.under.as_ref().map(MountContext::id),
@@ -111,13 +111,13 @@ fn page_size(limit: usize) -> usize {
 }
 
 /// The secrets are left out: whoever holds the cluster key opens the sealed credential.
-fn open_mount(view: &View<'_>, mount: MountId) -> Read<Answer> {
+fn open_mount(view: &View<'_>, mount: MountId) -> Read<QueryResponse> {
     Ok(match view.txn.mount(mount)? {
-        Some(entry) => Answer::OpenedMount {
+        Some(entry) => QueryResponse::OpenedMount {
             entry,
             secrets: SecretOptions::default(),
         },
-        None => Answer::Refused(Refusal::new(
+        None => QueryResponse::Rejected(Rejection::new(
             ErrorKind::Stale,
             format!("mount {mount} is gone; look the path up again"),
         )),
@@ -125,12 +125,12 @@ fn open_mount(view: &View<'_>, mount: MountId) -> Read<Answer> {
 }
 
 /// Intents first, then effects, each oldest first.
-fn pending(view: &View<'_>, after: Option<Owed>, limit: usize) -> Read<Answer> {
+fn pending(view: &View<'_>, after: Option<PendingOp>, limit: usize) -> Read<QueryResponse> {
     let limit = page_size(limit);
     let (mut intents, mut effects) = (Vec::new(), Vec::new());
     let start = match after {
-        Some(Owed::Effect(_)) => None,
-        Some(Owed::Intent(id)) => Some(id.get() + 1),
+        Some(PendingOp::Effect(_)) => None,
+        Some(PendingOp::Intent(id)) => Some(id.get() + 1),
         None => Some(0),
     };
     if let Some(start) = start {
@@ -139,15 +139,19 @@ fn pending(view: &View<'_>, after: Option<Owed>, limit: usize) -> Read<Answer> {
     let room = limit - intents.len();
     if room > 0 {
         let start = match after {
-            Some(Owed::Effect(id)) => id.get() + 1,
+            Some(PendingOp::Effect(id)) => id.get() + 1,
             _ => 0,
         };
         effects = page_of(view, Family::Effects, start, room)?;
     }
     let full = intents.len() + effects.len() == limit;
-    let last_intent = intents.last().map(|last: &Intent| Owed::Intent(last.id));
-    let last_effect = effects.last().map(|last: &Effect| Owed::Effect(last.id));
-    Ok(Answer::Pending {
+    let last_intent = intents
+        .last()
+        .map(|last: &Intent| PendingOp::Intent(last.id));
+    let last_effect = effects
+        .last()
+        .map(|last: &Effect| PendingOp::Effect(last.id));
+    Ok(QueryResponse::Pending {
         intents,
         effects,
         now: view.applied.time.millis(),
@@ -161,11 +165,19 @@ fn page_of<R: Record>(view: &View<'_>, family: Family, start: u64, limit: usize)
 }
 
 /// Objects of a detached tree, those in a directory before its marker, the root's last.
-fn detached(view: &View<'_>, root: InodeId, after: Option<InodeId>, limit: usize) -> Read<Answer> {
+fn detached(
+    view: &View<'_>,
+    root: InodeId,
+    after: Option<InodeId>,
+    limit: usize,
+) -> Read<QueryResponse> {
     let txn = &view.txn;
     let Some(prefix) = prefix_of(view, root)? else {
         let message = "this tree is gone; the removal has ended";
-        return Ok(Answer::Refused(Refusal::new(ErrorKind::NotFound, message)));
+        return Ok(QueryResponse::Rejected(Rejection::new(
+            ErrorKind::NotFound,
+            message,
+        )));
     };
     let limit = page_size(limit);
     let mut files = Vec::new();
@@ -191,7 +203,7 @@ fn detached(view: &View<'_>, root: InodeId, after: Option<InodeId>, limit: usize
     }
     let last = files.last().map(|file| file.inode);
     let next = last.filter(|last| files.len() == limit && *last != root);
-    Ok(Answer::Detached {
+    Ok(QueryResponse::Detached {
         files,
         next,
         incarnation: view.identity.incarnation,

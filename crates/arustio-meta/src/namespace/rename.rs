@@ -10,7 +10,7 @@
 mod large;
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{Outcome, Proof, Refusal};
+use arustio_types::meta::command::{Outcome, Proof, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, WriteId};
 
@@ -58,7 +58,7 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>) -> St
     }
     if asked.to.starts_with(asked.from) {
         let message = format!("a directory cannot be moved into itself ({})", asked.to);
-        return Err(Refusal::on(ErrorKind::InvalidArgument, asked.from, message).into());
+        return Err(Rejection::on(ErrorKind::InvalidArgument, asked.from, message).into());
     }
     if let Some(under) = &source.under {
         permission::writable(under, asked.from)?;
@@ -116,7 +116,7 @@ fn same_mount(asked: &Rename<'_>, source: &Place, target: Option<&MountContext>)
          original (arustio fs cp -r, then arustio fs rm -r)",
         asked.to
     );
-    Err(Refusal::on(ErrorKind::Unsupported, asked.from, message).into())
+    Err(Rejection::on(ErrorKind::Unsupported, asked.from, message).into())
 }
 
 fn existing(
@@ -126,7 +126,7 @@ fn existing(
     source: &Place,
     place: Place,
 ) -> Step<Target> {
-    let refuse = |kind, message: &str| Refusal::on(kind, asked.to, message);
+    let refuse = |kind, message: &str| Rejection::on(kind, asked.to, message);
     if let Some(under) = &place.under {
         vacate::await_name(txn, ctx, under, asked.to)?;
     }
@@ -342,7 +342,7 @@ fn place_of(txn: &Txn<'_>, node: Node, path: FsPath, under: Option<MountContext>
 fn join(path: &FsPath, relative: &str) -> Step<FsPath> {
     path.join_relative(relative).map_err(|error| {
         let message = format!("a name below it would become too long there: {error}");
-        Refusal::on(ErrorKind::InvalidPath, path, message).into()
+        Rejection::on(ErrorKind::InvalidPath, path, message).into()
     })
 }
 

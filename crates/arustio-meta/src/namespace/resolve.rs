@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::Refusal;
+use arustio_types::meta::command::Rejection;
 use arustio_types::meta::mount::MountEntry;
 use arustio_types::path::MAX_PATH;
 use arustio_types::{ErrorKind, FileId, FsPath, InodeId, LogIndex, MountId, UfsKey};
@@ -104,7 +104,7 @@ impl MountContext {
         ctx: &Context,
         path: &FsPath,
         kind: FileKind,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if !ctx.limits.checks_key_length {
             return Ok(());
         }
@@ -321,7 +321,7 @@ pub(crate) fn lookup(txn: &Txn<'_>, path: &FsPath) -> Step<Result<Place, Missing
 }
 
 /// The refusal for a path below a file.
-pub(crate) fn blocked(path: &FsPath, file: &Place) -> Refusal {
+pub(crate) fn blocked(path: &FsPath, file: &Place) -> Rejection {
     let message = format!("{} is a file, not a directory", file.path);
-    Refusal::on(ErrorKind::NotADirectory, path, message)
+    Rejection::on(ErrorKind::NotADirectory, path, message)
 }

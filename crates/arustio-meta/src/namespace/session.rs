@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use arustio_types::meta::command::{Command, Outcome, Refusal};
+use arustio_types::meta::command::{Command, Outcome, Rejection};
 use arustio_types::{ClientId, ErrorKind, RequestId, SessionId};
 
 use super::txn::{Read, Step, Txn};
@@ -73,7 +73,7 @@ pub(crate) fn admit(
     if id.sequence == 0 {
         return match command {
             Command::KeepSession | Command::CloseSession => Ok(Admission::Apply { record: false }),
-            _ => answer(Outcome::Refused(Refusal::new(
+            _ => answer(Outcome::Rejected(Rejection::new(
                 ErrorKind::InvalidArgument,
                 "a command that changes something needs a sequence number; this is a defect of \
                  the client",
@@ -85,12 +85,12 @@ pub(crate) fn admit(
         let unreadable = |_| {
             let message = "this request was answered before, and its answer cannot be read any \
                            more; look at the path";
-            Outcome::Refused(Refusal::new(ErrorKind::Unknown, message))
+            Outcome::Rejected(Rejection::new(ErrorKind::Unknown, message))
         };
         return answer(decode_outcome(&bytes).unwrap_or_else(unreadable));
     }
     if id.sequence < session.first_unacked {
-        return answer(Outcome::Refused(Refusal::new(
+        return answer(Outcome::Rejected(Rejection::new(
             ErrorKind::Unknown,
             "this request was answered before, and its answer was acknowledged; look at the path",
         )));
@@ -103,7 +103,7 @@ pub(crate) fn admit(
         txn.put(Family::Sessions, key::session(id.session), &session);
     }
     if id.sequence - session.first_unacked >= MAX_UNACKED {
-        return answer(Outcome::Refused(Refusal::new(
+        return answer(Outcome::Rejected(Rejection::new(
             ErrorKind::Unavailable,
             format!("{MAX_UNACKED} requests of this session wait for their answers; repeat later"),
         )));
@@ -124,7 +124,7 @@ pub(crate) fn decode_outcome(bytes: &[u8]) -> Read<Outcome> {
 
 /// An outcome that can be recorded and read again.
 pub(crate) fn recordable(mut outcome: Outcome) -> Outcome {
-    if let Outcome::Refused(Refusal { message, .. }) = &mut outcome
+    if let Outcome::Rejected(Rejection { message, .. }) = &mut outcome
         && message.len() > MAX_MESSAGE
     {
         let mut ends = (0..=MAX_MESSAGE).rev();
@@ -167,7 +167,7 @@ pub(crate) fn open(txn: &mut Txn<'_>, now: u64, nonce: u128, ttl: Duration) -> S
     let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     if !TTL_MILLIS.contains(&ttl) {
         let message = "a session lives between a millisecond and a day without renewal";
-        return Err(Refusal::new(ErrorKind::InvalidArgument, message).into());
+        return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
     let known = txn.number(Family::Sessions, &key::session_nonce(nonce))?;
     if let Some(id) = known.map(SessionId::new)

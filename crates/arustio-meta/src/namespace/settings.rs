@@ -5,7 +5,7 @@
 
 use arustio_types::ErrorKind;
 use arustio_types::FsPath;
-use arustio_types::meta::command::{Outcome, Refusal};
+use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::mount::WriteType;
 use arustio_types::meta::setting::{Origin, PathConf, SettingError};
 
@@ -26,9 +26,9 @@ pub(crate) fn effective(txn: &Txn<'_>, path: &FsPath) -> Read<PathConf> {
     }
     let mut conf = PathConf::default();
     for ancestor in path.ancestors() {
-        conf = own(txn, &ancestor)?.over(&conf);
+        conf = own(txn, &ancestor)?.inherit_from(&conf);
     }
-    Ok(own(txn, path)?.over(&conf))
+    Ok(own(txn, path)?.inherit_from(&conf))
 }
 
 /// Where each effective value was set.
@@ -62,10 +62,10 @@ fn below(path: &FsPath) -> String {
 
 /// A write type that this release has; others are refused where they are asked for, so
 /// that nobody sets what every later write would stumble over.
-pub(crate) fn available(write_type: WriteType, path: &FsPath) -> Result<(), Refusal> {
+pub(crate) fn available(write_type: WriteType, path: &FsPath) -> Result<(), Rejection> {
     match write_type {
         WriteType::Through | WriteType::CacheThrough => Ok(()),
-        WriteType::AsyncThrough | WriteType::MustCache => Err(Refusal::on(
+        WriteType::AsyncThrough | WriteType::MustCache => Err(Rejection::on(
             ErrorKind::Unsupported,
             path,
             format!(
@@ -87,7 +87,7 @@ pub(crate) fn change(
     if let Some(write_type) = set.write_type {
         available(write_type, path)?;
     }
-    let mut conf = set.over(&own(txn, path)?);
+    let mut conf = set.inherit_from(&own(txn, path)?);
     conf.names_ttl = conf.names_ttl.filter(|_| limits.names_rest);
     for key in unset {
         conf.unset(key).map_err(|error| refused(path, error))?;
@@ -101,14 +101,14 @@ pub(crate) fn change(
 }
 
 /// Members of all releases answer alike, so the keys that came later are not named.
-fn refused(path: &FsPath, error: SettingError) -> Refusal {
+fn refused(path: &FsPath, error: SettingError) -> Rejection {
     let message = match error {
         SettingError::Key(key) => {
             format!("unknown setting {key:?}; known are block.size, sync.interval and write.type")
         }
         SettingError::Value { .. } => error.to_string(),
     };
-    Refusal::on(ErrorKind::InvalidArgument, path, message)
+    Rejection::on(ErrorKind::InvalidArgument, path, message)
 }
 
 /// Forgets the settings of everything below a path.

@@ -6,7 +6,7 @@
 
 use std::ops::ControlFlow;
 
-use arustio_types::meta::command::{Outcome, Refusal};
+use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 use arustio_types::meta::mount::MountEntry;
@@ -51,9 +51,9 @@ impl From<Outcome> for CommandAbort {
     }
 }
 
-impl From<Refusal> for CommandAbort {
-    fn from(refusal: Refusal) -> Self {
-        Outcome::Refused(refusal).into()
+impl From<Rejection> for CommandAbort {
+    fn from(refusal: Rejection) -> Self {
+        Outcome::Rejected(refusal).into()
     }
 }
 

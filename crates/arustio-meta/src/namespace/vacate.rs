@@ -9,7 +9,7 @@
 
 use arustio_types::FsPath;
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{Owed, Proof};
+use arustio_types::meta::command::{PendingOp, Proof};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 
 use super::proof::{Proofs, first_missing};
@@ -32,7 +32,7 @@ impl MovingTree {
         under: &MountContext,
         path: &FsPath,
     ) -> Read<Option<Self>> {
-        let Some(Owed::Effect(id)) = owed::tree_around(txn, under, path)? else {
+        let Some(PendingOp::Effect(id)) = owed::tree_around(txn, under, path)? else {
             return Ok(None);
         };
         let effect = txn.effect(id)?.filter(|_| ctx.limits.moves_give_way);
@@ -78,7 +78,7 @@ fn await_own(
         return Ok(None);
     };
     match MovingTree::around(txn, ctx, under, path)? {
-        Some(moving) if owed == Owed::Effect(moving.effect.id) => Ok(Some(moving)),
+        Some(moving) if owed == PendingOp::Effect(moving.effect.id) => Ok(Some(moving)),
         _ => Err(owed::pending(txn, ctx, owed)?.into()),
     }
 }
@@ -94,7 +94,7 @@ pub(crate) fn key(
         && let Some(place) = moving.at_new_place(txn, path)?
         && let Some(effect) = rename::move_early(txn, ctx, moving.effect, place)?
     {
-        let pending = owed::pending(txn, ctx, Owed::Effect(effect))?;
+        let pending = owed::pending(txn, ctx, PendingOp::Effect(effect))?;
         return Err(CommandAbort::Prepared(Box::new(pending)));
     }
     Ok(())
@@ -184,7 +184,7 @@ fn leaving(
     ctx: &Context,
     under: &MountContext,
     path: &FsPath,
-) -> Read<Option<Owed>> {
+) -> Read<Option<PendingOp>> {
     if !ctx.limits.moves_give_way {
         return Ok(None);
     }
@@ -193,7 +193,7 @@ fn leaving(
         && twin.path != *path
         && twin.dir().is_some()
     {
-        return Ok(Some(Owed::Effect(moving.effect.id)));
+        return Ok(Some(PendingOp::Effect(moving.effect.id)));
     }
     owed::below(txn, under, path)
 }

@@ -4,7 +4,7 @@ use arustio_meta::engine::record::{DentryRecord, DirRecord, InodeRecord, Parent,
 use arustio_meta::engine::{Batch, Durability, Family, KvEngine as _, key};
 use arustio_meta::namespace::limits::Limits;
 use arustio_meta::state_machine::StateMachine as _;
-use arustio_types::meta::{Answer, FileKind, FileStatus, Guard, Query};
+use arustio_types::meta::{FileKind, FileStatus, Guard, Query, QueryResponse};
 use arustio_types::{ErrorKind, FileId, FsPath, InodeId, Timestamp};
 
 use crate::world::World;
@@ -71,8 +71,8 @@ fn drain(world: &mut World, mut after_step: impl FnMut(&mut World)) {
 
 fn locate(world: &World, directory: InodeId) -> Result<String, ErrorKind> {
     match world.namespace.query(Query::Locate { directory }).unwrap() {
-        Answer::Status(status) => Ok(status.path.to_string()),
-        Answer::Refused(refusal) => Err(refusal.kind),
+        QueryResponse::Status(status) => Ok(status.path.to_string()),
+        QueryResponse::Rejected(refusal) => Err(refusal.kind),
         other => panic!("{other:?}"),
     }
 }
@@ -359,7 +359,9 @@ fn n12_queries_check_guards_including_one_on_their_own_path() {
         guards: vec![file],
     };
     let response = world.namespace.query(query).unwrap();
-    assert!(matches!(response, Answer::Refused(refusal) if refusal.kind == ErrorKind::Moved));
+    assert!(
+        matches!(response, QueryResponse::Rejected(refusal) if refusal.kind == ErrorKind::Moved)
+    );
 
     let guard = format!("guard=/data/d@{}", stat(&world, "/data/d").id);
     expect(&mut world, &format!("ls /data/d {guard}"), "dir /data/d/s");

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
 use arustio_meta::state_machine::StateMachine as _;
-use arustio_types::meta::{Answer, Query};
+use arustio_types::meta::{Query, QueryResponse};
 use arustio_types::{FsPath, Source};
 use proptest::prelude::*;
 use proptest::sample::Index;
@@ -245,7 +245,7 @@ impl House {
                 limit: 1_000,
                 guards: Vec::new(),
             };
-            let Answer::Page(page) = self.world.namespace.query(query).unwrap() else {
+            let QueryResponse::Page(page) = self.world.namespace.query(query).unwrap() else {
                 panic!("no page");
             };
             for status in page.entries.statuses() {

@@ -15,7 +15,7 @@ use arustio_meta::state_machine::{
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
-use arustio_types::meta::{Answer, Command, Outcome, Query, RequestContext};
+use arustio_types::meta::{Command, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{
     ClusterId, ErrorKind, FsPath, Incarnation, LogIndex, MountId, RequestId, SessionId,
 };
@@ -150,7 +150,7 @@ fn a_slice_of_entries_is_the_same_as_one_after_the_other() {
     assert_eq!(at_once, one_by_one);
     assert_eq!(at_once[1], None);
     assert!(
-        matches!(&at_once[4], Some(Outcome::Refused(refusal)) if refusal.kind == ErrorKind::AlreadyExists)
+        matches!(&at_once[4], Some(Outcome::Rejected(refusal)) if refusal.kind == ErrorKind::AlreadyExists)
     );
     assert_eq!(whole.state_hash(), single.state_hash());
     assert_eq!(whole.applied(), single.applied());
@@ -208,7 +208,7 @@ fn c1_a_credential_in_clear_never_reaches_the_log() {
     assert!(!payload.windows(7).any(|bytes| bytes == b"hunter2"));
     let outcomes = fresh().apply(&[entry(1, &payload)]).unwrap();
     assert!(
-        matches!(&outcomes[0], Some(Outcome::Refused(refusal)) if refusal.kind == ErrorKind::Internal)
+        matches!(&outcomes[0], Some(Outcome::Rejected(refusal)) if refusal.kind == ErrorKind::Internal)
     );
 }
 
@@ -478,7 +478,7 @@ fn n5_a_listing_tells_of_each_name_what_the_name_tells() {
             limit: 7,
             guards: Vec::new(),
         };
-        let Answer::Page(page) = world.namespace.query(query).unwrap() else {
+        let QueryResponse::Page(page) = world.namespace.query(query).unwrap() else {
             panic!("no page");
         };
         names.extend(page.entries.iter().map(|entry| entry.name.to_owned()));
@@ -500,7 +500,7 @@ fn used(namespace: &Namespace, of: &str) -> (u64, u64, u64, usize) {
             path: path(of),
             after,
         };
-        let Answer::Usage(part) = namespace.query(asked).unwrap() else {
+        let QueryResponse::Usage(part) = namespace.query(asked).unwrap() else {
             panic!("no usage of {of}");
         };
         files += part.files;

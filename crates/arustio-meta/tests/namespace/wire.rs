@@ -5,7 +5,7 @@ use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
 use arustio_proto::convert;
 use arustio_proto::testing::{attribute_change, command};
-use arustio_types::meta::command::{AttributeChange, CommitWrite, Owed};
+use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::setting::PathConf;
 use arustio_types::meta::{Command, Outcome, RequestContext};
@@ -67,8 +67,8 @@ fn twice(world: &mut World, sequence: u64, command: &Command) -> Outcome {
 /// Brings a command to where something is.
 fn aim(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command {
     let owed = |owed| match owed {
-        Owed::Intent(_) => Owed::Intent(IntentId::new(number)),
-        Owed::Effect(_) => Owed::Effect(EffectId::new(number)),
+        PendingOp::Intent(_) => PendingOp::Intent(IntentId::new(number)),
+        PendingOp::Effect(_) => PendingOp::Effect(EffectId::new(number)),
     };
     let (effect, path) = (EffectId::new(number), at.clone());
     let mut command = command;
@@ -82,14 +82,15 @@ fn aim(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command {
         Command::BeginWrite(asked) => asked.path = path,
         Command::Rename { from, to: own, .. } => (*from, *own) = (path, to.clone()),
         Command::Merge(merge) => merge.dir = path,
-        Command::Claim { owed: own } | Command::NoteUnanswered { owed: own, .. } => {
-            *own = owed(*own)
-        }
+        Command::Claim { pending_op: own }
+        | Command::NoteInDoubt {
+            pending_op: own, ..
+        } => *own = owed(*own),
         Command::RecordUpload { intent, .. } | Command::AbortWrite { intent } => {
             *intent = IntentId::new(number);
         }
         Command::CommitWrite(asked) => asked.intent = IntentId::new(number),
-        Command::CopySettled { effect: own, .. }
+        Command::CopyCompleted { effect: own, .. }
         | Command::FinishEffect { effect: own, .. }
         | Command::FreeDetached { effect: own, .. }
         | Command::ExpandRename { effect: own }
@@ -156,7 +157,7 @@ proptest! {
             modified: Timestamp::from_millis(5),
             target: None,
             attributes: attributes.clone(),
-            unanswered: None,
+            in_doubt: None,
         });
         let Outcome::Committed(status) = twice(&mut world, 100, &publish) else {
             panic!("{attributes:?} keeps a file from its name");
@@ -187,7 +188,7 @@ fn a_refusal_that_quotes_what_it_was_sent_can_be_given_again() {
         unset: vec![text],
     };
     let long = twice(&mut world, 100, &unset("x".repeat(65_500)));
-    assert!(matches!(long, Outcome::Refused(_)), "{long:?}");
+    assert!(matches!(long, Outcome::Rejected(_)), "{long:?}");
     twice(&mut world, 101, &unset("ß☃".repeat(13_000)));
     twice(&mut world, 102, &Command::KeepSession);
 }

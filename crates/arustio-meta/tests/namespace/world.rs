@@ -25,13 +25,15 @@ use arustio_meta::state_machine::{
 };
 use arustio_types::cluster::NodeChange;
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, Owed, Principal, Proof,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOp, Principal, Proof,
 };
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::setting::PathConf;
-use arustio_types::meta::{Answer, Command, FileStatus, Guard, Outcome, Query, RequestContext};
+use arustio_types::meta::{
+    Command, FileStatus, Guard, Outcome, Query, QueryResponse, RequestContext,
+};
 use arustio_types::{
     ClusterId, ContentId, EffectId, FsPath, Incarnation, InodeId, IntentId, LogIndex, NodeId,
     ObjectVersion, RequestId, SessionId, Timestamp, WriteId,
@@ -241,7 +243,7 @@ impl World {
                 limit: 1_000,
                 guards: Vec::new(),
             };
-            let Answer::Page(page) = self.namespace.query(query).unwrap() else {
+            let QueryResponse::Page(page) = self.namespace.query(query).unwrap() else {
                 panic!("after {line:?}: no page of a directory");
             };
             for listed in page.entries.statuses() {
@@ -397,7 +399,7 @@ impl World {
             "close" => Command::CloseSession,
             "revoke" => Command::RevokeSessions {
                 client: words.at(2)[1..].parse().unwrap(),
-                at_most: millis(words.at(3)),
+                in_doubt_for: millis(words.at(3)),
             },
             "mount" => Command::Mount(mount_spec(words)),
             "update-mount" => Command::UpdateMount(mount_spec(words)),
@@ -510,7 +512,7 @@ impl World {
             guards: Vec::new(),
         };
         match self.namespace.query(query).unwrap() {
-            Answer::Status(status) => Some(status),
+            QueryResponse::Status(status) => Some(status),
             _ => None,
         }
     }
@@ -616,10 +618,10 @@ fn conf(words: &Words<'_>) -> Command {
     }
 }
 
-fn owed(text: &str) -> Owed {
+fn owed(text: &str) -> PendingOp {
     match text.split_at(1) {
-        ("i", id) => Owed::Intent(id.parse().unwrap()),
-        ("e", id) => Owed::Effect(id.parse().unwrap()),
+        ("i", id) => PendingOp::Intent(id.parse().unwrap()),
+        ("e", id) => PendingOp::Effect(id.parse().unwrap()),
         _ => panic!("{text:?} is neither an intent nor an effect"),
     }
 }
@@ -651,22 +653,22 @@ fn owed_command(words: &Words<'_>) -> Command {
             length: words.number("len").unwrap_or(1),
             version: version(words.value("v").unwrap()),
             modified: Timestamp::from_millis(5),
-            unanswered: words.value("unanswered").map(millis),
+            in_doubt: words.value("unanswered").map(millis),
             target: words.value("target").map(str::to_owned),
             attributes: attributes(words),
         }),
         "abort" => Command::AbortWrite {
             intent: intent(words.at(2)),
         },
-        "unanswered" => Command::NoteUnanswered {
-            owed: owed(words.at(2)),
-            at_most: millis(words.at(3)),
+        "unanswered" => Command::NoteInDoubt {
+            pending_op: owed(words.at(2)),
+            in_doubt_for: millis(words.at(3)),
             release: words.flag("release"),
         },
         "claim" => Command::Claim {
-            owed: owed(words.at(2)),
+            pending_op: owed(words.at(2)),
         },
-        "settle" => Command::CopySettled {
+        "settle" => Command::CopyCompleted {
             effect: effect(words.at(2)),
             version: version(words.value("v").unwrap()),
         },

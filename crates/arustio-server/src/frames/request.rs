@@ -9,7 +9,7 @@ use arustio_block::{BlockWrite, Borrowed, Parts, Sealed, WriteOutcome};
 use arustio_proto::failure::Failure;
 use arustio_proto::frame::io::{Broken, FrameSender, Piece, ReceivedPayload};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status, body};
-use arustio_types::{BlockExtent, BlockKey, BlockSelector, Checksum, ErrorKind, Regard};
+use arustio_types::{BlockExtent, BlockKey, BlockSelector, Checksum, ErrorKind, EvictionHint};
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -275,7 +275,7 @@ pub(super) fn brought(
         block_len: header.block_length.into(),
         mount: header.mount,
         sealed,
-        wanted: regard(header) == Some(Regard::Wanted),
+        wanted: regard(header) == Some(EvictionHint::Wanted),
     })
 }
 
@@ -299,11 +299,11 @@ pub(super) async fn write(
 }
 
 /// What is expected of the blocks of a request.
-fn regard(header: &Header) -> Option<Regard> {
+fn regard(header: &Header) -> Option<EvictionHint> {
     let of = |flag| header.flags.has(flag);
     match (of(Flags::WANTED), of(Flags::UNWANTED)) {
-        (true, false) => Some(Regard::Wanted),
-        (false, true) => Some(Regard::Unwanted),
+        (true, false) => Some(EvictionHint::Wanted),
+        (false, true) => Some(EvictionHint::Unwanted),
         // Advice that contradicts itself is none.
         (true, true) | (false, false) => None,
     }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use arustio_types::used::{ClientUsage, StoreUsage, UFS_OPERATIONS};
+use arustio_types::client_usage::{ClientUsage, StoreUsage, UFS_OPERATIONS};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -87,7 +87,7 @@ async fn pauses_grow_up_to_a_bound() {
     for failures in [0, 1, 5, 100] {
         let pause = transport.0.pause(failures);
         assert!(
-            pause >= PAUSES.first / 2 && pause <= PAUSES.longest,
+            pause >= PAUSES.initial / 2 && pause <= PAUSES.max,
             "{pause:?}"
         );
     }

@@ -22,14 +22,14 @@ use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_proto::meta::v1::metadata_service_server::MetadataService;
+use arustio_types::client_usage::ClientUsage;
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::meta::query::Page;
-use arustio_types::meta::sync::{MAX_LOOKED_BELOW, SyncTurn};
+use arustio_types::meta::sync::{MAX_SYNCED_SUBDIRS, SyncLockResult};
 use arustio_types::meta::{
-    Answer, Command, Consistency, FileKind, FileStatus, Query, RequestContext,
+    Command, Consistency, FileKind, FileStatus, Query, QueryResponse, RequestContext,
 };
-use arustio_types::used::ClientUsage;
 use arustio_types::{ErrorKind, InodeId, SystemClock, WallClock};
 use arustio_ufs::registry::{Environment, OpenRequest};
 use async_trait::async_trait;
@@ -139,7 +139,7 @@ impl MetadataService for Metadata {
             // A turn of a server that led before has passed on, and its ticket names none
             // here.
             let syncs = &self.late.there()?.syncs;
-            let below = request.below.into_iter().take(MAX_LOOKED_BELOW);
+            let below = request.below.into_iter().take(MAX_SYNCED_SUBDIRS);
             let below: Vec<InodeId> = below.map(InodeId::new).collect();
             syncs.looked_below(request.ticket, &below);
             syncs.finish(request.ticket, request.looked);
@@ -264,7 +264,7 @@ impl MetadataNode {
             }),
         };
         let answer = match &self.answered(query, options).await? {
-            Answer::Page(page) if packed < convert::packed_format(page) => wire::Answer {
+            QueryResponse::Page(page) if packed < convert::packed_format(page) => wire::Answer {
                 kind: Some(wire::answer::Kind::Page(convert::plain_page(page))),
             },
             other => other.into(),
@@ -295,23 +295,23 @@ impl MetadataNode {
 
     /// The answer of the store, with what only this server knows: secrets, ages of knowledge, who
     /// lives.
-    async fn answered(&self, query: Query, options: ReadOptions) -> Result<Answer, Failure> {
+    async fn answered(&self, query: Query, options: ReadOptions) -> Result<QueryResponse, Failure> {
         let found = self.store.query(query, options).await;
         Ok(match from_store(&self.store, found)? {
-            Answer::OpenedMount { entry, .. } => self.opened(entry)?,
-            Answer::Mounts(entries) => Answer::Mounts(self.marked(entries)?),
-            Answer::Status(status) => Answer::Status(self.dated(status)),
-            Answer::Page(page) => Answer::Page(self.dated_page(page)),
-            Answer::ClusterView(view) => {
+            QueryResponse::OpenedMount { entry, .. } => self.opened(entry)?,
+            QueryResponse::Mounts(entries) => QueryResponse::Mounts(self.marked(entries)?),
+            QueryResponse::Status(status) => QueryResponse::Status(self.dated(status)),
+            QueryResponse::Page(page) => QueryResponse::Page(self.dated_page(page)),
+            QueryResponse::ClusterView(view) => {
                 // Only the leader hears the signs of life.
                 let term = leading(&self.store)?.term;
-                Answer::ClusterView(self.liveness.living(term, view))
+                QueryResponse::ClusterView(self.liveness.living(term, view))
             }
             other => other,
         })
     }
 
-    fn opened(&self, entry: MountEntry) -> Result<Answer, Failure> {
+    fn opened(&self, entry: MountEntry) -> Result<QueryResponse, Failure> {
         let secrets = match self.credential(&entry)? {
             Credential::Sealed(sealed) => {
                 let unsealed = self.sealer.unseal(&entry.spec.path, &sealed);
@@ -319,7 +319,7 @@ impl MetadataNode {
             }
             Credential::Provider | Credential::Clear(_) => Default::default(),
         };
-        Ok(Answer::OpenedMount { entry, secrets })
+        Ok(QueryResponse::OpenedMount { entry, secrets })
     }
 
     /// A listing says that a credential is set, and nothing else about it.
@@ -393,7 +393,7 @@ impl MetadataNode {
         let applied = self
             .store
             .with_state(|state| state.applied().position.index);
-        let turn: SyncTurn = self.syncs.ask(&request, applied, self.moment());
+        let turn: SyncLockResult = self.syncs.ask(&request, applied, self.moment());
         Ok(wire::BeginSyncResponse {
             turn: Some((&turn).into()),
         })

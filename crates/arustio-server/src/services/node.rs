@@ -11,7 +11,7 @@ use arustio_proto::node::v1 as wire;
 use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_proto::node::v1::node_service_server::NodeService;
 use arustio_types::cluster::{ClusterView, NodeEntry};
-use arustio_types::meta::{Answer, Consistency, Query};
+use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::unit::format_duration;
 use arustio_types::{ErrorKind, NodeId};
 use async_trait::async_trait;
@@ -103,7 +103,7 @@ impl Nodes {
 /// The nodes that registered and were not removed, with the epoch of the records.
 pub(super) async fn registered(store: &Consensus<Namespace>) -> Result<ClusterView, Failure> {
     match recorded(store, Query::ClusterView).await? {
-        Answer::ClusterView(view) => Ok(view),
+        QueryResponse::ClusterView(view) => Ok(view),
         _ => Ok(ClusterView::default()),
     }
 }
@@ -111,12 +111,12 @@ pub(super) async fn registered(store: &Consensus<Namespace>) -> Result<ClusterVi
 /// The nodes as they are recorded.
 pub(super) async fn entries(store: &Consensus<Namespace>) -> Result<Vec<NodeEntry>, Failure> {
     match recorded(store, Query::Nodes).await? {
-        Answer::Nodes(entries) => Ok(entries),
+        QueryResponse::Nodes(entries) => Ok(entries),
         _ => Ok(Vec::new()),
     }
 }
 
-async fn recorded(store: &Consensus<Namespace>, query: Query) -> Result<Answer, Failure> {
+async fn recorded(store: &Consensus<Namespace>, query: Query) -> Result<QueryResponse, Failure> {
     let options = ReadOptions::from(Consistency::Stale);
     from_store(store, store.query(query, options).await)
 }

@@ -7,7 +7,7 @@ use arustio_client::block::{
     BlockClient, BlockExtent, BlockFilled, BlockOffer, BlockPart, BlockRead, BlockSelector,
     BlockStored, BlockWant, LeaseWord, NodeError, NodeWrite,
 };
-use arustio_client::types::Regard;
+use arustio_client::types::EvictionHint;
 use arustio_client::types::cluster::NodeInfo;
 use async_trait::async_trait;
 
@@ -61,7 +61,7 @@ impl<A: Answers, N: BlockClient> BlockClient for FakeBlocks<A, N> {
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
-        regard: Option<Regard>,
+        regard: Option<EvictionHint>,
         deadline: Duration,
     ) -> Result<Vec<u64>, NodeError> {
         self.nodes.cached(node, extents, regard, deadline).await

@@ -9,8 +9,10 @@ use arustio_client::entropy::Entropy;
 use arustio_client::metadata::{ClusterIdentity, CommandReply, MetadataClient, RemoteMetadata};
 use arustio_client::types::cluster::ClusterView;
 use arustio_client::types::meta::command::{AttributeChange, Principal};
-use arustio_client::types::meta::sync::{Looked, SyncRequest, SyncTarget, SyncTurn};
-use arustio_client::types::meta::{Answer, Command, Consistency, Outcome, Query, RequestContext};
+use arustio_client::types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
+use arustio_client::types::meta::{
+    Command, Consistency, Outcome, Query, QueryResponse, RequestContext,
+};
 use arustio_client::{
     ArustioFileSystem, Builder, ClientConfig, Committed, CreateOptions, DeleteOptions, ErrorKind,
     FileSystem, FsError, ListOptions, OpenOptions, PendingItem, RenameOptions, Result, StatOptions,
@@ -330,17 +332,22 @@ impl MetadataClient for Seam {
         Ok(proposed)
     }
 
-    async fn query(&self, query: Query, consistency: Consistency) -> Result<Answer> {
+    async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse> {
         self.link.up().await;
         self.inner.query(query, consistency).await
     }
 
-    async fn begin_sync(&self, request: SyncRequest) -> Result<SyncTurn> {
+    async fn begin_sync(&self, request: SyncRequest) -> Result<SyncLockResult> {
         self.link.up().await;
         self.inner.begin_sync(request).await
     }
 
-    async fn end_sync(&self, target: SyncTarget, ticket: u64, looked: Looked) -> Result<()> {
+    async fn end_sync(
+        &self,
+        target: SyncTarget,
+        ticket: u64,
+        looked: SyncCompletion,
+    ) -> Result<()> {
         self.link.up().await;
         self.inner.end_sync(target, ticket, looked).await
     }

@@ -11,7 +11,7 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, within};
 use arustio_types::FileId;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::guard::MAX_GUARDS;
-use arustio_types::meta::query::MAX_LISTED;
+use arustio_types::meta::query::MAX_LIST_ENTRIES;
 use arustio_types::meta::{Command, FileStatus, Guard};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -235,10 +235,10 @@ async fn n12_a_request_fails_with_moved_whenever_its_directory_is_moved_or_repla
 async fn n12_a_listing_never_continues_in_another_directory() {
     let (cluster, fs) = TestCluster::mounted().await;
     // Unmounting replaces the directory without moving thousands of objects.
-    for n in 0..=MAX_LISTED {
+    for n in 0..=MAX_LIST_ENTRIES {
         cluster.put(&format!("f{n:05}"), "");
     }
-    assert_eq!(fs.names("/data").await.len(), MAX_LISTED + 1);
+    assert_eq!(fs.names("/data").await.len(), MAX_LIST_ENTRIES + 1);
     // The guard is on the parent, so the listing has to guard the listed directory by itself.
     let options = ListOptions {
         guards: guard(&fs, "/").await,
@@ -255,7 +255,7 @@ async fn n12_a_listing_never_continues_in_another_directory() {
     client.resume();
     let mut results: Vec<_> = within(listing.collect()).await;
     fails(results.pop().unwrap(), ErrorKind::Moved);
-    assert_eq!(results.len(), MAX_LISTED);
+    assert_eq!(results.len(), MAX_LIST_ENTRIES);
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use arustio_client::entropy::Entropy;
 use arustio_client::metadata::{MetadataClient as _, RemoteMetadata};
 use arustio_client::types::meta::setting::{PathConf, SyncInterval};
-use arustio_client::types::meta::sync::{Looked, SyncRequest, SyncTarget, SyncTurn};
+use arustio_client::types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_client::{ErrorKind, FileSystem, ListOptions, StatOptions, SyncOptions};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, within};
@@ -294,12 +294,12 @@ async fn l4_a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry(
     };
     let ticket = eventually(
         async || match metadata.begin_sync(request.clone()).await.unwrap() {
-            SyncTurn::Yours { ticket, .. } => Ok(ticket),
+            SyncLockResult::Acquired { ticket, .. } => Ok(ticket),
             other => Err(format!("{other:?}")),
         },
     )
     .await;
-    let released = metadata.end_sync(request.target, ticket, Looked::default());
+    let released = metadata.end_sync(request.target, ticket, SyncCompletion::default());
     released.await.unwrap();
 
     // Some of these are in the pages that the paused listing has fetched and not merged.

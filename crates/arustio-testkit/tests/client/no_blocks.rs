@@ -6,7 +6,7 @@ use arustio_client::block::{
     BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockStored, NodeError,
     NodeWrite,
 };
-use arustio_client::types::Regard;
+use arustio_client::types::EvictionHint;
 use arustio_client::types::cluster::NodeInfo;
 use async_trait::async_trait;
 
@@ -38,7 +38,7 @@ impl BlockClient for NoBlocks {
         &self,
         _: &NodeInfo,
         extents: &[BlockExtent],
-        _: Option<Regard>,
+        _: Option<EvictionHint>,
         _: Duration,
     ) -> Result<Vec<u64>, NodeError> {
         Ok(vec![0; extents.len()])

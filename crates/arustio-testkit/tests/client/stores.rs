@@ -366,7 +366,7 @@ async fn u4_a_source_that_was_replaced_after_the_copy_survives() {
         fs.write("/data/a", "moving").await.unwrap();
         let bucket = cluster.bucket();
         let moved = meddled(&cluster, RenameOptions::default(), move |command| {
-            if let Command::CopySettled { .. } = command {
+            if let Command::CopyCompleted { .. } = command {
                 bucket.put(BUCKET, "a", "foreign");
             }
         });

@@ -11,7 +11,7 @@ use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_server::{Server, ServerConfig, ask};
 use arustio_testkit::test_cluster::{self, TestCluster, TestServer, p};
 use arustio_types::meta::command::AttributeChange;
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query, RequestContext};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{ByteSize, SessionId, WriteId};
 use tonic::transport::Endpoint;
 
@@ -35,7 +35,7 @@ pub(crate) async fn sees(server: &TestServer, path: &str) {
     let address = server.address();
     eventually(&format!("{address} sees {path}"), async || {
         let answer = query(&address, stat(path), Consistency::Stale).await.ok()?;
-        matches!(answer, Answer::Status(_)).then_some(())
+        matches!(answer, QueryResponse::Status(_)).then_some(())
     })
     .await;
 }
@@ -93,7 +93,7 @@ impl Client {
 
     pub(crate) async fn mkdir(&mut self, path: &str) {
         let made = self.propose(&mkdir(path)).await;
-        assert!(matches!(made, Outcome::DirectoryMade { .. }), "{made:?}");
+        assert!(matches!(made, Outcome::DirectoryCreated { .. }), "{made:?}");
     }
 }
 
@@ -125,7 +125,7 @@ pub(crate) async fn query(
     address: &str,
     query: Query,
     consistency: Consistency,
-) -> Result<Answer, Failure> {
+) -> Result<QueryResponse, Failure> {
     let request = meta::QueryRequest {
         consistency: Some((&consistency).into()),
         query: Some((&query).into()),

@@ -2,7 +2,7 @@
 
 use arustio_server::{Engine, Server};
 use arustio_testkit::test_cluster::{TestCluster, free_address};
-use arustio_types::meta::{Answer, Consistency};
+use arustio_types::meta::{Consistency, QueryResponse};
 use arustio_types::{Classify as _, ErrorKind};
 
 use crate::client::{Client, eventually, query, readyz, sees, stat};
@@ -15,7 +15,7 @@ async fn three_servers_found_one_cluster_and_all_of_them_answer() {
     for member in &cluster.servers {
         assert_eq!(member.metadata().identity().cluster, identity);
         let answer = query(&member.address(), stat("/a/b"), Consistency::Linearizable).await;
-        assert!(matches!(answer.unwrap(), Answer::Status(_)));
+        assert!(matches!(answer.unwrap(), QueryResponse::Status(_)));
         let members = member.metadata().membership();
         assert_eq!(members.voters.len(), 3);
         assert!(members.members.values().all(|info| info.instance != 0));

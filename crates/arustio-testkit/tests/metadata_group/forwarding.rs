@@ -15,7 +15,7 @@ use arustio_server::ask;
 use arustio_testkit::test_cluster::{
     self, LIMIT, TestCluster, client_config, free_address, p, within,
 };
-use arustio_types::meta::{Answer, Command, Consistency, Outcome, Query, RequestContext};
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -212,7 +212,10 @@ async fn n2_a_mutation_that_is_retried_through_every_server_is_applied_once() {
     context.id.session = session;
     (context.id.sequence, context.id.first_unacked) = (1, 1);
     let first = send(cluster.follower().await, &context, &mkdir("/a")).await;
-    assert!(matches!(first, Outcome::DirectoryMade { .. }), "{first:?}");
+    assert!(
+        matches!(first, Outcome::DirectoryCreated { .. }),
+        "{first:?}"
+    );
     for index in 0..3 {
         assert_eq!(send(index, &context, &mkdir("/a")).await, first);
     }
@@ -245,7 +248,7 @@ async fn a_follower_serves_stale_reads_itself_except_for_the_cluster_view() {
         .unwrap();
     assert_eq!(forwarded_requests(&cluster).await, 0);
     let view = test_cluster::eventually(|| query(&address, Query::ClusterView, Consistency::Stale));
-    assert!(matches!(view.await, Answer::ClusterView(_)));
+    assert!(matches!(view.await, QueryResponse::ClusterView(_)));
     cluster.stop_all().await;
 }
 

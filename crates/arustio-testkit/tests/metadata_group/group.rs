@@ -4,7 +4,7 @@ use arustio_meta::store::MetadataStore as _;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;
 use arustio_testkit::test_cluster::{LIMIT, TestCluster, free_address};
-use arustio_types::meta::{Answer, Consistency};
+use arustio_types::meta::{Consistency, QueryResponse};
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
 use crate::client::{Client, eventually, forgetful, query, sees, service, stat};
@@ -22,7 +22,10 @@ async fn n3_what_was_acknowledged_survives_the_loss_of_a_minority_and_a_new_lead
     for path in ["/first", "/second"] {
         let address = &cluster.servers[leader].address();
         let answer = query(address, stat(path), Consistency::Linearizable).await;
-        assert!(matches!(answer.unwrap(), Answer::Status(_)), "{path}");
+        assert!(
+            matches!(answer.unwrap(), QueryResponse::Status(_)),
+            "{path}"
+        );
     }
     // Who was lost catches up.
     cluster.servers[lost].start().await;

@@ -19,7 +19,7 @@ use arustio_server::Engine;
 use arustio_testkit::test_cluster::{LIMIT, TestCluster};
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
-use arustio_types::meta::{Answer, Command, Outcome, Query, RequestContext};
+use arustio_types::meta::{Command, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{ByteSize, ClusterId, ErrorKind, FsPath, Incarnation, NodeId};
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -118,7 +118,7 @@ async fn a_backup_under_load_holds_everything_that_was_acknowledged_before() {
                 guards: Vec::new(),
             })
             .unwrap();
-        assert!(matches!(found, Answer::Status(_)), "{found:?}");
+        assert!(matches!(found, QueryResponse::Status(_)), "{found:?}");
     }
     stop.store(true, Ordering::Release);
     assert!(writing.await.unwrap() > 0);

@@ -1,9 +1,10 @@
-//! Everything that can change the namespace, and what came of it.
+//! The commands that change the namespace, and their outcomes.
 //!
-//! Commands take paths and are checked and done in one place at one instant. What
-//! needs chance or time carries it: the proposer mints content ids and write ids,
-//! the leader stamps replicated time. A refusal is an [`Outcome`], not an error:
-//! it is recorded for the request and given again when the request is repeated.
+//! Commands refer to paths, and each is validated and applied atomically. Applying must be
+//! deterministic, so commands carry any random values and times that they need: the proposer
+//! generates content ids and write ids, and the leader stamps the replicated time. A rejection is
+//! an [`Outcome`], not an error. It is recorded with the request and returned again if the request
+//! is retried.
 
 use std::time::Duration;
 
@@ -25,147 +26,153 @@ use crate::meta::status::FileStatus;
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
-/// Proofs that one command may carry.
+/// The maximum number of [`Proof`]s in one command.
 pub const MAX_PROOFS: usize = 20_000;
 
-/// Who asks.
+/// The user on whose behalf a request is made.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Principal {
-    /// User name; empty where nobody was authenticated.
+    /// The user's name, or an empty string if the request is not authenticated.
     pub user: String,
-    /// Groups of the user, the primary one first.
+    /// The user's groups, with the primary group first.
     pub groups: Vec<String>,
 }
 
-/// What travels with every command.
+/// The request metadata that accompanies every command.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RequestContext {
-    /// The cluster that the client believes to speak to.
+    /// The ID of the cluster that the client expects to be connected to.
     pub cluster: ClusterId,
-    /// Its incarnation; a restored cluster refuses clients of the lost one (N9).
+    /// The cluster incarnation that the client expects. A restored cluster rejects clients of the
+    /// previous incarnation (N9).
     pub incarnation: Incarnation,
-    /// The Raft group; 0, as long as there is one.
+    /// The ID of the Raft group. It is always 0 while a cluster has only one group.
     pub group: u32,
-    /// Which request of which session; sequence 0 for commands outside a session.
+    /// The request's session and sequence number. The sequence number is 0 for commands outside a
+    /// session.
     pub id: RequestId,
-    /// How long the client will wait, from when it sent this.
+    /// How long the client will wait for the outcome, measured from when it sent the request.
     pub deadline: Duration,
-    /// Who asks.
+    /// The user on whose behalf the command is sent.
     pub principal: Principal,
-    /// Wall clock of the proposer, for modification times only.
+    /// The proposer's wall-clock time, used only for modification times.
     pub now: Timestamp,
 }
 
-/// A name whose absence (or a directory whose emptiness) was proven in the UFS by
-/// a merge that the sender has just proposed (L3).
+/// Evidence that a path does not exist in the store, or that a directory is empty there. It refers
+/// to a merge that the sender has just proposed (L3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proof {
-    /// The path that was looked at.
+    /// The path that was checked in the store.
     pub path: FsPath,
-    /// Read before the UFS was asked.
+    /// The log index that the sender read before it sent the request to the store.
     pub seen: LogIndex,
 }
 
-/// How a writer wants to find its name.
+/// What a write does if its path already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CreateMode {
-    /// There must be no such name.
+    /// Creates the file, and fails if the path exists.
     Exclusive,
-    /// Create it, or replace the version that is there when the intent is recorded.
+    /// Creates the file, or replaces the version that exists when the intent is recorded.
     Overwrite,
 }
 
-/// Something that changes the namespace.
+/// A request that changes the metadata service's replicated state.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
-    /// Opens a session; repeated with the same nonce it is the same session.
+    /// Opens a session. A retry with the same nonce returns the same session.
     OpenSession {
-        /// Random, minted by the client.
+        /// A random value that the client generates to identify this session.
         nonce: u128,
-        /// Time without renewal after which the session is expired.
+        /// How long the session stays valid without being renewed.
         ttl: Duration,
     },
-    /// Renews the session, and with it the lease of every intent and effect it holds.
+    /// Renews the session, and with it the lease on every intent and effect that it holds.
     KeepSession,
-    /// Ends the session; what it still holds becomes free to be taken over once its
-    /// lease would have ended.
+    /// Closes the session. Other sessions can claim its remaining intents and effects once its
+    /// lease would have expired.
     CloseSession,
     /// Closes the sessions of a client that has exited, and shortens their leases (ADR 0045).
     RevokeSessions {
-        /// The client, which the sender knows to have exited.
+        /// The client whose sessions to close. The sender must know that it has exited.
         client: ClientId,
-        /// How long from now a request of that client may still reach a store (P5).
-        at_most: Duration,
+        /// How long from now a request from that client may still reach a store (P5).
+        in_doubt_for: Duration,
     },
 
-    /// Mounts a UFS. Same URI and options at the same path again: `Mounted` with
-    /// `already` set.
+    /// Mounts a store. If the same URI and options are already mounted at the path, the outcome is
+    /// [`Outcome::Mounted`] with `already` set.
     Mount(MountSpec),
-    /// Replaces options and credential of a mount in place.
+    /// Replaces the options and credential of an existing mount.
     UpdateMount(MountSpec),
-    /// Forgets a mount and its subtree; never touches the UFS (N8).
+    /// Removes a mount and its subtree from the namespace, without modifying the store (N8).
     Unmount {
-        /// The mount point.
+        /// The mount point to remove.
         path: FsPath,
-        /// Abandon open intents and pending effects.
+        /// Whether to abandon the mount's open intents and pending effects.
         force: bool,
     },
 
-    /// Makes a directory; under a mount it owes the UFS a marker (U2).
+    /// Creates a directory. Under a mount, this also records an effect that writes a directory
+    /// marker object to the store (U2).
     Mkdir {
-        /// The directory.
+        /// The path of the directory to create.
         path: FsPath,
-        /// Make missing parents.
+        /// Whether to create missing parent directories.
         parents: bool,
-        /// A directory that exists is success.
+        /// Whether to succeed if the directory already exists.
         exist_ok: bool,
-        /// Identifies our own marker when the write is repeated.
+        /// The write id for the directory marker, by which a retry recognizes its own marker.
         write_id: WriteId,
-        /// What the directory has instead of the usual; parents that are made have that.
+        /// Attributes that override the defaults for the new directory. Parents that are created
+        /// get the defaults.
         attributes: AttributeChange,
-        /// What was proven absent.
+        /// Proofs that the paths to create do not exist in the store.
         proofs: Vec<Proof>,
         /// Preconditions of the request.
         guards: Vec<Guard>,
     },
-    /// Records a writer's intent before its first UFS request (W3).
+    /// Records a writer's intent, before the writer sends its first request to the store (W3).
     BeginWrite(BeginWrite),
-    /// Records the id of a multipart upload before its first part.
+    /// Records the ID of a multipart upload, before its first part is sent.
     RecordUpload {
-        /// The writer's intent.
+        /// The intent that the upload belongs to.
         intent: IntentId,
-        /// As the UFS named it.
+        /// The upload ID that the store assigned.
         upload_id: String,
     },
-    /// Publishes the file: checks holder and expected version, sets content and
-    /// source, clears the intent (W1).
+    /// Publishes a written file: checks the intent's holder and the expected version, sets the
+    /// file's content and source, and clears the intent (W1).
     CommitWrite(CommitWrite),
-    /// Clears an intent whose object is proven not to be there, now or later.
+    /// Clears an intent after the sender has established that its object was not written and never
+    /// will be.
     AbortWrite {
-        /// The intent.
+        /// The intent to clear.
         intent: IntentId,
     },
-    /// Says that a request on the keys of an intent or effect got no answer and may
-    /// still be carried out (P5).
-    NoteUnanswered {
-        /// The intent or effect.
-        owed: Owed,
-        /// From now, how long it may still arrive.
-        at_most: Duration,
-        /// Also releases an intent, so that any session can claim it once `at_most` has passed (P4).
-        /// An effect is released by [`Command::EffectFailed`] instead.
+    /// Records that a store request for an intent or effect is in doubt: it got no response, and
+    /// the store may still execute it (P5).
+    NoteInDoubt {
+        /// The intent or effect that the request was sent for.
+        pending_op: PendingOp,
+        /// How long from now the request may still reach the store.
+        in_doubt_for: Duration,
+        /// Whether to also release an intent, so that any session can claim it once `in_doubt_for`
+        /// has passed (P4). An effect is released by [`Command::EffectFailed`] instead.
         release: bool,
     },
 
-    /// Removes a name; owes the UFS the removal of its objects.
+    /// Removes a file or directory from the namespace, and records effects that delete its objects
+    /// from the store.
     Delete {
-        /// What to remove.
+        /// The path to remove.
         path: FsPath,
-        /// Also a directory with entries.
+        /// Whether to also remove a non-empty directory, with its contents.
         recursive: bool,
-        /// Forget it here and leave the UFS alone.
+        /// Whether to remove the path from the namespace only, and keep its objects in the store.
         arustio_only: bool,
-        /// What was proven empty.
+        /// Proofs that the directory is empty in the store.
         proofs: Vec<Proof>,
         /// Preconditions of the request.
         guards: Vec<Guard>,
@@ -173,17 +180,19 @@ pub enum Command {
         /// and has no marker.
         keep_parent: Option<WriteId>,
     },
-    /// Moves a name inside one mount; owes the UFS copies and removals (U4).
+    /// Renames a file or directory within one mount, and records effects that copy its objects to
+    /// their new keys and delete the old ones (U4).
     Rename {
-        /// From here.
+        /// The source path.
         from: FsPath,
-        /// To here.
+        /// The destination path.
         to: FsPath,
-        /// Replace a file that is there.
+        /// Whether to replace an existing file at the destination.
         replace: bool,
-        /// Seed of the write ids that the copies carry.
+        /// The seed from which the write ids of the copied objects are derived.
         write_id: WriteId,
-        /// What was proven absent or loaded.
+        /// Proofs that the destination does not exist in the store, or that a directory's entries
+        /// are fully loaded.
         proofs: Vec<Proof>,
         /// Preconditions of the request.
         guards: Vec<Guard>,
@@ -191,100 +200,105 @@ pub enum Command {
         /// and has no marker.
         keep_parent: Option<WriteId>,
     },
-    /// Changes what is not derived from the UFS.
+    /// Changes attributes that are stored in the namespace instead of being derived from the store.
     SetAttributes {
-        /// Of this.
+        /// The file or directory to change.
         path: FsPath,
-        /// What to change.
+        /// The new attribute values.
         change: AttributeChange,
         /// The command fails with `Conflict` unless the attributes that are set here have these values.
         expected: AttributeChange,
         /// Preconditions of the request.
         guards: Vec<Guard>,
     },
-    /// Changes settings of a path.
+    /// Changes the settings of a path.
     SetConf {
-        /// Of this path and everything below.
+        /// The path to configure. Its descendants inherit the settings.
         path: FsPath,
-        /// Values to set.
+        /// The settings to apply.
         set: PathConf,
-        /// Keys to return to what they inherit.
+        /// The keys of the settings to reset to their inherited values.
         unset: Vec<String>,
     },
 
-    /// Brings what a UFS said about a key range into the namespace (L1, L2).
+    /// Updates the namespace with the result of listing a key range in a store (L1, L2).
     Merge(Merge),
 
-    /// Takes over an intent or effect whose holder's lease is over (P4, W3), or
-    /// names the holder of a new one.
+    /// Makes the caller's session the holder of an intent or effect that has no holder yet, or
+    /// whose holder's lease has expired (P4, W3).
     Claim {
-        /// Which one.
-        owed: Owed,
+        /// The intent or effect to claim.
+        pending_op: PendingOp,
     },
-    /// The copy of a rename is verified: it is the source now, and the effect is
-    /// from here on the removal of the old object (U4).
-    CopySettled {
-        /// The rename.
+    /// Records that a rename's copy has been verified. The copy becomes the file's source, and the
+    /// effect turns into the deletion of the old object (U4).
+    CopyCompleted {
+        /// The rename effect that made the copy.
         effect: EffectId,
-        /// The copy's version.
+        /// The object version of the copy.
         version: ObjectVersion,
     },
-    /// The work is done: deleted, or the marker written.
+    /// Completes an effect, after its object has been deleted or its directory marker written.
     FinishEffect {
-        /// Which.
+        /// The effect to complete.
         effect: EffectId,
-        /// Version of a marker that was written or found.
+        /// The version of the directory marker that was written or found, if the effect was for a
+        /// marker.
         marker: Option<ObjectVersion>,
     },
-    /// Files of a detached tree whose objects are gone.
+    /// Frees inodes of a detached (deleted) tree whose objects have been deleted from the store.
     FreeDetached {
-        /// The removal of the tree.
+        /// The effect that is deleting the tree.
         effect: EffectId,
-        /// Which inodes were finished.
+        /// The inodes whose objects have been deleted.
         inodes: Vec<InodeId>,
     },
-    /// Gives the next objects of a directory that was moved an effect of their own.
+    /// Creates a rename effect for each object in the next batch of a renamed directory.
     ExpandRename {
-        /// The move of the tree.
+        /// The effect that is renaming the tree.
         effect: EffectId,
     },
-    /// The destination is somebody else's: the old name returns (U4).
+    /// Rolls back a rename because another writer's object is at the destination. The file returns
+    /// to its old path (U4).
     UndoRename {
-        /// Which.
+        /// The rename effect to roll back.
         effect: EffectId,
     },
-    /// The source is gone without a copy: the name is dropped and reported (U4).
+    /// Abandons a rename whose source object disappeared before it was copied. The file is removed
+    /// from the namespace and reported as lost (U4).
     DropRename {
-        /// Which.
+        /// The rename effect to abandon.
         effect: EffectId,
-        /// Records the loss in the pending list, because the rename has already returned.
+        /// Whether to record the loss in the list of pending operations, because the rename has
+        /// already returned to its caller.
         report: bool,
     },
-    /// The UFS refused; the effect stays pending and says why.
+    /// Records that the store rejected an effect's request. The effect stays pending, with the
+    /// error attached.
     EffectFailed {
-        /// Which.
+        /// The effect that failed.
         effect: EffectId,
-        /// One line, without secrets.
+        /// A one-line error message that contains no secrets.
         error: String,
     },
 
-    /// A block node says who it is.
+    /// Registers a block node with the cluster.
     RegisterNode {
-        /// Minted with its data directory.
+        /// The unique ID that was generated when the node's data directory was created.
         instance: u128,
-        /// Where its gRPC is reached.
+        /// The node's gRPC address, as `host:port`.
         address: String,
-        /// Share of blocks.
+        /// The node's share of the blocks, relative to other nodes.
         weight: u32,
-        /// Faster ways to its bytes.
+        /// The endpoints for transferring block data, which are faster than gRPC.
         data: DataEndpoints,
     },
-    /// An operator decides about a block node. It says what is to be, not what to alter,
-    /// and so may be repeated.
+    /// Applies an operator's change to a block node. The change specifies the target state, so the
+    /// command is idempotent.
     ChangeNode {
-        /// Which.
+        /// The block node to change.
         node: NodeId,
-        /// What it is to be.
+        /// The node's new weight or state.
         change: NodeChange,
     },
 }
@@ -303,33 +317,33 @@ impl Command {
     }
 }
 
-/// An intent or an effect.
+/// The ID of a pending operation, which is either an intent or an effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Owed {
-    /// A writer's announcement.
+pub enum PendingOp {
+    /// An intent: a write that has started but not finished.
     Intent(IntentId),
-    /// Work owed to the UFS.
+    /// An effect: a change that still has to be applied to a store.
     Effect(EffectId),
 }
 
-/// Opens a name for writing.
+/// The arguments of [`Command::BeginWrite`], which opens a path for writing.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BeginWrite {
-    /// The name.
+    /// The path of the file to write.
     pub path: FsPath,
-    /// What may be there.
+    /// Whether an existing file may be replaced.
     pub mode: CreateMode,
-    /// Make missing parents.
+    /// Whether to create missing parent directories.
     pub parents: bool,
-    /// Random per attempt, stands in the object's metadata (W2).
+    /// A random ID for this write attempt, which is stored in the object's metadata (W2).
     pub write_id: WriteId,
-    /// Minted before the first byte is cached.
+    /// The content id of the new data, which the writer generates before it caches the first byte.
     pub content: ContentId,
-    /// Overrides the path's setting.
+    /// The write type, or `None` to use the path's `write.type` setting.
     pub write_type: Option<WriteType>,
-    /// Overrides the path's setting.
+    /// The block size, or `None` to use the path's `block.size` setting.
     pub block_size: Option<BlockSize>,
-    /// What was proven absent.
+    /// Proofs that the paths to create do not exist in the store.
     pub proofs: Vec<Proof>,
     /// Preconditions of the request.
     pub guards: Vec<Guard>,
@@ -339,167 +353,173 @@ pub struct BeginWrite {
     /// The content that the writer has read and expects to replace. The file keeps its current id
     /// only if this is its current content.
     pub replaces: Option<ContentId>,
-    /// The mode, owner and group that the file gets at the commit, also by recovery.
+    /// The mode, owner and group that the file gets when it is committed, whether by the writer or
+    /// by recovery.
     pub attributes: AttributeChange,
 }
 
-/// Publishes what was written.
+/// The arguments of [`Command::CommitWrite`], which publishes a written file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CommitWrite {
-    /// The writer's intent.
+    /// The intent of the write to publish.
     pub intent: IntentId,
-    /// Bytes of the file.
+    /// The file's size in bytes.
     pub length: u64,
-    /// What the UFS holds now.
+    /// The version of the object that the write created in the store.
     pub version: ObjectVersion,
-    /// Modification time as the UFS tells it.
+    /// The modification time that the store reported.
     pub modified: Timestamp,
-    /// The file is a symbolic link, and leads here.
+    /// The link target, if the file is a symbolic link.
     pub target: Option<String>,
-    /// What the file has instead of the usual, or of what the one that it replaces had.
+    /// Attributes that override the defaults, or the attributes of the file that is replaced.
     pub attributes: AttributeChange,
-    /// An earlier try of this write got no answer and may still be carried out for
-    /// so long: the file is published, the intent stays until then (P5).
-    pub unanswered: Option<Duration>,
+    /// If an earlier attempt of this write got no response, how long the store may still execute
+    /// it. The file is published immediately, but the intent remains until then (P5).
+    pub in_doubt: Option<Duration>,
 }
 
-/// What a writer was given.
+/// The parameters that the metadata service gives a writer after recording its intent.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WriteGrant {
-    /// Its intent.
+    /// The ID of the recorded intent.
     pub intent: IntentId,
-    /// The mount it writes through.
+    /// The mount whose store receives the write.
     pub mount: MountId,
-    /// The key it writes.
+    /// The object key to write.
     pub key: UfsKey,
-    /// The version it may replace; `None`: create only.
+    /// The object version that the write may replace, or `None` if the object must not exist.
     pub expected: Option<ObjectVersion>,
-    /// The content's id.
+    /// The content id under which the written data is cached.
     pub content: ContentId,
-    /// The cut of the content.
+    /// The block size with which to split the content for caching.
     pub block_size: BlockSize,
-    /// How to write.
+    /// Whether the data goes to the store, the cache, or both.
     pub write_type: WriteType,
 }
 
-/// A change of attributes; `None` leaves one as it is.
+/// A change to the attributes of a file or directory. Fields that are `None` are left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AttributeChange {
-    /// Permission bits.
+    /// The new permission bits.
     pub mode: Option<u32>,
-    /// Owner's name.
+    /// The name of the new owner.
     pub owner: Option<String>,
-    /// Group's name.
+    /// The name of the new group.
     pub group: Option<String>,
-    /// Modification time.
+    /// The new modification time.
     pub modified: Option<Timestamp>,
 }
 
-/// What came of a command. The same on every replica.
+/// The result of applying a [`Command`]. It is the same on every replica.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
-    /// Done; nothing to tell.
+    /// The command succeeded and has no result to return.
     Done,
-    /// The session is open.
+    /// The session was opened.
     SessionOpened {
-        /// Its id.
+        /// The ID of the session.
         session: SessionId,
     },
     /// These sessions were revoked.
     SessionsRevoked(Vec<SessionId>),
-    /// The mount stands.
+    /// The store is mounted.
     Mounted {
-        /// As it is now.
+        /// The mount's current entry in the mount table.
         entry: MountEntry,
-        /// It stood before, with the same URI and options.
+        /// Whether the mount already existed with the same URI and options.
         already: bool,
     },
-    /// The mount is gone.
+    /// The mount was removed.
     Unmounted {
-        /// Which it was, so that its blocks can be forgotten.
+        /// The ID of the removed mount, so that the caller can evict its cached blocks.
         mount: MountId,
-        /// What was abandoned, one line each.
+        /// A one-line description of each intent and effect that was abandoned.
         abandoned: Vec<String>,
     },
-    /// The directory is there; effects write its markers.
-    DirectoryMade {
-        /// Its status.
+    /// The directory exists in the namespace. Its markers are written to the store by `effects`.
+    DirectoryCreated {
+        /// The directory's status.
         status: FileStatus,
-        /// Owed markers, held by the caller.
+        /// The pending marker writes, which the caller's session holds and must execute.
         effects: Vec<Effect>,
     },
-    /// The writer may start.
-    WriteBegun(WriteGrant),
-    /// The file is published.
+    /// The intent was recorded, and the writer may start writing to the store.
+    WriteStarted(WriteGrant),
+    /// The file was published; this is its new status.
     Committed(FileStatus),
     /// The attributes were changed; this is the resulting status.
     AttributesSet(FileStatus),
-    /// The names are gone; effects remove the objects.
+    /// The entries were removed from the namespace. Their objects are deleted from the store by
+    /// `effects`.
     Deleted {
-        /// Owed removals, held by the caller.
+        /// The pending deletions, which the caller's session holds and must execute.
         effects: Vec<Effect>,
-        /// Names that went.
+        /// The number of entries that were removed.
         names: u64,
     },
-    /// The name moved; effects move the objects.
+    /// The entry was renamed in the namespace. Its objects are moved in the store by `effects`.
     Renamed {
-        /// Owed copies and removals, held by the caller.
+        /// The pending copies and deletions, which the caller's session holds.
         effects: Vec<Effect>,
     },
-    /// The merge was applied.
+    /// The merge was applied; the report describes what changed.
     Merged(MergeReport),
-    /// The intent is the caller's now.
+    /// The caller's session now holds this intent.
     IntentClaimed(Intent),
-    /// The effect is the caller's now.
+    /// The caller's session now holds this effect.
     EffectClaimed(Effect),
-    /// The copy is the source; the effect is now this removal.
-    CopySettled(Effect),
-    /// The node's number.
+    /// The rename's copy is now the file's source. This is the updated effect, which deletes the
+    /// old object.
+    CopyCompleted(Effect),
+    /// The block node was registered with this ID.
     NodeRegistered(NodeId),
 
-    /// Refused; nothing changed.
-    Refused(Refusal),
-    /// The namespace would have to guess: look at the UFS, merge, repeat (L3).
+    /// The command was rejected, and nothing changed.
+    Rejected(Rejection),
+    /// The namespace lacks the metadata to decide the command. The caller must check the store,
+    /// merge the result and retry (L3).
     NeedsSync {
-        /// The directory, which exists.
+        /// The directory to sync, which exists in the namespace.
         dir: FsPath,
-        /// The name in it, or the whole directory.
+        /// The entry of `dir` to sync, or `None` to sync the whole directory.
         name: Option<String>,
     },
-    /// Something is owed on a key of this command: finish or await it, repeat (P2).
+    /// A pending operation covers a key that the command needs. The caller must complete it or wait
+    /// for it, and then retry (P2).
     Pending(PendingOn),
-    /// Somebody else executes this effect or intent now, or it has ended (P4).
+    /// Another session now holds this intent or effect, or it has already completed (P4).
     Superseded,
-    /// The session is unknown or expired (N2).
+    /// The request's session is unknown or has expired (N2).
     SessionExpired,
 }
 
-/// What a command waits for.
+/// The pending operation that blocks a command.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PendingOn {
-    /// The path or key that it lies on.
+    /// The path or object key that the operation applies to.
     pub on: String,
-    /// One line for people.
+    /// A one-line, human-readable description of the operation.
     pub what: String,
-    /// Which one.
-    pub owed: Owed,
-    /// Until its holder's lease ends; zero when it can be claimed now.
+    /// The ID of the blocking intent or effect.
+    pub pending_op: PendingOp,
+    /// The time until the holder's lease expires, or zero if the operation can be claimed now.
     pub claimable_in: Duration,
 }
 
-/// Why nothing changed.
+/// The reason why the metadata service rejected a command or query. A rejected command changes
+/// nothing.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
-    /// What the caller should do.
+pub struct Rejection {
+    /// The error kind, which indicates what the caller should do next.
     pub kind: ErrorKind,
-    /// On what.
+    /// The path that the rejection concerns, if any.
     pub path: Option<FsPath>,
-    /// What stood in the way and what to do, one sentence, without the path in front.
+    /// One sentence that explains what went wrong and what to do. It is not prefixed with the path.
     pub message: String,
 }
 
-impl Refusal {
-    /// A refusal on a path.
+impl Rejection {
+    /// Creates a rejection that concerns `path`.
     pub fn on(kind: ErrorKind, path: &FsPath, message: impl Into<String>) -> Self {
         Self {
             kind,
@@ -508,7 +528,7 @@ impl Refusal {
         }
     }
 
-    /// A refusal that is about no path.
+    /// Creates a rejection that does not concern a specific path.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,

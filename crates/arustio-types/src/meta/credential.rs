@@ -1,27 +1,28 @@
-//! Secrets on their way into and out of the metadata service (C1).
+//! Store credentials, as they are sent to and returned by the metadata service (C1).
 //!
-//! In clear only between a client and the server that seals them; sealed in the
-//! log, in the state, in backups. Neither form shows itself in `Debug`.
+//! Secrets are in plaintext only between a client and the server that seals (encrypts) them. In the
+//! log, the state and backups, they are always sealed. Neither form appears in `Debug` output.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Secret option values by their canonical key.
+/// The secret options of a mount in plaintext, keyed by canonical option name.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct SecretOptions(BTreeMap<String, String>);
 
 impl SecretOptions {
-    /// Takes the values.
+    /// Wraps a map from canonical option names to secret values.
     pub fn new(values: BTreeMap<String, String>) -> Self {
         Self(values)
     }
 
-    /// The values, for whoever opens the UFS or seals them.
+    /// Returns the plaintext values. Use them only to open the store or to seal them.
     pub fn reveal(&self) -> &BTreeMap<String, String> {
         &self.0
     }
 
-    /// Whether there are none: the provider chain is used.
+    /// Returns `true` if there are no secrets, in which case the cloud's credential provider chain
+    /// is used.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -33,15 +34,16 @@ impl fmt::Debug for SecretOptions {
     }
 }
 
-/// The credential of a mount.
+/// The credential with which a mount accesses its store.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub enum Credential {
-    /// None given: the provider chain of the cloud, resolved where it is used (C2).
+    /// No explicit credential. Each process that accesses the store uses the cloud's credential
+    /// provider chain (C2).
     #[default]
     Provider,
-    /// In clear, only between client and server.
+    /// Plaintext secrets, which are sent only between a client and a server.
     Clear(SecretOptions),
-    /// Sealed with the cluster key.
+    /// Secrets encrypted with the cluster key.
     Sealed(Vec<u8>),
 }
 

@@ -1,116 +1,123 @@
-//! Work owed to a UFS (P1 to P5).
+//! Effects: changes that the namespace has committed but that still have to be applied to a store
+//! (P1 to P5).
 
 use crate::content::{ObjectVersion, UfsKey, WriteId};
 use crate::id::{EffectId, InodeId, LogIndex, MountId, SessionId};
 use crate::path::FsPath;
 
-/// One piece of work, recorded in the same batch as the command that owes it.
+/// A pending operation on a store. It is recorded atomically with the command that requires it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Effect {
-    /// Its number.
+    /// The effect's ID.
     pub id: EffectId,
-    /// The mount it works on.
+    /// The mount whose store the effect changes.
     pub mount: MountId,
-    /// What is to be done.
+    /// The operation to execute.
     pub kind: EffectKind,
-    /// The one session that may execute it; its lease is the session's (P4).
+    /// The only session that may execute the effect. The effect's lease is that session's lease
+    /// (P4).
     pub executor: SessionId,
-    /// Replicated milliseconds until which an unanswered request may still arrive.
-    pub unanswered_until: u64,
-    /// Where it was recorded.
+    /// The replicated time, in milliseconds, until which a request that got no response may still
+    /// reach the store.
+    pub in_doubt_until: u64,
+    /// The log index at which the effect was recorded.
     pub recorded_at: LogIndex,
-    /// When, in replicated milliseconds.
+    /// The replicated time at which the effect was recorded, in milliseconds.
     pub recorded_time: u64,
-    /// What the UFS said last when it refused.
+    /// The error message from the last failed attempt, if the store rejected one.
     pub last_error: Option<String>,
 }
 
-/// What is to be done. Only recorded (key, version) pairs are ever touched (P3).
+/// The store operation that an [`Effect`] performs. Effects modify only the (key, version) pairs
+/// that were recorded (P3).
 #[derive(Debug, Clone, PartialEq)]
 pub enum EffectKind {
-    /// Remove this version of this object.
+    /// Deletes one version of an object.
     Delete {
-        /// The object.
+        /// The key of the object to delete.
         key: UfsKey,
-        /// The version that may go.
+        /// The only version that may be deleted.
         version: ObjectVersion,
     },
-    /// Remove every object of a tree that was detached from the namespace; its
-    /// inodes still hold the (key, version) pairs and are read page by page.
+    /// Deletes every object of a tree that was detached from the namespace. The tree's inodes still
+    /// hold the (key, version) pairs, which the executor reads page by page.
     DeleteTree {
-        /// All keys of the tree start with this.
+        /// The common prefix of all object keys in the tree.
         prefix: UfsKey,
-        /// The detached root.
+        /// The root inode of the detached tree.
         root: InodeId,
     },
-    /// Copy this version onto `to`, verify, then remove it.
+    /// Copies an object to a new key, verifies the copy and then deletes the original.
     Rename {
-        /// The object to copy.
+        /// The key of the object to copy.
         from: UfsKey,
-        /// Its version.
+        /// The version of the object to copy.
         version: ObjectVersion,
-        /// The new key.
+        /// The destination key.
         to: UfsKey,
-        /// What may be replaced there; `None`: nothing.
+        /// The version at the destination that may be replaced, or `None` if the destination must
+        /// not exist.
         expected: Option<ObjectVersion>,
-        /// What the copy carries, never its source's.
+        /// The write id to store with the copy. It always differs from the original's.
         write_id: WriteId,
-        /// The inode whose source moves.
+        /// The inode whose object is being moved.
         inode: InodeId,
-        /// The name that returns when it is undone.
+        /// The path before the rename, which is restored if the rename is rolled back.
         old_path: FsPath,
-        /// The name it has now.
+        /// The path after the rename.
         new_path: FsPath,
     },
-    /// Move every object of a directory that has its new name already. Until it ends, what
-    /// lies below finds its objects under the old prefix; it is replaced step by step by
-    /// one [`Rename`](Self::Rename) for each object.
+    /// Moves every object of a directory that has already been renamed in the namespace.
+    ///
+    /// The effect is expanded, batch by batch, into one [`Rename`](Self::Rename) per object. Until
+    /// it completes, files that have not been moved yet are read from the old prefix.
     RenameTree(TreeRename),
-    /// Write the marker of a directory.
+    /// Writes a directory marker, the object that represents a directory in the store.
     PutMarker {
-        /// The marker's key, with a trailing `/`.
+        /// The marker's key, which ends with `/`.
         key: UfsKey,
-        /// The directory.
+        /// The inode of the directory.
         dir: InodeId,
-        /// What our own marker carries.
+        /// The write id to store with the marker, by which a retry recognizes it.
         write_id: WriteId,
     },
-    /// Reports a file that dropped out of an acknowledged move (U4). It has no executor and blocks
-    /// no key, and it stays until a user dismisses it. [`Effect::last_error`] has the reason.
+    /// Reports a file that was lost from a move that had already been acknowledged (U4). It has no
+    /// executor and blocks no key, and it remains until a user dismisses it. [`Effect::last_error`]
+    /// has the reason.
     LostFile {
         /// The path before the move.
         old_path: FsPath,
         /// The destination of the move.
         new_path: FsPath,
-        /// Further lost files of the same mount, which have no report of their own.
+        /// The number of other lost files in the same mount that have no report of their own.
         others: u64,
     },
 }
 
-/// A directory on its way, and how far it has come.
+/// The parameters and progress of a directory rename in a store.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TreeRename {
-    /// All keys of the tree started with this, and do where nothing was moved yet.
+    /// The old key prefix, which objects that have not been moved yet still have.
     pub from: UfsKey,
-    /// They will start with this.
+    /// The new key prefix.
     pub to: UfsKey,
-    /// The directory.
+    /// The inode of the renamed directory.
     pub root: InodeId,
-    /// Seed of the write ids that the copies carry.
+    /// The seed from which the write ids of the copied objects are derived.
     pub write_id: WriteId,
-    /// The name it had.
+    /// The directory's path before the rename.
     pub old_path: FsPath,
-    /// The name it has now.
+    /// The directory's path after the rename.
     pub new_path: FsPath,
-    /// The last name below it whose object has an effect of its own, relative to it;
-    /// `None` before the first.
+    /// The last path, relative to the directory, for which a per-object effect has been created.
+    /// `None` if there is none yet.
     pub after: Option<String>,
-    /// Objects that have, or had, an effect of their own.
+    /// The number of per-object effects created so far, including completed ones.
     pub moved: u64,
 }
 
 impl EffectKind {
-    /// One word for people.
+    /// Returns a short name for the kind of effect, such as `delete-tree`.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Delete { .. } => "delete",
@@ -122,7 +129,7 @@ impl EffectKind {
         }
     }
 
-    /// Whether an operation on `key` has to wait for this (P2).
+    /// Returns `true` if an operation on `key` must wait for this effect to complete (P2).
     pub fn covers(&self, key: &UfsKey) -> bool {
         match self {
             Self::Delete { key: own, .. } | Self::PutMarker { key: own, .. } => own == key,

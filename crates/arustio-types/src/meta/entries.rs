@@ -1,13 +1,13 @@
-//! The entries of one page of a directory, held compactly.
+//! A compact representation of one page of a directory listing.
 //!
-//! A page has thousands of entries that have nearly everything in common: the directory,
-//! the mount, the rule by which keys follow from names. [`Entries`] holds what they share
-//! once and what differs in rows beside one text, so that a page costs a handful of
-//! allocations and not several for each entry. An [`Entry`] borrows from it; whoever needs
-//! a [`FileStatus`] makes it from there.
+//! A page has thousands of entries that share most of their metadata: the directory, the mount, and
+//! the rule that derives object keys from names. [`Entries`] stores the shared fields once, the
+//! other fields in fixed-size rows, and all strings in one buffer. A page therefore needs only a
+//! few allocations instead of several per entry. An [`Entry`] borrows from the page and can be
+//! converted to a [`FileStatus`] on demand.
 //!
-//! Invariant: every name can follow the directory in a path. It is checked when an entry is
-//! added, so that making a status cannot fail.
+//! Invariant: joining any entry's name to the directory gives a valid path. This is checked when
+//! the entry is added, so the conversion to a status cannot fail.
 
 use crate::block::BlockSize;
 use crate::content::{Identity, ObjectVersion, Source, UfsKey};
@@ -16,9 +16,9 @@ use crate::meta::status::{Content, Derivation, FileKind, FileStatus, Persistence
 use crate::path::{FsPath, InvalidPath};
 use crate::time::Timestamp;
 
-/// What the entries of a page have in common, unless one says otherwise.
+/// The values that all entries of a listing page share, unless an entry overrides them.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Shared {
+pub struct SharedEntryFields {
     dir: FsPath,
     mount: Option<MountId>,
     block_size: BlockSize,
@@ -26,9 +26,11 @@ pub struct Shared {
     derivation: Option<Derivation>,
 }
 
-impl Shared {
-    /// What entries share with their directory. `prefix` is what the keys of their sources
-    /// start with, the name follows; `derivation` is how their content ids are derived.
+impl SharedEntryFields {
+    /// Creates the shared values for the entries of `dir`.
+    ///
+    /// By default, an entry's object key is `prefix` followed by its name. `derivation` holds the
+    /// parameters for deriving the entries' content ids.
     pub fn new(dir: &FileStatus, prefix: UfsKey, derivation: Option<Derivation>) -> Self {
         Self {
             dir: dir.path.clone(),
@@ -39,113 +41,116 @@ impl Shared {
         }
     }
 
-    /// The directory.
+    /// Returns the path of the listed directory.
     pub fn dir(&self) -> &FsPath {
         &self.dir
     }
 
-    /// The mount of the directory.
+    /// Returns the mount that contains the directory, or `None` if it is outside all mounts.
     pub fn mount(&self) -> Option<MountId> {
         self.mount
     }
 
-    /// The block size that holds in the directory.
+    /// Returns the directory's effective block size.
     pub fn block_size(&self) -> BlockSize {
         self.block_size
     }
 
-    /// What keys start with.
+    /// Returns the default prefix of the entries' object keys.
     pub fn prefix(&self) -> &UfsKey {
         &self.prefix
     }
 
-    /// How content ids are derived.
+    /// Returns the parameters for deriving the entries' content ids, if there are any.
     pub fn derivation(&self) -> Option<Derivation> {
         self.derivation
     }
 
-    /// Whether a key is the one that follows from a name.
-    fn has_usual_key(&self, key: &str, name: &str, kind: FileKind) -> bool {
+    /// Returns `true` if `key` is the default object key for an entry with this name and kind.
+    fn is_default_key(&self, key: &str, name: &str, kind: FileKind) -> bool {
         let rest = key
             .strip_prefix(self.prefix.as_str())
             .and_then(|rest| rest.strip_prefix(name));
-        rest == Some(key_end(kind))
+        rest == Some(key_suffix(kind))
     }
 }
 
-/// What follows a name in a key: the marker of a directory ends in `/`.
-fn key_end(kind: FileKind) -> &'static str {
+/// Returns the suffix that follows the name in an object key: `/` for a directory marker, and
+/// nothing for a file.
+fn key_suffix(kind: FileKind) -> &'static str {
     match kind {
         FileKind::File => "",
         FileKind::Directory => "/",
     }
 }
 
-/// Where the bytes of an entry are.
+/// The object that holds an entry's data: the borrowed form of [`Source`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntrySource<'a> {
-    /// The key, where it is not the prefix and the name (and a `/` for a directory).
+    /// The object key, or `None` for the default: the shared prefix, the entry's name and, for a
+    /// directory, a `/`.
     pub key: Option<&'a str>,
-    /// The version's identity.
+    /// The identity of the object version, such as its ETag.
     pub identity: &'a str,
-    /// The version's id, where there is one.
+    /// The store's version ID, if the bucket has versioning enabled.
     pub version_id: Option<&'a str>,
 }
 
-/// One entry; what it says is that of [`FileStatus`].
+/// A borrowed directory entry. Its fields have the same meaning as in [`FileStatus`].
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Entry<'a> {
-    /// The last component of the path.
+    /// The last component of the entry's path.
     pub name: &'a str,
-    /// The inode.
+    /// The entry's inode number.
     pub inode: InodeId,
-    /// File or directory.
+    /// Whether the entry is a file or a directory.
     pub kind: FileKind,
-    /// Bytes; 0 for a directory.
+    /// The file's size in bytes, or 0 for a directory.
     pub size: u64,
-    /// Last change of the content.
+    /// The modification time (mtime).
     pub modified: Timestamp,
-    /// The stable identity; usually the inode number.
+    /// The entry's stable ID, which usually equals its inode number.
     pub id: FileId,
-    /// The ctime; usually equal to `modified`.
+    /// The change time (ctime), which usually equals `modified`.
     pub changed: Timestamp,
-    /// The file may be a symbolic link.
+    /// Whether the file could be a symbolic link whose target is not known yet; see
+    /// [`FileStatus::maybe_link`].
     pub maybe_link: bool,
-    /// Where a symbolic link leads.
+    /// The link target, if the entry is a symbolic link.
     pub target: Option<&'a str>,
-    /// Permission bits.
+    /// The POSIX permission bits.
     pub mode: u32,
-    /// Owner's name; empty where unknown.
+    /// The owner's name, or an empty string if it is unknown.
     pub owner: &'a str,
-    /// Group's name; empty where unknown.
+    /// The group's name, or an empty string if it is unknown.
     pub group: &'a str,
-    /// The content, for files.
+    /// The file's content id, or the parameters to derive it.
     pub content: Content,
-    /// The cut of the content.
+    /// The block size with which the file is split for caching.
     pub block_size: BlockSize,
-    /// Where the bytes are.
+    /// The object that holds the file's data or the directory's marker, if there is one.
     pub source: Option<EntrySource<'a>>,
-    /// Whether the UFS has them.
+    /// Whether the file's data has been written to the store.
     pub persistence: Persistence,
-    /// The mount it lies in.
+    /// The mount that contains the entry, or `None` if it is outside all mounts.
     pub mount: Option<MountId>,
-    /// It is a mount point.
+    /// Whether the entry is a mount point.
     pub mount_point: bool,
-    /// For directories: every name of the UFS is loaded.
+    /// For a directory, whether all of its entries have been loaded from the store.
     pub loaded: bool,
-    /// Log index of the last change of this name.
+    /// The log index of the last change to this entry.
     pub changed_at: LogIndex,
-    /// When the UFS was last asked about this.
+    /// When the entry was last checked against the store, if known.
     pub checked_at: Option<Timestamp>,
 }
 
 impl<'a> Entry<'a> {
-    /// The entry that a status tells.
-    pub fn of(status: &'a FileStatus, shared: &Shared) -> Self {
+    /// Borrows `status` as an entry, omitting the object key if it is the default for `shared`.
+    pub fn from_status(status: &'a FileStatus, shared: &SharedEntryFields) -> Self {
         let name = status.path.name().unwrap_or_default();
         let source = status.source.as_ref().map(|source| EntrySource {
             key: Some(source.key.as_str())
-                .filter(|key| !shared.has_usual_key(key, name, status.kind)),
+                .filter(|key| !shared.is_default_key(key, name, status.kind)),
             identity: source.version.identity.as_str(),
             version_id: source.version.version_id.as_deref(),
         });
@@ -175,16 +180,17 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Entries in name order.
+/// The entries of one page of a directory listing, sorted by name and stored compactly.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Entries {
-    shared: Shared,
+    shared: SharedEntryFields,
     rows: Vec<Row>,
-    /// The texts of all rows, one after the other.
+    /// The strings of all rows, concatenated.
     text: String,
 }
 
-/// An entry without its texts; their lengths stand in the order of the texts.
+/// The fixed-size part of an entry. `text` is the offset of its strings in `Entries::text`, and
+/// each string field holds only the string's length in bytes.
 #[derive(Debug, Clone, PartialEq)]
 struct Row {
     inode: InodeId,
@@ -219,48 +225,52 @@ struct SourceRow {
 }
 
 impl Entries {
-    /// None yet, and room for some.
-    pub fn with_capacity(shared: Shared, entries: usize) -> Self {
-        /// A name and an identity, roughly.
-        const TEXT: usize = 64;
+    /// Creates an empty page with capacity for `entries` entries.
+    pub fn with_capacity(shared: SharedEntryFields, entries: usize) -> Self {
+        /// The estimated string bytes per entry: roughly one name and one identity.
+        const TEXT_BYTES_PER_ENTRY: usize = 64;
         Self {
             shared,
             rows: Vec::with_capacity(entries),
-            text: String::with_capacity(entries * TEXT),
+            text: String::with_capacity(entries * TEXT_BYTES_PER_ENTRY),
         }
     }
 
-    /// Those that statuses tell.
+    /// Creates a page that contains `statuses`, in the given order.
     ///
     /// # Errors
-    /// That of [`Entries::push`].
-    pub fn of(shared: Shared, statuses: &[FileStatus]) -> Result<Self, InvalidPath> {
+    /// Fails if [`Entries::push`] rejects an entry's name.
+    pub fn from_statuses(
+        shared: SharedEntryFields,
+        statuses: &[FileStatus],
+    ) -> Result<Self, InvalidPath> {
         let mut entries = Self::with_capacity(shared, statuses.len());
         for status in statuses {
-            let entry = Entry::of(status, &entries.shared);
+            let entry = Entry::from_status(status, &entries.shared);
             entries.push(&entry)?;
         }
         Ok(entries)
     }
 
-    /// Adds one behind the others.
+    /// Appends an entry to the page.
     ///
     /// # Errors
-    /// A name that cannot follow the directory in a path; nothing is added then.
+    /// Fails, leaving the page unchanged, if joining the entry's name to the directory does not
+    /// give a valid path.
     pub fn push(&mut self, entry: &Entry<'_>) -> Result<(), InvalidPath> {
         self.shared.dir.check_child(entry.name)?;
         let text = self.text.len();
         let source = entry.source.map(|source| SourceRow {
-            identity: self.add(source.identity),
-            key: source.key.map(|key| self.add(key)),
-            version_id: source.version_id.map(|id| self.add(id)),
+            identity: self.push_text(source.identity),
+            key: source.key.map(|key| self.push_text(key)),
+            version_id: source.version_id.map(|id| self.push_text(id)),
         });
         let (name, owner, group) = (
-            self.add(entry.name),
-            self.add(entry.owner),
-            self.add(entry.group),
+            self.push_text(entry.name),
+            self.push_text(entry.owner),
+            self.push_text(entry.group),
         );
-        let target = entry.target.map(|target| self.add(target));
+        let target = entry.target.map(|target| self.push_text(target));
         self.rows.push(Row {
             inode: entry.inode,
             size: entry.size,
@@ -288,59 +298,62 @@ impl Entries {
         Ok(())
     }
 
-    /// Nothing that is taken from anywhere is nearly as long as 4 GiB.
-    fn add(&mut self, text: &str) -> u32 {
+    /// Appends a string to the buffer and returns its length. No input comes close to 4 GiB, so the
+    /// length fits in a `u32`.
+    fn push_text(&mut self, text: &str) -> u32 {
         self.text.push_str(text);
         u32::try_from(text.len()).unwrap_or(u32::MAX)
     }
 
-    /// What they share.
-    pub fn shared(&self) -> &Shared {
+    /// Returns the values that the entries share.
+    pub fn shared(&self) -> &SharedEntryFields {
         &self.shared
     }
 
-    /// How many.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.rows.len()
     }
 
-    /// Whether there is none.
+    /// Returns `true` if the page has no entries.
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
 
-    /// In name order.
+    /// Returns an iterator over the entries, in name order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = Entry<'_>> + ExactSizeIterator {
         self.rows.iter().map(|row| row.entry(&self.text))
     }
 
-    /// Whether any is a directory.
+    /// Returns `true` if any entry is a directory.
     pub fn has_directories(&self) -> bool {
         self.rows.iter().any(|row| row.kind == FileKind::Directory)
     }
 
-    /// Says of every entry when the UFS was last asked about it.
+    /// Sets each entry's `checked_at`, the time of its last check against the store, to the value
+    /// that `at` returns for it.
     pub fn set_checked(&mut self, mut at: impl FnMut(&Entry<'_>) -> Option<Timestamp>) {
         for row in &mut self.rows {
             row.checked_at = at(&row.entry(&self.text));
         }
     }
 
-    /// Keeps the first ones.
+    /// Keeps the first `entries` entries and drops the rest.
     pub fn truncate(&mut self, entries: usize) {
         self.rows.truncate(entries);
     }
 
-    /// One of these entries as a status. For many, [`Entries::statuses`] takes less.
+    /// Converts an entry of this page to a [`FileStatus`]. To convert many entries,
+    /// [`Entries::statuses`] is faster.
     pub fn status(&self, entry: &Entry<'_>) -> FileStatus {
-        Maker::new(&self.shared).status(&self.shared, entry)
+        StatusBuilder::new(&self.shared).status(&self.shared, entry)
     }
 
-    /// As statuses, one after the other.
+    /// Returns an iterator that converts each entry to a [`FileStatus`].
     pub fn statuses(&self) -> impl Iterator<Item = FileStatus> + '_ {
-        let mut maker = Maker::new(&self.shared);
+        let mut builder = StatusBuilder::new(&self.shared);
         self.iter()
-            .map(move |entry| maker.status(&self.shared, &entry))
+            .map(move |entry| builder.status(&self.shared, &entry))
     }
 }
 
@@ -350,19 +363,19 @@ impl IntoIterator for Entries {
 
     fn into_iter(self) -> Statuses {
         Statuses {
-            maker: Maker::new(&self.shared),
+            builder: StatusBuilder::new(&self.shared),
             entries: self,
             next: 0,
         }
     }
 }
 
-/// Entries on their way to becoming statuses, each when it is asked for.
+/// An owning iterator over [`Entries`] that lazily converts each entry to a [`FileStatus`].
 #[derive(Debug)]
 pub struct Statuses {
     entries: Entries,
     next: usize,
-    maker: Maker,
+    builder: StatusBuilder,
 }
 
 impl Iterator for Statuses {
@@ -372,7 +385,7 @@ impl Iterator for Statuses {
         let Entries { shared, rows, text } = &self.entries;
         let entry = rows.get(self.next)?.entry(text);
         self.next += 1;
-        Some(self.maker.status(shared, &entry))
+        Some(self.builder.status(shared, &entry))
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -420,35 +433,35 @@ impl Row {
     }
 }
 
-/// Makes statuses; what every path and key begins with is kept from one to the next.
+/// Converts entries to statuses, reusing buffers that hold the common path and key prefixes.
 #[derive(Debug)]
-struct Maker {
+struct StatusBuilder {
     path: String,
     key: String,
-    /// Bytes of `path` and `key` that stay.
-    stays: (usize, usize),
+    /// The lengths in bytes of the common prefixes in `path` and `key`.
+    prefix_lens: (usize, usize),
 }
 
-impl Maker {
-    fn new(shared: &Shared) -> Self {
+impl StatusBuilder {
+    fn new(shared: &SharedEntryFields) -> Self {
         let mut path = shared.dir.as_str().to_owned();
         if !shared.dir.is_root() {
             path.push('/');
         }
         let key = shared.prefix.as_str().to_owned();
         Self {
-            stays: (path.len(), key.len()),
+            prefix_lens: (path.len(), key.len()),
             path,
             key,
         }
     }
 
-    fn status(&mut self, shared: &Shared, entry: &Entry<'_>) -> FileStatus {
+    fn status(&mut self, shared: &SharedEntryFields, entry: &Entry<'_>) -> FileStatus {
         debug_assert!(shared.dir.check_child(entry.name).is_ok());
-        self.path.truncate(self.stays.0);
+        self.path.truncate(self.prefix_lens.0);
         self.path.push_str(entry.name);
         FileStatus {
-            path: FsPath::of_checked(&self.path),
+            path: FsPath::new_unchecked(&self.path),
             inode: entry.inode,
             kind: entry.kind,
             size: entry.size,
@@ -477,9 +490,9 @@ impl Maker {
         let key = match source.key {
             Some(key) => UfsKey::new(key),
             None => {
-                self.key.truncate(self.stays.1);
+                self.key.truncate(self.prefix_lens.1);
                 self.key.push_str(entry.name);
-                self.key.push_str(key_end(entry.kind));
+                self.key.push_str(key_suffix(entry.kind));
                 UfsKey::new(&self.key)
             }
         };
@@ -528,13 +541,13 @@ mod tests {
         }
     }
 
-    fn shared(dir: &str) -> Shared {
+    fn shared(dir: &str) -> SharedEntryFields {
         let dir = status(dir, FileKind::Directory, "d/");
-        Shared::new(&dir, UfsKey::new("d/"), None)
+        SharedEntryFields::new(&dir, UfsKey::new("d/"), None)
     }
 
     #[test]
-    fn statuses_come_back_and_usual_keys_take_no_room() {
+    fn statuses_round_trip_and_default_keys_are_not_stored() {
         let all = [
             status("/m/d/a", FileKind::File, "d/a"),
             status("/m/d/b", FileKind::Directory, "d/b/"),
@@ -545,7 +558,7 @@ mod tests {
                 ..status("/m/d/l", FileKind::File, "d/l")
             },
         ];
-        let entries = Entries::of(shared("/m/d"), &all).unwrap();
+        let entries = Entries::from_statuses(shared("/m/d"), &all).unwrap();
         let keys: Vec<_> = entries.iter().map(|e| e.source.unwrap().key).collect();
         assert_eq!(keys, [None, None, Some("elsewhere"), Some(""), None]);
         assert!(entries.statuses().eq(all.iter().cloned()));
@@ -553,20 +566,20 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_makes_no_path_is_refused_and_leaves_nothing_behind() {
+    fn invalid_name_is_rejected_and_leaves_the_page_unchanged() {
         let mut entries = Entries::with_capacity(shared("/"), 1);
-        let fine = status("/x", FileKind::File, "d/x");
-        let fine = Entry::of(&fine, &shared("/"));
+        let valid = status("/x", FileKind::File, "d/x");
+        let valid = Entry::from_status(&valid, &shared("/"));
         for name in ["", ".", "..", "a/b", "a\0"] {
-            assert!(entries.push(&Entry { name, ..fine }).is_err(), "{name:?}");
+            assert!(entries.push(&Entry { name, ..valid }).is_err(), "{name:?}");
         }
         assert!(entries.is_empty());
-        entries.push(&fine).unwrap();
+        entries.push(&valid).unwrap();
         assert_eq!(entries.statuses().next().unwrap().path.as_str(), "/x");
     }
 
     #[test]
-    fn equal_is_what_says_the_same_content() {
+    fn derived_and_explicit_content_ids_compare_equal() {
         let derivation = Derivation {
             incarnation: Incarnation::new(1),
             generation: 0,
@@ -574,7 +587,7 @@ mod tests {
         let mut derived = status("/m/d/a", FileKind::File, "d/a");
         derived.content = Content::Derived(derivation);
         let mut named = derived.clone();
-        named.content = Content::Named(derived.content_id().unwrap());
+        named.content = Content::Explicit(derived.content_id().unwrap());
         assert_eq!(derived, named);
         named.size += 1;
         derived.size += 1;

@@ -1,44 +1,50 @@
-//! A writer's durable announcement (W3).
+//! Intents: durable records of writes that are in progress (W3).
 
 use crate::content::{ContentId, ObjectVersion, UfsKey, WriteId};
 use crate::id::{FileId, IntentId, LogIndex, MountId, SessionId};
 use crate::meta::command::AttributeChange;
 use crate::path::FsPath;
 
-/// Recorded before a writer's first UFS request, cleared by publishing or by the
-/// proof that nothing was, or will be, written.
+/// The durable record of a write in progress, which lets another client recover the write if the
+/// writer dies.
+///
+/// It is recorded before the writer's first request to the store. It is cleared when the file is
+/// published, or when it is certain that the object was not written and never will be.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Intent {
-    /// Its number.
+    /// The intent's ID.
     pub id: IntentId,
-    /// The mount it writes through.
+    /// The mount whose store receives the write.
     pub mount: MountId,
-    /// The name that will appear.
+    /// The path at which the file will be published.
     pub path: FsPath,
-    /// The key that is written.
+    /// The object key being written.
     pub key: UfsKey,
-    /// The version that may be replaced; `None`: create only.
+    /// The object version that the write may replace, or `None` if the object must not exist.
     pub expected: Option<ObjectVersion>,
-    /// Stands in the object's metadata.
+    /// The write id, which is stored in the object's metadata to identify this write.
     pub write_id: WriteId,
-    /// Names the bytes.
+    /// The content id of the data being written.
     pub content: ContentId,
-    /// log2 of the block size.
+    /// The base-2 logarithm of the block size in bytes.
     pub block_size_log2: u8,
-    /// Multipart uploads recorded so far.
+    /// The IDs of the multipart uploads recorded for this write so far.
     pub upload_ids: Vec<String>,
-    /// Whoever may act under it; its lease is the session's.
+    /// The only session that may continue this write. The intent's lease is that session's lease.
     pub holder: SessionId,
-    /// Replicated milliseconds until which an unanswered request may still arrive.
-    pub unanswered_until: u64,
-    /// The file is published. The intent stays until no request of its holder can arrive (P5).
+    /// The replicated time, in milliseconds, until which a request that got no response may still
+    /// reach the store.
+    pub in_doubt_until: u64,
+    /// Whether the file is already published. The intent then remains only until no request from
+    /// its holder can still reach the store (P5).
     pub published: bool,
-    /// Where it was recorded.
-    pub begun_at: LogIndex,
-    /// When, in replicated milliseconds.
-    pub begun_time: u64,
+    /// The log index at which the intent was recorded.
+    pub recorded_at: LogIndex,
+    /// The replicated time at which the intent was recorded, in milliseconds.
+    pub recorded_time: u64,
     /// The id that the new version gets; `None` assigns one from the inode counter.
     pub file_id: Option<FileId>,
-    /// The mode, owner and group that the file gets at the commit, also by recovery.
+    /// The mode, owner and group that the file gets when it is committed, whether by the writer or
+    /// by recovery.
     pub attributes: AttributeChange,
 }

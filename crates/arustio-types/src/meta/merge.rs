@@ -1,43 +1,47 @@
-//! What a UFS said about a key range, on its way into the namespace (L1, L2).
+//! Merges: commands that update the namespace with the result of listing a key range in a store
+//! (L1, L2).
 
 use crate::content::{ObjectVersion, WriteId};
 use crate::id::{InodeId, LogIndex, MountId};
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
-/// Most names in one merge.
-pub const MAX_MERGE: usize = 1_000;
+/// The maximum number of entries in one merge.
+pub const MAX_MERGE_ENTRIES: usize = 1_000;
 
-/// One directory's key range as a request that began at `seen` saw it.
+/// The contents of a key range of one directory, as returned by a store request that started after
+/// log index `seen`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Merge {
-    /// The directory.
+    /// The path of the directory to update.
     pub dir: FsPath,
-    /// It must still be this inode.
+    /// The inode that `dir` must still resolve to for the merge to apply.
     pub dir_inode: InodeId,
-    /// It must still lie in this mount.
+    /// The mount that must still contain `dir` for the merge to apply.
     pub mount: MountId,
-    /// Log index that was read before the UFS was asked.
+    /// The log index that the sender read before it sent the request to the store. The merge does
+    /// not undo later changes.
     pub seen: LogIndex,
-    /// The range, complete. With [`KeyRange::none`], the merge only records which of its files are
-    /// symbolic links, for the versions that the namespace already has.
+    /// The key range that `entries` covers completely. With [`KeyRange::none`], the merge only
+    /// records which of its files are symbolic links, for the versions that the namespace already
+    /// has.
     pub range: KeyRange,
-    /// What the UFS has in it, in key order.
+    /// The entries that the store has in `range`, in key order.
     pub entries: Vec<MergeEntry>,
 }
 
-/// A range of child keys in key order, where a file is `name` and a directory is
-/// `name/` (S3 puts `a.txt` before `a/`).
+/// A range of a directory's child keys, in the store's key order. A file's child key is `name` and
+/// a directory's is `name/`, so `a.txt` sorts before `a/`, as in S3.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {
-    /// Inclusive; empty from the beginning.
+    /// The inclusive start of the range. An empty string starts at the first key.
     pub from: String,
-    /// Exclusive; `None` to the end.
+    /// The exclusive end of the range, or `None` if the range is unbounded.
     pub to: Option<String>,
 }
 
 impl KeyRange {
-    /// The whole directory.
+    /// Returns the range that covers the whole directory.
     pub fn all() -> Self {
         Self {
             from: String::new(),
@@ -53,67 +57,71 @@ impl KeyRange {
         }
     }
 
-    /// Whether a child key lies in the range.
+    /// Returns `true` if `child_key` is in the range.
     pub fn contains(&self, child_key: &str) -> bool {
         child_key >= self.from.as_str() && self.to.as_deref().is_none_or(|to| child_key < to)
     }
 }
 
-/// A name as the UFS has it.
+/// A directory entry as the store reported it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MergeEntry {
-    /// One component of a path.
+    /// The entry's name, which is a single path component.
     pub name: String,
-    /// What it is.
+    /// The entry's type and metadata.
     pub kind: MergeKind,
 }
 
-/// What a name is in the UFS.
+/// The type and metadata of an entry that the store reported.
 #[derive(Debug, Clone, PartialEq)]
 pub enum MergeKind {
-    /// An object.
+    /// A file, which is an object in the store.
     File {
-        /// Bytes.
+        /// The object's size in bytes.
         size: u64,
-        /// Its version.
+        /// The object's version.
         version: ObjectVersion,
-        /// As the UFS tells it.
+        /// The modification time that the store reported.
         modified: Timestamp,
-        /// Where a HEAD told it; a LIST does not.
+        /// The write id from the object's metadata. Only a HEAD request returns it; a LIST does
+        /// not.
         write_id: Option<WriteId>,
-        /// Where a symbolic link leads; a LIST does not tell that either.
+        /// The link target, if the object is a symbolic link. A LIST does not return it.
         target: Option<String>,
-        /// The entry comes from a LIST, so a missing `target` does not rule out a symbolic link.
+        /// Whether the entry comes from a LIST, in which case a missing `target` does not rule out
+        /// a symbolic link.
         listed: bool,
     },
-    /// A common prefix.
+    /// A directory, which is a common key prefix in the store.
     Directory {
-        /// Version of its marker, where one was seen.
+        /// The version of the directory's marker object, if one was seen.
         marker: Option<ObjectVersion>,
     },
 }
 
-/// What a merge did.
+/// The result of applying a [`Merge`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MergeReport {
-    /// Names that appeared.
+    /// The number of entries that were added.
     pub added: u64,
-    /// Names whose content changed.
+    /// The number of entries whose content changed.
     pub changed: u64,
-    /// Names that went.
+    /// The number of entries that were removed.
     pub removed: u64,
-    /// Names to be looked at again one by one: they changed later, or lie under an
-    /// intent or a pending effect.
+    /// The names that the caller must check again individually, because they changed after the
+    /// store request started or are covered by an intent or effect.
     pub skipped: Vec<String>,
-    /// Directories that the UFS no longer has, with more in them than one merge may look at:
-    /// they go once merges of their own have emptied them.
+    /// Subdirectories that no longer exist in the store but have more entries than one merge may
+    /// process. Each is removed once separate merges have emptied it.
     pub full: Vec<String>,
-    /// Where the merge stopped, in key order, when the namespace has more names in the range
-    /// than one merge may look at: what lies behind is to be told again. `None`: all was told.
+    /// The child key at which the merge stopped, if the namespace has more entries in the range
+    /// than one merge may process. The caller must merge the rest of the range again. `None` if the
+    /// whole range was merged.
     pub reached: Option<String>,
-    /// The look began before the directory was there, or before anything that is remembered of
-    /// removed names: no new name was taken on its word. Look again.
+    /// Whether the store request is too old to add entries: it started before the directory
+    /// existed, or before the oldest deletion that the namespace remembers. No entries were added,
+    /// and the caller must sync again.
     pub stale: bool,
-    /// The directory is no longer there, or another one: nothing was done.
+    /// Whether the directory was deleted or replaced, in which case nothing was merged.
     pub moved_on: bool,
 }

@@ -1,4 +1,4 @@
-//! Mounts: which UFS stands where.
+//! Mounts, which attach a store to a path in the namespace, and write types.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,22 +8,23 @@ use crate::id::{InodeId, MountId};
 use crate::meta::credential::Credential;
 use crate::path::FsPath;
 
-/// How bytes are written; the names that users know.
+/// Where written data goes: to the store, to the cache, or to both. This is the `write.type`
+/// setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum WriteType {
-    /// To the UFS only.
+    /// Writes to the store only.
     Through,
-    /// To the UFS, and to block nodes as well as that goes.
+    /// Writes to the store, and also to the block nodes on a best-effort basis.
     #[default]
     CacheThrough,
-    /// To block nodes, durably; persisted later.
+    /// Writes durably to the block nodes, and persists the data to the store later.
     AsyncThrough,
-    /// To block nodes only.
+    /// Writes to the block nodes only.
     MustCache,
 }
 
 impl WriteType {
-    /// All of them.
+    /// All write types.
     pub const ALL: [Self; 4] = [
         Self::Through,
         Self::CacheThrough,
@@ -31,7 +32,7 @@ impl WriteType {
         Self::MustCache,
     ];
 
-    /// The name.
+    /// Returns the name that is used in settings, such as `CACHE_THROUGH`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Through => "THROUGH",
@@ -51,44 +52,47 @@ impl fmt::Display for WriteType {
 impl FromStr for WriteType {
     type Err = UnknownWriteType;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wanted = text.trim().to_ascii_uppercase().replace('-', "_");
+        let normalized = text.trim().to_ascii_uppercase().replace('-', "_");
         Self::ALL
             .into_iter()
-            .find(|t| t.name() == wanted)
+            .find(|t| t.name() == normalized)
             .ok_or(UnknownWriteType)
     }
 }
 
-/// A text that is no [`WriteType`].
+/// The error returned when a string is not the name of a [`WriteType`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected THROUGH, CACHE_THROUGH, ASYNC_THROUGH or MUST_CACHE")]
 pub struct UnknownWriteType;
 
-/// What to mount.
+/// The definition of a mount: its path, its store and how to access that store.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MountSpec {
-    /// The mount point.
+    /// The mount point in the namespace.
     pub path: FsPath,
-    /// Canonical URI, without secrets: `s3://bucket/prefix`.
+    /// The store's canonical URI, such as `s3://bucket/prefix`. It contains no secrets.
     pub uri: String,
-    /// Canonical options that are not secret.
+    /// The store's non-secret options, in canonical form.
     pub options: BTreeMap<String, String>,
-    /// The secret ones.
+    /// The credential for the store, which holds the secret options.
     pub credential: Credential,
-    /// Refuse every change.
+    /// Whether all changes under the mount are rejected.
     pub readonly: bool,
-    /// Others than the mounting user may use it.
+    /// Whether the mount is marked as usable by users other than its creator.
     pub shared: bool,
-    /// What the UFS was seen to obey (U7).
+    /// The conditional requests and other features that the store supports (U7).
     pub capabilities: MountCapabilities,
-    /// Where `file://` and `mem://` are bound to (U8): host or process.
+    /// The host that a `file://` store is on, or the process that a `mem://` store is in (U8).
+    /// `None` for other stores.
     pub bound_to: Option<String>,
 }
 
 impl MountSpec {
-    /// Options that say how a store is spoken to, and never which store it is: what is
-    /// not named here may lead to other bytes. A profile names a region, too.
-    pub const SAME_BYTES: [&str; 9] = [
+    /// The options that affect only how a store is accessed, and never which store it is.
+    ///
+    /// Changing any other option may make a key refer to different bytes. That includes a profile,
+    /// because it also selects a region.
+    pub const ACCESS_ONLY_OPTIONS: [&str; 9] = [
         "allow_http",
         "conditional_put",
         "path_style",
@@ -114,7 +118,7 @@ impl MountSpec {
     ///
     /// # Errors
     /// Fails with `InvalidPath` for `path` if the store would reject the key.
-    pub fn check_key_len(&self, path: &FsPath, len: usize) -> Result<(), super::Refusal> {
+    pub fn check_key_len(&self, path: &FsPath, len: usize) -> Result<(), super::Rejection> {
         let Some(max) = self.max_key_len().filter(|max| len > *max) else {
             return Ok(());
         };
@@ -122,58 +126,63 @@ impl MountSpec {
             "an object key would have {len} bytes, but the store allows {max}; use shorter names"
         );
         let kind = crate::ErrorKind::InvalidPath;
-        Err(super::Refusal::on(kind, path, message))
+        Err(super::Rejection::on(kind, path, message))
     }
 
-    /// Whether every key still names the same bytes under `other`, which stands at the
-    /// same path. Credentials do not count: whoever asks, the bytes are the same.
-    pub fn names_the_same_bytes(&self, other: &Self) -> bool {
-        let leading = |spec: &Self| -> Vec<(String, String)> {
+    /// Returns `true` if every key refers to the same bytes under `other`, a new definition of the
+    /// same mount point. Credentials are ignored, because they do not affect an object's content.
+    pub fn refers_to_same_data(&self, other: &Self) -> bool {
+        let locating_options = |spec: &Self| -> Vec<(String, String)> {
             let options = spec.options.clone().into_iter();
-            let leads = |(key, _): &(String, String)| !Self::SAME_BYTES.contains(&key.as_str());
-            options.filter(leads).collect()
+            let selects_store =
+                |(key, _): &(String, String)| !Self::ACCESS_ONLY_OPTIONS.contains(&key.as_str());
+            options.filter(selects_store).collect()
         };
-        self.uri == other.uri && self.bound_to == other.bound_to && leading(self) == leading(other)
+        self.uri == other.uri
+            && self.bound_to == other.bound_to
+            && locating_options(self) == locating_options(other)
     }
 }
 
-/// What stands.
+/// An entry in the mount table.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MountEntry {
-    /// Its number; a new one each time.
+    /// The mount's ID. Mounting again at the same path assigns a new one.
     pub id: MountId,
-    /// Rises with each update that may make a key name other bytes
-    /// ([`MountSpec::names_the_same_bytes`]).
+    /// A counter that increases with each update that could make a key refer to different bytes
+    /// (see [`MountSpec::refers_to_same_data`]).
     pub generation: u32,
-    /// The directory it stands on.
+    /// The inode of the mount point.
     pub root: InodeId,
-    /// As it was asked for; the credential sealed or left out.
+    /// The mount's definition, with the credential either sealed or omitted.
     pub spec: MountSpec,
 }
 
-/// What a UFS was seen to obey, each tried with a wrong precondition (U7).
+/// The features that a store supports. Each conditional request is probed by checking that the
+/// store rejects a false precondition (U7).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MountCapabilities {
-    /// `If-None-Match: *` on a single PUT.
+    /// Whether the store honors `If-None-Match: *` on a single PUT.
     pub create_only: bool,
-    /// `If-Match` on a single PUT.
+    /// Whether the store honors `If-Match` on a single PUT.
     pub replace_if: bool,
-    /// Conditions on completing a multipart upload.
+    /// Whether the store honors preconditions when completing a multipart upload.
     pub complete_if: bool,
-    /// `If-Match` on GET.
+    /// Whether the store honors `If-Match` on GET.
     pub read_if: bool,
-    /// Source condition of COPY.
+    /// Whether the store honors a precondition on the source of a COPY.
     pub copy_source_if: bool,
-    /// Destination condition of COPY.
+    /// Whether the store honors a precondition on the destination of a COPY.
     pub copy_dest_if: bool,
-    /// `If-Match` on DELETE.
+    /// Whether the store honors `If-Match` on DELETE.
     pub delete_if: bool,
-    /// Renames atomically.
+    /// Whether the store can rename atomically.
     pub atomic_rename: bool,
-    /// The identity tells every version from every other.
+    /// Whether every version of an object has a distinct identity.
     pub strong_identity: bool,
-    /// Tried here; otherwise what is known of such a store.
+    /// Whether these values come from probing the store. Otherwise they are the known values for
+    /// this type of store.
     pub probed: bool,
-    /// The same for people, with every window in words.
+    /// A one-line, human-readable summary that also describes each race window that remains.
     pub line: String,
 }

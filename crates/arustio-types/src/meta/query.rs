@@ -1,10 +1,10 @@
-//! Everything that can be asked, and the answers.
+//! Read-only queries to the metadata service, and their responses.
 
 use crate::block::BlockSize;
 use crate::cluster::{ClusterView, NodeEntry};
 use crate::content::{ContentId, Source};
 use crate::id::{ClusterId, Incarnation, InodeId, LogIndex, MountId};
-use crate::meta::command::{Owed, Refusal};
+use crate::meta::command::{PendingOp, Rejection};
 use crate::meta::credential::SecretOptions;
 use crate::meta::effect::Effect;
 use crate::meta::entries::Entries;
@@ -15,221 +15,233 @@ use crate::meta::setting::{Origin, PathConf, SyncInterval};
 use crate::meta::status::FileStatus;
 use crate::path::FsPath;
 
-/// Most entries in one page of anything but a directory.
+/// The maximum number of items per page, for all queries except directory listings.
 pub const MAX_PAGE: usize = 1_000;
-/// Most entries in one page of a directory: what a page costs beside its entries is paid
-/// seldom, and a page is still made within a few milliseconds.
-pub const MAX_LISTED: usize = 4_096;
+/// The maximum number of entries per page of a directory listing. It is large enough to amortize
+/// the per-page overhead, and small enough to build a page in a few milliseconds.
+pub const MAX_LIST_ENTRIES: usize = 4_096;
 
-/// How fresh an answer has to be.
+/// The consistency level of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// It reflects everything that was acknowledged before the question (N1).
+    /// The response reflects every change that was acknowledged before the query was sent (N1).
     #[default]
     Linearizable,
-    /// It reflects at least this position.
+    /// The response reflects at least all changes up to this log index.
     AtLeast(LogIndex),
-    /// Whatever this server has; only when asked for.
+    /// The response comes from the contacted server's local state, which may be out of date. Used
+    /// only if the caller opts in.
     Stale,
 }
 
-/// A question.
+/// A read-only request to the metadata service.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Query {
-    /// One name.
+    /// Requests the status of one file or directory.
     Stat {
-        /// Which.
+        /// The path to resolve.
         path: FsPath,
         /// Preconditions of the request.
         guards: Vec<Guard>,
     },
-    /// A page of a directory, in name order.
+    /// Requests one page of a directory's entries, in name order.
     List {
-        /// Which.
+        /// The directory to list.
         path: FsPath,
-        /// Names after this one; `None` from the beginning.
+        /// The name after which the page starts, or `None` for the first page.
         after: Option<String>,
-        /// At most so many, [`MAX_LISTED`] in any case.
+        /// The maximum number of entries to return, capped at [`MAX_LIST_ENTRIES`].
         limit: usize,
         /// Preconditions of the request.
         guards: Vec<Guard>,
     },
-    /// The current status and path of a directory. Fails with `NotFound` if it was deleted.
+    /// Requests the current status and path of a directory. Fails with `NotFound` if it was
+    /// deleted.
     Locate {
         /// The directory's inode.
         directory: InodeId,
     },
-    /// The mount table.
+    /// Requests the mount table.
     Mounts,
-    /// A mount with its secrets, for whoever opens the UFS (C1).
+    /// Requests a mount together with its secrets, so that the caller can access its store (C1).
     OpenMount {
-        /// Which.
+        /// The ID of the mount to open.
         mount: MountId,
     },
-    /// Settings of a path.
+    /// Requests the settings of a path.
     Conf {
-        /// Which.
+        /// The path whose settings to return.
         path: FsPath,
     },
-    /// What is owed and announced, oldest first.
+    /// Requests one page of the pending intents and effects, oldest first.
     Pending {
-        /// After this one.
-        after: Option<Owed>,
-        /// At most so many.
+        /// The operation after which the page starts, or `None` for the first page.
+        after: Option<PendingOp>,
+        /// The maximum number of operations to return.
         limit: usize,
     },
-    /// Files of a detached tree that are still to be removed.
+    /// Requests one page of the files in a detached (deleted) tree whose objects still have to be
+    /// deleted.
     Detached {
-        /// The detached root.
+        /// The root inode of the detached tree.
         root: InodeId,
-        /// After this inode; `None` from the beginning.
+        /// The inode after which the page starts, or `None` for the first page.
         after: Option<InodeId>,
-        /// At most so many.
+        /// The maximum number of files to return.
         limit: usize,
     },
-    /// What lies at and below a path, a bounded part of it.
+    /// Requests the file, directory and byte counts at and under a path. Each response covers a
+    /// bounded part of the tree.
     Usage {
-        /// Which.
+        /// The root of the tree to count.
         path: FsPath,
-        /// What was counted up to here is left out: the `next` of the part before.
+        /// The [`UsagePart::next`] cursor from the previous response, or `None` for the first part.
         after: Option<FsPath>,
     },
-    /// The block nodes.
+    /// Requests the current view of the live block nodes.
     ClusterView,
-    /// The block nodes as they are recorded, removed ones included.
+    /// Requests the records of all block nodes, including removed ones.
     Nodes,
-    /// Who answers, and how far it has applied.
+    /// Requests the cluster's ID and incarnation, and the responding server's applied log index.
     Identity,
 }
 
-/// An answer. Each says which position it reflects, where that matters.
+/// The response to a [`Query`]. Where it matters, a response includes the log index that it
+/// reflects.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Answer {
-    /// The name is there.
+pub enum QueryResponse {
+    /// The path exists and has this status.
     Status(FileStatus),
-    /// The name is not there; whether the UFS has it is for the client to see.
+    /// The path is not in the namespace. It is up to the client to check whether the store has it.
     Absent(Absent),
-    /// A page.
+    /// One page of a directory listing.
     Page(Page),
-    /// The mounts, by path.
+    /// All mounts, sorted by path.
     Mounts(Vec<MountEntry>),
-    /// A mount and its secrets.
+    /// A mount and its secrets, in response to [`Query::OpenMount`].
     OpenedMount {
-        /// The mount, without credential.
+        /// The mount's entry, without its credential.
         entry: MountEntry,
-        /// Its secrets, in clear; empty means the provider chain.
+        /// The mount's secrets in plaintext. If empty, the client uses the cloud's credential
+        /// provider chain.
         secrets: SecretOptions,
     },
-    /// Settings.
+    /// The settings of a path.
     Conf {
-        /// Set on exactly this path.
+        /// The settings that are set on the path itself.
         own: PathConf,
-        /// With everything inherited.
+        /// The path's own settings combined with those that it inherits.
         effective: PathConf,
-        /// Where each value of the effective ones was set; the others are defaults.
+        /// The path on which each effective setting was set. Settings that are not listed have
+        /// their defaults.
         origins: Vec<Origin>,
     },
-    /// Announced and owed.
+    /// One page of the pending operations.
     Pending {
-        /// Intents.
+        /// The unfinished writes in this page.
         intents: Vec<Intent>,
-        /// Effects.
+        /// The pending store operations in this page.
         effects: Vec<Effect>,
-        /// Replicated time of the answer, in milliseconds, to tell ages from.
+        /// The replicated time of the response in milliseconds, for computing the operations' ages.
         now: u64,
-        /// More follow after this one.
-        next: Option<Owed>,
+        /// The `after` cursor for the next page, or `None` if this is the last page.
+        next: Option<PendingOp>,
     },
-    /// Files of a detached tree.
+    /// One page of the files in a detached (deleted) tree.
     Detached {
-        /// Their statuses; the source is what may be removed.
+        /// The files in this page. Each file's source is the object version that may be deleted.
         files: Vec<DetachedFile>,
-        /// More follow after this inode.
+        /// The `after` cursor for the next page, or `None` if this is the last page.
         next: Option<InodeId>,
-        /// Of the cluster; contents that nobody named follow from it.
+        /// The cluster's incarnation, which is needed to derive the content ids of files that have
+        /// no explicit one.
         incarnation: Incarnation,
     },
-    /// A part of what lies at and below a path.
+    /// The file, directory and byte counts for one part of a tree.
     Usage(UsagePart),
-    /// The block nodes.
+    /// The current view of the live block nodes.
     ClusterView(ClusterView),
-    /// The block nodes as they are recorded, by number.
+    /// The records of all block nodes, sorted by ID.
     Nodes(Vec<NodeEntry>),
-    /// Who answers.
+    /// The identity of the cluster and the progress of the responding server.
     Identity {
-        /// The cluster.
+        /// The cluster's ID.
         cluster: ClusterId,
-        /// Its incarnation.
+        /// The cluster's current incarnation.
         incarnation: Incarnation,
-        /// Applied so far.
+        /// The last log index that the responding server has applied.
         applied: LogIndex,
     },
-    /// Refused.
-    Refused(Refusal),
+    /// The query was rejected.
+    Rejected(Rejection),
 }
 
-/// A name that the namespace does not have.
+/// Describes a path that is not in the namespace, with the information needed to check for it in
+/// the store.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Absent {
-    /// The deepest directory on the way that exists.
+    /// The deepest ancestor directory of the path that exists.
     pub dir: FsPath,
-    /// Its inode.
+    /// The inode of `dir`.
     pub dir_inode: InodeId,
-    /// The mount it lies in; outside mounts the name does not exist anywhere.
+    /// The mount that contains `dir`. If `None`, no store can have the path, so it does not exist.
     pub mount: Option<MountId>,
-    /// The next component below `dir`.
+    /// The first missing path component, which is a child of `dir`.
     pub name: String,
-    /// The position of the answer; a merge names it as `seen`.
+    /// The log index that the response reflects. A subsequent merge passes it as `seen`.
     pub position: LogIndex,
-    /// How old the knowledge may be that the store lacks this name, too; `None` where it is not told.
+    /// How long a client may cache the finding that the store also lacks the path, or `None` if the
+    /// server did not report it.
     pub interval: Option<SyncInterval>,
 }
 
-/// A page of a directory.
+/// One page of a directory listing.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Page {
-    /// The directory.
+    /// The status of the listed directory.
     pub dir: FileStatus,
-    /// Entries in name order.
+    /// The entries in this page, in name order.
     pub entries: Entries,
-    /// Ask for names after this one; `None` at the end.
+    /// The `after` cursor for the next page, or `None` if this is the last page.
     pub next: Option<String>,
-    /// The position of the answer.
+    /// The log index that the page reflects.
     pub position: LogIndex,
 }
 
-/// Directories that one [`UsagePart`] names because they are not loaded.
+/// The maximum number of directories in [`UsagePart::unloaded`].
 pub const MAX_UNLOADED: usize = 64;
 
-/// A part of what lies at and below a path; the parts together are all of it.
+/// The file, directory and byte counts for one part of a tree. The sum of all parts is the tree's
+/// total.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct UsagePart {
-    /// Files.
+    /// The number of files in this part.
     pub files: u64,
-    /// Directories, the path itself included.
+    /// The number of directories in this part. The queried path itself is counted too.
     pub directories: u64,
-    /// Bytes of the files.
+    /// The total size of the files in this part, in bytes.
     pub bytes: u64,
-    /// Directories whose names in the UFS are not all known here; what is missing of them
-    /// is not counted. At most [`MAX_UNLOADED`].
+    /// Directories whose entries have not all been loaded from the store; the missing entries are
+    /// not counted. Contains at most [`MAX_UNLOADED`] paths.
     pub unloaded: Vec<FsPath>,
-    /// Ask for the part after this path; `None` at the end.
+    /// The `after` cursor for the next part, or `None` if this is the last part.
     pub next: Option<FsPath>,
-    /// The position of the answer.
+    /// The log index that the counts reflect.
     pub position: LogIndex,
 }
 
-/// An object of a detached tree.
+/// A file or directory in a detached (deleted) tree, with the information needed to delete its
+/// object and evict its blocks.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DetachedFile {
-    /// The inode.
+    /// The inode number of the file or directory.
     pub inode: InodeId,
-    /// What may be removed; `None` for a directory without marker.
+    /// The object version to delete, or `None` for a directory that has no marker.
     pub source: Option<Source>,
-    /// Bytes; none of a directory.
+    /// The file's size in bytes, or 0 for a directory.
     pub size: u64,
-    /// Its content, where a writer named it.
+    /// The content id that the file's writer assigned, or `None` if it has no explicit one.
     pub content: Option<ContentId>,
-    /// Into which blocks it is cut, where its writer fixed it.
+    /// The block size that the file's writer chose, or `None` if it did not fix one.
     pub block_size: Option<BlockSize>,
 }

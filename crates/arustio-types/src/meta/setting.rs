@@ -1,4 +1,4 @@
-//! Settings of paths, which everything below inherits.
+//! Per-path settings, which a path's descendants inherit.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,17 +8,19 @@ use crate::meta::mount::WriteType;
 use crate::path::FsPath;
 use crate::unit::{ByteSize, InvalidUnit, format_duration, parse_duration};
 
-/// How old knowledge of the UFS may be (R3).
+/// How long cached metadata is trusted before it is checked against the store again (R3). This is
+/// the `sync.interval` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyncInterval {
-    /// Look again when it is older; zero: at every open.
+    /// Checks the store when the metadata is older than this. With zero, every open checks the
+    /// store.
     Every(Duration),
-    /// Never look again by itself.
+    /// Never checks the store again automatically.
     Never,
 }
 
 impl SyncInterval {
-    /// One minute.
+    /// The default sync interval, one minute.
     pub const DEFAULT: SyncInterval = SyncInterval::Every(Duration::from_secs(60));
 }
 
@@ -32,33 +34,34 @@ impl fmt::Display for SyncInterval {
     }
 }
 
-/// Settings of one path; `None` inherits.
+/// The settings of one path. A field that is `None` is inherited from the parent directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PathConf {
-    /// `write.type`.
+    /// `write.type`: whether written data goes to the store, the cache, or both.
     pub write_type: Option<WriteType>,
-    /// `sync.interval`.
+    /// `sync.interval`: how long cached metadata is trusted before it is checked against the store
+    /// again.
     pub sync_interval: Option<SyncInterval>,
-    /// `block.size`.
+    /// `block.size`: the size of the blocks into which files are split for caching.
     pub block_size: Option<BlockSize>,
-    /// `names.ttl`: how old names may be that a mounted directory shows, and what they lead to. For
-    /// trees that rest (M7).
+    /// `names.ttl`: how long a FUSE mount may cache directory entries and the files that they
+    /// resolve to. Intended for trees that rarely change (M7).
     pub names_ttl: Option<Duration>,
     /// `append.delay`: how long a FUSE mount may buffer appended data after `close` has returned.
     pub append_delay: Option<Duration>,
 }
 
-/// Which path a value comes from.
+/// The path on which an effective setting was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
-    /// The canonical key.
+    /// The setting's canonical key, such as `sync.interval`.
     pub key: String,
-    /// It was set on exactly this path.
+    /// The path on which the value was set explicitly.
     pub path: FsPath,
 }
 
 impl PathConf {
-    /// The canonical keys.
+    /// The canonical keys of all settings, in alphabetical order.
     pub const KEYS: [&'static str; 5] = [
         "append.delay",
         "block.size",
@@ -67,7 +70,8 @@ impl PathConf {
         "write.type",
     ];
 
-    /// The canonical form of a key that users type; `None` when there is none.
+    /// Returns the canonical key for an accepted spelling, such as `write.type` for `writeType`, or
+    /// `None` if the setting is unknown.
     pub fn canonical(key: &str) -> Option<&'static str> {
         match key.to_ascii_lowercase().as_str() {
             "write.type" | "writetype" | "write_type" => Some("write.type"),
@@ -79,9 +83,10 @@ impl PathConf {
         }
     }
 
-    /// Sets one value from text.
+    /// Parses `value` and assigns it to the setting `key`. Fails if the key is unknown or the value
+    /// is invalid.
     pub fn set(&mut self, key: &str, value: &str) -> Result<(), SettingError> {
-        let refuse = |expected| SettingError::Value {
+        let reject = |expected| SettingError::Value {
             key: key.to_owned(),
             value: value.to_owned(),
             expected,
@@ -91,35 +96,35 @@ impl PathConf {
                 let parsed = value.parse();
                 self.write_type =
                     Some(parsed.map_err(|_| {
-                        refuse("THROUGH, CACHE_THROUGH, ASYNC_THROUGH or MUST_CACHE")
+                        reject("THROUGH, CACHE_THROUGH, ASYNC_THROUGH or MUST_CACHE")
                     })?);
             }
             Some("sync.interval") => {
                 let parsed = parse_interval(value);
                 self.sync_interval =
-                    Some(parsed.map_err(|_| refuse("a duration such as 1m, 0, or never"))?);
+                    Some(parsed.map_err(|_| reject("a duration such as 1m, 0, or never"))?);
             }
             Some("block.size") => {
                 let bytes: Option<ByteSize> = value.parse().ok();
                 let parsed = bytes.and_then(|b| BlockSize::from_bytes(b.get()));
                 self.block_size =
-                    Some(parsed.ok_or_else(|| refuse("a power of two from 64KiB to 256MiB"))?);
+                    Some(parsed.ok_or_else(|| reject("a power of two from 64KiB to 256MiB"))?);
             }
             Some("append.delay") => {
                 let parsed = parse_duration(value);
                 self.append_delay =
-                    Some(parsed.map_err(|_| refuse("a duration such as 5s, or 0"))?);
+                    Some(parsed.map_err(|_| reject("a duration such as 5s, or 0"))?);
             }
             Some("names.ttl") => {
                 let parsed = parse_duration(value);
-                self.names_ttl = Some(parsed.map_err(|_| refuse("a duration such as 1h, or 0"))?);
+                self.names_ttl = Some(parsed.map_err(|_| reject("a duration such as 1h, or 0"))?);
             }
             _ => return Err(SettingError::Key(key.to_owned())),
         }
         Ok(())
     }
 
-    /// Returns one key to what it inherits.
+    /// Clears the setting `key`, so that it is inherited again. Fails if the key is unknown.
     pub fn unset(&mut self, key: &str) -> Result<(), SettingError> {
         match Self::canonical(key) {
             Some("write.type") => self.write_type = None,
@@ -132,34 +137,34 @@ impl PathConf {
         Ok(())
     }
 
-    /// What is set, as text, by canonical key.
+    /// Returns the settings that are set, as (canonical key, formatted value) pairs sorted by key.
     pub fn entries(&self) -> Vec<(&'static str, String)> {
-        let mut found = Vec::new();
+        let mut entries = Vec::new();
         if let Some(delay) = self.append_delay {
-            found.push(("append.delay", SyncInterval::Every(delay).to_string()));
+            entries.push(("append.delay", SyncInterval::Every(delay).to_string()));
         }
         if let Some(size) = self.block_size {
-            found.push(("block.size", ByteSize(size.bytes()).to_string()));
+            entries.push(("block.size", ByteSize(size.bytes()).to_string()));
         }
         if let Some(ttl) = self.names_ttl {
-            found.push(("names.ttl", SyncInterval::Every(ttl).to_string()));
+            entries.push(("names.ttl", SyncInterval::Every(ttl).to_string()));
         }
         if let Some(interval) = self.sync_interval {
-            found.push(("sync.interval", interval.to_string()));
+            entries.push(("sync.interval", interval.to_string()));
         }
         if let Some(write_type) = self.write_type {
-            found.push(("write.type", write_type.to_string()));
+            entries.push(("write.type", write_type.to_string()));
         }
-        found
+        entries
     }
 
-    /// Whether nothing is set.
+    /// Returns `true` if no setting is set.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// This conf over what its parent has.
-    pub fn over(&self, parent: &PathConf) -> PathConf {
+    /// Returns these settings, with each unset value taken from `parent`.
+    pub fn inherit_from(&self, parent: &PathConf) -> PathConf {
         PathConf {
             write_type: self.write_type.or(parent.write_type),
             sync_interval: self.sync_interval.or(parent.sync_interval),
@@ -169,17 +174,17 @@ impl PathConf {
         }
     }
 
-    /// The write type, default included.
+    /// Returns the write type, or the default if it is not set.
     pub fn effective_write_type(&self) -> WriteType {
         self.write_type.unwrap_or_default()
     }
 
-    /// The sync interval, default included.
+    /// Returns the sync interval, or the default if it is not set.
     pub fn effective_sync_interval(&self) -> SyncInterval {
         self.sync_interval.unwrap_or(SyncInterval::DEFAULT)
     }
 
-    /// The block size, default included.
+    /// Returns the block size, or the default if it is not set.
     pub fn effective_block_size(&self) -> BlockSize {
         self.block_size.unwrap_or_default()
     }
@@ -192,22 +197,22 @@ fn parse_interval(text: &str) -> Result<SyncInterval, InvalidUnit> {
     }
 }
 
-/// A setting that cannot be taken.
+/// The error returned for an unknown setting or an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SettingError {
-    /// No such key.
+    /// No setting has this key.
     #[error(
         "unknown setting {0:?}; known are append.delay, block.size, names.ttl, sync.interval and write.type"
     )]
     Key(String),
-    /// Not a value of this key.
+    /// The value is not valid for the setting.
     #[error("cannot set {key} to {value:?}: expected {expected}")]
     Value {
-        /// The key.
+        /// The setting's key, as it was given.
         key: String,
-        /// What was given.
+        /// The rejected value.
         value: String,
-        /// What could have been.
+        /// A description of the valid values.
         expected: &'static str,
     },
 }

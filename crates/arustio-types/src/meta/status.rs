@@ -1,4 +1,4 @@
-//! What is known of a name.
+//! The metadata of files and directories.
 
 use std::time::Duration;
 
@@ -9,28 +9,28 @@ use crate::id::{FileId, Incarnation, InodeId, LogIndex, MountId};
 use crate::path::FsPath;
 use crate::time::Timestamp;
 
-/// File or directory.
+/// Whether an entry is a file or a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum FileKind {
-    /// A sequence of bytes; a symbolic link where these are its [`target`](FileStatus::target).
+    /// A regular file, or a symbolic link if it has a [`target`](FileStatus::target).
     File,
-    /// A set of names.
+    /// A directory.
     Directory,
 }
 
-/// Whether the UFS has a file's bytes.
+/// Whether a file's data has been written to the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Persistence {
-    /// It does.
+    /// The data is in the store.
     Persisted,
-    /// It will; until then block nodes hold them.
+    /// The data will be written to the store later. Until then, only block nodes hold it.
     ToBePersisted,
-    /// Only block nodes do.
+    /// The data exists only on block nodes.
     NotPersisted,
 }
 
 impl Persistence {
-    /// As listings show it.
+    /// Returns the name that is shown in listings, such as `PERSISTED`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Persisted => "PERSISTED",
@@ -40,25 +40,26 @@ impl Persistence {
     }
 }
 
-/// What a content id follows from, beside the source and the size.
+/// The inputs that are needed to derive a file's content id, in addition to its mount, source and
+/// size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Derivation {
-    /// Of the cluster.
+    /// The cluster's incarnation.
     pub incarnation: Incarnation,
-    /// Of the mount.
+    /// The generation of the file's mount.
     pub generation: u32,
 }
 
-/// How the content of a name is told. What can be derived costs a hash, which only those
-/// pay who ask for it ([`FileStatus::content_id`]).
+/// A file's content id, either stored explicitly or derived on demand. Deriving it costs a hash, so
+/// that is deferred until [`FileStatus::content_id`] is called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Content {
-    /// There is none, as for a directory.
+    /// The entry has no content, as is the case for a directory.
     #[default]
     None,
-    /// By its id.
-    Named(ContentId),
-    /// By its source.
+    /// The content id is given explicitly.
+    Explicit(ContentId),
+    /// The content id is derived from the file's source and these parameters.
     Derived(Derivation),
 }
 
@@ -69,106 +70,115 @@ pub const fn mode_without_privileges(mode: u32) -> u32 {
     mode & !(0o4000 | setgid)
 }
 
-/// A name, what it stands for, and how fresh that knowledge is.
+/// The metadata of a file or directory, and how fresh that metadata is.
 ///
-/// Equal are two that say the same, however each tells the content.
+/// Equality compares the resulting content ids, so it does not matter whether an id is explicit or
+/// derived.
 #[derive(Debug, Clone)]
 pub struct FileStatus {
-    /// The path that was asked for.
+    /// The path by which the entry was requested.
     pub path: FsPath,
-    /// The inode.
+    /// The entry's inode number.
     pub inode: InodeId,
     /// The stable identity of the file or directory. It changes when the file is rewritten, but not
     /// when it is renamed or appended to.
     pub id: FileId,
-    /// File or directory.
+    /// Whether the entry is a file or a directory.
     pub kind: FileKind,
-    /// Bytes; 0 for a directory.
+    /// The file's size in bytes, or 0 for a directory.
     pub size: u64,
     /// The mtime: the last change of a file's content or of a directory's entries, unless it was
     /// set explicitly since then.
     pub modified: Timestamp,
     /// The ctime. It increases with every change of content or attributes, and with a rename.
     pub changed: Timestamp,
-    /// Of a symbolic link, where it leads: its bytes as text, told without reading them.
+    /// The link target, if the file is a symbolic link. It equals the file's content, so the file
+    /// need not be read.
     pub target: Option<String>,
-    /// The file may be a symbolic link: it is known only from a LIST, which does not report that,
-    /// and has 1 to 4095 bytes. A HEAD request resolves this permanently.
+    /// Whether the file could be a symbolic link: it has 1 to 4095 bytes and is known only from a
+    /// LIST, which does not report links. A HEAD request resolves this permanently.
     pub maybe_link: bool,
-    /// Permission bits.
+    /// The POSIX permission bits.
     pub mode: u32,
-    /// Owner's name; empty where unknown.
+    /// The owner's name, or an empty string if it is unknown.
     pub owner: String,
-    /// Group's name; empty where unknown.
+    /// The group's name, or an empty string if it is unknown.
     pub group: String,
-    /// The content, for files; see [`FileStatus::content_id`].
+    /// The file's content id, or the parameters to derive it. Use [`FileStatus::content_id`] to get
+    /// the id.
     pub content: Content,
-    /// The cut of the content.
+    /// The block size with which the file is split for caching.
     pub block_size: BlockSize,
-    /// Where the bytes are, for persisted files; for a directory its marker.
+    /// The object that holds a persisted file's data or a directory's marker, if there is one.
     pub source: Option<Source>,
-    /// Whether the UFS has them.
+    /// Whether the file's data has been written to the store.
     pub persistence: Persistence,
-    /// The mount it lies in; `None` outside mounts.
+    /// The mount that contains the entry, or `None` if it is outside all mounts.
     pub mount: Option<MountId>,
-    /// The path is a mount point.
+    /// Whether the path is a mount point.
     pub mount_point: bool,
-    /// For directories: every name of the UFS is loaded.
+    /// For a directory, whether all of its entries have been loaded from the store.
     pub loaded: bool,
-    /// Log index of the last change of this name.
+    /// The log index of the last change to this entry.
     pub changed_at: LogIndex,
-    /// When the UFS was last asked about this, wall clock; soft state (R3).
+    /// The wall-clock time at which the entry was last checked against the store, if known. This is
+    /// soft state and is not replicated (R3).
     pub checked_at: Option<Timestamp>,
-    /// How new this is; only of a name that was asked for by itself. Two statuses that
-    /// differ in nothing else are equal.
+    /// How fresh this metadata is. It is set only if the path was queried directly, not in a
+    /// listing, and it is ignored when statuses are compared.
     pub freshness: Option<Freshness>,
 }
 
-/// How new the knowledge of a name is, as the server that answers knows it (R3).
+/// The age of an entry's metadata according to the responding server, and the settings that govern
+/// caching it (R3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Freshness {
-    /// How old it may be.
+    /// The maximum age at which the metadata is trusted (`sync.interval`).
     pub interval: SyncInterval,
-    /// How long ago the look began that is the newest in the answer, by the monotonic clock
-    /// of the server; `None` where it knows of none, which says nothing.
+    /// The time since the start of the latest sync that covered the entry, by the server's
+    /// monotonic clock. `None` if the server knows of no sync, in which case the age is unknown.
     pub age: Option<Duration>,
-    /// The directory that holds the name, by which the turn to look is asked for; `None` for
-    /// the root and from servers of earlier releases.
+    /// The inode of the parent directory, which is needed to request the sync lock. `None` for the
+    /// root, and in responses from servers of earlier releases.
     pub dir: Option<InodeId>,
-    /// How old the name may be where a mounted directory shows it (`names.ttl`).
+    /// How long a FUSE mount may cache the entry (`names.ttl`).
     pub names_ttl: Duration,
     /// How long a FUSE mount may buffer appended data after `close` (`append.delay`).
     pub append_delay: Duration,
-    /// The path is in a read-only mount.
+    /// Whether the path is in a read-only mount.
     pub read_only: bool,
 }
 
 impl Freshness {
-    /// Whether nobody has to look. An interval of zero asks for a look each time.
-    pub fn holds(&self) -> bool {
+    /// Returns `true` if the metadata can be used without checking the store. Always returns
+    /// `false` if the interval is zero.
+    pub fn is_fresh(&self) -> bool {
         match self.interval {
             SyncInterval::Never => true,
-            SyncInterval::Every(most) => !most.is_zero() && self.age.is_some_and(|age| age <= most),
+            SyncInterval::Every(max_age) => {
+                !max_age.is_zero() && self.age.is_some_and(|age| age <= max_age)
+            }
         }
     }
 }
 
 impl FileStatus {
-    /// Whether this is a directory.
+    /// Returns `true` if the entry is a directory.
     pub fn is_dir(&self) -> bool {
         self.kind == FileKind::Directory
     }
 
-    /// Whether this is a symbolic link.
+    /// Returns `true` if the entry is known to be a symbolic link.
     pub fn is_link(&self) -> bool {
         self.target.is_some()
     }
 
-    /// The content, for files.
+    /// Returns the file's content id, deriving it if necessary, or `None` if the entry has no
+    /// content.
     pub fn content_id(&self) -> Option<ContentId> {
         let derivation = match self.content {
             Content::None => return None,
-            Content::Named(id) => return Some(id),
+            Content::Explicit(id) => return Some(id),
             Content::Derived(derivation) => derivation,
         };
         let source = self.source.as_ref()?;
@@ -182,22 +192,22 @@ impl FileStatus {
         ))
     }
 
-    /// What a name is compared by, but for the content.
-    fn facts(&self) -> impl PartialEq + '_ {
+    /// Returns the fields that equality compares, other than the content id.
+    fn comparison_key(&self) -> impl PartialEq + '_ {
         let about = (&self.path, self.inode, self.kind, &self.target);
         let change = (self.size, self.modified, self.changed_at, self.checked_at);
-        let rights = (self.mode, &self.owner, &self.group);
+        let permissions = (self.mode, &self.owner, &self.group);
         let bytes = (self.block_size, &self.source, self.persistence);
-        let place = (self.mount, self.mount_point, self.loaded);
+        let mount_state = (self.mount, self.mount_point, self.loaded);
         let identity = (self.id, self.changed, self.maybe_link);
-        (about, identity, change, rights, bytes, place)
+        (about, identity, change, permissions, bytes, mount_state)
     }
 }
 
 impl PartialEq for FileStatus {
     fn eq(&self, other: &Self) -> bool {
         let same_content = self.content == other.content || self.content_id() == other.content_id();
-        same_content && self.facts() == other.facts()
+        same_content && self.comparison_key() == other.comparison_key()
     }
 }
 
@@ -206,8 +216,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r3_what_is_older_than_its_interval_or_of_unknown_age_does_not_hold() {
-        let known = |interval, age| {
+    fn r3_metadata_that_is_too_old_or_of_unknown_age_is_not_fresh() {
+        let fresh = |interval, age| {
             let dir = None;
             let names_ttl = Duration::ZERO;
             let freshness = Freshness {
@@ -218,14 +228,14 @@ mod tests {
                 append_delay: Duration::ZERO,
                 read_only: false,
             };
-            freshness.holds()
+            freshness.is_fresh()
         };
         let every = |secs| SyncInterval::Every(Duration::from_secs(secs));
         let age = |secs| Some(Duration::from_secs(secs));
-        assert!(known(every(60), age(60)));
-        assert!(!known(every(60), age(61)));
-        assert!(!known(every(60), None));
-        assert!(!known(every(0), age(0)), "zero asks for a look each time");
-        assert!(known(SyncInterval::Never, None));
+        assert!(fresh(every(60), age(60)));
+        assert!(!fresh(every(60), age(61)));
+        assert!(!fresh(every(60), None));
+        assert!(!fresh(every(0), age(0)), "zero asks for a look each time");
+        assert!(fresh(SyncInterval::Never, None));
     }
 }

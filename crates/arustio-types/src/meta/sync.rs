@@ -1,65 +1,74 @@
-//! Whose turn it is to ask the UFS (L4). Soft state of a metadata server: nothing
-//! here is replicated, losing it costs a request and never an answer.
+//! Sync locks, which let only one client at a time refresh a directory or entry from the store
+//! (L4).
+//!
+//! The locks are soft state of a metadata server and are not replicated. Losing them costs an extra
+//! store request but never affects correctness.
 
 use std::time::Duration;
 
 use crate::id::{InodeId, LogIndex};
 use crate::time::Timestamp;
 
-/// What is about to be looked at. Ordered by directory, the whole listing before its names.
+/// The directory or entry that a sync refreshes from the store. Targets sort by directory, with the
+/// whole listing before the individual entries.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SyncTarget {
-    /// The directory.
+    /// The inode of the directory.
     pub dir: InodeId,
-    /// One name in it; `None`: the whole listing.
+    /// The name of one entry in the directory, or `None` for the whole listing.
     pub name: Option<String>,
 }
 
-/// Asks for the turn.
+/// A request to acquire or renew the sync lock for a directory or entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SyncRequest {
-    /// Of what.
+    /// The directory or entry to sync.
     pub target: SyncTarget,
-    /// Knowledge of this age will do; zero forces a look.
+    /// The maximum metadata age at which no sync is needed. Zero forces a sync, and `None` uses the
+    /// path's `sync.interval`.
     pub max_age: Option<Duration>,
-    /// The turn that the caller has and still needs: it is his for as long again.
+    /// The ticket of a sync lock that the caller holds and wants to renew for another period, or
+    /// `None` to acquire the lock.
     pub keep: Option<u64>,
-    /// With `keep`: the holder is waiting for its own caller, so the next client that requests the
-    /// sync lock takes it over.
+    /// With `keep`, whether the holder is waiting for its own caller. If so, the next client that
+    /// requests the sync lock takes it over.
     pub paused: bool,
 }
 
-/// Most directories of one [`Looked`].
-pub const MAX_LOOKED_BELOW: usize = 1 << 16;
+/// The maximum number of directories in [`SyncCompletion::below`].
+pub const MAX_SYNCED_SUBDIRS: usize = 1 << 16;
 
-/// What a turn ended with.
+/// The result that a client reports when it releases a sync lock.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Looked {
-    /// The look was complete and is merged; otherwise the turn just passes on.
+pub struct SyncCompletion {
+    /// Whether the sync finished and its result was merged. If `false`, the lock simply passes to
+    /// the next client.
     pub complete: bool,
-    /// Directories below, of which the same look has told every name; as many as fit.
+    /// The descendant directories that the same sync listed completely, up to
+    /// [`MAX_SYNCED_SUBDIRS`].
     pub below: Vec<InodeId>,
 }
 
-/// Whose turn it is.
+/// The response to a request for a sync lock.
 #[derive(Debug, Clone, PartialEq)]
-pub enum SyncTurn {
-    /// Nobody's: it was looked at then.
+pub enum SyncLockResult {
+    /// No lock is needed, because the target was synced recently enough.
     Fresh {
-        /// Wall clock.
+        /// The wall-clock time of the last sync.
         checked_at: Timestamp,
     },
-    /// The caller's. He gives it back with the ticket, and says now and then that he keeps it, or
-    /// it passes on.
-    Yours {
-        /// Names this turn.
+    /// The caller now holds the lock and must release it with the ticket. It must also renew the
+    /// lock periodically, or the lock passes to another client.
+    Acquired {
+        /// The token that identifies this hold of the lock, for renewing and releasing it.
         ticket: u64,
-        /// Applied position before the UFS is asked; the merge's `seen`.
+        /// The applied log index before the caller contacts the store. The caller passes it as the
+        /// merge's `seen`.
         seen: LogIndex,
     },
-    /// Somebody else's; ask again after this.
+    /// Another client holds the lock.
     Busy {
-        /// How long.
+        /// How long to wait before requesting the lock again.
         retry_in: Duration,
     },
 }

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use arustio_types::used::{StoreUsage, UFS_OPERATIONS};
+use arustio_types::client_usage::{StoreUsage, UFS_OPERATIONS};
 
 use crate::error::Result;
 

@@ -22,8 +22,8 @@ use crate::secrets::Secrets;
 const ATTEMPTS: u32 = 3;
 /// Pauses between attempts, without jitter.
 const BACKOFF: Backoff = Backoff {
-    first: Duration::from_millis(100),
-    longest: Duration::from_secs(5),
+    initial: Duration::from_millis(100),
+    max: Duration::from_secs(5),
 };
 /// How long reads and lists are repeated; writes bring a deadline of their own.
 const READ_DEADLINE: Duration = Duration::from_secs(60);
@@ -87,7 +87,7 @@ impl RetryPolicy {
     /// The pause before try `count + 1`: between half and all of the exponential step.
     fn pause(&self, count: u32) -> Duration {
         let random = splitmix(self.jitter.fetch_add(1, Ordering::Relaxed));
-        let step = BACKOFF.pause(count.saturating_sub(1));
+        let step = BACKOFF.delay(count.saturating_sub(1));
         step.mul_f64(0.5 + 0.5 * (random >> 11) as f64 / (1u64 << 53) as f64)
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arustio_types::ByteSize;
-use arustio_types::block::FILE_WRITE;
+use arustio_types::block::FILE_WRITE_BYTES;
 use bytes::Bytes;
 use rustix::fs::{FlockOperation, flock};
 
@@ -71,7 +71,7 @@ impl LocalDisk {
             .create_new(true)
             .mode(0o600)
             .open(path)?;
-        for slice in parts.iter().flat_map(|part| part.chunks(FILE_WRITE)) {
+        for slice in parts.iter().flat_map(|part| part.chunks(FILE_WRITE_BYTES)) {
             file.write_all(slice)?;
         }
         if sync {

@@ -54,7 +54,7 @@ impl BlockStore for DiskTier {
         Ok(self.forget(selector).await)
     }
 
-    fn regard(&self, key: BlockKey, regard: Regard) {
+    fn regard(&self, key: BlockKey, regard: EvictionHint) {
         self.regard(key, regard);
     }
 

@@ -2,8 +2,8 @@
 
 use arustio_client::FsError;
 use arustio_client::admin::{Admin, BlockNodes, Group, Summary};
+use arustio_client::types::client_usage::{ClientUsage, UFS_OPERATIONS};
 use arustio_client::types::unit::format_duration;
-use arustio_client::types::used::{ClientUsage, UFS_OPERATIONS};
 use serde_json::{Map, Value, json};
 
 use super::nodes::{percent, tiers};
@@ -92,7 +92,7 @@ fn reads(used: &ClientUsage) -> String {
 
 /// Bytes that readers got, wherever they came from.
 fn read_bytes(used: &ClientUsage) -> u64 {
-    let read = used.ufs[ClientUsage::place("read")].bytes_in;
+    let read = used.ufs[ClientUsage::operation_index("read")].bytes_in;
     used.cache_bytes.saturating_add(read)
 }
 
@@ -166,9 +166,9 @@ mod tests {
             cache_bytes: 3 << 20,
             ..ClientUsage::default()
         };
-        let read = &mut used.ufs[ClientUsage::place("read")];
+        let read = &mut used.ufs[ClientUsage::operation_index("read")];
         (read.requests, read.errors, read.bytes_in) = (4, 1, 1 << 20);
-        used.ufs[ClientUsage::place("list")].requests = 2;
+        used.ufs[ClientUsage::operation_index("list")].requests = 2;
         Summary {
             used,
             since: Duration::from_secs(90),

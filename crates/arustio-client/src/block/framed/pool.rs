@@ -25,8 +25,8 @@ const MOST: usize = 4;
 /// Requests of one connection before another one is opened.
 const ENOUGH: usize = 2;
 const PAUSES: Backoff = Backoff {
-    first: Duration::from_millis(500),
-    longest: Duration::from_secs(60),
+    initial: Duration::from_millis(500),
+    max: Duration::from_secs(60),
 };
 
 #[derive(Debug)]
@@ -183,9 +183,9 @@ impl State {
     /// Begins a pause, and says why.
     fn failed(&mut self, why: NoConnection, now: Instant) -> String {
         let (pause, why) = match why {
-            NoConnection::Unreachable(why) => (PAUSES.pause(self.failures), why),
+            NoConnection::Unreachable(why) => (PAUSES.delay(self.failures), why),
             // It changes when the node is replaced.
-            NoConnection::OtherVersion(why) => (PAUSES.longest, why),
+            NoConnection::OtherVersion(why) => (PAUSES.max, why),
         };
         self.failures = self.failures.saturating_add(1);
         self.pause = Some((now + pause, why.clone()));

@@ -212,10 +212,10 @@ impl Settler {
     async fn copied(&self, version: ObjectVersion) -> Step<Option<Source>> {
         let effect = self.effect;
         let outcome = self
-            .record(Command::CopySettled { effect, version })
+            .record(Command::CopyCompleted { effect, version })
             .await?;
         match outcome {
-            Outcome::CopySettled(Effect {
+            Outcome::CopyCompleted(Effect {
                 kind: EffectKind::Delete { key, version },
                 ..
             }) => Ok(Some(Source { key, version })),

@@ -1,8 +1,8 @@
 //! Sessions with a service that counts leases by a clock of its own.
 
 use arustio_types::cluster::ClusterView;
-use arustio_types::meta::sync::{Looked, SyncRequest, SyncTarget, SyncTurn};
-use arustio_types::meta::{Answer, Consistency, Query};
+use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
+use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{LogIndex, SystemClock};
 use async_trait::async_trait;
 
@@ -80,21 +80,21 @@ impl MetadataClient for Service {
         })
     }
 
-    async fn query(&self, _: Query, _: Consistency) -> Result<Answer> {
+    async fn query(&self, _: Query, _: Consistency) -> Result<QueryResponse> {
         Err(FsError::new(
             ErrorKind::Unsupported,
             "nothing is asked here",
         ))
     }
 
-    async fn begin_sync(&self, _: SyncRequest) -> Result<SyncTurn> {
+    async fn begin_sync(&self, _: SyncRequest) -> Result<SyncLockResult> {
         Err(FsError::new(
             ErrorKind::Unsupported,
             "nothing is asked here",
         ))
     }
 
-    async fn end_sync(&self, _: SyncTarget, _: u64, _: Looked) -> Result<()> {
+    async fn end_sync(&self, _: SyncTarget, _: u64, _: SyncCompletion) -> Result<()> {
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use arustio_types::cluster::{ClusterView, NodeInfo};
-use arustio_types::{BlockKey, ErrorKind, Regard};
+use arustio_types::{BlockKey, ErrorKind, EvictionHint};
 use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::{Duration, Instant};
@@ -174,7 +174,7 @@ impl Loader<'_> {
         match read_path
             .cache
             .nodes
-            .cached(node, extents, Some(Regard::Wanted), deadline)
+            .cached(node, extents, Some(EvictionHint::Wanted), deadline)
             .await
         {
             Ok(counts) => {

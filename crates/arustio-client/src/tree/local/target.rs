@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use arustio_types::block::FILE_WRITE;
+use arustio_types::block::FILE_WRITE_BYTES;
 use arustio_types::{ErrorKind, Timestamp};
 use bytes::Bytes;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -234,7 +234,7 @@ impl LocalFile {
         }
         self.on_disk(move |mut file| {
             piece
-                .chunks(FILE_WRITE)
+                .chunks(FILE_WRITE_BYTES)
                 .try_for_each(|slice| file.write_all(slice))
         })
         .await

@@ -42,10 +42,10 @@ impl Record for Intent {
         to.byte(self.block_size_log2);
         to.list(self.upload_ids.iter(), |to, id| to.text(id));
         to.number(self.holder.get());
-        to.number(self.unanswered_until);
+        to.number(self.in_doubt_until);
         to.flag(self.published);
-        to.number(self.begun_at.get());
-        to.number(self.begun_time);
+        to.number(self.recorded_at.get());
+        to.number(self.recorded_time);
         if self.version() >= 2 {
             to.option(self.file_id.as_ref(), |to, id| to.number(id.get()));
             write_change(to, &self.attributes);
@@ -64,10 +64,10 @@ impl Record for Intent {
             block_size_log2: super::inode::read_block_size(from)?.log2(),
             upload_ids: from.list(|from| from.text("an upload id").map(str::to_owned))?,
             holder: SessionId::new(from.number()?),
-            unanswered_until: from.number()?,
+            in_doubt_until: from.number()?,
             published: from.flag()?,
-            begun_at: LogIndex::new(from.number()?),
-            begun_time: from.number()?,
+            recorded_at: LogIndex::new(from.number()?),
+            recorded_time: from.number()?,
             file_id: match version {
                 0 | 1 => None,
                 _ => from.option(|from| from.number().map(FileId::new))?,
@@ -111,7 +111,7 @@ impl Record for Effect {
         to.number(self.mount.get());
         write_kind(&self.kind, to);
         to.number(self.executor.get());
-        to.number(self.unanswered_until);
+        to.number(self.in_doubt_until);
         to.number(self.recorded_at.get());
         to.number(self.recorded_time);
         to.option(self.last_error.as_ref(), |to, error| to.text(error));
@@ -123,7 +123,7 @@ impl Record for Effect {
             mount: MountId::new(from.number()?),
             kind: read_kind(from)?,
             executor: SessionId::new(from.number()?),
-            unanswered_until: from.number()?,
+            in_doubt_until: from.number()?,
             recorded_at: LogIndex::new(from.number()?),
             recorded_time: from.number()?,
             last_error: from.option(|from| from.text("an error").map(str::to_owned))?,

@@ -13,7 +13,7 @@
 use std::time::Duration;
 
 use arustio_types::meta::FileKind;
-use arustio_types::meta::command::{Outcome, Owed, PendingOn, Refusal};
+use arustio_types::meta::command::{Outcome, PendingOn, PendingOp, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::{EffectId, ErrorKind, FsPath, SessionId};
 
@@ -111,7 +111,7 @@ fn moving(effect: &Effect) -> Step<TreeRename> {
         EffectKind::RenameTree(moving) => Ok(moving.clone()),
         other => {
             let message = format!("this effect is a {} and moves no directory", other.name());
-            Err(Refusal::new(ErrorKind::InvalidArgument, message).into())
+            Err(Rejection::new(ErrorKind::InvalidArgument, message).into())
         }
     }
 }
@@ -174,7 +174,7 @@ fn await_emptied(txn: &Txn<'_>, ctx: &Context, under: &MountContext, one: &Effec
                 let pending = PendingOn {
                     on: from.to_string(),
                     what: "a file that leaves the directory".to_owned(),
-                    owed: Owed::Effect(other.id),
+                    pending_op: PendingOp::Effect(other.id),
                     claimable_in: Duration::ZERO,
                 };
                 return Err(Outcome::Pending(pending).into());

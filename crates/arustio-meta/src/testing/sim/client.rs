@@ -13,7 +13,7 @@ use std::time::Duration;
 use arustio_types::meta::command::Principal;
 use arustio_types::meta::credential::Credential;
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
-use arustio_types::meta::{Answer, Command, Outcome, Query, RequestContext};
+use arustio_types::meta::{Command, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{
     ClusterId, ContentId, Incarnation, IntentId, NodeId, RequestId, SessionId, Timestamp, WriteId,
 };
@@ -375,7 +375,7 @@ impl Client {
     }
 
     /// Answers a question from what is newest.
-    async fn query(&self, query: Query) -> Answer {
+    async fn query(&self, query: Query) -> QueryResponse {
         loop {
             let server = match self.chance(40) {
                 true => self.me.borrow().server,

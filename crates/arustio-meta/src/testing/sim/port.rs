@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use arustio_types::meta::{Answer, Outcome, Query};
+use arustio_types::meta::{Outcome, Query, QueryResponse};
 use arustio_types::{NodeId, UfsKey};
 
 use super::store::{Object, Reply, Request};
@@ -37,7 +37,7 @@ pub(super) enum Told {
     /// No answer came in time; or it is time.
     Nothing,
     Proposed(Result<Outcome, StoreError>),
-    Answered(Result<Answer, StoreError>),
+    Answered(Result<QueryResponse, StoreError>),
     Carried(Reply),
     Object(Option<Object>),
     Objects(Vec<(UfsKey, Object)>),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use arustio_types::meta::command::Owed;
+use arustio_types::meta::command::PendingOp;
 use arustio_types::{ObjectVersion, SessionId, UfsKey, WriteId};
 
 /// An object.
@@ -43,7 +43,7 @@ pub(super) struct Request {
     pub(super) verb: Verb,
     pub(super) write_id: WriteId,
     /// For the sake of what it was sent, and by whom.
-    pub(super) owed: Owed,
+    pub(super) owed: PendingOp,
     pub(super) session: SessionId,
     /// It is carried out before this time or never.
     pub(super) until: Duration,

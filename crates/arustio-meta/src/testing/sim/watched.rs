@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arustio_types::NodeId;
-use arustio_types::meta::{Answer, Command, Outcome, Query, RequestContext};
+use arustio_types::meta::{Command, Outcome, Query, QueryResponse, RequestContext};
 use parking_lot::Mutex;
 
 use crate::namespace::Namespace;
@@ -65,7 +65,7 @@ impl StateMachine for Watched {
     type Command = Command;
     type Outcome = Outcome;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = QueryResponse;
 
     fn encode(context: &RequestContext, command: &Command) -> Vec<u8> {
         Namespace::encode(context, command)
@@ -109,7 +109,7 @@ impl StateMachine for Watched {
         self.namespace.applied()
     }
 
-    fn query(&self, query: Query) -> Result<Answer, StateMachineError> {
+    fn query(&self, query: Query) -> Result<QueryResponse, StateMachineError> {
         self.namespace.query(query)
     }
 

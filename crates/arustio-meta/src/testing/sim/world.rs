@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_types::NodeId;
-use arustio_types::meta::{Answer, Query};
+use arustio_types::meta::{Query, QueryResponse};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -345,7 +345,7 @@ impl<'t> World<'t> {
             limit: 1_000,
         };
         match self.truth.namespace.query(query) {
-            Ok(Answer::Pending {
+            Ok(QueryResponse::Pending {
                 intents, effects, ..
             }) => (intents, effects),
             _ => (Vec::new(), Vec::new()),

@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use arustio_types::cluster::NodeInfo;
-use arustio_types::meta::command::Owed;
+use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::setting::Origin;
-use arustio_types::meta::{Answer, FileKind, FileStatus, Outcome};
+use arustio_types::meta::{FileKind, FileStatus, Outcome, QueryResponse};
 
 fn tell_effect(effect: &Effect) -> String {
     let what = match &effect.kind {
@@ -107,10 +107,10 @@ pub(super) fn tell(outcome: &Outcome) -> String {
             let lines: String = abandoned.iter().map(|line| format!("\n  {line}")).collect();
             format!("unmounted m{mount}{lines}")
         }
-        Outcome::DirectoryMade { status, effects } => {
+        Outcome::DirectoryCreated { status, effects } => {
             format!("made {}{}", tell_status(status), tell_effects(effects))
         }
-        Outcome::WriteBegun(grant) => {
+        Outcome::WriteStarted(grant) => {
             let expected = grant.expected.as_ref();
             let expected = expected.map_or("nothing".to_owned(), |e| format!("@{}", e.identity));
             format!(
@@ -140,10 +140,10 @@ pub(super) fn tell(outcome: &Outcome) -> String {
         }
         Outcome::IntentClaimed(intent) => format!("claimed i{} on {}", intent.id, intent.key),
         Outcome::EffectClaimed(effect) => format!("claimed {}", tell_effect(effect)),
-        Outcome::CopySettled(effect) => format!("settled; now {}", tell_effect(effect)),
+        Outcome::CopyCompleted(effect) => format!("settled; now {}", tell_effect(effect)),
         Outcome::SessionsRevoked(sessions) => format!("revoked {sessions:?}"),
         Outcome::NodeRegistered(node) => format!("node n{node}"),
-        Outcome::Refused(refusal) => {
+        Outcome::Rejected(refusal) => {
             let on = refusal
                 .path
                 .as_ref()
@@ -155,9 +155,9 @@ pub(super) fn tell(outcome: &Outcome) -> String {
             None => format!("needs sync of {dir}"),
         },
         Outcome::Pending(pending) => {
-            let id = match pending.owed {
-                Owed::Intent(id) => format!("i{id}"),
-                Owed::Effect(id) => format!("e{id}"),
+            let id = match pending.pending_op {
+                PendingOp::Intent(id) => format!("i{id}"),
+                PendingOp::Effect(id) => format!("e{id}"),
             };
             let wait = pending.claimable_in.as_millis();
             format!(
@@ -179,20 +179,20 @@ fn lines(items: impl IntoIterator<Item = String>) -> String {
 }
 
 /// An answer as text.
-pub(super) fn tell_answer(answer: &Answer) -> String {
+pub(super) fn tell_answer(answer: &QueryResponse) -> String {
     match answer {
-        Answer::Status(status) => tell_status(status),
-        Answer::Absent(absent) => format!("absent: no {:?} in {}", absent.name, absent.dir),
-        Answer::Page(page) => {
+        QueryResponse::Status(status) => tell_status(status),
+        QueryResponse::Absent(absent) => format!("absent: no {:?} in {}", absent.name, absent.dir),
+        QueryResponse::Page(page) => {
             let more = page.next.iter().map(|next| format!("more after {next:?}"));
             let entries = page.entries.statuses().map(|entry| tell_status(&entry));
             lines(entries.chain(more))
         }
-        Answer::Mounts(mounts) => lines(mounts.iter().map(|mount| {
+        QueryResponse::Mounts(mounts) => lines(mounts.iter().map(|mount| {
             let readonly = if mount.spec.readonly { " ro" } else { "" };
             format!("{} on {}{readonly}", mount.spec.uri, mount.spec.path)
         })),
-        Answer::Pending {
+        QueryResponse::Pending {
             intents,
             effects,
             next,
@@ -208,7 +208,7 @@ pub(super) fn tell_answer(answer: &Answer) -> String {
             let more = next.iter().map(|next| format!("more after {next:?}"));
             lines(open.chain(effects.iter().map(tell_effect)).chain(more))
         }
-        Answer::Detached { files, next, .. } => {
+        QueryResponse::Detached { files, next, .. } => {
             let files = files.iter().map(|file| match &file.source {
                 Some(source) => {
                     format!("{} {}@{}", file.inode, source.key, source.version.identity)
@@ -217,7 +217,7 @@ pub(super) fn tell_answer(answer: &Answer) -> String {
             });
             lines(files.chain(next.iter().map(|next| format!("more after {next}"))))
         }
-        Answer::Conf {
+        QueryResponse::Conf {
             own,
             effective,
             origins,
@@ -230,7 +230,7 @@ pub(super) fn tell_answer(answer: &Answer) -> String {
             let from = |origin: &Origin| format!("{} from {}", origin.key, origin.path);
             lines([told].into_iter().chain(origins.iter().map(from)))
         }
-        Answer::Usage(part) => {
+        QueryResponse::Usage(part) => {
             let unloaded = part.unloaded.iter().map(|dir| format!("not loaded: {dir}"));
             let more = part.next.iter().map(|next| format!("more after {next}"));
             let sums = format!(
@@ -239,17 +239,17 @@ pub(super) fn tell_answer(answer: &Answer) -> String {
             );
             lines([sums].into_iter().chain(unloaded).chain(more))
         }
-        Answer::ClusterView(view) => {
+        QueryResponse::ClusterView(view) => {
             let nodes = view.nodes.iter().map(tell_node);
             format!("epoch {}\n{}", view.epoch, lines(nodes))
         }
-        Answer::Nodes(entries) => lines(entries.iter().map(|entry| {
+        QueryResponse::Nodes(entries) => lines(entries.iter().map(|entry| {
             let removed = if entry.removed { ", removed" } else { "" };
             format!("{}{removed}", tell_node(&entry.node))
         })),
-        Answer::Refused(refusal) => format!("{}: {}", refusal.kind, refusal.message),
-        Answer::OpenedMount { entry, .. } => format!("opened m{}", entry.id),
-        Answer::Identity { applied, .. } => format!("applied {applied}"),
+        QueryResponse::Rejected(refusal) => format!("{}: {}", refusal.kind, refusal.message),
+        QueryResponse::OpenedMount { entry, .. } => format!("opened m{}", entry.id),
+        QueryResponse::Identity { applied, .. } => format!("applied {applied}"),
     }
 }
 

@@ -9,7 +9,7 @@ use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;
 use arustio_types::cluster::NodeEntry;
-use arustio_types::meta::{Answer, Consistency, Outcome, Query};
+use arustio_types::meta::{Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 
@@ -27,7 +27,7 @@ impl Admin {
         } = self.late.there()?;
         let term = leading(store)?.term;
         let newest = store.query(Query::Nodes, Consistency::Linearizable.into());
-        let Answer::Nodes(entries) = from_store(store, newest.await)? else {
+        let QueryResponse::Nodes(entries) = from_store(store, newest.await)? else {
             let message = "the block nodes were answered with something else";
             return Err(Failure::new(ErrorKind::Internal, message));
         };
@@ -55,7 +55,7 @@ impl Admin {
             Outcome::Done => Ok(wire::ChangeNodeResponse {
                 nodes: self.nodes().await.ok(),
             }),
-            Outcome::Refused(refusal) => Err(Failure::new(refusal.kind, refusal.message)),
+            Outcome::Rejected(refusal) => Err(Failure::new(refusal.kind, refusal.message)),
             other => {
                 let message = format!("changing a block node was answered with {other:?}");
                 Err(Failure::new(ErrorKind::Internal, message))

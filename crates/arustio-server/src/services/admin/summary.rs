@@ -5,7 +5,7 @@ use arustio_proto::admin::v1 as wire;
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
 use arustio_types::meta::query::MAX_PAGE;
-use arustio_types::meta::{Answer, Consistency, Query};
+use arustio_types::meta::{Consistency, Query, QueryResponse};
 use tokio::time::Instant;
 
 use super::Admin;
@@ -21,7 +21,7 @@ impl Admin {
             limit: MAX_PAGE,
         };
         let found = store.query(all, Consistency::Linearizable.into()).await;
-        let Answer::Pending {
+        let QueryResponse::Pending {
             intents,
             effects,
             next,

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use arustio_types::meta::command::{
-    AttributeChange, BeginWrite, CommitWrite, CreateMode, Owed, PendingOn, Proof, WriteGrant,
+    AttributeChange, BeginWrite, CommitWrite, CreateMode, PendingOn, PendingOp, Proof, WriteGrant,
 };
 use arustio_types::meta::merge::{KeyRange, Merge, MergeEntry, MergeKind};
-use arustio_types::meta::{Answer, Command, Outcome, Query};
+use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 use arustio_types::{
     ContentId, FsPath, LogIndex, ObjectVersion, SessionId, Timestamp, UfsKey, WriteId,
 };
@@ -150,7 +150,7 @@ impl Client {
             })
             .await
         {
-            Answer::Status(status) => {
+            QueryResponse::Status(status) => {
                 let content = status.content_id().unwrap_or(ContentId::new(0));
                 let landed = self.house.landed.borrow();
                 CallOutcome::Seen(landed.get(&content).copied().unwrap_or(content.get()))
@@ -194,14 +194,14 @@ impl Client {
                 let held = effects.into_iter().map(|effect| (effect, session));
                 (CallOutcome::Done, held.collect())
             }
-            Outcome::Refused(refusal) => (refused(&refusal), Vec::new()),
+            Outcome::Rejected(refusal) => (refused(&refusal), Vec::new()),
             _ => (CallOutcome::Nothing, Vec::new()),
         }
     }
 
     async fn await_owed(&self, on: &PendingOn) {
         if on.claimable_in.is_zero() {
-            self.take_over(on.owed).await;
+            self.take_over(on.pending_op).await;
         }
         let most = on.claimable_in.as_millis().clamp(10, 200);
         let wait = self.draw(5..u64::try_from(most).unwrap_or(200) + 6);
@@ -228,15 +228,15 @@ impl Client {
             })
         };
         let (grant, session) = match self.insist(begin).await {
-            Ok((Outcome::WriteBegun(grant), session)) => (grant, session),
-            Ok((Outcome::Refused(refusal), _)) => return refused(&refusal),
+            Ok((Outcome::WriteStarted(grant), session)) => (grant, session),
+            Ok((Outcome::Rejected(refusal), _)) => return refused(&refusal),
             // Nothing shows of a write that has only begun.
             Ok(_) | Err(_) => return CallOutcome::Nothing,
         };
         match self.put(&grant, session, token).await {
             Landed::There(version, open) => self.publish(&grant, session, version, open).await,
             Landed::Not => {
-                let owed = Owed::Intent(grant.intent);
+                let owed = PendingOp::Intent(grant.intent);
                 match self.clear_intent(owed, session).await {
                     true => CallOutcome::Nothing,
                     // Whoever took over may have published it before we looked.
@@ -254,7 +254,7 @@ impl Client {
     }
 
     async fn put(&self, grant: &WriteGrant, session: SessionId, token: Token) -> Landed {
-        let owed = Owed::Intent(grant.intent);
+        let owed = PendingOp::Intent(grant.intent);
         let write_id = WriteId::new(token);
         let mut open: Option<Sent> = None;
         for _ in 0..1 + self.draw(0..2) {
@@ -302,10 +302,10 @@ impl Client {
         write_id: WriteId,
     ) -> bool {
         let at_most = self.still_open(sent);
-        let owed = Owed::Intent(grant.intent);
-        let note = Command::NoteUnanswered {
-            owed,
-            at_most,
+        let owed = PendingOp::Intent(grant.intent);
+        let note = Command::NoteInDoubt {
+            pending_op: owed,
+            in_doubt_for: at_most,
             release: false,
         };
         if self.propose_in(session, note).await != Ok(Outcome::Done) {
@@ -334,7 +334,7 @@ impl Client {
             length: 1,
             version,
             modified: Timestamp::from_millis(0),
-            unanswered: open
+            in_doubt: open
                 .map(|sent| self.still_open(sent))
                 .filter(|left| !left.is_zero()),
             target: None,
@@ -346,7 +346,7 @@ impl Client {
                 self.me.borrow_mut().published.extend(left);
                 CallOutcome::Done
             }
-            Ok(Outcome::Refused(refusal)) => refused(&refusal),
+            Ok(Outcome::Rejected(refusal)) => refused(&refusal),
             // The object is there: whoever recovers the write publishes it.
             Ok(_) | Err(_) => {
                 self.forget(session);
@@ -359,7 +359,7 @@ impl Client {
     async fn end_published(&self) {
         let left = std::mem::take(&mut self.me.borrow_mut().published);
         for (intent, session) in left {
-            self.clear_intent(Owed::Intent(intent), session).await;
+            self.clear_intent(PendingOp::Intent(intent), session).await;
         }
     }
 
@@ -372,7 +372,7 @@ impl Client {
         key: &UfsKey,
         verb: Verb,
         write_id: WriteId,
-        owed: Owed,
+        owed: PendingOp,
         session: SessionId,
     ) -> Option<(Sent, Option<Reply>)> {
         let deadline = self.deadline(session).await?;
@@ -416,11 +416,11 @@ impl Client {
 
     /// Records that a request got no answer, and waits until it cannot be carried out any
     /// more. False: the work is somebody else's.
-    pub(super) async fn wait_out(&self, owed: Owed, session: SessionId, sent: Sent) -> bool {
+    pub(super) async fn wait_out(&self, owed: PendingOp, session: SessionId, sent: Sent) -> bool {
         let at_most = self.still_open(sent);
-        let note = Command::NoteUnanswered {
-            owed,
-            at_most,
+        let note = Command::NoteInDoubt {
+            pending_op: owed,
+            in_doubt_for: at_most,
             release: false,
         };
         if self.propose_in(session, note).await != Ok(Outcome::Done) {
@@ -445,7 +445,7 @@ impl Client {
             guards: Vec::new(),
         };
         match self.query(query).await {
-            Answer::Page(page) => Some((page.position, page.dir.inode, page.dir.mount?)),
+            QueryResponse::Page(page) => Some((page.position, page.dir.inode, page.dir.mount?)),
             _ => None,
         }
     }

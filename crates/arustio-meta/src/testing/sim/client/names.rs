@@ -1,8 +1,8 @@
 //! Directories outside of mounts: the namespace alone decides, so what clients see of
 //! them shows what the group is worth.
 
-use arustio_types::meta::command::{AttributeChange, Refusal};
-use arustio_types::meta::{Answer, Command, Outcome, Query};
+use arustio_types::meta::command::{AttributeChange, Rejection};
+use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, WriteId};
 
 use super::{Client, Lost};
@@ -24,7 +24,7 @@ pub(super) fn path(text: &str) -> FsPath {
 }
 
 /// What a refusal says about the names; nothing, mostly.
-pub(super) fn refused(refusal: &Refusal) -> CallOutcome<Token> {
+pub(super) fn refused(refusal: &Rejection) -> CallOutcome<Token> {
     match refusal.kind {
         ErrorKind::NotFound => CallOutcome::NotFound,
         ErrorKind::AlreadyExists => CallOutcome::Exists,
@@ -94,7 +94,7 @@ impl Client {
         };
         let session = self.session().await;
         match self.propose_as(session, command, user).await {
-            Ok(Outcome::Refused(refusal)) => refused(&refusal),
+            Ok(Outcome::Rejected(refusal)) => refused(&refusal),
             Ok(_) => CallOutcome::Done,
             Err(Lost::Never) => CallOutcome::Nothing,
             Err(Lost::Unknown) => CallOutcome::Unknown,
@@ -110,7 +110,9 @@ impl Client {
             })
             .await
         {
-            Answer::Status(status) => CallOutcome::Seen(status.owner.parse().unwrap_or_default()),
+            QueryResponse::Status(status) => {
+                CallOutcome::Seen(status.owner.parse().unwrap_or_default())
+            }
             _ => CallOutcome::NotFound,
         }
     }
@@ -122,7 +124,7 @@ impl Client {
             limit: 10,
             guards: Vec::new(),
         };
-        let Answer::Page(page) = self.query(query).await else {
+        let QueryResponse::Page(page) = self.query(query).await else {
             return CallOutcome::Listed(Vec::new());
         };
         let names = page.entries.iter().map(|entry| entry.name);

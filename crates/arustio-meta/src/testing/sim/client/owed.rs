@@ -1,10 +1,10 @@
 //! What is owed to the store: carried out by whoever holds it, taken over from whoever
 //! is gone.
 
-use arustio_types::meta::command::{AttributeChange, CommitWrite, Owed};
+use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::intent::Intent;
-use arustio_types::meta::{Answer, Command, Outcome, Query};
+use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 use arustio_types::{ObjectVersion, SessionId, Timestamp, UfsKey, WriteId};
 
 use super::{Client, Lost};
@@ -45,15 +45,15 @@ impl Client {
             after: None,
             limit: 100,
         };
-        let Answer::Pending {
+        let QueryResponse::Pending {
             intents, effects, ..
         } = self.query(query).await
         else {
             return true;
         };
         let something = !intents.is_empty() || !effects.is_empty();
-        let intents = intents.iter().map(|intent| Owed::Intent(intent.id));
-        let effects = effects.iter().map(|effect| Owed::Effect(effect.id));
+        let intents = intents.iter().map(|intent| PendingOp::Intent(intent.id));
+        let effects = effects.iter().map(|effect| PendingOp::Effect(effect.id));
         for owed in intents.chain(effects) {
             self.take_over(owed).await;
         }
@@ -61,9 +61,12 @@ impl Client {
     }
 
     /// Takes something over, if its holder is gone, and ends it.
-    pub(super) async fn take_over(&self, owed: Owed) {
+    pub(super) async fn take_over(&self, owed: PendingOp) {
         let session = self.session().await;
-        match self.propose_in(session, Command::Claim { owed }).await {
+        match self
+            .propose_in(session, Command::Claim { pending_op: owed })
+            .await
+        {
             Ok(Outcome::IntentClaimed(intent)) => self.recover(&intent, session).await,
             Ok(Outcome::EffectClaimed(effect)) => self.settle(effect, session).await,
             _ => {}
@@ -80,7 +83,7 @@ impl Client {
                 length: 1,
                 version: object.version,
                 modified: Timestamp::from_millis(0),
-                unanswered: None,
+                in_doubt: None,
                 target: None,
                 attributes: AttributeChange::default(),
             });
@@ -88,12 +91,14 @@ impl Client {
             let _ = self.when_silent(session, commit).await;
             return;
         }
-        let _ = self.clear_intent(Owed::Intent(intent.id), session).await;
+        let _ = self
+            .clear_intent(PendingOp::Intent(intent.id), session)
+            .await;
     }
 
     /// Ends an intent; says whether it was ours to end.
-    pub(super) async fn clear_intent(&self, owed: Owed, session: SessionId) -> bool {
-        let Owed::Intent(intent) = owed else {
+    pub(super) async fn clear_intent(&self, owed: PendingOp, session: SessionId) -> bool {
+        let PendingOp::Intent(intent) = owed else {
             return false;
         };
         let abort = Command::AbortWrite { intent };
@@ -148,7 +153,7 @@ impl Client {
         version: &ObjectVersion,
         session: SessionId,
     ) -> Result<(), Left> {
-        let owed = Owed::Effect(effect.id);
+        let owed = PendingOp::Effect(effect.id);
         for _ in 0..ROUNDS {
             let verb = Verb::Delete {
                 version: version.clone(),
@@ -172,7 +177,7 @@ impl Client {
     }
 
     async fn carry_over(&self, step: &Move<'_>) -> Result<(), Left> {
-        let owed = Owed::Effect(step.effect.id);
+        let owed = PendingOp::Effect(step.effect.id);
         for _ in 0..ROUNDS {
             match self.destination(step).await {
                 Destination::Ours(version) => return self.copied(step, version).await,
@@ -216,12 +221,12 @@ impl Client {
     }
 
     async fn copied(&self, step: &Move<'_>, version: ObjectVersion) -> Result<(), Left> {
-        let settled = Command::CopySettled {
+        let settled = Command::CopyCompleted {
             effect: step.effect.id,
             version,
         };
         match self.when_silent(step.session, settled).await? {
-            Outcome::CopySettled(effect) => match &effect.kind {
+            Outcome::CopyCompleted(effect) => match &effect.kind {
                 EffectKind::Delete { key, version } => {
                     self.remove(&effect, key, version, step.session).await
                 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use arustio_proto::convert;
 use arustio_types::ErrorKind;
-use arustio_types::meta::command::Refusal;
+use arustio_types::meta::command::Rejection;
 use arustio_types::meta::{Command, Outcome, RequestContext};
 
 use super::{Checked, Finding};
@@ -51,7 +51,7 @@ impl AppliedOnce {
 fn is_late(outcome: Option<&Outcome>) -> bool {
     match outcome {
         Some(Outcome::SessionExpired) => true,
-        Some(Outcome::Refused(Refusal { kind, .. })) => *kind == ErrorKind::Unknown,
+        Some(Outcome::Rejected(Rejection { kind, .. })) => *kind == ErrorKind::Unknown,
         _ => false,
     }
 }

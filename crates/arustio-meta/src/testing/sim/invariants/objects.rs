@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use arustio_types::meta::intent::Intent;
-use arustio_types::meta::{Answer, FileKind, Query};
+use arustio_types::meta::{FileKind, Query, QueryResponse};
 use arustio_types::{FsPath, ObjectVersion, WriteId};
 
 use super::{Checked, Finding};
@@ -24,7 +24,7 @@ pub(in crate::testing::sim) fn check<'p>(
     paths: impl IntoIterator<Item = &'p FsPath>,
 ) -> Checked<()> {
     for path in paths {
-        let Ok(Answer::Status(status)) = namespace.query(Query::Stat {
+        let Ok(QueryResponse::Status(status)) = namespace.query(Query::Stat {
             path: path.clone(),
             guards: Vec::new(),
         }) else {

@@ -2,7 +2,7 @@
 //! in the name of whoever the record names (W3, P4, P5).
 
 use arustio_types::SessionId;
-use arustio_types::meta::command::Owed;
+use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 
@@ -16,11 +16,11 @@ pub(in crate::testing::sim) fn check(
     effects: &[Effect],
 ) -> Checked<()> {
     let holder = match request.owed {
-        Owed::Intent(id) => intents
+        PendingOp::Intent(id) => intents
             .iter()
             .find(|intent| intent.id == id)
             .map(|i| i.holder),
-        Owed::Effect(id) => effects
+        PendingOp::Effect(id) => effects
             .iter()
             .find(|effect| effect.id == id)
             .map(|e| e.executor),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use arustio_types::meta::command::Command;
 use arustio_types::meta::merge::MergeKind;
-use arustio_types::meta::{Answer, FileKind, Query};
+use arustio_types::meta::{FileKind, Query, QueryResponse};
 use arustio_types::{ContentId, FsPath, NodeId, UfsKey};
 use rand::Rng as _;
 use tokio::sync::oneshot;
@@ -282,7 +282,7 @@ impl World<'_> {
             return;
         };
         let mounts = self.truth.namespace.query(Query::Mounts);
-        let Ok(Answer::Mounts(mounts)) = mounts else {
+        let Ok(QueryResponse::Mounts(mounts)) = mounts else {
             return;
         };
         let incarnation = self.truth.namespace.identity().1;
@@ -355,7 +355,7 @@ impl World<'_> {
                 guards: Vec::new(),
             });
             let source = match stat {
-                Ok(Answer::Status(status)) if status.kind == FileKind::File => status.source,
+                Ok(QueryResponse::Status(status)) if status.kind == FileKind::File => status.source,
                 _ => None,
             };
             let shown = source.as_ref().map(|source| &source.version);
