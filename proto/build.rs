@@ -1,11 +1,12 @@
-//! Generates the messages, and the gRPC stubs when a feature asks for them.
+//! Generates the protobuf messages, and the gRPC stubs if the `client` or `server` feature is
+//! enabled.
 //!
-//! Needs `protoc` (Debian and Ubuntu: `protobuf-compiler`) on the PATH or named by
-//! `PROTOC`.
+//! Requires `protoc` (Debian and Ubuntu: `protobuf-compiler`), either on the `PATH` or in the
+//! `PROTOC` environment variable.
 
 use std::io;
 
-const FILES: [&str; 8] = [
+const PROTO_FILES: [&str; 8] = [
     "proto/arustio/common/v1/common.proto",
     "proto/arustio/meta/v1/nouns.proto",
     "proto/arustio/meta/v1/command.proto",
@@ -18,12 +19,14 @@ const FILES: [&str; 8] = [
 
 fn main() -> io::Result<()> {
     println!("cargo:rerun-if-changed=proto");
-    generate(settings())
+    generate(prost_config())
 }
 
-/// Maps are ordered, so that equal messages have equal bytes; `bytes` fields share the
-/// buffer they were received in; secrets get no derived `Debug`.
-fn settings() -> prost_build::Config {
+/// Returns the code generator's configuration.
+///
+/// Maps are ordered so that encoding is deterministic. `bytes` fields share the receive buffer
+/// instead of copying it. Secrets get no derived `Debug` implementation.
+fn prost_config() -> prost_build::Config {
     let mut config = prost_build::Config::new();
     config
         .btree_map(["."])
@@ -34,7 +37,7 @@ fn settings() -> prost_build::Config {
 
 #[cfg(not(feature = "grpc"))]
 fn generate(mut config: prost_build::Config) -> io::Result<()> {
-    config.compile_protos(&FILES, &["proto"])
+    config.compile_protos(&PROTO_FILES, &["proto"])
 }
 
 #[cfg(feature = "grpc")]
@@ -42,5 +45,5 @@ fn generate(config: prost_build::Config) -> io::Result<()> {
     tonic_prost_build::configure()
         .build_client(cfg!(feature = "client"))
         .build_server(cfg!(feature = "server"))
-        .compile_with_config(config, &FILES, &["proto"])
+        .compile_with_config(config, &PROTO_FILES, &["proto"])
 }

@@ -1,21 +1,21 @@
-//! Between messages and nouns, and between nouns and bytes.
+//! Conversions between protobuf messages, core types and bytes.
 //!
-//! A noun becomes a message by `From<&Noun>`, which cannot fail; a message becomes a
-//! noun by `TryFrom`, which names the field that cannot be. Commands and outcomes also
-//! have one byte form, the same on the wire and in the log:
+//! A core type converts to its message with `From<&T>`, which cannot fail. A message converts back
+//! with `TryFrom`, whose error identifies the invalid field. Commands and outcomes also have a byte
+//! encoding, which is the same on the wire and in the Raft log:
 //!
-//! - The bytes are a protobuf message whose first field is a format. Whoever reads a
-//!   higher format than [`COMMAND_FORMAT`] refuses ([`ConvertError::NewerFormat`]), since
-//!   skipping a field that it does not know would apply another command.
-//! - Equal nouns have equal bytes: maps are ordered, and nothing depends on chance.
-//! - A credential in clear is refused by [`encode_command`], [`encode_entry`] and
-//!   [`decode_command`]; only the `..._with_secrets` pair lets it pass, for the hop from
-//!   a client to the server that seals it.
+//! - The encoding is a protobuf message whose first field is a format version. A decoder rejects
+//!   versions above [`COMMAND_FORMAT`] ([`ConvertError::NewerFormat`]), because skipping an unknown
+//!   field would apply a different command.
+//! - The encoding is deterministic: maps are ordered, and equal values produce equal bytes.
+//! - [`encode_command`], [`encode_entry`] and [`decode_command`] reject plaintext credentials. Only
+//!   the two `..._with_secrets` functions allow them, for the request from a client to the server
+//!   that encrypts them.
 //!
-//! Lengths are capped before and after parsing. Durations are whole milliseconds,
-//! rounded up.
+//! Lengths are checked both before and after parsing. Durations are rounded up to whole
+//! milliseconds.
 
-mod answer;
+mod client_usage;
 mod command;
 mod context;
 mod effect;
@@ -26,9 +26,9 @@ mod node;
 mod outcome;
 mod page;
 mod query;
+mod response;
 mod status;
 mod sync;
-mod used;
 
 #[cfg(test)]
 mod golden_tests;
@@ -43,89 +43,91 @@ use prost::Message;
 
 use crate::meta::v1 as wire;
 
-pub use node::{change_node, node_change};
+pub use node::{decode_node_change, encode_node_change};
 pub use page::{PACKED_FORMAT, packed_format, plain_page};
 
-/// Questions that one `QueryRequest` may carry, its `query` and `more`.
-pub const MAX_QUESTIONS: usize = 64;
+/// Maximum number of queries or commands in one batched request, counting the first one and those
+/// in `more`.
+pub const MAX_REQUESTS_PER_BATCH: usize = 64;
 
-/// The newest format of commands and outcomes that this release writes and reads.
+/// The newest format version of commands and outcomes that this release can read and write.
 pub const COMMAND_FORMAT: u32 = 2;
-/// The format of what every release reads: commands are written in the oldest format that
-/// has them, so that members of the release before follow for as long as nobody sends a
-/// newer one.
+/// The format version that every release can read.
+///
+/// A command is encoded in the oldest format that supports it, so that members running the previous
+/// release keep working until a newer command is used.
 const FIRST_FORMAT: u32 = 1;
-/// Most bytes of one encoded command or log entry.
-pub const MAX_COMMAND: usize = 4 << 20;
-/// Most bytes of one encoded outcome or answer.
-pub const MAX_OUTCOME: usize = 64 << 20;
+/// Maximum size of an encoded command or log entry, in bytes.
+pub const MAX_COMMAND_BYTES: usize = 4 << 20;
+/// Maximum size of an encoded outcome or query response, in bytes.
+pub const MAX_OUTCOME_BYTES: usize = 64 << 20;
 
-/// A value that cannot be taken from, or brought to, its encoded form.
+/// An error from encoding or decoding a message.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ConvertError {
-    /// Not a message of this kind.
+    /// The bytes are not a valid protobuf message of the expected type.
     #[error("cannot read {what}: {source}")]
     Decode {
-        /// What was read.
+        /// A description of the expected message.
         what: &'static str,
-        /// Why not.
+        /// The protobuf decoding error.
         source: prost::DecodeError,
     },
-    /// Written by a later release.
+    /// The message was encoded by a newer release, in a format that this one cannot read.
     #[error("{what} has format {found}, this release reads up to {supported}: upgrade this side")]
     NewerFormat {
-        /// What was read.
+        /// A description of the message.
         what: &'static str,
-        /// What is there.
+        /// The message's format version.
         found: u32,
-        /// What we know.
+        /// The newest format version that this release supports.
         supported: u32,
     },
-    /// A field that must be there, or a variant that this release does not know.
+    /// A required field is missing, or holds a variant unknown to this release.
     #[error("{field} is missing, or of a kind that this release does not know")]
     Missing {
-        /// Which.
+        /// The name of the missing field.
         field: &'static str,
     },
-    /// A path that breaks a rule.
+    /// A field contains an invalid path.
     #[error("{field}: {source}")]
     Path {
-        /// In which field.
+        /// The name of the field that contains the path.
         field: &'static str,
-        /// Which rule.
+        /// The reason why the path is invalid.
         source: InvalidPath,
     },
-    /// More than anybody has reason to send.
+    /// A message, string or list exceeds its length limit.
     #[error("{field} has length {length}, at most {limit} is taken")]
     TooLong {
-        /// Which field.
+        /// The name of the field or message that is too long.
         field: &'static str,
-        /// Its length.
+        /// The actual length, in bytes or list elements.
         length: usize,
-        /// The most that is taken.
+        /// The maximum allowed length.
         limit: usize,
     },
-    /// Packed bytes that are not what their format says.
+    /// The packed entries of a directory page are malformed.
     #[error("{field} cannot be read at entry {entry}: {reason}")]
     Packed {
-        /// In which field.
+        /// The name of the field that contains the packed entries.
         field: &'static str,
-        /// Where, from 0.
+        /// The zero-based index of the malformed entry.
         entry: usize,
-        /// Why.
+        /// A description of the problem.
         reason: String,
     },
-    /// A number that stands for nothing.
+    /// A numeric field holds an unknown enum code or an out-of-range value.
     #[error("{field} cannot be {value}")]
     Value {
-        /// Which field.
+        /// The name of the field.
         field: &'static str,
-        /// What it was.
+        /// The invalid value.
         value: i64,
     },
-    /// A credential in clear where only a sealed one may be.
+    /// A command contains a plaintext credential where only an encrypted one is allowed.
     #[error("a credential in clear must be sealed before it is recorded")]
-    SecretInClear,
+    PlaintextSecret,
 }
 
 impl Classify for ConvertError {
@@ -138,38 +140,43 @@ impl Classify for ConvertError {
             Self::TooLong { .. } => ErrorKind::InvalidArgument,
             Self::Packed { .. } => ErrorKind::InvalidArgument,
             Self::Value { .. } => ErrorKind::InvalidArgument,
-            Self::SecretInClear => ErrorKind::Internal,
+            Self::PlaintextSecret => ErrorKind::Internal,
         }
     }
 }
 
-/// The bytes of a command, for the log and for the wire. Refuses a credential in clear.
+/// Encodes a command for the Raft log or the wire. Fails if it contains a plaintext credential.
 pub fn encode_command(command: &Command) -> Result<Vec<u8>, ConvertError> {
-    refuse_clear(command)?;
+    reject_plaintext_secret(command)?;
     Ok(encode_command_with_secrets(command))
 }
 
-/// The bytes of a command, for the hop from a client to the server that seals its
-/// credential; never for anything that is recorded.
+/// Encodes a command that may contain a plaintext credential.
+///
+/// Use this only for the request from a client to the server that encrypts the credential. The
+/// result must never be stored.
 pub fn encode_command_with_secrets(command: &Command) -> Vec<u8> {
     wire::Command::from(command).encode_to_vec()
 }
 
-/// Reads what [`encode_command`] wrote. Refuses a credential in clear.
+/// Decodes the output of [`encode_command`]. Fails if the bytes are malformed, use a newer format,
+/// or contain a plaintext credential.
 pub fn decode_command(bytes: &[u8]) -> Result<Command, ConvertError> {
     let command = decode_command_with_secrets(bytes)?;
-    refuse_clear(&command)?;
+    reject_plaintext_secret(&command)?;
     Ok(command)
 }
 
-/// Reads what either encoder wrote; for the server that seals credentials.
+/// Decodes a command that may contain a plaintext credential, for the server that encrypts it.
+/// Fails if the bytes are malformed or use a newer format.
 pub fn decode_command_with_secrets(bytes: &[u8]) -> Result<Command, ConvertError> {
-    decode::<wire::Command>(bytes, MAX_COMMAND, "a command")?.try_into()
+    decode::<wire::Command>(bytes, MAX_COMMAND_BYTES, "a command")?.try_into()
 }
 
-/// A command with its context as one entry of the log. Refuses a credential in clear.
+/// Encodes a command and its request context as a Raft log entry. Fails if the command contains a
+/// plaintext credential.
 pub fn encode_entry(context: &RequestContext, command: &Command) -> Result<Vec<u8>, ConvertError> {
-    refuse_clear(command)?;
+    reject_plaintext_secret(command)?;
     let record = wire::LogRecord {
         context: Some(context.into()),
         command: Some(command.into()),
@@ -177,22 +184,24 @@ pub fn encode_entry(context: &RequestContext, command: &Command) -> Result<Vec<u
     Ok(record.encode_to_vec())
 }
 
-/// Reads what [`encode_entry`] wrote.
+/// Decodes the output of [`encode_entry`]. Fails if the bytes are malformed, use a newer format, or
+/// contain a plaintext credential.
 pub fn decode_entry(bytes: &[u8]) -> Result<(RequestContext, Command), ConvertError> {
-    let record: wire::LogRecord = decode(bytes, MAX_COMMAND, "an entry of the log")?;
+    let record: wire::LogRecord = decode(bytes, MAX_COMMAND_BYTES, "an entry of the log")?;
     let command: Command = field::message(record.command, "entry.command")?;
-    refuse_clear(&command)?;
+    reject_plaintext_secret(&command)?;
     Ok((field::message(record.context, "entry.context")?, command))
 }
 
-/// The bytes of an outcome.
+/// Encodes the outcome of a command.
 pub fn encode_outcome(outcome: &Outcome) -> Vec<u8> {
     wire::Outcome::from(outcome).encode_to_vec()
 }
 
-/// Reads what [`encode_outcome`] wrote.
+/// Decodes the output of [`encode_outcome`]. Fails if the bytes are malformed or use a newer
+/// format.
 pub fn decode_outcome(bytes: &[u8]) -> Result<Outcome, ConvertError> {
-    decode::<wire::Outcome>(bytes, MAX_OUTCOME, "an outcome")?.try_into()
+    decode::<wire::Outcome>(bytes, MAX_OUTCOME_BYTES, "an outcome")?.try_into()
 }
 
 fn decode<M: Message + Default>(
@@ -200,15 +209,15 @@ fn decode<M: Message + Default>(
     limit: usize,
     what: &'static str,
 ) -> Result<M, ConvertError> {
-    field::bounded(bytes.len(), limit, what)?;
+    field::check_length(bytes.len(), limit, what)?;
     M::decode(bytes).map_err(|source| ConvertError::Decode { what, source })
 }
 
-fn refuse_newer(found: u32, what: &'static str) -> Result<(), ConvertError> {
-    refuse_above(COMMAND_FORMAT, found, what)
+fn check_command_format(found: u32, what: &'static str) -> Result<(), ConvertError> {
+    check_format(COMMAND_FORMAT, found, what)
 }
 
-fn refuse_above(supported: u32, found: u32, what: &'static str) -> Result<(), ConvertError> {
+fn check_format(supported: u32, found: u32, what: &'static str) -> Result<(), ConvertError> {
     if found > supported {
         return Err(ConvertError::NewerFormat {
             what,
@@ -219,12 +228,12 @@ fn refuse_above(supported: u32, found: u32, what: &'static str) -> Result<(), Co
     Ok(())
 }
 
-fn refuse_clear(command: &Command) -> Result<(), ConvertError> {
+fn reject_plaintext_secret(command: &Command) -> Result<(), ConvertError> {
     match command {
         Command::Mount(spec) | Command::UpdateMount(spec)
             if matches!(spec.credential, Credential::Clear(_)) =>
         {
-            Err(ConvertError::SecretInClear)
+            Err(ConvertError::PlaintextSecret)
         }
         _ => Ok(()),
     }

@@ -1,10 +1,9 @@
-//! A failure as it travels in a gRPC status.
+//! The error type that is transmitted in a gRPC status.
 //!
-//! The status carries the kind as its code for whoever only knows gRPC, and the whole
-//! failure as an `ErrorDetail` in its details. A status without details was not made by
-//! us but by the transport: for callers that means "not reachable now, or the outcome
-//! never arrived", which is [`ErrorKind::Unavailable`] and repeated with the same
-//! request id.
+//! The status code reflects the error kind, for generic gRPC clients, and the status details carry
+//! the complete error as an `ErrorDetail`. A status without details comes from the transport, not
+//! from an Arustio service. It usually means that the server is unreachable or the response was
+//! lost, so it maps to [`ErrorKind::Unavailable`] and the caller retries with the same request ID.
 
 use std::fmt;
 
@@ -15,31 +14,32 @@ use tonic::{Code, Status};
 
 use crate::common::v1::ErrorDetail;
 
-/// What went wrong on the other side.
+/// An error returned by a remote Arustio service or by the gRPC transport.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
-    /// What the caller should do.
+    /// The error category, which determines how the caller should react.
     pub kind: ErrorKind,
-    /// One line for people, without secrets.
+    /// A one-line, human-readable description. Never contains secrets.
     pub message: String,
-    /// On what.
+    /// The path that the error refers to, if any.
     pub path: Option<FsPath>,
-    /// Where the leader is thought to be.
+    /// The address of the presumed leader, if the server knows one.
     pub leader: Option<String>,
-    /// The number of the metadata server that is thought to lead.
+    /// The member ID of the presumed leader, if the server knows one.
     pub leader_member: Option<NodeId>,
-    /// The server does not lead and did nothing; the leader, or another server, should be
-    /// asked.
+    /// Whether the server did nothing because it is not the leader. The caller should retry on the
+    /// leader or another server.
     pub not_leader: bool,
-    /// Our own service said that what was asked for may have been done, or may yet be.
+    /// Whether the service reported that the request is in doubt: it may have been executed, or may
+    /// still be.
     pub undecided: bool,
-    /// Our own service said so; otherwise the transport did, and what was asked for may
-    /// or may not have happened.
-    pub answered: bool,
+    /// Whether an Arustio service produced this error. If `false`, the transport did, and the
+    /// request may or may not have been executed.
+    pub from_service: bool,
 }
 
 impl Failure {
-    /// A failure that our own service states.
+    /// Creates an error that originates from an Arustio service.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
@@ -49,24 +49,24 @@ impl Failure {
             leader_member: None,
             not_leader: false,
             undecided: false,
-            answered: true,
+            from_service: true,
         }
     }
 
-    /// A failure with the kind and the message of an error.
+    /// Creates a failure with the kind and message of `error`.
     pub fn of<E: Classify>(error: &E) -> Self {
         Self::new(error.kind(), error.to_string())
     }
 
-    /// Says on what.
+    /// Sets the path that the error refers to.
     #[must_use]
     pub fn on(mut self, path: &FsPath) -> Self {
         self.path = Some(path.clone());
         self
     }
 
-    /// The answer of a server that does not lead: nothing was done, and this one leads, as
-    /// far as is known.
+    /// Marks the request as not executed because this server is not the leader, and sets the
+    /// presumed leader's ID and address.
     #[must_use]
     pub fn not_leader(mut self, member: Option<NodeId>, address: Option<String>) -> Self {
         self.not_leader = true;
@@ -75,7 +75,7 @@ impl Failure {
         self
     }
 
-    /// Says that what was asked for may have been done, or may yet be.
+    /// Marks the request as in doubt: it may have been executed, or may still be.
     #[must_use]
     pub fn undecided(mut self) -> Self {
         self.undecided = true;
@@ -130,10 +130,10 @@ impl From<&Status> for Failure {
                     .filter(|member| member.get() != 0),
                 not_leader: detail.not_leader,
                 undecided: detail.undecided,
-                answered: true,
+                from_service: true,
             },
             None => Self {
-                answered: false,
+                from_service: false,
                 ..Self::new(transport_kind(status.code()), transport_message(status))
             },
         }
@@ -146,7 +146,7 @@ impl From<Status> for Failure {
     }
 }
 
-/// The gRPC code of a kind.
+/// Returns the gRPC status code for an error kind.
 pub fn code(kind: ErrorKind) -> Code {
     match kind {
         ErrorKind::NotFound => Code::NotFound,
@@ -172,7 +172,7 @@ pub fn code(kind: ErrorKind) -> Code {
     }
 }
 
-/// What a status means that our services did not make.
+/// Returns the error kind for a gRPC status that did not come from an Arustio service.
 fn transport_kind(code: Code) -> ErrorKind {
     match code {
         Code::Ok | Code::Cancelled | Code::Unknown | Code::Internal | Code::Unavailable => {
@@ -192,15 +192,16 @@ fn transport_kind(code: Code) -> ErrorKind {
     }
 }
 
-/// The deepest cause says the most: "connection refused" rather than "transport error".
+/// Returns the message of the innermost error, which is the most specific: "connection refused"
+/// rather than "transport error".
 fn transport_message(status: &Status) -> String {
     let mut cause = std::error::Error::source(status);
-    let mut deepest = None;
+    let mut root_cause = None;
     while let Some(error) = cause {
-        deepest = Some(error.to_string());
+        root_cause = Some(error.to_string());
         cause = error.source();
     }
-    deepest.unwrap_or_else(|| status.message().to_owned())
+    root_cause.unwrap_or_else(|| status.message().to_owned())
 }
 
 #[cfg(test)]
@@ -208,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_survives_its_journey() {
+    fn failure_round_trips_through_a_status() {
         for kind in ErrorKind::ALL {
             let failure = Failure {
                 leader: Some("host:7411".to_owned()),
@@ -221,21 +222,21 @@ mod tests {
     }
 
     #[test]
-    fn who_leads_survives_its_journey() {
+    fn leader_hint_round_trips_through_a_status() {
         let leader = Some("host:7411".to_owned());
         let failure = Failure::new(ErrorKind::Unavailable, "another server leads")
             .not_leader(Some(NodeId::new(3)), leader)
             .undecided();
-        let arrived = Failure::from(&Status::from(failure.clone()));
-        assert!(arrived.not_leader && arrived.undecided);
-        assert_eq!(arrived, failure);
+        let decoded = Failure::from(&Status::from(failure.clone()));
+        assert!(decoded.not_leader && decoded.undecided);
+        assert_eq!(decoded, failure);
     }
 
     #[test]
-    fn a_status_of_the_transport_is_told_apart() {
+    fn transport_status_is_distinguished_from_a_service_error() {
         let failure = Failure::from(&Status::new(Code::Unknown, "transport error"));
         assert_eq!(failure.kind, ErrorKind::Unavailable);
-        assert!(!failure.answered);
+        assert!(!failure.from_service);
         let failure = Failure::from(&Status::deadline_exceeded("late"));
         assert_eq!(failure.kind, ErrorKind::Timeout);
     }

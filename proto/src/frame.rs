@@ -1,12 +1,12 @@
-//! The framed protocol: how the bytes of blocks travel between clients and block nodes.
+//! The frame protocol, which carries block data between clients and block nodes.
 //!
-//! The format is described in `docs/frames.md`. [`Header`] is the beginning of every frame, and
-//! [`body`] has the payloads that are not plain bytes. With the feature `frames`, `io` sends and
-//! receives them; both sides of a connection use it.
+//! The format is specified in `docs/frames.md`. Every frame starts with a [`Header`], and [`body`]
+//! encodes the structured payloads. With the `frames` feature, the `io` module sends and receives
+//! frames for both clients and nodes.
 //!
-//! A receiver may rely on this: [`Header::decode`] bounds every length before anything is
-//! allocated, and the header has a checksum, so that a flipped bit cannot make bytes those of
-//! another block.
+//! Receivers can rely on two properties. [`Header::decode`] bounds the payload length before
+//! anything is allocated. The header also has its own checksum, so a flipped bit cannot attribute
+//! data to the wrong block.
 
 pub mod body;
 mod header;
@@ -17,21 +17,21 @@ mod tests;
 
 pub use header::{Flags, FrameError, FrameOperation, Header, Status};
 
-/// What every frame begins with.
+/// The magic bytes at the start of every frame.
 pub const MAGIC: [u8; 4] = *b"ARFR";
-/// The newest version that is spoken here.
+/// The newest protocol version that this release supports.
 pub const VERSION: u8 = 1;
-/// The oldest version that is spoken here.
-pub const OLDEST: u8 = 1;
-/// Bytes of a header.
-pub const HEADER: usize = 96;
-/// Largest payload: a block.
-pub const MAX_PAYLOAD: u32 = 256 << 20;
-/// Longest text of an answer that is none of the wanted kind.
-pub const MAX_TEXT: usize = 1024;
-/// Most contents that one `Stat` asks about.
+/// The oldest protocol version that this release supports.
+pub const MIN_VERSION: u8 = 1;
+/// The size of a frame header, in bytes.
+pub const HEADER_LEN: usize = 96;
+/// Maximum payload size in bytes, which equals the largest block size.
+pub const MAX_PAYLOAD_LEN: u32 = 256 << 20;
+/// Maximum payload size of a response whose status is not `Ok`, such as an error message, in bytes.
+pub const MAX_TEXT_LEN: usize = 1024;
+/// Maximum number of block extents in one `Stat` request.
 pub const MAX_EXTENTS: usize = 1 << 16;
-/// Most leases in one answer.
+/// Maximum number of fill leases in one response.
 pub const MAX_GRANTS: usize = 32;
-/// Longest access token.
-pub const MAX_TOKEN: usize = 4096;
+/// Maximum length of an access token, in bytes.
+pub const MAX_TOKEN_LEN: usize = 4096;

@@ -1,41 +1,42 @@
-//! What no bytes may do to the decoders of this crate, for a fuzzer and for tests (feature
-//! `testing`).
+//! Fuzz targets for this crate's decoders (feature `testing`).
 //!
-//! Each target takes any bytes and panics where a promise is broken: nothing is decoded that
-//! does not decode to the same again, and nothing that is decoded is larger than its bytes
-//! allow. `fuzz/` runs them under libFuzzer; the tests below damage the same seeds.
+//! Each target accepts arbitrary bytes and panics if an invariant is violated: every decoded value
+//! must round-trip, and must stay within its size limits. The `fuzz/` crate runs the targets under
+//! libFuzzer, and the tests below run them on mutations of the same seed corpus.
 
 use crate::convert;
 use crate::frame::body::{self, Hello};
-use crate::frame::{HEADER, Header, MAX_EXTENTS, MAX_GRANTS, MAX_PAYLOAD, MAX_TEXT, MAX_TOKEN};
+use crate::frame::{
+    HEADER_LEN, Header, MAX_EXTENTS, MAX_GRANTS, MAX_PAYLOAD_LEN, MAX_TEXT_LEN, MAX_TOKEN_LEN,
+};
 
-/// Headers of frames and what follows them. The checksum of a header is made to fit, so that
-/// what lies behind that comparison is reached.
+/// Fuzzes the frame header and payload decoders. The header checksum is recomputed first, so that
+/// the code after the checksum test is reached.
 pub fn frames(bytes: &[u8]) {
-    let Some((header, payload)) = bytes.split_first_chunk::<HEADER>() else {
-        return bodies(bytes);
+    let Some((header, payload)) = bytes.split_first_chunk::<HEADER_LEN>() else {
+        return check_payload_decoders(bytes);
     };
     let mut header = *header;
-    let sum = crc32c::crc32c(&header[..HEADER - 4]);
-    header[HEADER - 4..].copy_from_slice(&sum.to_le_bytes());
+    let checksum = crc32c::crc32c(&header[..HEADER_LEN - 4]);
+    header[HEADER_LEN - 4..].copy_from_slice(&checksum.to_le_bytes());
     match Header::decode(&header) {
         Ok(header) => {
-            assert!(header.payload_length <= MAX_PAYLOAD);
+            assert!(header.payload_length <= MAX_PAYLOAD_LEN);
             assert_eq!(Header::decode(&header.encode()), Ok(header));
         }
         Err(error) => {
-            if let Some((answer, words)) = error.answer() {
-                assert!(answer.is_answer() && words.len() <= MAX_TEXT);
-                assert_eq!(Header::decode(&answer.encode()), Ok(answer));
+            if let Some((response, message)) = error.to_response() {
+                assert!(response.is_response() && message.len() <= MAX_TEXT_LEN);
+                assert_eq!(Header::decode(&response.encode()), Ok(response));
             }
         }
     }
-    bodies(payload);
+    check_payload_decoders(payload);
 }
 
-fn bodies(payload: &[u8]) {
+fn check_payload_decoders(payload: &[u8]) {
     if let Ok(hello) = Hello::decode(payload) {
-        assert!(hello.token.len() <= MAX_TOKEN);
+        assert!(hello.token.len() <= MAX_TOKEN_LEN);
         assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
     }
     if let Ok(extents) = body::decode_extents(payload) {
@@ -50,32 +51,39 @@ fn bodies(payload: &[u8]) {
         assert!(grants.len() <= MAX_GRANTS);
         assert_eq!(body::encode_grants(&grants), payload);
     }
-    if let Ok(sum) = body::decode_passed(payload) {
-        assert_eq!(body::encode_passed(sum), payload);
+    if let Ok(checksum) = body::decode_pass_checksum(payload) {
+        assert_eq!(body::encode_pass_checksum(checksum), payload);
     }
     let text = body::decode_text(payload);
-    assert!(text.len() <= 3 * MAX_TEXT && !text.chars().any(char::is_control));
-    assert!(body::encode_text(&text).len() <= MAX_TEXT);
+    assert!(text.len() <= 3 * MAX_TEXT_LEN && !text.chars().any(char::is_control));
+    assert!(body::encode_text(&text).len() <= MAX_TEXT_LEN);
 }
 
-/// Commands, entries of the log and outcomes.
+/// Fuzzes the decoders for commands, log entries and outcomes.
 pub fn entries(bytes: &[u8]) {
     if let Ok(command) = convert::decode_command(bytes) {
-        let again = convert::encode_command(&command).map(|bytes| convert::decode_command(&bytes));
-        assert!(again.is_ok_and(|again| again.is_ok_and(|again| again == command)));
+        let round_trip =
+            convert::encode_command(&command).map(|bytes| convert::decode_command(&bytes));
+        assert!(
+            round_trip
+                .is_ok_and(|round_trip| round_trip.is_ok_and(|round_trip| round_trip == command))
+        );
     }
     if let Ok(command) = convert::decode_command_with_secrets(bytes) {
-        let again = convert::encode_command_with_secrets(&command);
-        let again = convert::decode_command_with_secrets(&again);
-        assert!(again.is_ok_and(|again| again == command));
+        let round_trip = convert::encode_command_with_secrets(&command);
+        let round_trip = convert::decode_command_with_secrets(&round_trip);
+        assert!(round_trip.is_ok_and(|round_trip| round_trip == command));
     }
     if let Ok((context, command)) = convert::decode_entry(bytes) {
-        let again = convert::encode_entry(&context, &command).map(|b| convert::decode_entry(&b));
-        assert!(again.is_ok_and(|again| again.is_ok_and(|again| again == (context, command))));
+        let round_trip =
+            convert::encode_entry(&context, &command).map(|b| convert::decode_entry(&b));
+        assert!(round_trip.is_ok_and(|round_trip| {
+            round_trip.is_ok_and(|round_trip| round_trip == (context, command))
+        }));
     }
     if let Ok(outcome) = convert::decode_outcome(bytes) {
-        let again = convert::decode_outcome(&convert::encode_outcome(&outcome));
-        assert!(again.is_ok_and(|again| again == outcome));
+        let round_trip = convert::decode_outcome(&convert::encode_outcome(&outcome));
+        assert!(round_trip.is_ok_and(|round_trip| round_trip == outcome));
     }
 }
 
@@ -97,30 +105,33 @@ mod tests {
         files.iter().map(|file| fs::read(file).unwrap()).collect()
     }
 
-    /// A seed of which a few bytes are others, some are gone and some are there twice.
-    fn damaged(target: &'static str) -> impl Strategy<Value = Vec<u8>> {
+    /// Generates a corpus seed with a few bytes changed, and optionally truncated or with its tail
+    /// duplicated.
+    fn mutated_seed(target: &'static str) -> impl Strategy<Value = Vec<u8>> {
         let bytes = vec((any::<Index>(), any::<u8>()), 0..8);
         let ends = (any::<Index>(), any::<bool>(), any::<bool>());
-        (select(seeds(target)), bytes, ends).prop_map(|(mut seed, bytes, (cut, cuts, doubles))| {
-            for (at, value) in bytes {
-                let at = at.index(seed.len().max(1));
-                seed.iter_mut()
-                    .skip(at)
-                    .take(1)
-                    .for_each(|byte| *byte = value);
-            }
-            let at = cut.index(seed.len() + 1);
-            match (cuts, doubles) {
-                (true, _) => seed.truncate(at),
-                (false, true) => seed.extend_from_within(at..),
-                (false, false) => {}
-            }
-            seed
-        })
+        (select(seeds(target)), bytes, ends).prop_map(
+            |(mut seed, bytes, (cut, truncate, duplicate))| {
+                for (at, value) in bytes {
+                    let at = at.index(seed.len().max(1));
+                    seed.iter_mut()
+                        .skip(at)
+                        .take(1)
+                        .for_each(|byte| *byte = value);
+                }
+                let at = cut.index(seed.len() + 1);
+                match (truncate, duplicate) {
+                    (true, _) => seed.truncate(at),
+                    (false, true) => seed.extend_from_within(at..),
+                    (false, false) => {}
+                }
+                seed
+            },
+        )
     }
 
     #[test]
-    fn every_seed_is_sound() {
+    fn seed_corpus_upholds_the_invariants() {
         seeds("frames").iter().for_each(|seed| super::frames(seed));
         seeds("entries")
             .iter()
@@ -131,17 +142,17 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn damaged_frames_are_refused_or_sound(bytes in damaged("frames")) {
+        fn mutated_frames_are_rejected_or_round_trip(bytes in mutated_seed("frames")) {
             super::frames(&bytes);
         }
 
         #[test]
-        fn damaged_entries_are_refused_or_sound(bytes in damaged("entries")) {
+        fn mutated_entries_are_rejected_or_round_trip(bytes in mutated_seed("entries")) {
             super::entries(&bytes);
         }
 
         #[test]
-        fn any_bytes_are_refused_or_sound(bytes in vec(any::<u8>(), 0..400)) {
+        fn arbitrary_bytes_are_rejected_or_round_trip(bytes in vec(any::<u8>(), 0..400)) {
             super::frames(&bytes);
             super::entries(&bytes);
         }

@@ -1,17 +1,17 @@
-//! The wire and durable formats, and their conversions to the nouns.
+//! Arustio's wire and storage formats, and their conversions to the core types.
 //!
-//! The `.proto` files under `proto/` are the contract; [`common`], [`meta`],
-//! [`node`], [`raft`] and [`admin`] are generated from them; [`convert`] turns them into the nouns of
-//! `arustio-types` and back. Nobody outside this crate builds a message field by field
-//! where a conversion exists.
+//! The `.proto` files under `proto/` define the formats. The modules [`common`], [`meta`],
+//! [`node`], [`raft`] and [`admin`] are generated from them, and [`convert`] converts the messages
+//! to and from the types in `arustio-types`. Other crates should use those conversions instead of
+//! building messages field by field.
 //!
-//! A command has one encoding, on the wire and in the log: [`convert::encode_command`].
-//! The feature `storage` is that and nothing else; `client` and `server` add gRPC stubs.
+//! A command has the same encoding on the wire and in the Raft log: [`convert::encode_command`].
+//! The `storage` feature provides only these encodings; `client` and `server` add gRPC stubs.
 //!
-//! [`frame`] is the other wire, the one that carries the bytes of blocks.
+//! [`frame`] is the separate protocol that carries block data.
 //!
-//! No business rules here: a conversion checks that a value can exist (a path is a path,
-//! a list is not absurdly long), never whether it may be done.
+//! This crate contains no business rules. A conversion checks that a value is well formed (a path
+//! is valid, a list is within its length limit), but not whether an operation is allowed.
 #![forbid(unsafe_code)]
 
 pub mod convert;
@@ -24,7 +24,7 @@ pub mod fuzz;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 
-/// A module of generated code, on which the lints of the house are not used.
+/// Declares a module of generated code that is exempt from the workspace's lints.
 #[macro_export]
 macro_rules! generated {
     ($(#[$doc:meta])* $visible:vis mod $name:ident { $($code:item)* }) => {
@@ -44,13 +44,13 @@ macro_rules! generated {
     };
 }
 
-/// One package: documented by the comments of its `.proto` file.
+/// Declares the module for one protobuf package. Its items are documented by the `.proto` comments.
 macro_rules! package {
     ($(#[$doc:meta])* $name:ident) => {
         generated! {
             $(#[$doc])*
             pub mod $name {
-                /// The first version, and the only one so far.
+                /// Version 1 of this package, currently the only one.
                 pub mod v1 {
                     include!(concat!(env!("OUT_DIR"), "/arustio.", stringify!($name), ".v1.rs"));
                 }
@@ -60,23 +60,23 @@ macro_rules! package {
 }
 
 package!(
-    /// Nouns that more than one service uses.
+    /// Message types shared by several services.
     common
 );
 package!(
-    /// The metadata service: commands, outcomes, queries, answers.
+    /// The metadata service: commands, outcomes, queries and responses.
     meta
 );
 package!(
-    /// Liveness of block nodes.
+    /// The node service, which receives block node heartbeats.
     node
 );
 package!(
-    /// What metadata servers say to one another.
+    /// The Raft service, used between metadata servers.
     raft
 );
 package!(
-    /// What operators ask of the metadata servers.
+    /// The admin service, used by operators to inspect and change the cluster.
     admin
 );
 

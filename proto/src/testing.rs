@@ -1,8 +1,8 @@
-//! Strategies that generate any command, outcome, query and answer, for property tests
-//! here and in other crates (feature `testing`).
+//! Proptest strategies for commands, outcomes, queries and responses, used in this and other crates
+//! (feature `testing`).
 //!
-//! Durations are whole milliseconds, as they travel. Large strategies are boxed, because their value
-//! trees would otherwise overflow the stack of a test thread.
+//! Durations are whole milliseconds, as on the wire. Large strategies are boxed, because their
+//! value trees would otherwise overflow the stack of a test thread.
 
 mod queries;
 
@@ -32,34 +32,34 @@ use proptest::collection::{btree_map, vec};
 use proptest::option::of;
 use proptest::prelude::*;
 
-pub use queries::{answer, consistency, page, query, sync_request, sync_turn};
+pub use queries::{consistency, page, query, query_response, sync_lock_result, sync_request};
 
 const TEXT: &str = "[a-zA-Z0-9 äß☃.:-]{0,12}";
 const NAME: &str = "[a-zA-Z0-9äß☃-][a-zA-Z0-9 äß☃-]{0,8}";
 
-/// Any valid path, the root included.
+/// Generates a valid path, which may be the root.
 pub fn path() -> impl Strategy<Value = FsPath> {
     vec(NAME, 0..4).prop_map(|names| {
         FsPath::new(&format!("/{}", names.join("/"))).expect("the names break no rule")
     })
 }
 
-/// Whole milliseconds.
+/// Generates a duration of whole milliseconds.
 pub fn duration() -> impl Strategy<Value = Duration> {
     any::<u32>().prop_map(|millis| Duration::from_millis(millis.into()))
 }
 
-/// Any time.
+/// Generates an arbitrary timestamp.
 pub fn timestamp() -> impl Strategy<Value = Timestamp> {
     any::<i64>().prop_map(Timestamp::from_millis)
 }
 
-/// Any key, also those that cannot be paths.
+/// Generates an object key, including keys that are not valid paths.
 pub fn key() -> impl Strategy<Value = UfsKey> {
     "[a-z/. ☃]{0,16}".prop_map(|key| UfsKey::new(&key))
 }
 
-/// Any object version.
+/// Generates an arbitrary object version.
 pub fn version() -> impl Strategy<Value = ObjectVersion> {
     (TEXT, of(TEXT)).prop_map(|(identity, version_id)| ObjectVersion {
         identity: Identity::new(&identity),
@@ -67,7 +67,7 @@ pub fn version() -> impl Strategy<Value = ObjectVersion> {
     })
 }
 
-/// Any block size.
+/// Generates a valid block size.
 pub fn block_size() -> impl Strategy<Value = BlockSize> {
     (BlockSize::MIN.log2()..=BlockSize::MAX.log2())
         .prop_map(|log2| BlockSize::from_log2(log2).expect("within the bounds"))
@@ -114,7 +114,7 @@ fn write_type() -> impl Strategy<Value = WriteType> {
     ]
 }
 
-fn owed() -> impl Strategy<Value = PendingOp> {
+fn pending_op() -> impl Strategy<Value = PendingOp> {
     prop_oneof![
         intent_id().prop_map(PendingOp::Intent),
         effect_id().prop_map(PendingOp::Effect),
@@ -144,7 +144,7 @@ fn texts() -> impl Strategy<Value = BTreeMap<String, String>> {
     btree_map(TEXT, TEXT, 0..4)
 }
 
-/// A credential that may be recorded.
+/// Generates a credential that may be stored in the Raft log, that is, never a plaintext one.
 pub fn sealed_credential() -> impl Strategy<Value = Credential> {
     prop_oneof![
         Just(Credential::Provider),
@@ -172,7 +172,7 @@ fn capabilities() -> impl Strategy<Value = MountCapabilities> {
     })
 }
 
-/// A mount whose credential may be recorded.
+/// Generates a mount specification without a plaintext credential.
 pub fn mount_spec() -> impl Strategy<Value = MountSpec> {
     (
         (path(), TEXT, texts(), sealed_credential()),
@@ -210,8 +210,8 @@ fn path_conf() -> impl Strategy<Value = PathConf> {
         duration().prop_map(SyncInterval::Every),
         Just(SyncInterval::Never),
     ];
-    let cut = (of(block_size()), of(duration()), of(duration()));
-    (of(write_type()), of(interval), cut).prop_map(
+    let settings = (of(block_size()), of(duration()), of(duration()));
+    (of(write_type()), of(interval), settings).prop_map(
         |(write_type, sync_interval, (block_size, names_ttl, append_delay))| PathConf {
             write_type,
             sync_interval,
@@ -222,12 +222,12 @@ fn path_conf() -> impl Strategy<Value = PathConf> {
     )
 }
 
-/// Any target of a symbolic link, or none.
+/// Generates an optional symbolic link target.
 pub fn target() -> impl Strategy<Value = Option<String>> {
     of("[a-z./]{1,9}")
 }
 
-/// Any status.
+/// Generates an arbitrary file status.
 pub fn status() -> impl Strategy<Value = FileStatus> {
     let kind = prop_oneof![Just(FileKind::File), Just(FileKind::Directory)];
     let persistence = prop_oneof![
@@ -283,7 +283,7 @@ pub fn status() -> impl Strategy<Value = FileStatus> {
         .boxed()
 }
 
-/// Any freshness of whole milliseconds, as they travel.
+/// Generates freshness information with durations of whole milliseconds, as on the wire.
 pub fn freshness() -> impl Strategy<Value = Freshness> {
     let millis = || any::<u32>().prop_map(|millis| Duration::from_millis(millis.into()));
     let interval = prop_oneof![
@@ -304,7 +304,7 @@ pub fn freshness() -> impl Strategy<Value = Freshness> {
     })
 }
 
-/// Any intent.
+/// Generates an arbitrary write intent.
 pub fn intent() -> impl Strategy<Value = Intent> {
     (
         (intent_id(), mount_id(), path(), key(), of(version())),
@@ -386,7 +386,7 @@ fn effect_kind() -> impl Strategy<Value = EffectKind> {
     ]
 }
 
-/// Any effect.
+/// Generates an arbitrary effect.
 pub fn effect() -> impl Strategy<Value = Effect> {
     (
         (effect_id(), mount_id(), effect_kind(), any::<u64>()),
@@ -409,10 +409,10 @@ fn effects() -> impl Strategy<Value = Vec<Effect>> {
 }
 
 fn merge() -> impl Strategy<Value = Merge> {
-    let told = (any::<u64>(), version(), timestamp());
-    let file = (told, of(write_id()), target(), any::<bool>()).prop_map(
-        |(told, write_id, target, listed)| {
-            let (size, version, modified) = told;
+    let object = (any::<u64>(), version(), timestamp());
+    let file = (object, of(write_id()), target(), any::<bool>()).prop_map(
+        |(object, write_id, target, listed)| {
+            let (size, version, modified) = object;
             MergeKind::File {
                 size,
                 version,
@@ -461,7 +461,7 @@ fn error_kind() -> impl Strategy<Value = ErrorKind> {
     prop::sample::select(ErrorKind::ALL)
 }
 
-fn refusal() -> impl Strategy<Value = Rejection> {
+fn rejection() -> impl Strategy<Value = Rejection> {
     (error_kind(), of(path()), TEXT).prop_map(|(kind, path, message)| Rejection {
         kind,
         path,
@@ -469,7 +469,7 @@ fn refusal() -> impl Strategy<Value = Rejection> {
     })
 }
 
-/// Any context.
+/// Generates an arbitrary request context.
 pub fn context() -> impl Strategy<Value = RequestContext> {
     (
         (any::<u128>(), any::<u64>(), any::<u32>(), any::<[u64; 3]>()),
@@ -493,9 +493,10 @@ pub fn context() -> impl Strategy<Value = RequestContext> {
         })
 }
 
-/// Any command that may be recorded.
+/// Generates a command that may be stored in the Raft log, that is, one without a plaintext
+/// credential.
 pub fn command() -> impl Strategy<Value = Command> {
-    prop_oneof![session_command(), name_command(), owed_command()]
+    prop_oneof![session_command(), namespace_command(), pending_op_command()]
 }
 
 fn session_command() -> impl Strategy<Value = Command> {
@@ -561,7 +562,7 @@ fn endpoints() -> impl Strategy<Value = DataEndpoints> {
     })
 }
 
-/// A change of attributes, also one that no file can have.
+/// Generates an attribute change, including invalid ones such as an overlong owner name.
 pub fn attribute_change() -> impl Strategy<Value = AttributeChange> {
     let name = || of(prop_oneof![9 => TEXT, 1 => "[a-z]{256}"]);
     (of(any::<u32>()), name(), name(), of(timestamp()))
@@ -574,7 +575,7 @@ pub fn attribute_change() -> impl Strategy<Value = AttributeChange> {
         .boxed()
 }
 
-fn name_command() -> impl Strategy<Value = Command> {
+fn namespace_command() -> impl Strategy<Value = Command> {
     prop_oneof![
         (
             (path(), any::<bool>(), any::<bool>()),
@@ -600,13 +601,13 @@ fn name_command() -> impl Strategy<Value = Command> {
             of(duration()),
             (target(), attribute_change()),
         )
-            .prop_map(|(intent, length, version, modified, unanswered, last)| {
+            .prop_map(|(intent, length, version, modified, in_doubt, last)| {
                 Command::CommitWrite(CommitWrite {
                     intent,
                     length,
                     version,
                     modified,
-                    in_doubt: unanswered,
+                    in_doubt,
                     target: last.0,
                     attributes: last.1,
                 })
@@ -698,17 +699,17 @@ fn begin_write() -> impl Strategy<Value = BeginWrite> {
         .boxed()
 }
 
-fn owed_command() -> impl Strategy<Value = Command> {
+fn pending_op_command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        (owed(), duration(), any::<bool>()).prop_map(|(owed, at_most, release)| {
+        (pending_op(), duration(), any::<bool>()).prop_map(|(pending_op, at_most, release)| {
             Command::NoteInDoubt {
-                pending_op: owed,
+                pending_op,
                 in_doubt_for: at_most,
                 release,
             }
         }),
         merge().prop_map(Command::Merge),
-        owed().prop_map(|owed| Command::Claim { pending_op: owed }),
+        pending_op().prop_map(|pending_op| Command::Claim { pending_op }),
         (effect_id(), version())
             .prop_map(|(effect, version)| Command::CopyCompleted { effect, version }),
         (effect_id(), of(version()))
@@ -723,9 +724,9 @@ fn owed_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Any outcome.
+/// Generates an arbitrary command outcome.
 pub fn outcome() -> impl Strategy<Value = Outcome> {
-    prop_oneof![done_outcome(), owed_outcome(), refused_outcome()]
+    prop_oneof![done_outcome(), pending_op_outcome(), rejected_outcome()]
 }
 
 fn done_outcome() -> impl Strategy<Value = Outcome> {
@@ -762,7 +763,7 @@ fn write_grant() -> impl Strategy<Value = WriteGrant> {
         })
 }
 
-fn owed_outcome() -> impl Strategy<Value = Outcome> {
+fn pending_op_outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![
         (status(), effects())
             .prop_map(|(status, effects)| Outcome::DirectoryCreated { status, effects }),
@@ -774,15 +775,15 @@ fn owed_outcome() -> impl Strategy<Value = Outcome> {
     ]
 }
 
-fn refused_outcome() -> impl Strategy<Value = Outcome> {
+fn rejected_outcome() -> impl Strategy<Value = Outcome> {
     prop_oneof![
-        refusal().prop_map(Outcome::Rejected),
+        rejection().prop_map(Outcome::Rejected),
         (path(), of(NAME)).prop_map(|(dir, name)| Outcome::NeedsSync { dir, name }),
-        (TEXT, TEXT, owed(), duration()).prop_map(|(on, what, owed, claimable_in)| {
+        (TEXT, TEXT, pending_op(), duration()).prop_map(|(on, what, pending_op, claimable_in)| {
             Outcome::Pending(PendingOn {
                 on,
                 what,
-                pending_op: owed,
+                pending_op,
                 claimable_in,
             })
         }),

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use arustio_proto::convert::MAX_COMMAND;
+use arustio_proto::convert::MAX_COMMAND_BYTES;
 use arustio_types::unit::duration;
 use arustio_types::{ByteSize, Classify, ErrorKind};
 use serde::{Deserialize, Serialize};
@@ -104,7 +104,7 @@ impl MetaConfig {
             return refuse("max_inflight", "it must be at least 1");
         }
         // What is longer could be agreed upon and never be applied.
-        if self.max_command == ByteSize(0) || self.max_command.get() > MAX_COMMAND as u64 {
+        if self.max_command == ByteSize(0) || self.max_command.get() > MAX_COMMAND_BYTES as u64 {
             return refuse("max_command", "it must lie between 1 B and 4 MiB");
         }
         if self.max_batch < self.max_command {

@@ -207,7 +207,7 @@ impl Peer {
 
 /// One frame, as far as it is taken at once.
 fn turn_away(stream: &Stream) {
-    let mut busy = Header::answer(FrameOperation::Hello, 0, Status::Busy);
+    let mut busy = Header::response(FrameOperation::Hello, 0, Status::Busy);
     busy.millis = AGAIN;
     let bytes = busy.encode();
     // Whoever does not get it sees that the connection is closed.

@@ -21,7 +21,7 @@ use arustio_meta::error::StoreError;
 use arustio_meta::namespace::Namespace;
 use arustio_meta::store::{MetadataStore as _, RaftRole, StoreStatus};
 use arustio_proto::admin::v1::admin_server::AdminServer;
-use arustio_proto::convert::{MAX_COMMAND, MAX_OUTCOME};
+use arustio_proto::convert::{MAX_COMMAND_BYTES, MAX_OUTCOME_BYTES};
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1::metadata_service_server::MetadataServiceServer;
 use arustio_proto::node::v1::node_service_server::NodeServiceServer;
@@ -51,7 +51,7 @@ const ENVELOPE: usize = 64 * 1024;
 
 /// Largest message between metadata servers: a batch is closed at 1 MiB, and what closes it is a
 /// message of `max_message` or of one command.
-const MAX_RAFT: usize = (1 << 20) + arustio_meta::config::MAX_MESSAGE + MAX_COMMAND;
+const MAX_RAFT: usize = (1 << 20) + arustio_meta::config::MAX_MESSAGE + MAX_COMMAND_BYTES;
 
 /// The services of a metadata server.
 #[derive(Debug)]
@@ -65,8 +65,8 @@ pub(crate) struct Services {
 impl Services {
     fn routes(self, guard: Guard) -> Routes {
         let metadata = MetadataServiceServer::new(self.metadata)
-            .max_decoding_message_size(MAX_COMMAND + ENVELOPE)
-            .max_encoding_message_size(MAX_OUTCOME + ENVELOPE);
+            .max_decoding_message_size(MAX_COMMAND_BYTES + ENVELOPE)
+            .max_encoding_message_size(MAX_OUTCOME_BYTES + ENVELOPE);
         let raft = RaftServiceServer::new(self.raft).max_decoding_message_size(MAX_RAFT + ENVELOPE);
         Routes::new(InterceptedService::new(metadata, guard.clone()))
             .add_service(NodeServiceServer::with_interceptor(

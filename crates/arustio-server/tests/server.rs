@@ -407,7 +407,7 @@ async fn nonsense_is_answered_with_a_kind() {
         more: Vec::new(),
     };
     let failure = Failure::from(&client.propose(request).await.unwrap_err());
-    assert!(failure.answered);
+    assert!(failure.from_service);
     assert_eq!(failure.kind, ErrorKind::InvalidArgument);
     let context = RequestContext {
         cluster: arustio_types::ClusterId::new(1),

@@ -1,4 +1,4 @@
-//! Any bytes against `arustio_block::testing::fuzz_blocks`, which says what may not happen.
+//! Fuzz target for `arustio_block::testing::fuzz_blocks`, which defines the checked invariants.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| arustio_block::testing::fuzz_blocks(bytes));

@@ -1,4 +1,4 @@
-//! Any bytes against `arustio_proto::fuzz::frames`, which says what may not happen.
+//! Fuzz target for `arustio_proto::fuzz::frames`, which defines the checked invariants.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| arustio_proto::fuzz::frames(bytes));

@@ -1,4 +1,4 @@
-//! Any bytes against `arustio_meta::testing::fuzz::records`, which says what may not happen.
+//! Fuzz target for `arustio_meta::testing::fuzz::records`, which defines the checked invariants.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| arustio_meta::testing::fuzz::records(bytes));

@@ -1,4 +1,4 @@
-//! Commands.
+//! Protobuf conversions for metadata commands.
 
 use arustio_types::meta::Command;
 use arustio_types::meta::command::{
@@ -9,31 +9,31 @@ use arustio_types::meta::merge::MAX_MERGE_ENTRIES;
 use arustio_types::{ClientId, ContentId, EffectId, FileId, InodeId, IntentId, WriteId};
 
 use super::field::{
-    MAX_TEXT, bits, bounded, content_id, list, message, messages, millis, of_code, optional,
-    optional_block_size, optional_text, path, required, required_bits, required_duration, target,
-    text, texts, timestamp, version, write_id,
+    MAX_TEXT_LEN, bits, check_length, content_id, enum_from_code, list, message, messages, millis,
+    optional, optional_block_size, optional_text, path, required, required_bits, required_duration,
+    target, text, texts, timestamp, version, write_id,
 };
 use super::mount::{optional_write_type, write_type_code};
-use super::node::{change_node, endpoints, node_change, read_endpoints};
-use super::{COMMAND_FORMAT, ConvertError, FIRST_FORMAT, refuse_newer};
+use super::node::{decode_endpoints, decode_node_change, encode_endpoints, encode_node_change};
+use super::{COMMAND_FORMAT, ConvertError, FIRST_FORMAT, check_command_format};
 use crate::meta::v1 as wire;
 
-/// Settings that one command returns to what they inherit.
-const MAX_UNSET: usize = 64;
-/// Inodes of a detached tree that one command frees.
-const MAX_FREED: usize = 10 * MAX_MERGE_ENTRIES;
+/// Maximum number of settings that one `SetConf` command can reset to their inherited values.
+const MAX_UNSET_SETTINGS: usize = 64;
+/// Maximum number of inodes of a detached tree that one command can free.
+const MAX_FREED_INODES: usize = 10 * MAX_MERGE_ENTRIES;
 
 impl From<&Command> for wire::Command {
     fn from(command: &Command) -> Self {
         Self {
-            format: format(command),
+            format: min_format(command),
             kind: Some(to_wire(command)),
         }
     }
 }
 
-/// The oldest format that has it.
-fn format(command: &Command) -> u32 {
+/// Returns the oldest format version that can encode `command`.
+fn min_format(command: &Command) -> u32 {
     match command {
         Command::ChangeNode { .. } => COMMAND_FORMAT,
         _ => FIRST_FORMAT,
@@ -79,7 +79,7 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             exist_ok: *exist_ok,
             write_id: bits(write_id.get()),
             proofs: messages(proofs),
-            attributes: attribute_change(attributes),
+            attributes: encode_attribute_change(attributes),
         }),
         Command::BeginWrite(begin) => Kind::BeginWrite(begin.into()),
         Command::RecordUpload { intent, upload_id } => Kind::RecordUpload(wire::RecordUpload {
@@ -91,11 +91,11 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             intent: intent.get(),
         }),
         Command::NoteInDoubt {
-            pending_op: owed,
+            pending_op,
             in_doubt_for: at_most,
             release,
         } => Kind::NoteUnanswered(wire::NoteUnanswered {
-            owed: Some(owed.into()),
+            owed: Some(pending_op.into()),
             at_most: millis(*at_most),
             release: *release,
         }),
@@ -137,7 +137,7 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             expected,
             guards,
         } => Kind::SetAttributes(wire::SetAttributes {
-            expected: attribute_change(expected),
+            expected: encode_attribute_change(expected),
             guards: messages(guards),
             path: path.as_str().to_owned(),
             mode: change.mode,
@@ -151,8 +151,8 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             unset: unset.clone(),
         }),
         Command::Merge(merge) => Kind::Merge(merge.into()),
-        Command::Claim { pending_op: owed } => Kind::Claim(wire::Claim {
-            owed: Some(owed.into()),
+        Command::Claim { pending_op } => Kind::Claim(wire::Claim {
+            owed: Some(pending_op.into()),
         }),
         Command::CopyCompleted { effect, version } => Kind::CopySettled(wire::CopySettled {
             effect: effect.get(),
@@ -189,9 +189,11 @@ fn to_wire(command: &Command) -> wire::command::Kind {
             instance: bits(*instance),
             address: address.clone(),
             weight: *weight,
-            data: endpoints(data),
+            data: encode_endpoints(data),
         }),
-        Command::ChangeNode { node, change } => Kind::ChangeNode(change_node(*node, *change)),
+        Command::ChangeNode { node, change } => {
+            Kind::ChangeNode(encode_node_change(*node, *change))
+        }
     }
 }
 
@@ -199,7 +201,7 @@ impl TryFrom<wire::Command> for Command {
     type Error = ConvertError;
     fn try_from(command: wire::Command) -> Result<Self, ConvertError> {
         use wire::command::Kind;
-        refuse_newer(command.format, "a command")?;
+        check_command_format(command.format, "a command")?;
         Ok(match required(command.kind, "command")? {
             Kind::OpenSession(open) => Self::OpenSession {
                 nonce: required_bits(open.nonce, "open_session.nonce")?,
@@ -224,14 +226,14 @@ impl TryFrom<wire::Command> for Command {
                 parents: mkdir.parents,
                 exist_ok: mkdir.exist_ok,
                 write_id: write_id(mkdir.write_id, "mkdir.write_id")?,
-                attributes: read_attribute_change(mkdir.attributes)?,
+                attributes: decode_attribute_change(mkdir.attributes)?,
                 proofs: list(mkdir.proofs, MAX_PROOFS, "mkdir.proofs")?,
                 guards: list(mkdir.guards, MAX_GUARDS, "mkdir.guards")?,
             },
             Kind::BeginWrite(begin) => Self::BeginWrite(begin.try_into()?),
             Kind::RecordUpload(record) => Self::RecordUpload {
                 intent: IntentId::new(record.intent),
-                upload_id: text(record.upload_id, MAX_TEXT, "record_upload.upload_id")?,
+                upload_id: text(record.upload_id, MAX_TEXT_LEN, "record_upload.upload_id")?,
             },
             Kind::CommitWrite(commit) => Self::CommitWrite(commit.try_into()?),
             Kind::AbortWrite(abort) => Self::AbortWrite {
@@ -259,11 +261,11 @@ impl TryFrom<wire::Command> for Command {
                 guards: list(rename.guards, MAX_GUARDS, "rename.guards")?,
                 keep_parent: rename.keep_parent.map(|id| WriteId::new(id.into())),
             },
-            Kind::SetAttributes(set) => set_attributes(set)?,
+            Kind::SetAttributes(set) => decode_set_attributes(set)?,
             Kind::SetConf(conf) => Self::SetConf {
                 path: path(&conf.path, "set_conf.path")?,
                 set: message(conf.set, "set_conf.set")?,
-                unset: texts(conf.unset, MAX_UNSET, "set_conf.unset")?,
+                unset: texts(conf.unset, MAX_UNSET_SETTINGS, "set_conf.unset")?,
             },
             Kind::Merge(merge) => Self::Merge(merge.try_into()?),
             Kind::Claim(claim) => Self::Claim {
@@ -278,7 +280,7 @@ impl TryFrom<wire::Command> for Command {
                 marker: optional(finish.marker)?,
             },
             Kind::FreeDetached(free) => {
-                bounded(free.inodes.len(), MAX_FREED, "free_detached.inodes")?;
+                check_length(free.inodes.len(), MAX_FREED_INODES, "free_detached.inodes")?;
                 Self::FreeDetached {
                     effect: EffectId::new(free.effect),
                     inodes: free.inodes.into_iter().map(InodeId::new).collect(),
@@ -296,21 +298,22 @@ impl TryFrom<wire::Command> for Command {
             },
             Kind::EffectFailed(failed) => Self::EffectFailed {
                 effect: EffectId::new(failed.effect),
-                error: text(failed.error, MAX_TEXT, "effect_failed.error")?,
+                error: text(failed.error, MAX_TEXT_LEN, "effect_failed.error")?,
             },
             Kind::RegisterNode(register) => Self::RegisterNode {
                 instance: required_bits(register.instance, "register_node.instance")?,
-                address: text(register.address, MAX_TEXT, "register_node.address")?,
+                address: text(register.address, MAX_TEXT_LEN, "register_node.address")?,
                 weight: register.weight,
-                data: read_endpoints(register.data)?,
+                data: decode_endpoints(register.data)?,
             },
-            Kind::ChangeNode(change) => node_change(change)?,
+            Kind::ChangeNode(change) => decode_node_change(change)?,
         })
     }
 }
 
-/// Nothing where nothing changes, as it was before there were any.
-pub(super) fn attribute_change(change: &AttributeChange) -> Option<wire::AttributeChange> {
+/// Encodes an attribute change. An empty change is omitted, which matches the encoding from before
+/// the field existed.
+pub(super) fn encode_attribute_change(change: &AttributeChange) -> Option<wire::AttributeChange> {
     (*change != AttributeChange::default()).then(|| wire::AttributeChange {
         mode: change.mode,
         owner: change.owner.clone(),
@@ -319,7 +322,7 @@ pub(super) fn attribute_change(change: &AttributeChange) -> Option<wire::Attribu
     })
 }
 
-pub(super) fn read_attribute_change(
+pub(super) fn decode_attribute_change(
     change: Option<wire::AttributeChange>,
 ) -> Result<AttributeChange, ConvertError> {
     let change = change.unwrap_or_default();
@@ -331,11 +334,11 @@ pub(super) fn read_attribute_change(
     })
 }
 
-fn set_attributes(set: wire::SetAttributes) -> Result<Command, ConvertError> {
+fn decode_set_attributes(set: wire::SetAttributes) -> Result<Command, ConvertError> {
     Ok(Command::SetAttributes {
         path: path(&set.path, "set_attributes.path")?,
         guards: list(set.guards, MAX_GUARDS, "set_attributes.guards")?,
-        expected: read_attribute_change(set.expected)?,
+        expected: decode_attribute_change(set.expected)?,
         change: AttributeChange {
             mode: set.mode,
             owner: optional_text(set.owner, "set_attributes.owner")?,
@@ -359,7 +362,7 @@ impl From<&BeginWrite> for wire::BeginWrite {
             guards: messages(&begin.guards),
             id: begin.id.map(FileId::get),
             replaces: begin.replaces.and_then(|content| bits(content.get())),
-            attributes: attribute_change(&begin.attributes),
+            attributes: encode_attribute_change(&begin.attributes),
         }
     }
 }
@@ -370,7 +373,7 @@ impl TryFrom<wire::BeginWrite> for BeginWrite {
         let modes = [CreateMode::Exclusive, CreateMode::Overwrite];
         Ok(Self {
             path: path(&begin.path, "begin_write.path")?,
-            mode: of_code(begin.mode, &modes, create_mode_code, "begin_write.mode")?,
+            mode: enum_from_code(begin.mode, &modes, create_mode_code, "begin_write.mode")?,
             parents: begin.parents,
             write_id: write_id(begin.write_id, "begin_write.write_id")?,
             content: content_id(begin.content, "begin_write.content")?,
@@ -380,7 +383,7 @@ impl TryFrom<wire::BeginWrite> for BeginWrite {
             guards: list(begin.guards, MAX_GUARDS, "begin_write.guards")?,
             id: begin.id.map(FileId::new),
             replaces: begin.replaces.map(|content| ContentId::new(content.into())),
-            attributes: read_attribute_change(begin.attributes)?,
+            attributes: decode_attribute_change(begin.attributes)?,
         })
     }
 }
@@ -394,7 +397,7 @@ impl From<&CommitWrite> for wire::CommitWrite {
             modified: commit.modified.millis(),
             unanswered: commit.in_doubt.and_then(millis),
             target: commit.target.clone(),
-            attributes: attribute_change(&commit.attributes),
+            attributes: encode_attribute_change(&commit.attributes),
         }
     }
 }
@@ -409,7 +412,7 @@ impl TryFrom<wire::CommitWrite> for CommitWrite {
             modified: timestamp(commit.modified),
             in_doubt: commit.unanswered.map(Into::into),
             target: target(commit.target, "commit_write.target")?,
-            attributes: read_attribute_change(commit.attributes)?,
+            attributes: decode_attribute_change(commit.attributes)?,
         })
     }
 }

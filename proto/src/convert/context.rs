@@ -1,4 +1,4 @@
-//! Who asks, and with which request.
+//! Protobuf conversions for the request context, the caller's identity and the read consistency.
 
 use std::time::Duration;
 
@@ -7,10 +7,12 @@ use arustio_types::meta::{Consistency, RequestContext};
 use arustio_types::{ClusterId, Incarnation, LogIndex, RequestId, SessionId};
 
 use super::ConvertError;
-use super::field::{MAX_TEXT, bits, required, required_bits, text, texts, timestamp, whole_millis};
+use super::field::{
+    MAX_TEXT_LEN, bits, required, required_bits, text, texts, timestamp, whole_millis,
+};
 use crate::meta::v1 as wire;
 
-/// Groups of one principal.
+/// Maximum number of groups of one principal.
 const MAX_GROUPS: usize = 4096;
 
 impl From<&RequestContext> for wire::RequestContext {
@@ -61,7 +63,7 @@ impl TryFrom<wire::Principal> for Principal {
     type Error = ConvertError;
     fn try_from(principal: wire::Principal) -> Result<Self, ConvertError> {
         Ok(Self {
-            user: text(principal.user, MAX_TEXT, "principal.user")?,
+            user: text(principal.user, MAX_TEXT_LEN, "principal.user")?,
             groups: texts(principal.groups, MAX_GROUPS, "principal.groups")?,
         })
     }

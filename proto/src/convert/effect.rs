@@ -1,4 +1,4 @@
-//! Intents and effects.
+//! Protobuf conversions for pending operations (intents and effects) and sync proofs.
 
 use arustio_types::meta::command::{PendingOp, Proof};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
@@ -6,19 +6,20 @@ use arustio_types::meta::intent::Intent;
 use arustio_types::{EffectId, FileId, InodeId, IntentId, LogIndex, MountId, SessionId};
 
 use super::ConvertError;
-use super::command::{attribute_change, read_attribute_change};
+use super::command::{decode_attribute_change, encode_attribute_change};
 use super::field::{
-    bits, content_id, key, optional, optional_text, path, required, small, texts, version, write_id,
+    bits, content_id, key, narrow_to_u8, optional, optional_text, path, required, texts, version,
+    write_id,
 };
 use crate::meta::v1 as wire;
 
-/// Uploads of one intent.
+/// Maximum number of multipart upload IDs in one intent.
 const MAX_UPLOADS: usize = 4096;
 
 impl From<&PendingOp> for wire::Owed {
-    fn from(owed: &PendingOp) -> Self {
+    fn from(pending_op: &PendingOp) -> Self {
         use wire::owed::Kind;
-        let kind = match owed {
+        let kind = match pending_op {
             PendingOp::Intent(id) => Kind::Intent(id.get()),
             PendingOp::Effect(id) => Kind::Effect(id.get()),
         };
@@ -28,9 +29,9 @@ impl From<&PendingOp> for wire::Owed {
 
 impl TryFrom<wire::Owed> for PendingOp {
     type Error = ConvertError;
-    fn try_from(owed: wire::Owed) -> Result<Self, ConvertError> {
+    fn try_from(pending_op: wire::Owed) -> Result<Self, ConvertError> {
         use wire::owed::Kind;
-        Ok(match required(owed.kind, "owed")? {
+        Ok(match required(pending_op.kind, "owed")? {
             Kind::Intent(id) => Self::Intent(IntentId::new(id)),
             Kind::Effect(id) => Self::Effect(EffectId::new(id)),
         })
@@ -73,7 +74,7 @@ impl From<&Intent> for wire::Intent {
             published: intent.published,
             begun_at: intent.recorded_at.get(),
             file_id: intent.file_id.map(FileId::get),
-            attributes: attribute_change(&intent.attributes),
+            attributes: encode_attribute_change(&intent.attributes),
             begun_time: intent.recorded_time,
         }
     }
@@ -90,14 +91,14 @@ impl TryFrom<wire::Intent> for Intent {
             expected: optional(intent.expected)?,
             write_id: write_id(intent.write_id, "intent.write_id")?,
             content: content_id(intent.content, "intent.content")?,
-            block_size_log2: small(intent.block_size_log2, "intent.block_size")?,
+            block_size_log2: narrow_to_u8(intent.block_size_log2, "intent.block_size")?,
             upload_ids: texts(intent.upload_ids, MAX_UPLOADS, "intent.upload_ids")?,
             holder: SessionId::new(intent.holder),
             in_doubt_until: intent.unanswered_until,
             published: intent.published,
             recorded_at: LogIndex::new(intent.begun_at),
             file_id: intent.file_id.map(FileId::new),
-            attributes: read_attribute_change(intent.attributes)?,
+            attributes: decode_attribute_change(intent.attributes)?,
             recorded_time: intent.begun_time,
         })
     }

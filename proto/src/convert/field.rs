@@ -1,7 +1,7 @@
-//! Single fields: required ones, ids, paths, durations, bounded texts and lists.
+//! Helpers that convert and validate single fields: IDs, paths, durations, strings and lists.
 //!
-//! Everything that a peer sends passes one of these, so that a value is either valid or
-//! a typed error that names its field.
+//! Every field received from a peer goes through one of these, so the result is either a valid
+//! value or a typed error that identifies the field.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use super::ConvertError;
 use crate::common::v1 as common;
 use crate::meta::v1 as wire;
 
-/// Longest text that has no limit of its own (a URI, a message, an option).
-pub(super) const MAX_TEXT: usize = 64 * 1024;
-/// Longest list that has no limit of its own.
-pub(super) const MAX_LIST: usize = 1 << 20;
+/// Default length limit for strings such as URIs, messages and options, in bytes.
+pub(super) const MAX_TEXT_LEN: usize = 64 * 1024;
+/// Default limit on the number of elements in a list.
+pub(super) const MAX_LIST_LEN: usize = 1 << 20;
 
 pub(super) type Result<T> = std::result::Result<T, ConvertError>;
 
@@ -25,7 +25,7 @@ pub(super) fn required<T>(value: Option<T>, field: &'static str) -> Result<T> {
     value.ok_or(ConvertError::Missing { field })
 }
 
-/// Converts a required message.
+/// Converts a required message field. Fails if it is missing or invalid.
 pub(super) fn message<W, T>(value: Option<W>, field: &'static str) -> Result<T>
 where
     T: TryFrom<W, Error = ConvertError>,
@@ -33,7 +33,7 @@ where
     required(value, field)?.try_into()
 }
 
-/// Converts a message that may be absent.
+/// Converts an optional message field.
 pub(super) fn optional<W, T>(value: Option<W>) -> Result<Option<T>>
 where
     T: TryFrom<W, Error = ConvertError>,
@@ -41,16 +41,16 @@ where
     value.map(T::try_from).transpose()
 }
 
-/// Converts each of a bounded list.
+/// Converts a list of messages. Fails if it has more than `limit` elements or one is invalid.
 pub(super) fn list<W, T>(values: Vec<W>, limit: usize, field: &'static str) -> Result<Vec<T>>
 where
     T: TryFrom<W, Error = ConvertError>,
 {
-    bounded(values.len(), limit, field)?;
+    check_length(values.len(), limit, field)?;
     values.into_iter().map(T::try_from).collect()
 }
 
-/// Converts each of a list into messages.
+/// Converts each value to its protobuf message.
 pub(super) fn messages<'a, T, W>(values: &'a [T]) -> Vec<W>
 where
     W: From<&'a T>,
@@ -58,7 +58,7 @@ where
     values.iter().map(W::from).collect()
 }
 
-pub(super) fn bounded(length: usize, limit: usize, field: &'static str) -> Result<()> {
+pub(super) fn check_length(length: usize, limit: usize, field: &'static str) -> Result<()> {
     if length > limit {
         return Err(ConvertError::TooLong {
             field,
@@ -70,18 +70,20 @@ pub(super) fn bounded(length: usize, limit: usize, field: &'static str) -> Resul
 }
 
 pub(super) fn text(value: String, limit: usize, field: &'static str) -> Result<String> {
-    bounded(value.len(), limit, field)?;
+    check_length(value.len(), limit, field)?;
     Ok(value)
 }
 
 pub(super) fn optional_text(value: Option<String>, field: &'static str) -> Result<Option<String>> {
-    value.map(|value| text(value, MAX_TEXT, field)).transpose()
+    value
+        .map(|value| text(value, MAX_TEXT_LEN, field))
+        .transpose()
 }
 
 pub(super) fn texts(values: Vec<String>, limit: usize, field: &'static str) -> Result<Vec<String>> {
-    bounded(values.len(), limit, field)?;
+    check_length(values.len(), limit, field)?;
     for value in &values {
-        bounded(value.len(), MAX_TEXT, field)?;
+        check_length(value.len(), MAX_TEXT_LEN, field)?;
     }
     Ok(values)
 }
@@ -94,7 +96,7 @@ pub(super) fn optional_path(value: Option<&String>, field: &'static str) -> Resu
     value.map(|value| path(value, field)).transpose()
 }
 
-/// Where a symbolic link leads.
+/// Validates an optional symbolic link target.
 pub(super) fn target(value: Option<String>, field: &'static str) -> Result<Option<String>> {
     let checked = value.as_deref().map_or(Ok(()), check_target);
     checked.map_err(|source| ConvertError::Path { field, source })?;
@@ -102,7 +104,7 @@ pub(super) fn target(value: Option<String>, field: &'static str) -> Result<Optio
 }
 
 pub(super) fn key(value: &str, field: &'static str) -> Result<UfsKey> {
-    bounded(value.len(), content::MAX_KEY, field)?;
+    check_length(value.len(), content::MAX_KEY, field)?;
     Ok(UfsKey::new(value))
 }
 
@@ -122,7 +124,7 @@ pub(super) fn write_id(value: Option<common::Bits128>, field: &'static str) -> R
     required_bits(value, field).map(WriteId::new)
 }
 
-/// Whole milliseconds, rounded up and saturating.
+/// Converts a duration to whole milliseconds, rounding up and saturating at `u64::MAX`.
 pub(super) fn whole_millis(value: Duration) -> u64 {
     let millis = value.as_nanos().div_ceil(1_000_000);
     u64::try_from(millis).unwrap_or(u64::MAX)
@@ -160,8 +162,8 @@ pub(super) fn optional_block_size(
     log2.map(|log2| block_size(log2, field)).transpose()
 }
 
-/// The one of `all` values that `code_of` gives this code.
-pub(super) fn of_code<T: Copy>(
+/// Decodes an enum by finding the value in `all` that `code_of` maps to `code`.
+pub(super) fn enum_from_code<T: Copy>(
     code: i32,
     all: &[T],
     code_of: impl Fn(T) -> i32,
@@ -174,8 +176,8 @@ pub(super) fn of_code<T: Copy>(
     })
 }
 
-/// An exponent that is stored as a bare number.
-pub(super) fn small(value: u32, field: &'static str) -> Result<u8> {
+/// Narrows a field such as a block size exponent to `u8`. Fails if it is out of range.
+pub(super) fn narrow_to_u8(value: u32, field: &'static str) -> Result<u8> {
     u8::try_from(value).map_err(|_| ConvertError::Value {
         field,
         value: i64::from(value),
@@ -220,7 +222,7 @@ impl From<common::Bits128> for u128 {
 }
 
 impl From<Duration> for common::Millis {
-    /// Rounded up to whole milliseconds.
+    /// Converts a duration, rounding up to whole milliseconds.
     fn from(value: Duration) -> Self {
         Self {
             millis: whole_millis(value),

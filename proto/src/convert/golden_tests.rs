@@ -1,9 +1,8 @@
-//! Golden samples: the bytes of every released format, decodable for ever.
+//! Golden tests, which ensure that every released format stays decodable.
 //!
-//! `testdata/format-1.txt` holds one line per sample: name, tab, hexadecimal bytes. Once
-//! released a line is never changed; a new format gets a file of its own, and this test
-//! goes on reading the old ones. `ARUSTIO_UPDATE_GOLDEN=1` appends samples that are
-//! missing from the newest file.
+//! `testdata/format-1.txt` has one line per sample: its name, a tab, and its bytes in hexadecimal.
+//! A released line must never change. A new format gets its own file, and the tests keep reading
+//! the old ones. Set `ARUSTIO_UPDATE_GOLDEN=1` to append missing samples to the newest file.
 
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ use super::*;
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/format-1.txt");
 
 #[test]
-fn every_sample_of_format_1_still_has_the_same_bytes() {
+fn format_1_encoding_matches_the_golden_samples() {
     let mut text = std::fs::read_to_string(GOLDEN).unwrap_or_default();
     let mut missing = Vec::new();
     for (name, bytes) in samples() {
@@ -54,12 +53,12 @@ fn every_sample_of_format_1_still_has_the_same_bytes() {
 }
 
 #[test]
-fn every_stored_sample_is_read_as_what_it_was() {
+fn golden_samples_round_trip() {
     let known = samples();
     for line in std::fs::read_to_string(GOLDEN).unwrap().lines() {
         let (name, golden) = line.split_once('\t').unwrap();
         let bytes = unhex(golden);
-        let again = match name.split_once('.').unwrap().0 {
+        let reencoded = match name.split_once('.').unwrap().0 {
             "command" => encode_command(&decode_command(&bytes).unwrap()).unwrap(),
             "outcome" => encode_outcome(&decode_outcome(&bytes).unwrap()),
             "entry" => {
@@ -67,13 +66,13 @@ fn every_stored_sample_is_read_as_what_it_was() {
                 encode_entry(&context, &command).unwrap()
             }
             "packed_page" => {
-                let page: wire::PackedPage = decode(&bytes, MAX_OUTCOME, "a page").unwrap();
+                let page: wire::PackedPage = decode(&bytes, MAX_OUTCOME_BYTES, "a page").unwrap();
                 let page = Page::try_from(page).unwrap();
                 wire::PackedPage::from(&page).encode_to_vec()
             }
             other => panic!("no such kind of sample: {other}"),
         };
-        assert_eq!(hex(&again), golden, "{name}");
+        assert_eq!(hex(&reencoded), golden, "{name}");
         assert!(
             known.iter().any(|(known, _)| known == name),
             "{name} was dropped"
@@ -92,16 +91,16 @@ fn unhex(text: &str) -> Vec<u8> {
 }
 
 fn samples() -> Vec<(String, Vec<u8>)> {
-    let mut found = Vec::new();
+    let mut encoded = Vec::new();
     for (name, command) in commands().into_iter().chain(guarded_commands()) {
-        found.push((format!("command.{name}"), encode_command(&command).unwrap()));
+        encoded.push((format!("command.{name}"), encode_command(&command).unwrap()));
     }
     for (name, outcome) in outcomes() {
-        found.push((format!("outcome.{name}"), encode_outcome(&outcome)));
+        encoded.push((format!("outcome.{name}"), encode_outcome(&outcome)));
     }
     for (name, page) in pages() {
         let packed = wire::PackedPage::from(&page).encode_to_vec();
-        found.push((format!("packed_page.{name}"), packed));
+        encoded.push((format!("packed_page.{name}"), packed));
     }
     let file = FileStatus {
         id: FileId::new(FileId::MINTED.start),
@@ -112,17 +111,17 @@ fn samples() -> Vec<(String, Vec<u8>)> {
     let mut page = pages().remove(0).1;
     page.entries =
         Entries::from_statuses(page.entries.shared().clone(), std::slice::from_ref(&file)).unwrap();
-    found.push((
+    encoded.push((
         "packed_page.with_ids".to_owned(),
         wire::PackedPage::from(&page).encode_to_vec(),
     ));
-    found.push((
+    encoded.push((
         "outcome.attributes_set".to_owned(),
         encode_outcome(&Outcome::AttributesSet(file)),
     ));
     let entry = encode_entry(&context(), &Command::KeepSession).unwrap();
-    found.push(("entry.keep_session".to_owned(), entry));
-    found
+    encoded.push(("entry.keep_session".to_owned(), entry));
+    encoded
 }
 
 fn path(text: &str) -> FsPath {
@@ -211,8 +210,8 @@ fn merge() -> Merge {
 }
 
 fn commands() -> Vec<(&'static str, Command)> {
-    let mut all = name_commands();
-    all.extend(owed_commands());
+    let mut all = namespace_commands();
+    all.extend(pending_op_commands());
     all
 }
 
@@ -223,7 +222,7 @@ fn guarded_commands() -> Vec<(&'static str, Command)> {
         id: FileId::new(2),
     };
     let mut samples = std::collections::BTreeMap::new();
-    for (_, mut command) in name_commands() {
+    for (_, mut command) in namespace_commands() {
         let marker = Some(WriteId::new(9));
         let (name, guards) = match &mut command {
             Command::Mkdir { guards, .. } => ("guarded_mkdir", guards),
@@ -247,7 +246,7 @@ fn guarded_commands() -> Vec<(&'static str, Command)> {
             Command::BeginWrite(begin) => {
                 begin.id = Some(FileId::new(FileId::MINTED.start));
                 begin.replaces = Some(ContentId::new(8));
-                begin.attributes = described();
+                begin.attributes = sample_attributes();
                 ("guarded_begin_write", &mut begin.guards)
             }
             _ => continue,
@@ -258,7 +257,7 @@ fn guarded_commands() -> Vec<(&'static str, Command)> {
     samples.into_iter().collect()
 }
 
-fn described() -> AttributeChange {
+fn sample_attributes() -> AttributeChange {
     AttributeChange {
         mode: Some(0o600),
         owner: Some("ann".to_owned()),
@@ -267,7 +266,7 @@ fn described() -> AttributeChange {
     }
 }
 
-fn name_commands() -> Vec<(&'static str, Command)> {
+fn namespace_commands() -> Vec<(&'static str, Command)> {
     vec![
         (
             "open_session",
@@ -344,7 +343,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 modified: Timestamp::from_millis(1_700_000_000_000),
                 in_doubt: None,
                 target: None,
-                attributes: described(),
+                attributes: sample_attributes(),
             }),
         ),
         (
@@ -354,7 +353,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
                 parents: false,
                 exist_ok: false,
                 write_id: WriteId::new(8),
-                attributes: described(),
+                attributes: sample_attributes(),
                 proofs: Vec::new(),
                 guards: Vec::new(),
             },
@@ -429,7 +428,7 @@ fn name_commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-fn owed_commands() -> Vec<(&'static str, Command)> {
+fn pending_op_commands() -> Vec<(&'static str, Command)> {
     let effect = EffectId::new(21);
     vec![
         (

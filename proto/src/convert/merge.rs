@@ -1,4 +1,5 @@
-//! What a UFS said, and what that did.
+//! Protobuf conversions for merges, which apply a store listing to the namespace, and for their
+//! reports.
 
 use arustio_types::content::WriteId;
 use arustio_types::meta::merge::{
@@ -8,8 +9,8 @@ use arustio_types::{InodeId, LogIndex, MountId};
 
 use super::ConvertError;
 use super::field::{
-    MAX_LIST, MAX_TEXT, bits, list, messages, optional, optional_text, path, required, target,
-    text, texts, timestamp, version,
+    MAX_LIST_LEN, MAX_TEXT_LEN, bits, list, messages, optional, optional_text, path, required,
+    target, text, texts, timestamp, version,
 };
 use crate::meta::v1 as wire;
 
@@ -36,7 +37,7 @@ impl TryFrom<wire::Merge> for Merge {
             mount: MountId::new(merge.mount),
             seen: LogIndex::new(merge.seen),
             range: KeyRange {
-                from: text(merge.range_from, MAX_TEXT, "merge.range.from")?,
+                from: text(merge.range_from, MAX_TEXT_LEN, "merge.range.from")?,
                 to: optional_text(merge.range_to, "merge.range.to")?,
             },
             entries: list(merge.entries, MAX_MERGE_ENTRIES, "merge.entries")?,
@@ -92,7 +93,7 @@ impl TryFrom<wire::MergeEntry> for MergeEntry {
             },
         };
         Ok(Self {
-            name: text(entry.name, MAX_TEXT, "merge.entry.name")?,
+            name: text(entry.name, MAX_TEXT_LEN, "merge.entry.name")?,
             kind,
         })
     }
@@ -120,10 +121,10 @@ impl TryFrom<wire::MergeReport> for MergeReport {
             added: report.added,
             changed: report.changed,
             removed: report.removed,
-            skipped: texts(report.skipped, MAX_LIST, "merged.skipped")?,
+            skipped: texts(report.skipped, MAX_LIST_LEN, "merged.skipped")?,
             moved_on: report.moved_on,
             stale: report.stale,
-            full: texts(report.full, MAX_LIST, "merged.full")?,
+            full: texts(report.full, MAX_LIST_LEN, "merged.full")?,
             reached: optional_text(report.reached, "merged.reached")?,
         })
     }

@@ -1,4 +1,4 @@
-//! Mounts, credentials, settings.
+//! Protobuf conversions for mounts, credentials and per-path settings.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use bytes::Bytes;
 
 use super::ConvertError;
 use super::field::{
-    MAX_TEXT, bounded, message, millis, of_code, optional, optional_block_size, optional_text,
-    path, required, text,
+    MAX_TEXT_LEN, check_length, enum_from_code, message, millis, optional, optional_block_size,
+    optional_text, path, required, text,
 };
 use crate::meta::v1 as wire;
 
-/// Options of one mount.
+/// Maximum number of options of one mount.
 const MAX_OPTIONS: usize = 256;
 
 impl From<&MountSpec> for wire::MountSpec {
@@ -38,7 +38,7 @@ impl TryFrom<wire::MountSpec> for MountSpec {
     fn try_from(spec: wire::MountSpec) -> Result<Self, ConvertError> {
         Ok(Self {
             path: path(&spec.path, "mount.path")?,
-            uri: text(spec.uri, MAX_TEXT, "mount.uri")?,
+            uri: text(spec.uri, MAX_TEXT_LEN, "mount.uri")?,
             options: options(spec.options, "mount.options")?,
             credential: message(spec.credential, "mount.credential")?,
             readonly: spec.readonly,
@@ -104,7 +104,7 @@ impl TryFrom<wire::MountCapabilities> for MountCapabilities {
             atomic_rename: capabilities.atomic_rename,
             strong_identity: capabilities.strong_identity,
             probed: capabilities.probed,
-            line: text(capabilities.line, MAX_TEXT, "capabilities.line")?,
+            line: text(capabilities.line, MAX_TEXT_LEN, "capabilities.line")?,
         })
     }
 }
@@ -129,7 +129,11 @@ impl TryFrom<wire::Credential> for Credential {
             Kind::Provider(_) => Self::Provider,
             Kind::Clear(secrets) => Self::Clear(secrets.try_into()?),
             Kind::Sealed(sealed) => {
-                bounded(sealed.len(), MAX_OPTIONS * MAX_TEXT, "credential.sealed")?;
+                check_length(
+                    sealed.len(),
+                    MAX_OPTIONS * MAX_TEXT_LEN,
+                    "credential.sealed",
+                )?;
                 Self::Sealed(sealed.to_vec())
             }
         })
@@ -164,7 +168,7 @@ impl TryFrom<wire::ConfOrigin> for Origin {
     type Error = ConvertError;
     fn try_from(origin: wire::ConfOrigin) -> Result<Self, ConvertError> {
         Ok(Self {
-            key: text(origin.key, MAX_TEXT, "origin.key")?,
+            key: text(origin.key, MAX_TEXT_LEN, "origin.key")?,
             path: path(&origin.path, "origin.path")?,
         })
     }
@@ -233,7 +237,7 @@ pub(super) fn optional_write_type(
 ) -> Result<Option<WriteType>, ConvertError> {
     match code {
         0 => Ok(None),
-        _ => of_code(code, &WriteType::ALL, write_type_code, field).map(Some),
+        _ => enum_from_code(code, &WriteType::ALL, write_type_code, field).map(Some),
     }
 }
 
@@ -245,10 +249,10 @@ fn options(
     values: BTreeMap<String, String>,
     field: &'static str,
 ) -> Result<BTreeMap<String, String>, ConvertError> {
-    bounded(values.len(), MAX_OPTIONS, field)?;
+    check_length(values.len(), MAX_OPTIONS, field)?;
     for (key, value) in &values {
-        bounded(key.len(), MAX_TEXT, field)?;
-        bounded(value.len(), MAX_TEXT, field)?;
+        check_length(key.len(), MAX_TEXT_LEN, field)?;
+        check_length(value.len(), MAX_TEXT_LEN, field)?;
     }
     Ok(values)
 }

@@ -1,16 +1,17 @@
-//! Block nodes: where their bytes are, and what was decided about them.
+//! Protobuf conversions for block nodes: their endpoints, records and operator changes.
 
 use arustio_types::NodeId;
 use arustio_types::cluster::{DataEndpoints, NodeChange, NodeEntry, NodeInfo};
 use arustio_types::meta::Command;
 
 use super::ConvertError;
-use super::field::{MAX_TEXT, bits, message, optional_text, required, required_bits, text};
+use super::field::{MAX_TEXT_LEN, bits, message, optional_text, required, required_bits, text};
 use crate::common::v1 as wire;
 use crate::meta::v1 as meta;
 
-/// Absent where there is nothing but gRPC, so that a node without looks as it always did.
-pub(super) fn endpoints(data: &DataEndpoints) -> Option<wire::DataEndpoints> {
+/// Encodes a node's data endpoints. They are omitted if none is set, which matches the encoding
+/// from before the field existed.
+pub(super) fn encode_endpoints(data: &DataEndpoints) -> Option<wire::DataEndpoints> {
     (*data != DataEndpoints::default()).then(|| wire::DataEndpoints {
         frames: data.frames.clone(),
         socket: data.socket.clone(),
@@ -18,7 +19,7 @@ pub(super) fn endpoints(data: &DataEndpoints) -> Option<wire::DataEndpoints> {
     })
 }
 
-pub(super) fn read_endpoints(
+pub(super) fn decode_endpoints(
     data: Option<wire::DataEndpoints>,
 ) -> Result<DataEndpoints, ConvertError> {
     let data = data.unwrap_or_default();
@@ -29,8 +30,8 @@ pub(super) fn read_endpoints(
     })
 }
 
-/// A decision about a node as a message.
-pub fn change_node(node: NodeId, change: NodeChange) -> meta::ChangeNode {
+/// Converts an operator's change to a block node into its protobuf message.
+pub fn encode_node_change(node: NodeId, change: NodeChange) -> meta::ChangeNode {
     use meta::change_node::Change;
     let change = match change {
         NodeChange::Weight(weight) => Change::Weight(weight),
@@ -43,11 +44,11 @@ pub fn change_node(node: NodeId, change: NodeChange) -> meta::ChangeNode {
     }
 }
 
-/// The command that decides about a node.
+/// Converts a protobuf message into a `ChangeNode` command.
 ///
 /// # Errors
-/// For a change that is missing, or of a kind that this release does not know.
-pub fn node_change(message: meta::ChangeNode) -> Result<Command, ConvertError> {
+/// Fails if the change is missing or of a kind unknown to this release.
+pub fn decode_node_change(message: meta::ChangeNode) -> Result<Command, ConvertError> {
     use meta::change_node::Change;
     Ok(Command::ChangeNode {
         node: NodeId::new(message.node),
@@ -59,15 +60,15 @@ pub fn node_change(message: meta::ChangeNode) -> Result<Command, ConvertError> {
     })
 }
 
-/// Who does not know that nodes drain sees one that does without a weight: it leaves it
-/// alone.
+/// Encodes a draining node with weight 0, so that older clients, which do not support draining,
+/// avoid it.
 impl From<&NodeInfo> for meta::NodeInfo {
     fn from(node: &NodeInfo) -> Self {
         Self {
             id: node.id.get(),
             address: node.address.clone(),
             weight: if node.draining { 0 } else { node.weight },
-            data: endpoints(&node.data),
+            data: encode_endpoints(&node.data),
             draining_weight: node.draining.then_some(node.weight),
         }
     }
@@ -78,10 +79,10 @@ impl TryFrom<meta::NodeInfo> for NodeInfo {
     fn try_from(node: meta::NodeInfo) -> Result<Self, ConvertError> {
         Ok(Self {
             id: NodeId::new(node.id),
-            address: text(node.address, MAX_TEXT, "node.address")?,
+            address: text(node.address, MAX_TEXT_LEN, "node.address")?,
             weight: node.draining_weight.unwrap_or(node.weight),
             draining: node.draining_weight.is_some(),
-            data: read_endpoints(node.data)?,
+            data: decode_endpoints(node.data)?,
         })
     }
 }

@@ -1,15 +1,15 @@
-//! Outcomes.
+//! Protobuf conversions for command outcomes.
 
 use arustio_types::meta::Outcome;
 use arustio_types::meta::command::{PendingOn, WriteGrant};
 use arustio_types::{IntentId, MountId, NodeId, SessionId};
 
 use super::field::{
-    MAX_LIST, MAX_TEXT, bits, block_size, bounded, content_id, key, list, message, messages,
-    millis, optional, optional_text, path, required, required_duration, text, texts,
+    MAX_LIST_LEN, MAX_TEXT_LEN, bits, block_size, check_length, content_id, key, list, message,
+    messages, millis, optional, optional_text, path, required, required_duration, text, texts,
 };
 use super::mount::{write_type, write_type_code};
-use super::{ConvertError, FIRST_FORMAT, refuse_newer};
+use super::{ConvertError, FIRST_FORMAT, check_command_format};
 use crate::meta::v1 as wire;
 
 impl From<&Outcome> for wire::Outcome {
@@ -54,7 +54,7 @@ impl From<&Outcome> for wire::Outcome {
             Outcome::NodeRegistered(node) => {
                 Kind::NodeRegistered(wire::NodeRegistered { node: node.get() })
             }
-            Outcome::Rejected(refusal) => Kind::Refused(refusal.into()),
+            Outcome::Rejected(rejection) => Kind::Refused(rejection.into()),
             Outcome::NeedsSync { dir, name } => Kind::NeedsSync(wire::NeedsSync {
                 dir: dir.as_str().to_owned(),
                 name: name.clone(),
@@ -74,7 +74,7 @@ impl TryFrom<wire::Outcome> for Outcome {
     type Error = ConvertError;
     fn try_from(outcome: wire::Outcome) -> Result<Self, ConvertError> {
         use wire::outcome::Kind;
-        refuse_newer(outcome.format, "an outcome")?;
+        check_command_format(outcome.format, "an outcome")?;
         Ok(match required(outcome.kind, "outcome")? {
             Kind::Done(_) => Self::Done,
             Kind::SessionOpened(opened) => Self::SessionOpened {
@@ -86,36 +86,36 @@ impl TryFrom<wire::Outcome> for Outcome {
             },
             Kind::Unmounted(unmounted) => Self::Unmounted {
                 mount: MountId::new(unmounted.mount),
-                abandoned: texts(unmounted.abandoned, MAX_LIST, "unmounted.abandoned")?,
+                abandoned: texts(unmounted.abandoned, MAX_LIST_LEN, "unmounted.abandoned")?,
             },
             Kind::DirectoryMade(made) => Self::DirectoryCreated {
                 status: message(made.status, "directory_made.status")?,
-                effects: list(made.effects, MAX_LIST, "directory_made.effects")?,
+                effects: list(made.effects, MAX_LIST_LEN, "directory_made.effects")?,
             },
             Kind::WriteBegun(grant) => Self::WriteStarted(grant.try_into()?),
             Kind::AttributesSet(status) => Self::AttributesSet(status.try_into()?),
             Kind::Committed(status) => Self::Committed(status.try_into()?),
             Kind::Deleted(deleted) => Self::Deleted {
-                effects: list(deleted.effects, MAX_LIST, "deleted.effects")?,
+                effects: list(deleted.effects, MAX_LIST_LEN, "deleted.effects")?,
                 names: deleted.names,
             },
             Kind::Renamed(renamed) => Self::Renamed {
-                effects: list(renamed.effects, MAX_LIST, "renamed.effects")?,
+                effects: list(renamed.effects, MAX_LIST_LEN, "renamed.effects")?,
             },
             Kind::Merged(report) => Self::Merged(report.try_into()?),
             Kind::IntentClaimed(intent) => Self::IntentClaimed(intent.try_into()?),
             Kind::EffectClaimed(effect) => Self::EffectClaimed(effect.try_into()?),
             Kind::CopySettled(effect) => Self::CopyCompleted(effect.try_into()?),
             Kind::SessionsRevoked(revoked) => {
-                bounded(
+                check_length(
                     revoked.sessions.len(),
-                    MAX_LIST,
+                    MAX_LIST_LEN,
                     "sessions_revoked.sessions",
                 )?;
                 Self::SessionsRevoked(revoked.sessions.into_iter().map(SessionId::new).collect())
             }
             Kind::NodeRegistered(registered) => Self::NodeRegistered(NodeId::new(registered.node)),
-            Kind::Refused(refusal) => Self::Rejected(refusal.try_into()?),
+            Kind::Refused(rejection) => Self::Rejected(rejection.try_into()?),
             Kind::NeedsSync(needs) => Self::NeedsSync {
                 dir: path(&needs.dir, "needs_sync.dir")?,
                 name: optional_text(needs.name, "needs_sync.name")?,
@@ -171,8 +171,8 @@ impl TryFrom<wire::PendingOn> for PendingOn {
     type Error = ConvertError;
     fn try_from(pending: wire::PendingOn) -> Result<Self, ConvertError> {
         Ok(Self {
-            on: text(pending.on, MAX_TEXT, "pending.on")?,
-            what: text(pending.what, MAX_TEXT, "pending.what")?,
+            on: text(pending.on, MAX_TEXT_LEN, "pending.on")?,
+            what: text(pending.what, MAX_TEXT_LEN, "pending.what")?,
             pending_op: message(pending.owed, "pending.owed")?,
             claimable_in: required_duration(pending.claimable_in, "pending.claimable_in")?,
         })

@@ -1,21 +1,27 @@
-//! Pages of directories: packed, and as whole statuses for who does not read packed ones.
+//! Encodings of directory listing pages: a compact packed format, and a plain format with a full
+//! status per entry for older clients.
 //!
 //! # Packed entries, formats 1 to 3
 //!
-//! One entry after the other, in name order. Numbers are protobuf's variable-length
-//! integers, signed ones in zigzag form, texts are UTF-8 with their length in front. An
-//! entry is its [`flag`]s, its name, then the differences of inode, index of the last
-//! change and time of modification to those of the entry before (0 before the first), then
-//! what its flags announce, in the order of the flags' values. What is not announced is
-//! usual: no size, the mode 0644 or 0755, the owner, the group and the age of knowledge of
-//! the entry before (at first none), the mount and block size of the directory, a key that
-//! follows from the name, a file id equal to the inode number, a ctime equal to the mtime.
+//! Entries are concatenated in name order. Integers are protobuf varints, zigzag-encoded if signed.
+//! Strings are length-prefixed UTF-8. Each entry consists of:
+//!
+//! 1. Its [`flag`]s.
+//! 2. Its name.
+//! 3. Its inode number, the log index of its last change, and its mtime, each as a delta from the
+//!    previous entry (or from 0 for the first entry).
+//! 4. The optional fields selected by its flags, in the order of the flag values.
+//!
+//! Omitted fields have defaults. The size is 0, and the mode is 0644 for files or 0755 for
+//! directories. The owner, group and last sync time are those of the previous entry (initially
+//! none). The mount and block size are the directory's. The object key is derived from the name,
+//! the file ID equals the inode number, and the ctime equals the mtime.
 //!
 //! A page uses the oldest format that can hold it. Format 2 added symbolic links; format 3 added
-//! file ids, ctimes and `maybe_link`.
+//! file IDs, ctimes and `maybe_link`.
 //!
-//! Nothing here is trusted: a length is compared with what is there before anything is
-//! allocated for it.
+//! The input is untrusted: every length is checked against the available bytes before memory is
+//! allocated.
 
 use arustio_types::content::{MAX_IDENTITY, MAX_KEY};
 use arustio_types::meta::entries::{Entries, Entry, EntrySource, SharedEntryFields};
@@ -28,68 +34,70 @@ use arustio_types::{
 use prost::bytes::Buf;
 use prost::encoding::{decode_varint, encode_varint};
 
-use super::field::{MAX_LIST, MAX_TEXT, bounded, key, list, message, optional_text};
-use super::{ConvertError, refuse_above};
+use super::field::{MAX_LIST_LEN, MAX_TEXT_LEN, check_length, key, list, message, optional_text};
+use super::{ConvertError, check_format};
 use crate::meta::v1 as wire;
 
-/// The newest format of packed entries that this release writes and reads.
+/// The newest version of the packed page format that this release can read and write.
 pub const PACKED_FORMAT: u32 = 3;
-/// The format of pages that have symbolic links and no field of format 3.
-const WITH_LINKS: u32 = 2;
-/// That of pages without symbolic links.
-const WITHOUT_LINKS: u32 = 1;
+/// The format version for pages that contain symbolic links but no format 3 fields.
+const FORMAT_WITH_LINKS: u32 = 2;
+/// The format version for pages without symbolic links or format 3 fields.
+const FORMAT_WITHOUT_LINKS: u32 = 1;
 
-/// Bytes of an entry, roughly: a name, an identity and some numbers.
-const ROUGHLY: usize = 72;
-/// Bytes that every entry takes: its flags, its name and three differences.
-const LEAST: usize = 6;
+/// Estimated size of a packed entry, used to preallocate the output buffer.
+const TYPICAL_ENTRY_BYTES: usize = 72;
+/// Minimum size of a packed entry: its flags, its name and three deltas.
+const MIN_ENTRY_BYTES: usize = 6;
 
 const FIELD: &str = "page.entries";
 const FILE_MODE: u32 = 0o644;
 const DIR_MODE: u32 = 0o755;
 
-/// What an entry says. Those of nearly every entry fit into one byte.
+/// Flag bits of a packed entry. The common ones fit in a one-byte varint.
 mod flag {
     pub(super) const DIRECTORY: u64 = 1;
-    /// A number.
+    /// The file size follows, as a varint.
     pub(super) const SIZE: u64 = 1 << 1;
-    /// The text of the version's identity.
+    /// The entry has a source object, whose version identity follows as a string.
     pub(super) const SOURCE: u64 = 1 << 2;
-    /// The content follows from the source.
+    /// The content ID is derived from the source and is not encoded.
     pub(super) const DERIVED: u64 = 1 << 3;
     pub(super) const LOADED: u64 = 1 << 4;
-    /// A text.
+    /// The owner follows, as a string.
     pub(super) const OWNER: u64 = 1 << 5;
-    /// A text.
+    /// The group follows, as a string.
     pub(super) const GROUP: u64 = 1 << 6;
-    /// A number.
+    /// The mode follows, as a varint.
     pub(super) const MODE: u64 = 1 << 7;
-    /// A text.
+    /// The source's object key follows, as a string.
     pub(super) const KEY: u64 = 1 << 8;
-    /// A text.
+    /// The source's version ID follows, as a string.
     pub(super) const VERSION_ID: u64 = 1 << 9;
-    /// 16 bytes, the highest first.
+    /// An explicit content ID follows, as 16 big-endian bytes.
     pub(super) const NAMED: u64 = 1 << 10;
-    /// A number: the exponent.
+    /// The base-2 logarithm of the block size follows, as a varint.
     pub(super) const BLOCK_SIZE: u64 = 1 << 11;
     pub(super) const TO_BE_PERSISTED: u64 = 1 << 12;
     pub(super) const NOT_PERSISTED: u64 = 1 << 13;
-    /// A number: the mount, absent without `IN_MOUNT`.
+    /// The mount differs from the directory's. Its ID follows as a varint if `IN_MOUNT` is also
+    /// set.
     pub(super) const OTHER_MOUNT: u64 = 1 << 14;
     pub(super) const IN_MOUNT: u64 = 1 << 15;
     pub(super) const MOUNT_POINT: u64 = 1 << 16;
-    /// A signed number, absent without `CHECKED`.
+    /// The last sync time differs from the previous entry's. It follows as a signed varint if
+    /// `CHECKED` is also set.
     pub(super) const OTHER_CHECK: u64 = 1 << 17;
     pub(super) const CHECKED: u64 = 1 << 18;
-    /// A text: where a symbolic link leads.
+    /// The symbolic link target follows, as a string.
     pub(super) const TARGET: u64 = 1 << 19;
     pub(super) const MAYBE_LINK: u64 = 1 << 20;
-    /// A signed number: the ctime minus the mtime, in milliseconds.
+    /// The ctime minus the mtime follows, in milliseconds, as a signed varint.
     pub(super) const CHANGED: u64 = 1 << 21;
-    /// A number: the file id.
+    /// The file ID follows, as a varint.
     pub(super) const ID: u64 = 1 << 22;
-    /// The next one that is free.
-    pub(super) const END: u64 = 1 << 23;
+    /// The lowest unassigned bit. Entries with this or a higher bit are rejected.
+    pub(super) const FIRST_UNUSED: u64 = 1 << 23;
 }
 
 impl From<&Page> for wire::PackedPage {
@@ -114,7 +122,7 @@ impl From<&Page> for wire::PackedPage {
 impl TryFrom<wire::PackedPage> for Page {
     type Error = ConvertError;
     fn try_from(page: wire::PackedPage) -> Result<Self, ConvertError> {
-        refuse_above(PACKED_FORMAT, page.format, "a page of a directory")?;
+        check_format(PACKED_FORMAT, page.format, "a page of a directory")?;
         let dir = message(page.dir, "page.dir")?;
         let derivation = page.derivation.map(|derivation| Derivation {
             incarnation: Incarnation::new(derivation.incarnation),
@@ -122,7 +130,7 @@ impl TryFrom<wire::PackedPage> for Page {
         });
         let shared = SharedEntryFields::new(&dir, key(&page.prefix, "page.prefix")?, derivation);
         let count = usize::try_from(page.count).unwrap_or(usize::MAX);
-        bounded(count, page.entries.len() / LEAST, FIELD)?;
+        check_length(count, page.entries.len() / MIN_ENTRY_BYTES, FIELD)?;
         Ok(Self {
             entries: unpack(shared, count, &page.entries)?,
             next: optional_text(page.next, "page.next")?,
@@ -132,22 +140,22 @@ impl TryFrom<wire::PackedPage> for Page {
     }
 }
 
-/// The oldest format of packed entries that can hold a page; who does not read it gets a
-/// [`plain_page`].
+/// Returns the oldest packed format version that can encode `page`. Clients that do not support
+/// that version get a [`plain_page`].
 pub fn packed_format(page: &Page) -> u32 {
     let format = |entry: Entry<'_>| match (format_3_flags(&entry), entry.target) {
-        (0, None) => WITHOUT_LINKS,
-        (0, Some(_)) => WITH_LINKS,
+        (0, None) => FORMAT_WITHOUT_LINKS,
+        (0, Some(_)) => FORMAT_WITH_LINKS,
         _ => PACKED_FORMAT,
     };
     page.entries
         .iter()
         .map(format)
         .max()
-        .unwrap_or(WITHOUT_LINKS)
+        .unwrap_or(FORMAT_WITHOUT_LINKS)
 }
 
-/// The page for a client that does not read packed ones: a whole status for each entry.
+/// Encodes `page` with a full status for each entry, for clients that cannot read its packed form.
 pub fn plain_page(page: &Page) -> wire::Page {
     let entries = page.entries.statuses();
     wire::Page {
@@ -162,7 +170,7 @@ impl TryFrom<wire::Page> for Page {
     type Error = ConvertError;
     fn try_from(page: wire::Page) -> Result<Self, ConvertError> {
         let dir = message(page.dir, "page.dir")?;
-        let statuses: Vec<_> = list(page.entries, MAX_LIST, FIELD)?;
+        let statuses: Vec<_> = list(page.entries, MAX_LIST_LEN, FIELD)?;
         let shared = SharedEntryFields::new(&dir, UfsKey::default(), None);
         let entries = Entries::from_statuses(shared, &statuses);
         Ok(Self {
@@ -177,9 +185,9 @@ impl TryFrom<wire::Page> for Page {
     }
 }
 
-/// What the entry before said; differences are to it.
+/// The fields of the previous entry, which are the base for deltas and defaults.
 #[derive(Debug, Default)]
-struct Before<'a> {
+struct PreviousEntry<'a> {
     inode: u64,
     changed_at: u64,
     modified: i64,
@@ -188,7 +196,7 @@ struct Before<'a> {
     checked_at: Option<Timestamp>,
 }
 
-impl<'a> Before<'a> {
+impl<'a> PreviousEntry<'a> {
     fn of(entry: &Entry<'a>) -> Self {
         Self {
             inode: entry.inode.get(),
@@ -201,7 +209,7 @@ impl<'a> Before<'a> {
     }
 }
 
-fn usual_mode(kind: FileKind) -> u32 {
+fn default_mode(kind: FileKind) -> u32 {
     match kind {
         FileKind::File => FILE_MODE,
         FileKind::Directory => DIR_MODE,
@@ -209,103 +217,111 @@ fn usual_mode(kind: FileKind) -> u32 {
 }
 
 fn pack(entries: &Entries) -> Vec<u8> {
-    let mut to = Vec::with_capacity(entries.len() * ROUGHLY);
-    let mut before = Before::default();
+    let mut buffer = Vec::with_capacity(entries.len() * TYPICAL_ENTRY_BYTES);
+    let mut previous = PreviousEntry::default();
     for entry in entries.iter() {
         let content = match entry.content {
-            Content::Derived(how) if Some(how) != entries.shared().derivation() => {
+            Content::Derived(derived_from)
+                if Some(derived_from) != entries.shared().derivation() =>
+            {
                 let named = entries.status(&entry).content_id();
                 named.map_or(Content::None, Content::Explicit)
             }
-            usual => usual,
+            other => other,
         };
         let entry = Entry { content, ..entry };
-        pack_entry(&mut to, &entry, &before, entries.shared());
-        before = Before::of(&entry);
+        pack_entry(&mut buffer, &entry, &previous, entries.shared());
+        previous = PreviousEntry::of(&entry);
     }
-    to
+    buffer
 }
 
 fn pack_entry(
-    to: &mut Vec<u8>,
+    buffer: &mut Vec<u8>,
     entry: &Entry<'_>,
-    before: &Before<'_>,
+    previous: &PreviousEntry<'_>,
     shared: &SharedEntryFields,
 ) {
-    let flags = flags(entry, before, shared);
+    let flags = flags(entry, previous, shared);
     let has = |flag| flags & flag != 0;
-    put_number(to, flags);
-    put_text(to, entry.name);
-    put_signed(to, entry.inode.get().wrapping_sub(before.inode) as i64);
+    put_varint(buffer, flags);
+    put_text(buffer, entry.name);
+    put_signed(
+        buffer,
+        entry.inode.get().wrapping_sub(previous.inode) as i64,
+    );
     let changed_at = entry.changed_at.get();
-    put_signed(to, changed_at.wrapping_sub(before.changed_at) as i64);
-    put_signed(to, entry.modified.millis().wrapping_sub(before.modified));
+    put_signed(buffer, changed_at.wrapping_sub(previous.changed_at) as i64);
+    put_signed(
+        buffer,
+        entry.modified.millis().wrapping_sub(previous.modified),
+    );
     if has(flag::SIZE) {
-        put_number(to, entry.size);
+        put_varint(buffer, entry.size);
     }
     if let Some(source) = entry.source {
-        put_text(to, source.identity);
+        put_text(buffer, source.identity);
     }
     if has(flag::OWNER) {
-        put_text(to, entry.owner);
+        put_text(buffer, entry.owner);
     }
     if has(flag::GROUP) {
-        put_text(to, entry.group);
+        put_text(buffer, entry.group);
     }
     if has(flag::MODE) {
-        put_number(to, entry.mode.into());
+        put_varint(buffer, entry.mode.into());
     }
     if flags >= flag::KEY {
-        pack_rare(to, entry, flags);
+        pack_rare(buffer, entry, flags);
     }
 }
 
-fn pack_rare(to: &mut Vec<u8>, entry: &Entry<'_>, flags: u64) {
+fn pack_rare(buffer: &mut Vec<u8>, entry: &Entry<'_>, flags: u64) {
     let has = |flag| flags & flag != 0;
     if let Some(key) = entry.source.and_then(|source| source.key) {
-        put_text(to, key);
+        put_text(buffer, key);
     }
     if let Some(id) = entry.source.and_then(|source| source.version_id) {
-        put_text(to, id);
+        put_text(buffer, id);
     }
     if let Content::Explicit(content) = entry.content {
-        to.extend_from_slice(&content.get().to_be_bytes());
+        buffer.extend_from_slice(&content.get().to_be_bytes());
     }
     if has(flag::BLOCK_SIZE) {
-        encode_varint(entry.block_size.log2().into(), to);
+        encode_varint(entry.block_size.log2().into(), buffer);
     }
     if let Some(mount) = entry.mount.filter(|_| has(flag::OTHER_MOUNT)) {
-        encode_varint(mount.get(), to);
+        encode_varint(mount.get(), buffer);
     }
     if let Some(at) = entry.checked_at.filter(|_| has(flag::OTHER_CHECK)) {
-        put_signed(to, at.millis());
+        put_signed(buffer, at.millis());
     }
     if let Some(target) = entry.target {
-        put_text(to, target);
+        put_text(buffer, target);
     }
     if has(flag::CHANGED) {
         put_signed(
-            to,
+            buffer,
             entry.changed.millis().wrapping_sub(entry.modified.millis()),
         );
     }
     if has(flag::ID) {
-        put_number(to, entry.id.get());
+        put_varint(buffer, entry.id.get());
     }
 }
 
-fn flags(entry: &Entry<'_>, before: &Before<'_>, shared: &SharedEntryFields) -> u64 {
-    let when = |holds, flag| if holds { flag } else { 0 };
+fn flags(entry: &Entry<'_>, previous: &PreviousEntry<'_>, shared: &SharedEntryFields) -> u64 {
+    let when = |condition, flag| if condition { flag } else { 0 };
     let other_mount = entry.mount != shared.mount();
-    let other_check = entry.checked_at != before.checked_at;
+    let other_check = entry.checked_at != previous.checked_at;
     when(entry.kind == FileKind::Directory, flag::DIRECTORY)
         | when(entry.size != 0, flag::SIZE)
         | when(entry.source.is_some(), flag::SOURCE)
         | when(matches!(entry.content, Content::Derived(_)), flag::DERIVED)
         | when(entry.loaded, flag::LOADED)
-        | when(entry.owner != before.owner, flag::OWNER)
-        | when(entry.group != before.group, flag::GROUP)
-        | when(entry.mode != usual_mode(entry.kind), flag::MODE)
+        | when(entry.owner != previous.owner, flag::OWNER)
+        | when(entry.group != previous.group, flag::GROUP)
+        | when(entry.mode != default_mode(entry.kind), flag::MODE)
         | when(entry.source.is_some_and(|s| s.key.is_some()), flag::KEY)
         | when(
             entry.source.is_some_and(|s| s.version_id.is_some()),
@@ -328,28 +344,28 @@ fn flags(entry: &Entry<'_>, before: &Before<'_>, shared: &SharedEntryFields) -> 
 }
 
 fn format_3_flags(entry: &Entry<'_>) -> u64 {
-    let when = |holds, flag| if holds { flag } else { 0 };
+    let when = |condition, flag| if condition { flag } else { 0 };
     when(entry.maybe_link, flag::MAYBE_LINK)
         | when(entry.changed != entry.modified, flag::CHANGED)
         | when(entry.id != entry.inode.into(), flag::ID)
 }
 
-/// Nearly every number here fits into one byte or two.
-fn put_number(to: &mut Vec<u8>, value: u64) {
+/// Appends a varint, with fast paths for the common one- and two-byte values.
+fn put_varint(buffer: &mut Vec<u8>, value: u64) {
     match value {
-        0..0x80 => to.push(value as u8),
-        0x80..0x4000 => to.extend_from_slice(&[value as u8 | 0x80, (value >> 7) as u8]),
-        _ => encode_varint(value, to),
+        0..0x80 => buffer.push(value as u8),
+        0x80..0x4000 => buffer.extend_from_slice(&[value as u8 | 0x80, (value >> 7) as u8]),
+        _ => encode_varint(value, buffer),
     }
 }
 
-fn put_text(to: &mut Vec<u8>, text: &str) {
-    put_number(to, text.len() as u64);
-    to.extend_from_slice(text.as_bytes());
+fn put_text(buffer: &mut Vec<u8>, text: &str) {
+    put_varint(buffer, text.len() as u64);
+    buffer.extend_from_slice(text.as_bytes());
 }
 
-fn put_signed(to: &mut Vec<u8>, value: i64) {
-    put_number(to, ((value << 1) ^ (value >> 63)) as u64);
+fn put_signed(buffer: &mut Vec<u8>, value: i64) {
+    put_varint(buffer, ((value << 1) ^ (value >> 63)) as u64);
 }
 
 fn unpack(
@@ -358,18 +374,18 @@ fn unpack(
     mut bytes: &[u8],
 ) -> Result<Entries, ConvertError> {
     let mut entries = Entries::with_capacity(shared, count);
-    let mut before = Before::default();
-    for at in 0..count {
+    let mut previous = PreviousEntry::default();
+    for index in 0..count {
         let failed = |reason: String| ConvertError::Packed {
             field: FIELD,
-            entry: at,
+            entry: index,
             reason,
         };
-        let entry = unpack_entry(&mut bytes, &before, entries.shared());
+        let entry = unpack_entry(&mut bytes, &previous, entries.shared());
         let entry = entry.map_err(|reason| failed(reason.to_owned()))?;
         let pushed = entries.push(&entry);
         pushed.map_err(|error| failed(error.to_string()))?;
-        before = Before::of(&entry);
+        previous = PreviousEntry::of(&entry);
     }
     match bytes.is_empty() {
         true => Ok(entries),
@@ -381,16 +397,16 @@ fn unpack(
     }
 }
 
-/// A value, or why there is none.
-type Took<T> = Result<T, &'static str>;
+/// A decoded value, or a description of why decoding failed.
+type DecodeResult<T> = Result<T, &'static str>;
 
 fn unpack_entry<'a>(
-    from: &mut &'a [u8],
-    before: &Before<'a>,
+    input: &mut &'a [u8],
+    previous: &PreviousEntry<'a>,
     shared: &SharedEntryFields,
-) -> Took<Entry<'a>> {
-    let flags = take_number(from)?;
-    if flags >= flag::END {
+) -> DecodeResult<Entry<'a>> {
+    let flags = take_varint(input)?;
+    if flags >= flag::FIRST_UNUSED {
         return Err("it has a flag that this release does not know");
     }
     let has = |flag| flags & flag != 0;
@@ -398,10 +414,10 @@ fn unpack_entry<'a>(
         true => FileKind::Directory,
         false => FileKind::File,
     };
-    let name = take_text(from, MAX_TEXT)?;
-    let inode = InodeId::new(before.inode.wrapping_add(take_signed(from)? as u64));
-    let changed_at = LogIndex::new(before.changed_at.wrapping_add(take_signed(from)? as u64));
-    let modified = Timestamp::from_millis(before.modified.wrapping_add(take_signed(from)?));
+    let name = take_text(input, MAX_TEXT_LEN)?;
+    let inode = InodeId::new(previous.inode.wrapping_add(take_signed(input)? as u64));
+    let changed_at = LogIndex::new(previous.changed_at.wrapping_add(take_signed(input)? as u64));
+    let modified = Timestamp::from_millis(previous.modified.wrapping_add(take_signed(input)?));
     let mut entry = Entry {
         name,
         inode,
@@ -411,12 +427,16 @@ fn unpack_entry<'a>(
         changed: modified,
         maybe_link: has(flag::MAYBE_LINK),
         kind,
-        size: take_if(has(flag::SIZE), 0, || take_number(from))?,
-        source: take_source(from, has(flag::SOURCE))?,
-        owner: take_if(has(flag::OWNER), before.owner, || take_text(from, MAX_TEXT))?,
-        group: take_if(has(flag::GROUP), before.group, || take_text(from, MAX_TEXT))?,
-        mode: take_if(has(flag::MODE), usual_mode(kind), || {
-            u32::try_from(take_number(from)?).map_err(|_| "its mode is too large")
+        size: take_if(has(flag::SIZE), 0, || take_varint(input))?,
+        source: take_source(input, has(flag::SOURCE))?,
+        owner: take_if(has(flag::OWNER), previous.owner, || {
+            take_text(input, MAX_TEXT_LEN)
+        })?,
+        group: take_if(has(flag::GROUP), previous.group, || {
+            take_text(input, MAX_TEXT_LEN)
+        })?,
+        mode: take_if(has(flag::MODE), default_mode(kind), || {
+            u32::try_from(take_varint(input)?).map_err(|_| "its mode is too large")
         })?,
         loaded: has(flag::LOADED),
         mount_point: has(flag::MOUNT_POINT),
@@ -424,29 +444,31 @@ fn unpack_entry<'a>(
         block_size: shared.block_size(),
         persistence: Persistence::Persisted,
         mount: shared.mount(),
-        checked_at: before.checked_at,
+        checked_at: previous.checked_at,
         target: None,
     };
     if flags >= flag::KEY {
-        unpack_rare(from, &mut entry, flags)?;
+        unpack_rare(input, &mut entry, flags)?;
     }
     Ok(entry)
 }
 
-fn unpack_rare<'a>(from: &mut &'a [u8], entry: &mut Entry<'a>, flags: u64) -> Took<()> {
+fn unpack_rare<'a>(input: &mut &'a [u8], entry: &mut Entry<'a>, flags: u64) -> DecodeResult<()> {
     let has = |flag| flags & flag != 0;
     if has(flag::KEY) || has(flag::VERSION_ID) {
         let source = entry.source.as_mut().ok_or("it has a key and no version")?;
-        source.key = take_some(has(flag::KEY), || take_text(from, MAX_KEY))?;
-        source.version_id = take_some(has(flag::VERSION_ID), || take_text(from, MAX_IDENTITY))?;
+        source.key = take_some(has(flag::KEY), || take_text(input, MAX_KEY))?;
+        source.version_id = take_some(has(flag::VERSION_ID), || take_text(input, MAX_IDENTITY))?;
     }
     if has(flag::NAMED) {
-        let (bits, rest) = from.split_first_chunk().ok_or("its content is cut short")?;
+        let (bits, rest) = input
+            .split_first_chunk()
+            .ok_or("its content is cut short")?;
         entry.content = Content::Explicit(ContentId::new(u128::from_be_bytes(*bits)));
-        *from = rest;
+        *input = rest;
     }
     if has(flag::BLOCK_SIZE) {
-        let log2 = u8::try_from(take_number(from)?).ok();
+        let log2 = u8::try_from(take_varint(input)?).ok();
         let size = log2.and_then(BlockSize::from_log2);
         entry.block_size = size.ok_or("its block size is none")?;
     }
@@ -457,80 +479,84 @@ fn unpack_rare<'a>(from: &mut &'a [u8], entry: &mut Entry<'a>, flags: u64) -> To
         (true, true) => return Err("its persistence contradicts itself"),
     };
     if has(flag::OTHER_MOUNT) {
-        let mount = take_some(has(flag::IN_MOUNT), || take_number(from))?;
+        let mount = take_some(has(flag::IN_MOUNT), || take_varint(input))?;
         entry.mount = mount.map(MountId::new);
     }
     if has(flag::OTHER_CHECK) {
-        let at = take_some(has(flag::CHECKED), || take_signed(from))?;
+        let at = take_some(has(flag::CHECKED), || take_signed(input))?;
         entry.checked_at = at.map(Timestamp::from_millis);
     }
     if has(flag::TARGET) {
-        let target = take_text(from, MAX_TARGET)?;
+        let target = take_text(input, MAX_TARGET)?;
         check_target(target).map_err(|_| "it is a link without a target")?;
         entry.target = Some(target);
     }
     if has(flag::CHANGED) {
-        let millis = entry.modified.millis().wrapping_add(take_signed(from)?);
+        let millis = entry.modified.millis().wrapping_add(take_signed(input)?);
         entry.changed = Timestamp::from_millis(millis);
     }
     if has(flag::ID) {
-        entry.id = FileId::new(take_number(from)?);
+        entry.id = FileId::new(take_varint(input)?);
     }
     Ok(())
 }
 
-fn take_if<T>(there: bool, usual: T, take: impl FnOnce() -> Took<T>) -> Took<T> {
-    if there { take() } else { Ok(usual) }
+fn take_if<T>(
+    present: bool,
+    default: T,
+    take: impl FnOnce() -> DecodeResult<T>,
+) -> DecodeResult<T> {
+    if present { take() } else { Ok(default) }
 }
 
-fn take_some<T>(there: bool, take: impl FnOnce() -> Took<T>) -> Took<Option<T>> {
-    there.then(take).transpose()
+fn take_some<T>(present: bool, take: impl FnOnce() -> DecodeResult<T>) -> DecodeResult<Option<T>> {
+    present.then(take).transpose()
 }
 
-fn take_source<'a>(from: &mut &'a [u8], there: bool) -> Took<Option<EntrySource<'a>>> {
-    take_some(there, || {
+fn take_source<'a>(input: &mut &'a [u8], present: bool) -> DecodeResult<Option<EntrySource<'a>>> {
+    take_some(present, || {
         Ok(EntrySource {
-            identity: take_text(from, MAX_IDENTITY)?,
+            identity: take_text(input, MAX_IDENTITY)?,
             key: None,
             version_id: None,
         })
     })
 }
 
-fn take_derived(derived: bool, shared: &SharedEntryFields) -> Took<Content> {
+fn take_derived(derived: bool, shared: &SharedEntryFields) -> DecodeResult<Content> {
     take_if(derived, Content::None, || {
         let derivation = shared.derivation();
-        let how = derivation.ok_or("its content is derived, and not said from what")?;
-        Ok(Content::Derived(how))
+        let derived_from = derivation.ok_or("its content is derived, and not said from what")?;
+        Ok(Content::Derived(derived_from))
     })
 }
 
-fn take_number(from: &mut &[u8]) -> Took<u64> {
-    // Nearly every number is below 128.
-    if let Some((first, rest)) = from.split_first()
+fn take_varint(input: &mut &[u8]) -> DecodeResult<u64> {
+    // Fast path: most values fit in one byte.
+    if let Some((first, rest)) = input.split_first()
         && *first < 0x80
     {
-        *from = rest;
+        *input = rest;
         return Ok(u64::from(*first));
     }
-    if !from.has_remaining() {
+    if !input.has_remaining() {
         return Err("it is cut short");
     }
-    decode_varint(from).map_err(|_| "a number is none")
+    decode_varint(input).map_err(|_| "a number is none")
 }
 
-fn take_signed(from: &mut &[u8]) -> Took<i64> {
-    let raw = take_number(from)?;
+fn take_signed(input: &mut &[u8]) -> DecodeResult<i64> {
+    let raw = take_varint(input)?;
     Ok(((raw >> 1) as i64) ^ -((raw & 1) as i64))
 }
 
-fn take_text<'a>(from: &mut &'a [u8], limit: usize) -> Took<&'a str> {
-    let length = usize::try_from(take_number(from)?).unwrap_or(usize::MAX);
+fn take_text<'a>(input: &mut &'a [u8], limit: usize) -> DecodeResult<&'a str> {
+    let length = usize::try_from(take_varint(input)?).unwrap_or(usize::MAX);
     if length > limit {
         return Err("a text is too long");
     }
-    let split = from.split_at_checked(length);
+    let split = input.split_at_checked(length);
     let (text, rest) = split.ok_or("a text is cut short")?;
-    *from = rest;
+    *input = rest;
     std::str::from_utf8(text).map_err(|_| "a text is not UTF-8")
 }

@@ -1,4 +1,4 @@
-//! Questions.
+//! Protobuf conversions for metadata queries.
 
 use arustio_types::meta::Query;
 use arustio_types::meta::guard::MAX_GUARDS;

@@ -1,4 +1,4 @@
-//! Names, versions, sources, refusals.
+//! Protobuf conversions for file statuses, object versions, sources, guards and rejections.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use arustio_types::{ContentId, FileId, InodeId, LogIndex, MountId, ObjectVersion
 
 use super::ConvertError;
 use super::field::{
-    MAX_TEXT, bits, block_size, bounded, error_kind, key, message, of_code, optional,
-    optional_path, path, target, text, timestamp, version, whole_millis,
+    MAX_TEXT_LEN, bits, block_size, check_length, enum_from_code, error_kind, key, message,
+    optional, optional_path, path, target, text, timestamp, version, whole_millis,
 };
 use crate::meta::v1 as wire;
 
@@ -34,7 +34,7 @@ impl From<&ObjectVersion> for wire::ObjectVersion {
 impl TryFrom<wire::ObjectVersion> for ObjectVersion {
     type Error = ConvertError;
     fn try_from(version: wire::ObjectVersion) -> Result<Self, ConvertError> {
-        bounded(version.identity.len(), MAX_IDENTITY, "version.identity")?;
+        check_length(version.identity.len(), MAX_IDENTITY, "version.identity")?;
         let version_id = version.version_id;
         Ok(Self {
             identity: Identity::new(&version.identity),
@@ -99,19 +99,19 @@ impl TryFrom<wire::FileStatus> for FileStatus {
         Ok(Self {
             path: path(&status.path, "status.path")?,
             inode: InodeId::new(status.inode),
-            kind: of_code(status.kind, &KINDS, kind_code, "status.kind")?,
+            kind: enum_from_code(status.kind, &KINDS, kind_code, "status.kind")?,
             size: status.size,
             modified: timestamp(status.modified),
             mode: status.mode,
-            owner: text(status.owner, MAX_TEXT, "status.owner")?,
-            group: text(status.group, MAX_TEXT, "status.group")?,
+            owner: text(status.owner, MAX_TEXT_LEN, "status.owner")?,
+            group: text(status.group, MAX_TEXT_LEN, "status.group")?,
             content: match status.content {
                 Some(bits) => Content::Explicit(ContentId::new(bits.into())),
                 None => Content::None,
             },
             block_size: block_size(status.block_size_log2, "status.block_size")?,
             source: optional(status.source)?,
-            persistence: of_code(
+            persistence: enum_from_code(
                 status.persistence,
                 &PERSISTENCES,
                 persistence_code,
@@ -135,7 +135,7 @@ impl From<&Freshness> for wire::Freshness {
     fn from(freshness: &Freshness) -> Self {
         Self {
             interval: Some((&freshness.interval).into()),
-            // Rounded up: knowledge is never taken for newer than it is.
+            // Round up, so that cached metadata never appears fresher than it is.
             age: freshness.age.map(whole_millis),
             dir: freshness.dir.map(InodeId::get),
             names_ttl: u64::try_from(freshness.names_ttl.as_millis()).unwrap_or(u64::MAX),
@@ -179,22 +179,22 @@ impl TryFrom<wire::Guard> for Guard {
 }
 
 impl From<&Rejection> for wire::Refusal {
-    fn from(refusal: &Rejection) -> Self {
+    fn from(rejection: &Rejection) -> Self {
         Self {
-            kind: refusal.kind.code(),
-            path: refusal.path.as_ref().map(|path| path.as_str().to_owned()),
-            message: refusal.message.clone(),
+            kind: rejection.kind.code(),
+            path: rejection.path.as_ref().map(|path| path.as_str().to_owned()),
+            message: rejection.message.clone(),
         }
     }
 }
 
 impl TryFrom<wire::Refusal> for Rejection {
     type Error = ConvertError;
-    fn try_from(refusal: wire::Refusal) -> Result<Self, ConvertError> {
+    fn try_from(rejection: wire::Refusal) -> Result<Self, ConvertError> {
         Ok(Self {
-            kind: error_kind(refusal.kind, "refusal.kind")?,
-            path: optional_path(refusal.path.as_ref(), "refusal.path")?,
-            message: text(refusal.message, MAX_TEXT, "refusal.message")?,
+            kind: error_kind(rejection.kind, "refusal.kind")?,
+            path: optional_path(rejection.path.as_ref(), "refusal.path")?,
+            message: text(rejection.message, MAX_TEXT_LEN, "refusal.message")?,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Whose turn it is to ask a UFS.
+//! Protobuf conversions for sync lock requests and their results.
 
 use arustio_types::meta::sync::{SyncLockResult, SyncRequest, SyncTarget};
 use arustio_types::{InodeId, LogIndex};
@@ -50,9 +50,9 @@ impl TryFrom<wire::SyncRequest> for SyncRequest {
 }
 
 impl From<&SyncLockResult> for wire::SyncTurn {
-    fn from(turn: &SyncLockResult) -> Self {
+    fn from(result: &SyncLockResult) -> Self {
         use wire::sync_turn::Kind;
-        let kind = match turn {
+        let kind = match result {
             SyncLockResult::Fresh { checked_at } => Kind::Fresh(wire::SyncFresh {
                 checked_at: checked_at.millis(),
             }),
@@ -70,15 +70,15 @@ impl From<&SyncLockResult> for wire::SyncTurn {
 
 impl TryFrom<wire::SyncTurn> for SyncLockResult {
     type Error = ConvertError;
-    fn try_from(turn: wire::SyncTurn) -> Result<Self, ConvertError> {
+    fn try_from(result: wire::SyncTurn) -> Result<Self, ConvertError> {
         use wire::sync_turn::Kind;
-        Ok(match required(turn.kind, "sync.turn")? {
+        Ok(match required(result.kind, "sync.turn")? {
             Kind::Fresh(fresh) => Self::Fresh {
                 checked_at: timestamp(fresh.checked_at),
             },
-            Kind::Yours(yours) => Self::Acquired {
-                ticket: yours.ticket,
-                seen: LogIndex::new(yours.seen),
+            Kind::Yours(granted) => Self::Acquired {
+                ticket: granted.ticket,
+                seen: LogIndex::new(granted.seen),
             },
             Kind::Busy(busy) => Self::Busy {
                 retry_in: required_duration(busy.retry_in, "sync.busy.retry_in")?,

@@ -1,4 +1,4 @@
-//! Round trips of every variant, and what is refused.
+//! Round-trip tests for every message variant, and tests of rejected input.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +13,15 @@ use proptest::prelude::*;
 use super::*;
 use crate::testing;
 
-/// Equality of versions ignores the hint; the texts show it.
-fn same<T: std::fmt::Debug>(left: &T, right: &T) -> Result<(), TestCaseError> {
+/// Compares values by their `Debug` output, because `PartialEq` for object versions ignores the
+/// version ID.
+fn assert_same_debug<T: std::fmt::Debug>(left: &T, right: &T) -> Result<(), TestCaseError> {
     prop_assert_eq!(format!("{left:?}"), format!("{right:?}"));
     Ok(())
 }
 
-/// Through the bytes of the message, as it travels.
-fn travelled<M: Message + Default>(message: M) -> M {
+/// Encodes a message to bytes and decodes it again.
+fn encode_and_decode<M: Message + Default>(message: M) -> M {
     M::decode(message.encode_to_vec().as_slice()).unwrap()
 }
 
@@ -28,59 +29,59 @@ proptest! {
     #[test]
     fn commands_round_trip(command in testing::command()) {
         let bytes = encode_command(&command).unwrap();
-        same(&decode_command(&bytes).unwrap(), &command)?;
+        assert_same_debug(&decode_command(&bytes).unwrap(), &command)?;
         prop_assert_eq!(encode_command(&command).unwrap(), bytes);
     }
 
     #[test]
     fn entries_round_trip(context in testing::context(), command in testing::command()) {
         let bytes = encode_entry(&context, &command).unwrap();
-        same(&decode_entry(&bytes).unwrap(), &(context.clone(), command))?;
-        let back = travelled(wire::RequestContext::from(&context));
-        same(&RequestContext::try_from(back).unwrap(), &context)?;
+        assert_same_debug(&decode_entry(&bytes).unwrap(), &(context.clone(), command))?;
+        let decoded = encode_and_decode(wire::RequestContext::from(&context));
+        assert_same_debug(&RequestContext::try_from(decoded).unwrap(), &context)?;
     }
 
     #[test]
     fn outcomes_round_trip(outcome in testing::outcome()) {
-        same(&decode_outcome(&encode_outcome(&outcome)).unwrap(), &outcome)?;
+        assert_same_debug(&decode_outcome(&encode_outcome(&outcome)).unwrap(), &outcome)?;
     }
 
     #[test]
     fn queries_round_trip(query in testing::query(), consistency in testing::consistency()) {
-        let back = Query::try_from(travelled(wire::Query::from(&query))).unwrap();
-        same(&back, &query)?;
-        let back = Consistency::try_from(travelled(wire::Consistency::from(&consistency))).unwrap();
-        same(&back, &consistency)?;
+        let decoded = Query::try_from(encode_and_decode(wire::Query::from(&query))).unwrap();
+        assert_same_debug(&decoded, &query)?;
+        let decoded = Consistency::try_from(encode_and_decode(wire::Consistency::from(&consistency))).unwrap();
+        assert_same_debug(&decoded, &consistency)?;
     }
 
     #[test]
-    fn answers_round_trip(answer in testing::answer()) {
-        let back = QueryResponse::try_from(travelled(wire::Answer::from(&answer))).unwrap();
-        prop_assert_eq!(&back, &answer);
-        same(&back, &answer)?;
+    fn query_responses_round_trip(response in testing::query_response()) {
+        let decoded = QueryResponse::try_from(encode_and_decode(wire::Answer::from(&response))).unwrap();
+        prop_assert_eq!(&decoded, &response);
+        assert_same_debug(&decoded, &response)?;
     }
 
     #[test]
-    fn a_page_says_the_same_to_who_does_not_read_packed_ones(page in testing::page()) {
-        let packed = Page::try_from(travelled(wire::PackedPage::from(&page))).unwrap();
+    fn plain_and_packed_pages_decode_to_the_same_entries(page in testing::page()) {
+        let packed = Page::try_from(encode_and_decode(wire::PackedPage::from(&page))).unwrap();
         prop_assert_eq!(&packed, &page);
-        let plain = Page::try_from(travelled(plain_page(&page))).unwrap();
+        let plain = Page::try_from(encode_and_decode(plain_page(&page))).unwrap();
         prop_assert!(plain.entries.statuses().eq(page.entries.statuses()));
         prop_assert!(packed.entries.statuses().eq(page.entries.statuses()));
-        same(&(&plain.dir, &plain.next, plain.position), &(&page.dir, &page.next, page.position))?;
+        assert_same_debug(&(&plain.dir, &plain.next, plain.position), &(&page.dir, &page.next, page.position))?;
     }
 
     #[test]
-    fn no_damage_of_a_packed_page_panics(
+    fn corrupt_packed_pages_do_not_panic(
         page in testing::page(),
         at in any::<prop::sample::Index>(),
         flip in 1u8..,
         count in any::<u32>(),
     ) {
         let mut packed = wire::PackedPage::from(&page);
-        let cut = packed.entries.slice(..at.index(packed.entries.len() + 1));
+        let truncated = packed.entries.slice(..at.index(packed.entries.len() + 1));
         let _ = Page::try_from(wire::PackedPage { count, ..packed.clone() });
-        let _ = Page::try_from(wire::PackedPage { entries: cut, ..packed.clone() });
+        let _ = Page::try_from(wire::PackedPage { entries: truncated, ..packed.clone() });
         if !packed.entries.is_empty() {
             let mut bytes = packed.entries.to_vec();
             let at = at.index(bytes.len());
@@ -91,22 +92,22 @@ proptest! {
     }
 
     #[test]
-    fn sync_turns_round_trip(request in testing::sync_request(), turn in testing::sync_turn()) {
-        let back = SyncRequest::try_from(travelled(wire::SyncRequest::from(&request))).unwrap();
-        same(&back, &request)?;
-        let back = SyncLockResult::try_from(travelled(wire::SyncTurn::from(&turn))).unwrap();
-        same(&back, &turn)?;
+    fn sync_lock_messages_round_trip(request in testing::sync_request(), result in testing::sync_lock_result()) {
+        let decoded = SyncRequest::try_from(encode_and_decode(wire::SyncRequest::from(&request))).unwrap();
+        assert_same_debug(&decoded, &request)?;
+        let decoded = SyncLockResult::try_from(encode_and_decode(wire::SyncTurn::from(&result))).unwrap();
+        assert_same_debug(&decoded, &result)?;
     }
 
     #[test]
-    fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode_command(&bytes);
         let _ = decode_outcome(&bytes);
         let _ = decode_entry(&bytes);
     }
 
     #[test]
-    fn no_damage_panics(command in testing::command(), at in any::<prop::sample::Index>(), flip in 1u8..) {
+    fn corrupt_commands_do_not_panic(command in testing::command(), at in any::<prop::sample::Index>(), flip in 1u8..) {
         let mut bytes = encode_command(&command).unwrap();
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
@@ -128,33 +129,33 @@ fn mount_with(credential: Credential) -> Command {
     })
 }
 
-fn clear() -> Credential {
+fn plaintext_credential() -> Credential {
     let values = [("secret_access_key".to_owned(), "hunter2".to_owned())];
     Credential::Clear(SecretOptions::new(values.into()))
 }
 
 #[test]
-fn a_secret_in_clear_travels_but_is_never_recorded() {
-    let command = mount_with(clear());
-    assert_eq!(encode_command(&command), Err(ConvertError::SecretInClear));
+fn plaintext_secret_is_allowed_on_the_wire_but_not_in_the_log() {
+    let command = mount_with(plaintext_credential());
+    assert_eq!(encode_command(&command), Err(ConvertError::PlaintextSecret));
     let context = RequestContext::default();
     assert_eq!(
         encode_entry(&context, &command),
-        Err(ConvertError::SecretInClear)
+        Err(ConvertError::PlaintextSecret)
     );
     let wire = encode_command_with_secrets(&command);
-    assert_eq!(decode_command(&wire), Err(ConvertError::SecretInClear));
+    assert_eq!(decode_command(&wire), Err(ConvertError::PlaintextSecret));
     assert_eq!(decode_command_with_secrets(&wire).unwrap(), command);
 }
 
 #[test]
-fn no_debug_form_shows_a_secret() {
-    let message = wire::Command::from(&mount_with(clear()));
+fn debug_output_does_not_contain_secrets() {
+    let message = wire::Command::from(&mount_with(plaintext_credential()));
     assert!(!format!("{message:?}").contains("hunter2"));
 }
 
 #[test]
-fn a_newer_format_is_refused() {
+fn newer_command_format_is_rejected() {
     let newer = wire::Command {
         format: COMMAND_FORMAT + 1,
         kind: Some(wire::command::Kind::KeepSession(wire::KeepSession {
@@ -167,8 +168,8 @@ fn a_newer_format_is_refused() {
 }
 
 #[test]
-fn an_unknown_variant_is_refused() {
-    // Field 2000, a length-delimited message: a variant from the future.
+fn unknown_command_variant_is_rejected() {
+    // Field 2000, a length-delimited message, simulates a variant from a future release.
     let bytes = [0x08, 0x01, 0x82, 0x7d, 0x00];
     assert_eq!(
         decode_command(&bytes),
@@ -177,7 +178,7 @@ fn an_unknown_variant_is_refused() {
 }
 
 #[test]
-fn bad_paths_and_long_texts_name_their_field() {
+fn errors_for_bad_paths_and_long_strings_identify_the_field() {
     let unmount = |path: &str| wire::Command {
         format: 1,
         kind: Some(wire::command::Kind::Unmount(wire::Unmount {
@@ -197,7 +198,7 @@ fn bad_paths_and_long_texts_name_their_field() {
     };
     let error = decode_command(&long.encode_to_vec()).unwrap_err();
     assert!(error.to_string().contains("effect_failed.error"), "{error}");
-    let huge = vec![0; MAX_COMMAND + 1];
+    let huge = vec![0; MAX_COMMAND_BYTES + 1];
     assert!(matches!(
         decode_command(&huge),
         Err(ConvertError::TooLong { .. })
@@ -205,7 +206,7 @@ fn bad_paths_and_long_texts_name_their_field() {
 }
 
 #[test]
-fn a_packed_page_of_a_later_format_is_refused_by_name() {
+fn newer_packed_page_format_is_rejected() {
     let page = wire::PackedPage {
         format: PACKED_FORMAT + 1,
         ..wire::PackedPage::default()
@@ -216,8 +217,8 @@ fn a_packed_page_of_a_later_format_is_refused_by_name() {
 }
 
 #[test]
-fn a_server_that_knows_no_packed_pages_is_asked_in_words_that_it_reads() {
-    // What an earlier release reads of the question: three fields, the rest is skipped.
+fn list_query_is_compatible_with_servers_without_packed_pages() {
+    // An older release reads only three fields of the query and skips the rest.
     let query = Query::List {
         path: FsPath::new("/data").unwrap(),
         after: Some("a".to_owned()),
@@ -235,5 +236,5 @@ fn a_server_that_knows_no_packed_pages_is_asked_in_words_that_it_reads() {
     let earlier = wire::Query {
         kind: Some(wire::query::Kind::List(earlier)),
     };
-    same(&Query::try_from(earlier).unwrap(), &query).unwrap();
+    assert_same_debug(&Query::try_from(earlier).unwrap(), &query).unwrap();
 }

@@ -1,81 +1,83 @@
-//! Payloads that are more than plain bytes: `Hello`, lists of `Stat`, leases, the checksum
-//! of a `Pass`, texts, versions.
+//! Encoders and decoders for structured frame payloads: `Hello`, `Stat` extents and counts, fill
+//! leases, the checksum of a `Pass`, and text messages.
 
 use std::fmt;
 
 use arustio_types::{BlockExtent, BlockSize, Checksum, ClusterId, ContentId, Incarnation, NodeId};
 
-use super::{FrameError, MAX_EXTENTS, MAX_GRANTS, MAX_TEXT, MAX_TOKEN, OLDEST, VERSION};
+use super::{
+    FrameError, MAX_EXTENTS, MAX_GRANTS, MAX_TEXT_LEN, MAX_TOKEN_LEN, MIN_VERSION, VERSION,
+};
 
-/// Bytes of a `Hello` without its token.
-const HELLO: usize = 56;
-/// Longest `Hello`.
-pub(super) const MAX_HELLO: usize = HELLO + MAX_TOKEN;
-/// Bytes of one content in a `Stat`.
-pub(super) const EXTENT: usize = 32;
-/// Bytes of one figure in the answer to a `Stat`.
-pub(super) const COUNT: usize = 8;
-/// Bytes of one lease in an answer.
-pub(super) const GRANT: usize = 24;
-/// The feature of a side that knows leases.
+/// Size of a `Hello` payload without its token, in bytes.
+const HELLO_FIXED_LEN: usize = 56;
+/// Maximum size of a `Hello` payload, in bytes.
+pub(super) const MAX_HELLO_LEN: usize = HELLO_FIXED_LEN + MAX_TOKEN_LEN;
+/// Size of one extent in a `Stat` request, in bytes.
+pub(super) const EXTENT_LEN: usize = 32;
+/// Size of one count in a `Stat` response, in bytes.
+pub(super) const COUNT_LEN: usize = 8;
+/// Size of one lease in a `YouFill` response, in bytes.
+pub(super) const GRANT_LEN: usize = 24;
+/// Feature bit: the sender supports fill leases.
 pub const LEASES: u32 = 1;
-/// The feature of a node that heeds where a run of blocks begins ([`BlockExtent::first`]).
+/// Feature bit: the node supports `Stat` extents that start at any block ([`BlockExtent::first`]).
 pub const RUNS: u32 = 2;
-/// The feature of a node that takes the bytes of writes in memory files; said to those alone
-/// from whom it takes them.
+/// Feature bit: the node accepts write data in a memfd. Only advertised to peers that are allowed
+/// to use it.
 pub const FILES: u32 = 4;
-/// The feature of a node that heeds a `Cancel`.
+/// Feature bit: the node supports `Cancel` requests.
 pub const CANCELS: u32 = 8;
-/// Bytes in the answer to a `Pass`.
-pub(super) const PASSED: usize = 4;
+/// Size of the payload of a `Pass` response, in bytes.
+pub(super) const PASS_RESPONSE_LEN: usize = 4;
 
-/// Versions that one side speaks.
+/// The inclusive range of protocol versions that one side supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Versions {
-    /// The oldest.
+    /// The oldest supported version.
     pub oldest: u8,
-    /// The newest.
+    /// The newest supported version.
     pub newest: u8,
 }
 
 impl Versions {
-    /// Those that are spoken here.
-    pub const HERE: Self = Self {
-        oldest: OLDEST,
+    /// The versions that this release supports.
+    pub const SUPPORTED: Self = Self {
+        oldest: MIN_VERSION,
         newest: VERSION,
     };
 
-    /// The newest that both sides speak.
-    pub fn common(self, other: Self) -> Option<u8> {
+    /// Returns the newest version that both sides support, or `None` if the ranges do not overlap.
+    pub fn negotiate(self, other: Self) -> Option<u8> {
         let newest = self.newest.min(other.newest);
         (newest >= self.oldest.max(other.oldest)).then_some(newest)
     }
 }
 
-/// Who speaks. A 0 stands for what a side does not know or has no use for.
+/// The handshake payload, in which each side identifies itself. Unknown or unused fields are 0.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Hello {
-    /// Versions that it speaks; of an answer, those of the node.
+    /// The protocol versions that the sender supports.
     pub versions: Versions,
-    /// What it knows beside its versions, as bits: [`LEASES`], [`RUNS`], [`FILES`],
-    /// [`CANCELS`]; unknown ones are ignored.
+    /// The sender's feature bits: [`LEASES`], [`RUNS`], [`FILES`] and [`CANCELS`]. Unknown bits are
+    /// ignored.
     pub features: u32,
-    /// The cluster that it belongs to.
+    /// The cluster that the sender belongs to.
     pub cluster: ClusterId,
-    /// Of that cluster, until it is restored from a backup (N9).
+    /// The cluster's incarnation, which changes when it is restored from a backup (N9).
     pub incarnation: Incarnation,
-    /// The node that answers; of a request, the one that is meant.
+    /// In a response, the responding node. In a request, the node that the client expects to reach.
     pub node: NodeId,
-    /// Names the data folder of the node that answers.
+    /// The instance ID of the responding node's data directory.
     pub instance: u128,
-    /// What the client may do, signed; empty where nobody asks. Never shown.
+    /// The client's access token, or empty if none is required. Omitted from `Debug` output.
     pub token: Vec<u8>,
 }
 
 impl Default for Hello {
     fn default() -> Self {
         Self {
-            versions: Versions::HERE,
+            versions: Versions::SUPPORTED,
             features: LEASES | RUNS | CANCELS,
             cluster: ClusterId::default(),
             incarnation: Incarnation::default(),
@@ -97,9 +99,9 @@ impl fmt::Debug for Hello {
 }
 
 impl Hello {
-    /// The payload.
+    /// Encodes this `Hello` as a frame payload.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HELLO + self.token.len());
+        let mut bytes = Vec::with_capacity(HELLO_FIXED_LEN + self.token.len());
         bytes.extend([self.versions.oldest, self.versions.newest, 0, 0]);
         bytes.extend(self.features.to_le_bytes());
         bytes.extend(self.cluster.get().to_le_bytes());
@@ -110,19 +112,19 @@ impl Hello {
         bytes
     }
 
-    /// What a payload says.
+    /// Decodes a `Hello` payload. Fails if it is truncated or too long.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        let wrong = FrameError::Body("hello");
-        if bytes.len() > MAX_HELLO {
-            return Err(wrong);
+        let invalid = FrameError::InvalidBody("hello");
+        if bytes.len() > MAX_HELLO_LEN {
+            return Err(invalid);
         }
         let mut rest = bytes;
-        let [oldest, newest, _, _] = take(&mut rest).ok_or(wrong)?;
-        let features = take(&mut rest).map(u32::from_le_bytes).ok_or(wrong)?;
-        let cluster = take(&mut rest).map(u128::from_le_bytes).ok_or(wrong)?;
-        let incarnation = take(&mut rest).map(u64::from_le_bytes).ok_or(wrong)?;
-        let node = take(&mut rest).map(u64::from_le_bytes).ok_or(wrong)?;
-        let instance = take(&mut rest).map(u128::from_le_bytes).ok_or(wrong)?;
+        let [oldest, newest, _, _] = take(&mut rest).ok_or(invalid)?;
+        let features = take(&mut rest).map(u32::from_le_bytes).ok_or(invalid)?;
+        let cluster = take(&mut rest).map(u128::from_le_bytes).ok_or(invalid)?;
+        let incarnation = take(&mut rest).map(u64::from_le_bytes).ok_or(invalid)?;
+        let node = take(&mut rest).map(u64::from_le_bytes).ok_or(invalid)?;
+        let instance = take(&mut rest).map(u128::from_le_bytes).ok_or(invalid)?;
         Ok(Self {
             versions: Versions { oldest, newest },
             features,
@@ -135,41 +137,41 @@ impl Hello {
     }
 }
 
-/// The payload that asks about contents.
+/// Encodes the payload of a `Stat` request.
 pub fn encode_extents(extents: &[BlockExtent]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(extents.len() * EXTENT);
+    let mut bytes = Vec::with_capacity(extents.len() * EXTENT_LEN);
     for extent in extents {
         bytes.extend(extent.content.get().to_le_bytes());
         bytes.extend(extent.blocks.to_le_bytes());
-        // The low byte is the size, the others say where to begin.
-        let place = extent.first << 8 | u64::from(extent.size.log2());
-        bytes.extend(place.to_le_bytes());
+        // The low byte is the block size exponent; the upper bytes are the first block's index.
+        let first_and_size = extent.first << 8 | u64::from(extent.size.log2());
+        bytes.extend(first_and_size.to_le_bytes());
     }
     bytes
 }
 
-/// The contents that a payload asks about.
+/// Decodes the payload of a `Stat` request. Fails if its length or a block size is invalid.
 pub fn decode_extents(bytes: &[u8]) -> Result<Vec<BlockExtent>, FrameError> {
-    let wrong = FrameError::Body("list of contents");
-    if !bytes.len().is_multiple_of(EXTENT) || bytes.len() > MAX_EXTENTS * EXTENT {
-        return Err(wrong);
+    let invalid = FrameError::InvalidBody("list of contents");
+    if !bytes.len().is_multiple_of(EXTENT_LEN) || bytes.len() > MAX_EXTENTS * EXTENT_LEN {
+        return Err(invalid);
     }
     let extent = |mut raw: &[u8]| {
         let content = u128::from_le_bytes(take(&mut raw)?);
         let blocks = u64::from_le_bytes(take(&mut raw)?);
-        let place = u64::from_le_bytes(take(&mut raw)?);
+        let first_and_size = u64::from_le_bytes(take(&mut raw)?);
         Some(BlockExtent {
             content: ContentId::new(content),
-            size: BlockSize::from_log2(place.to_le_bytes()[0])?,
-            first: place >> 8,
+            size: BlockSize::from_log2(first_and_size.to_le_bytes()[0])?,
+            first: first_and_size >> 8,
             blocks,
         })
     };
-    let extents = bytes.chunks(EXTENT).map(extent);
-    extents.collect::<Option<_>>().ok_or(wrong)
+    let extents = bytes.chunks(EXTENT_LEN).map(extent);
+    extents.collect::<Option<_>>().ok_or(invalid)
 }
 
-/// The payload that answers with figures.
+/// Encodes the payload of a `Stat` response: the number of cached bytes for each extent.
 pub fn encode_counts(counts: &[u64]) -> Vec<u8> {
     counts
         .iter()
@@ -177,31 +179,31 @@ pub fn encode_counts(counts: &[u64]) -> Vec<u8> {
         .collect()
 }
 
-/// The figures of a payload.
+/// Decodes the payload of a `Stat` response. Fails if its length is invalid.
 pub fn decode_counts(bytes: &[u8]) -> Result<Vec<u64>, FrameError> {
-    let wrong = FrameError::Body("list of figures");
-    if !bytes.len().is_multiple_of(COUNT) || bytes.len() > MAX_EXTENTS * COUNT {
-        return Err(wrong);
+    let invalid = FrameError::InvalidBody("list of figures");
+    if !bytes.len().is_multiple_of(COUNT_LEN) || bytes.len() > MAX_EXTENTS * COUNT_LEN {
+        return Err(invalid);
     }
     let count = |mut raw: &[u8]| take(&mut raw).map(u64::from_le_bytes);
-    let counts = bytes.chunks(COUNT).map(count);
-    counts.collect::<Option<_>>().ok_or(wrong)
+    let counts = bytes.chunks(COUNT_LEN).map(count);
+    counts.collect::<Option<_>>().ok_or(invalid)
 }
 
-/// A lease: the duty to bring bytes of a block.
+/// A fill lease, which makes a client responsible for fetching a byte range of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseGrant {
-    /// Its name.
+    /// The lease ID.
     pub lease: u64,
-    /// Where in the block the bytes begin.
+    /// The start of the leased range within the block, in bytes.
     pub offset: u64,
-    /// How many they are; at least one.
+    /// The length of the leased range in bytes. Always at least 1.
     pub length: u64,
 }
 
-/// The payload that lists leases.
+/// Encodes the leases in the payload of a `YouFill` response.
 pub fn encode_grants(grants: &[LeaseGrant]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(grants.len() * GRANT);
+    let mut bytes = Vec::with_capacity(grants.len() * GRANT_LEN);
     for grant in grants {
         for field in [grant.lease, grant.offset, grant.length] {
             bytes.extend(field.to_le_bytes());
@@ -210,56 +212,57 @@ pub fn encode_grants(grants: &[LeaseGrant]) -> Vec<u8> {
     bytes
 }
 
-/// The leases of a payload: at least one, ascending, without overlap.
+/// Decodes the payload of a `YouFill` response. Fails unless it has between 1 and `MAX_GRANTS`
+/// non-empty leases in ascending order without overlap.
 pub fn decode_grants(bytes: &[u8]) -> Result<Vec<LeaseGrant>, FrameError> {
-    let wrong = FrameError::Body("list of leases");
-    let count = bytes.len() / GRANT;
-    if !bytes.len().is_multiple_of(GRANT) || count == 0 || count > MAX_GRANTS {
-        return Err(wrong);
+    let invalid = FrameError::InvalidBody("list of leases");
+    let count = bytes.len() / GRANT_LEN;
+    if !bytes.len().is_multiple_of(GRANT_LEN) || count == 0 || count > MAX_GRANTS {
+        return Err(invalid);
     }
     let mut end = 0;
     let mut grant = |mut raw: &[u8]| {
         let mut field = || take(&mut raw).map(u64::from_le_bytes);
         let (lease, offset, length) = (field()?, field()?, field()?);
-        let sound = offset >= end && length > 0;
+        let is_valid = offset >= end && length > 0;
         end = offset.checked_add(length)?;
-        sound.then_some(LeaseGrant {
+        is_valid.then_some(LeaseGrant {
             lease,
             offset,
             length,
         })
     };
-    let grants = bytes.chunks(GRANT).map(&mut grant);
-    grants.collect::<Option<_>>().ok_or(wrong)
+    let grants = bytes.chunks(GRANT_LEN).map(&mut grant);
+    grants.collect::<Option<_>>().ok_or(invalid)
 }
 
-/// The payload that comes with a descriptor: the checksum that the whole block had when it
-/// arrived at the node.
-pub fn encode_passed(checksum: Checksum) -> Vec<u8> {
+/// Encodes the payload of a `Pass` response: the checksum that the whole block had when the node
+/// received it.
+pub fn encode_pass_checksum(checksum: Checksum) -> Vec<u8> {
     checksum.0.to_le_bytes().to_vec()
 }
 
-/// The checksum that came with a descriptor.
-pub fn decode_passed(bytes: &[u8]) -> Result<Checksum, FrameError> {
-    let sum = <[u8; PASSED]>::try_from(bytes);
-    let sum = sum.map_err(|_| FrameError::Body("checksum of a block"))?;
-    Ok(Checksum(u32::from_le_bytes(sum)))
+/// Decodes the block checksum in a `Pass` response. Fails if the length is wrong.
+pub fn decode_pass_checksum(bytes: &[u8]) -> Result<Checksum, FrameError> {
+    let checksum = <[u8; PASS_RESPONSE_LEN]>::try_from(bytes);
+    let checksum = checksum.map_err(|_| FrameError::InvalidBody("checksum of a block"))?;
+    Ok(Checksum(u32::from_le_bytes(checksum)))
 }
 
-/// One line about an answer, cut to what fits.
+/// Encodes a one-line message, truncated to `MAX_TEXT_LEN` bytes at a character boundary.
 pub fn encode_text(text: &str) -> Vec<u8> {
-    let mut end = text.len().min(MAX_TEXT);
+    let mut end = text.len().min(MAX_TEXT_LEN);
     while !text.is_char_boundary(end) {
         end -= 1;
     }
     text.as_bytes()[..end].to_vec()
 }
 
-/// The line of a payload; what is no text, or would disturb a terminal, is replaced.
+/// Decodes a message for display, replacing invalid UTF-8 and control characters.
 pub fn decode_text(bytes: &[u8]) -> String {
-    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_TEXT)]);
-    let tame = |c: char| if c.is_control() { ' ' } else { c };
-    text.chars().map(tame).collect()
+    let text = String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_TEXT_LEN)]);
+    let sanitize = |c: char| if c.is_control() { ' ' } else { c };
+    text.chars().map(sanitize).collect()
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {

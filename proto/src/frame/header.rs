@@ -1,4 +1,4 @@
-//! The header: 96 bytes in front of every payload.
+//! The 96-byte header that precedes every frame's payload.
 //!
 //! ```text
 //!  0 magic       8 status     16 request id  40 index    64 offset        84 payload length
@@ -7,49 +7,52 @@
 //!  6 flags      12 milliseconds
 //! ```
 //!
-//! A field that an operation does not use is 0.
+//! Fields that an operation does not use are 0.
 
 use arustio_types::{BlockKey, BlockSize, ContentId, ErrorKind, MountId};
 
-use super::{HEADER, MAGIC, MAX_EXTENTS, MAX_PAYLOAD, MAX_TEXT, OLDEST, VERSION, body};
+use super::{
+    HEADER_LEN, MAGIC, MAX_EXTENTS, MAX_PAYLOAD_LEN, MAX_TEXT_LEN, MIN_VERSION, VERSION, body,
+};
 
-/// Codes of failures begin here; below are those of answers.
-const FAILED: u16 = 0x100;
+/// Added to an error kind's code to form the wire code of `Status::Failed`. Lower codes are the
+/// other statuses.
+const FAILURE_CODE_BASE: u16 = 0x100;
 
-/// What a frame asks for, or answers; numbered as on the wire.
+/// The operation of a request or response frame. The discriminants are the wire codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum FrameOperation {
-    /// Who speaks; the first frame in each direction.
+    /// The handshake, which must be the first frame in each direction.
     Hello = 1,
-    /// Bytes of a block.
+    /// Reads a byte range of a block.
     Read,
-    /// Bytes for a node to keep.
+    /// Stores a byte range of a block in the node's cache.
     Write,
-    /// Bytes under a lease, or a word about the lease.
+    /// Stores data under a fill lease or, without data, renews or ends the lease.
     Fill,
-    /// How much is there of whole contents.
+    /// Queries how many bytes of each given block extent are cached.
     Stat,
-    /// Forget blocks: one, those of a content ([`Flags::OF_CONTENT`]), or those of a mount
+    /// Removes one block, all blocks of a content ([`Flags::OF_CONTENT`]), or all blocks of a mount
     /// ([`Flags::OF_MOUNT`]).
     Remove,
-    /// The descriptor of a whole block, read-only, over a UNIX socket. The answer says where
-    /// in the file the block begins (`offset`) and how long it is (`length`), its payload
-    /// is the block's checksum, and with its first byte comes the descriptor. The block is
-    /// kept until it is released or the connection ends.
+    /// Requests a read-only file descriptor for a complete block, over a UNIX socket.
+    ///
+    /// The response gives the block's position in the file (`offset` and `length`) and has its
+    /// checksum as the payload. The descriptor is attached to the first byte of the response. The
+    /// node pins the block until it is released or the connection closes.
     Pass,
-    /// A sign of life.
+    /// Checks that the node is responsive.
     #[default]
     Ping,
-    /// Gives back what a `Pass` was answered with; `offset` is the id of that request. The
-    /// answer says in `length` how many there were: 1 or 0.
+    /// Unpins the block of the `Pass` whose request ID is in `offset`. The response's `length` is
+    /// the number released, 0 or 1.
     Release,
-    /// Nobody waits any more for the answer to the `Read` whose id is in `offset`. It is
-    /// not answered itself.
+    /// Cancels the `Read` whose request ID is in `offset`. A `Cancel` gets no response.
     Cancel,
 }
 
 impl FrameOperation {
-    /// All of them, in the order of their codes.
+    /// All operations, in wire code order.
     pub const ALL: [Self; 10] = [
         Self::Hello,
         Self::Read,
@@ -63,19 +66,19 @@ impl FrameOperation {
         Self::Cancel,
     ];
 
-    /// The number on the wire.
+    /// Returns the operation's wire code.
     pub const fn code(self) -> u8 {
         self as u8
     }
 
-    /// The operation with this number.
+    /// Returns the operation with this wire code, or `None` if it is unknown.
     pub fn from_code(code: u8) -> Option<Self> {
         Self::ALL
             .into_iter()
             .find(|operation| operation.code() == code)
     }
 
-    /// The name that metrics and messages use.
+    /// Returns the operation's name as used in metrics and messages.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Hello => "frame_hello",
@@ -91,23 +94,23 @@ impl FrameOperation {
         }
     }
 
-    /// The longest payload of a request.
-    const fn most_asked(self) -> usize {
+    /// Returns the maximum payload size of a request for this operation, in bytes.
+    const fn max_request_payload(self) -> usize {
         match self {
-            Self::Hello => body::MAX_HELLO,
-            Self::Write | Self::Fill => MAX_PAYLOAD as usize,
-            Self::Stat => MAX_EXTENTS * body::EXTENT,
+            Self::Hello => body::MAX_HELLO_LEN,
+            Self::Write | Self::Fill => MAX_PAYLOAD_LEN as usize,
+            Self::Stat => MAX_EXTENTS * body::EXTENT_LEN,
             Self::Read | Self::Remove | Self::Pass | Self::Ping | Self::Release | Self::Cancel => 0,
         }
     }
 
-    /// The longest payload of an answer that has what was asked for.
-    const fn most_answered(self) -> usize {
+    /// Returns the maximum payload size of a successful response for this operation, in bytes.
+    const fn max_response_payload(self) -> usize {
         match self {
-            Self::Hello => body::MAX_HELLO,
-            Self::Read => MAX_PAYLOAD as usize,
-            Self::Stat => MAX_EXTENTS * body::COUNT,
-            Self::Pass => body::PASSED,
+            Self::Hello => body::MAX_HELLO_LEN,
+            Self::Read => MAX_PAYLOAD_LEN as usize,
+            Self::Stat => MAX_EXTENTS * body::COUNT_LEN,
+            Self::Pass => body::PASS_RESPONSE_LEN,
             Self::Write | Self::Fill | Self::Remove | Self::Ping | Self::Release | Self::Cancel => {
                 0
             }
@@ -115,38 +118,39 @@ impl FrameOperation {
     }
 }
 
-/// What came of a request. A request itself says [`Status::Ok`], but for a `Fill` that ends
+/// The result of a request. Requests themselves carry [`Status::Ok`], except for a `Fill` that ends
 /// a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Status {
-    /// Done; of a read, these bytes are there.
+    /// The request succeeded. For a `Read`, the payload contains cached data.
     #[default]
     Ok,
-    /// Nothing is there.
+    /// The requested data is not cached or, for a `Fill`, the lease is no longer held.
     Miss,
-    /// The client is to bring what the payload lists; a lease lasts so many milliseconds.
+    /// The client is granted the fill leases in the payload and should fetch those ranges. The
+    /// leases last for [`Header::millis`].
     YouFill,
-    /// Too much is under way: come back after so many milliseconds.
+    /// The node is overloaded. The client should retry after [`Header::millis`].
     Busy,
-    /// Not kept, for the reason in the payload; another node may.
+    /// The node did not cache the data, for the reason in the payload. Another node may accept it.
     Rejected,
-    /// The content is gone.
+    /// This version of the content no longer exists in the store.
     Stale,
-    /// All of it was there.
+    /// All of the written data was already cached.
     AlreadyPresent,
-    /// The request is well formed, and this node does not serve it; the payload says more.
+    /// The request is well formed, but this node does not support it. The payload has details.
     Unsupported,
-    /// The frame is of a version that is not spoken here; the connection closes.
+    /// The frame's protocol version is not supported. The node closes the connection.
     UnknownVersion,
-    /// The frame has an operation that is not known here; the connection closes.
+    /// The frame's operation is unknown. The node closes the connection.
     UnknownOperation,
-    /// A failure, with one line about it in the payload.
+    /// The request failed with this error kind. The payload has a one-line message.
     Failed(ErrorKind),
 }
 
 impl Status {
-    /// All but failures, in the order of their codes.
-    const ANSWERS: [Self; 10] = [
+    /// All statuses except `Failed`, in wire code order.
+    const NON_FAILURES: [Self; 10] = [
         Self::Ok,
         Self::Miss,
         Self::YouFill,
@@ -159,168 +163,178 @@ impl Status {
         Self::UnknownOperation,
     ];
 
-    /// The number on the wire.
+    /// Returns the status's wire code.
     pub fn code(self) -> u16 {
         match self {
-            // Kinds are numbered from 1, and there are few of them.
-            Self::Failed(kind) => FAILED + u16::try_from(kind.code()).unwrap_or(0),
-            answer => (0..)
-                .zip(Self::ANSWERS)
-                .find(|(_, known)| *known == answer)
+            // Error kind codes start at 1 and are small, so the sum cannot overflow.
+            Self::Failed(kind) => FAILURE_CODE_BASE + u16::try_from(kind.code()).unwrap_or(0),
+            status => (0..)
+                .zip(Self::NON_FAILURES)
+                .find(|(_, known)| *known == status)
                 .map_or(0, |(code, _)| code),
         }
     }
 
-    /// The status with this number.
+    /// Returns the status with this wire code, or `None` if it is unknown.
     pub fn from_code(code: u16) -> Option<Self> {
-        match code.checked_sub(FAILED) {
+        match code.checked_sub(FAILURE_CODE_BASE) {
             Some(kind) => ErrorKind::from_code(kind.into()).map(Self::Failed),
-            None => Self::ANSWERS.get(usize::from(code)).copied(),
+            None => Self::NON_FAILURES.get(usize::from(code)).copied(),
         }
     }
 }
 
-/// Bits that say how a request is meant, or what an answer is.
+/// The flag bits of a frame header. A receiver may ignore unknown flags in the low byte, but not in
+/// the high byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Flags(u16);
 
 impl Flags {
-    /// None.
+    /// No flags set.
     pub const NONE: Self = Self(0);
-    /// The reader would bring what is missing; may be ignored.
+    /// On a `Read`: the client offers to fetch missing data under a fill lease. May be ignored.
     pub const WANT_FILL: Self = Self(0x0001);
-    /// Of an answer to a `Fill`: others wait for more of the block; may be ignored.
+    /// On a `Fill` response: other readers are waiting for more of this block. May be ignored.
     pub const AWAITED: Self = Self(0x0002);
-    /// Of a `Write`, `Fill` or `Stat`: somebody counts on these blocks; may be ignored.
+    /// On a `Write`, `Fill` or `Stat`: a hint to keep these blocks cached. May be ignored.
     pub const WANTED: Self = Self(0x0004);
-    /// Of a `Stat`: nobody is expected to read these blocks again; may be ignored.
+    /// On a `Stat`: a hint to evict these blocks first, as they are unlikely to be read again. May
+    /// be ignored.
     pub const UNWANTED: Self = Self(0x0008);
-    /// This frame answers.
+    /// The frame is a response.
     pub const ANSWER: Self = Self(0x0100);
-    /// Another frame of the same answer follows.
+    /// Another frame of the same response follows.
     pub const MORE: Self = Self(0x0200);
-    /// All blocks of the content.
+    /// On a `Remove`: remove all blocks of the content.
     pub const OF_CONTENT: Self = Self(0x0800);
-    /// All blocks of the mount.
+    /// On a `Remove`: remove all blocks of the mount.
     pub const OF_MOUNT: Self = Self(0x1000);
-    /// The bytes of this `Write` or `Fill` are in the memory file that comes with it.
+    /// On a `Write` or `Fill`: the data is in the attached memfd instead of the payload.
     pub const IN_FILE: Self = Self(0x2000);
 
-    /// 0x0400 had a meaning before release 0.2, and gets no other one.
+    /// Mask of all defined flags. 0x0400 was used before release 0.2 and must not be reused.
     const KNOWN: u16 = 0x3b0f;
     const MUST_BE_KNOWN: u16 = 0xff00;
 
-    /// From the bits, known or not.
+    /// Creates flags from raw bits, preserving unknown ones.
     pub const fn from_bits(bits: u16) -> Self {
         Self(bits)
     }
 
-    /// The bits.
+    /// Returns the raw bits.
     pub const fn bits(self) -> u16 {
         self.0
     }
 
-    /// Whether all of these are set.
+    /// Returns whether all bits of `flags` are set.
     pub const fn has(self, flags: Self) -> bool {
         self.0 & flags.0 == flags.0
     }
 
-    /// These as well.
+    /// Returns the union of `self` and `flags`.
     #[must_use]
     pub const fn with(self, flags: Self) -> Self {
         Self(self.0 | flags.0)
     }
 
-    /// Those that are not known here and may not be ignored.
-    pub const fn strange(self) -> Self {
+    /// Returns the set flags that are unknown to this release and must not be ignored.
+    pub const fn unsupported(self) -> Self {
         Self(self.0 & Self::MUST_BE_KNOWN & !Self::KNOWN)
     }
 }
 
-/// The beginning of a frame.
+/// A decoded frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// What it asks for, or answers.
+    /// The operation that the frame requests or responds to.
     pub operation: FrameOperation,
-    /// How.
+    /// Flags that modify the request or describe the response.
     pub flags: Flags,
-    /// What came of it; of a `Fill` without bytes, what becomes of the lease.
+    /// The result in a response. In a `Fill` request without data, whether to renew or end the
+    /// lease.
     pub status: Status,
-    /// Of a request: how long its sender waits, 0 for "as long as you like"; with
-    /// [`Flags::WANT_FILL`], how long the node may wait for others. Of an answer: when to
-    /// come back, or how long a lease lasts.
+    /// A duration in milliseconds.
+    ///
+    /// In a request, this is the client's timeout (0 for none) or, with [`Flags::WANT_FILL`], how
+    /// long the node may wait for another client's fill. In a response, it is the suggested retry
+    /// delay or the lease duration.
     pub millis: u32,
-    /// Chosen by who asks, and repeated by who answers.
-    pub request: u64,
-    /// Which content.
+    /// The request ID, chosen by the client and echoed in the response.
+    pub request_id: u64,
+    /// The ID of the content that the block belongs to.
     pub content: ContentId,
-    /// Into which blocks it is cut, as a power of two; 0 where no block is meant.
+    /// The base-2 logarithm of the content's block size, or 0 if the frame refers to no block.
     pub size_log2: u8,
-    /// Which of these blocks.
+    /// The index of the block within its content.
     pub index: u64,
-    /// The mount that the content belongs to, so that an unmount can forget it.
+    /// The mount that the content belongs to, so that its blocks can be removed on unmount.
     pub mount: MountId,
-    /// Epoch of the sender's view of the cluster, 0 where it has none; of a `Fill`, the lease.
+    /// The epoch of the sender's cluster view, or 0 if it has none. In a `Fill`, the lease ID
+    /// instead.
     pub epoch: u64,
-    /// Where in the block the bytes begin; of an answer to `Pass`, where in the file; of a
-    /// `Release`, the id of the `Pass` that is given back; of a `Cancel`, the id of the `Read`.
+    /// The byte offset within the block.
+    ///
+    /// In a `Pass` response, this is the block's offset within the file. In a `Release` or
+    /// `Cancel`, it is the request ID of the `Pass` or `Read`.
     pub offset: u64,
-    /// How many bytes are asked for, or are in a file; of an answer to `Remove`, how many
-    /// blocks went, to `Release`, how many descriptors were given back.
+    /// The number of bytes requested, or contained in the attached file.
+    ///
+    /// In a `Remove` or `Release` response, this is the number of blocks removed or descriptors
+    /// released.
     pub length: u64,
-    /// Bytes in this block of its content; 0 where it is not known.
+    /// The total length of this block in bytes, or 0 if unknown.
     pub block_length: u32,
-    /// Bytes that follow.
+    /// The length of the payload that follows the header, in bytes.
     pub payload_length: u32,
-    /// Of the bytes that follow, or are in the file that came with them; of a part, from
-    /// where they arrived.
+    /// The CRC32C of the payload or the attached file. In a `Read` response, this is the checksum
+    /// from when the node received the data.
     pub payload_crc32c: u32,
 }
 
-/// Bytes that are no frame, or not one of ours.
+/// An error from decoding a malformed or unsupported frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// They do not begin with the magic.
+    /// The header does not start with the magic bytes.
     #[error("it does not speak the framed protocol")]
     NotAFrame,
-    /// The version is not spoken here.
+    /// The frame's protocol version is not supported.
     #[error("its version is not known here")]
     Version {
-        /// What it says.
+        /// The version in the header.
         found: u8,
     },
-    /// The header's checksum does not match.
+    /// The header does not match its checksum.
     #[error("a header does not match its checksum")]
-    Damaged,
-    /// The operation is not known here.
+    ChecksumMismatch,
+    /// The operation code is unknown.
     #[error("operation {code} is not known here")]
     FrameOperation {
-        /// What it says.
+        /// The operation code in the header.
         code: u8,
-        /// Of which request.
-        request: u64,
+        /// The frame's request ID.
+        request_id: u64,
     },
-    /// The status is not known here.
+    /// The status code is unknown.
     #[error("status {code} is not known here")]
     Status {
-        /// What it says.
+        /// The status code in the header.
         code: u16,
-        /// Of which request.
-        request: u64,
+        /// The frame's request ID.
+        request_id: u64,
     },
-    /// The payload is longer than one of this operation can be.
-    #[error("a payload of {length} bytes, where at most {most} can be")]
+    /// The payload length exceeds the limit for the frame's operation and status.
+    #[error("a payload of {length} bytes, where at most {limit} can be")]
     TooLong {
-        /// What it says.
+        /// The payload length in the header, in bytes.
         length: u32,
-        /// The bound.
-        most: usize,
-        /// Of which request.
-        request: u64,
+        /// The maximum allowed payload length, in bytes.
+        limit: usize,
+        /// The frame's request ID.
+        request_id: u64,
     },
-    /// A payload is not what its operation says.
+    /// The payload is malformed. The string describes what was expected.
     #[error("the payload is no {0}")]
-    Body(&'static str),
+    InvalidBody(&'static str),
 }
 
 impl Default for Header {
@@ -330,7 +344,7 @@ impl Default for Header {
             flags: Flags::NONE,
             status: Status::Ok,
             millis: 0,
-            request: 0,
+            request_id: 0,
             content: ContentId::new(0),
             size_log2: 0,
             index: 0,
@@ -346,72 +360,81 @@ impl Default for Header {
 }
 
 impl FrameError {
-    /// The answer to what cannot be understood, before the connection closes: header and
-    /// payload. For a version or an operation it names both sides' versions, in words and
-    /// as numbers: `index` is the one that was found, `offset` and `length` the oldest and
-    /// the newest that are spoken here. `None`: what came is nobody that could understand
-    /// an answer.
-    pub fn answer(&self) -> Option<(Header, Vec<u8>)> {
-        let (request, status, found) = match *self {
+    /// Returns the header and payload of the error response to send before closing the connection,
+    /// or `None` if the peer does not use this protocol at all.
+    ///
+    /// The response reports both sides' versions, in its message and in the header: `index` is the
+    /// peer's version, and `offset` and `length` are the oldest and newest supported ones.
+    pub fn to_response(&self) -> Option<(Header, Vec<u8>)> {
+        let (request_id, status, found) = match *self {
             Self::NotAFrame => return None,
             Self::Version { found } => (0, Status::UnknownVersion, found),
-            Self::FrameOperation { request, .. } => (request, Status::UnknownOperation, VERSION),
-            Self::Status { request, .. } | Self::TooLong { request, .. } => {
-                (request, Status::Failed(ErrorKind::InvalidArgument), VERSION)
+            Self::FrameOperation { request_id, .. } => {
+                (request_id, Status::UnknownOperation, VERSION)
             }
-            Self::Damaged | Self::Body(_) => (0, Status::Failed(ErrorKind::Corrupt), VERSION),
+            Self::Status { request_id, .. } | Self::TooLong { request_id, .. } => (
+                request_id,
+                Status::Failed(ErrorKind::InvalidArgument),
+                VERSION,
+            ),
+            Self::ChecksumMismatch | Self::InvalidBody(_) => {
+                (0, Status::Failed(ErrorKind::Corrupt), VERSION)
+            }
         };
-        let words =
-            format!("{self}; version {found} was spoken, here {OLDEST} to {VERSION} are spoken");
-        let payload = body::encode_text(&words);
-        let mut header = Header::answer(FrameOperation::Ping, request, status).with(&payload);
+        let message = format!(
+            "{self}; version {found} was spoken, here {MIN_VERSION} to {VERSION} are spoken"
+        );
+        let payload = body::encode_text(&message);
+        let mut header =
+            Header::response(FrameOperation::Ping, request_id, status).with_payload(&payload);
         header.index = found.into();
-        header.offset = OLDEST.into();
+        header.offset = MIN_VERSION.into();
         header.length = VERSION.into();
         Some((header, payload))
     }
 }
 
 impl Header {
-    /// A request.
+    /// Creates a request header with the request ID `request` and all other fields zeroed.
     pub fn request(operation: FrameOperation, request: u64) -> Self {
         Self {
             operation,
-            request,
+            request_id: request,
             ..Self::default()
         }
     }
 
-    /// An answer to a request.
-    pub fn answer(operation: FrameOperation, request: u64, status: Status) -> Self {
+    /// Creates a response header for the request with ID `request`.
+    pub fn response(operation: FrameOperation, request: u64, status: Status) -> Self {
         Self {
             operation,
-            request,
+            request_id: request,
             status,
             flags: Flags::ANSWER,
             ..Self::default()
         }
     }
 
-    /// Of this block.
+    /// Sets the content ID, block size and block index from `key`.
     #[must_use]
-    pub fn of(mut self, key: &BlockKey) -> Self {
+    pub fn with_key(mut self, key: &BlockKey) -> Self {
         self.content = key.content;
         self.size_log2 = key.size.log2();
         self.index = key.index;
         self
     }
 
-    /// With this payload.
+    /// Sets the payload length and checksum from `payload`.
     #[must_use]
-    pub fn with(mut self, payload: &[u8]) -> Self {
-        // A longer one is refused by whoever decodes it.
+    pub fn with_payload(mut self, payload: &[u8]) -> Self {
+        // Saturate, so that the receiver rejects an oversized payload.
         self.payload_length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
         self.payload_crc32c = crc32c::crc32c(payload);
         self
     }
 
-    /// The block, where one is named.
+    /// Returns the key of the block that the header refers to, or `None` if its block size is unset
+    /// or invalid.
     pub fn key(&self) -> Option<BlockKey> {
         Some(BlockKey {
             content: self.content,
@@ -420,9 +443,9 @@ impl Header {
         })
     }
 
-    /// The bytes of the header.
-    pub fn encode(&self) -> [u8; HEADER] {
-        let mut bytes = [0; HEADER];
+    /// Encodes the header, including its checksum.
+    pub fn encode(&self) -> [u8; HEADER_LEN] {
+        let mut bytes = [0; HEADER_LEN];
         let mut at = 0;
         let mut put = |field: &[u8]| {
             bytes[at..at + field.len()].copy_from_slice(field);
@@ -434,7 +457,7 @@ impl Header {
         put(&self.status.code().to_le_bytes());
         put(&[self.size_log2, 0]);
         put(&self.millis.to_le_bytes());
-        put(&self.request.to_le_bytes());
+        put(&self.request_id.to_le_bytes());
         put(&self.content.get().to_le_bytes());
         put(&self.index.to_le_bytes());
         put(&self.mount.get().to_le_bytes());
@@ -444,38 +467,39 @@ impl Header {
         put(&self.block_length.to_le_bytes());
         put(&self.payload_length.to_le_bytes());
         put(&self.payload_crc32c.to_le_bytes());
-        let (fields, sum) = bytes.split_at_mut(HEADER - 4);
-        sum.copy_from_slice(&crc32c::crc32c(fields).to_le_bytes());
+        let (fields, checksum) = bytes.split_at_mut(HEADER_LEN - 4);
+        checksum.copy_from_slice(&crc32c::crc32c(fields).to_le_bytes());
         bytes
     }
 
-    /// The header in these bytes. Its payload is bounded by what its operation can have.
-    pub fn decode(bytes: &[u8; HEADER]) -> Result<Self, FrameError> {
+    /// Decodes and validates a header. Fails if the magic, version, checksum, operation or status
+    /// is invalid, or if the payload length exceeds the operation's limit.
+    pub fn decode(bytes: &[u8; HEADER_LEN]) -> Result<Self, FrameError> {
         if bytes[..4] != MAGIC {
             return Err(FrameError::NotAFrame);
         }
         let found = bytes[4];
-        if !(OLDEST..=VERSION).contains(&found) {
+        if !(MIN_VERSION..=VERSION).contains(&found) {
             return Err(FrameError::Version { found });
         }
-        let sum = u32::from_le_bytes(field(bytes, HEADER - 4));
-        if crc32c::crc32c(&bytes[..HEADER - 4]) != sum {
-            return Err(FrameError::Damaged);
+        let checksum = u32::from_le_bytes(field(bytes, HEADER_LEN - 4));
+        if crc32c::crc32c(&bytes[..HEADER_LEN - 4]) != checksum {
+            return Err(FrameError::ChecksumMismatch);
         }
-        let request = u64::from_le_bytes(field(bytes, 16));
+        let request_id = u64::from_le_bytes(field(bytes, 16));
         let (code, status) = (bytes[5], u16::from_le_bytes(field(bytes, 8)));
         let operation = FrameOperation::from_code(code);
-        let operation = operation.ok_or(FrameError::FrameOperation { code, request })?;
+        let operation = operation.ok_or(FrameError::FrameOperation { code, request_id })?;
         let unknown = FrameError::Status {
             code: status,
-            request,
+            request_id,
         };
         let header = Self {
             operation,
             flags: Flags::from_bits(u16::from_le_bytes(field(bytes, 6))),
             status: Status::from_code(status).ok_or(unknown)?,
             millis: u32::from_le_bytes(field(bytes, 12)),
-            request,
+            request_id,
             content: ContentId::new(u128::from_le_bytes(field(bytes, 24))),
             size_log2: bytes[10],
             index: u64::from_le_bytes(field(bytes, 40)),
@@ -487,34 +511,34 @@ impl Header {
             payload_length: u32::from_le_bytes(field(bytes, 84)),
             payload_crc32c: u32::from_le_bytes(field(bytes, 88)),
         };
-        header.bounded()
+        header.check_payload_length()
     }
 
-    /// Whether this frame answers.
-    pub fn is_answer(&self) -> bool {
+    /// Returns whether this frame is a response.
+    pub fn is_response(&self) -> bool {
         self.flags.has(Flags::ANSWER)
     }
 
-    fn bounded(self) -> Result<Self, FrameError> {
-        let most = match (self.is_answer(), self.status) {
-            (false, _) => self.operation.most_asked(),
-            (true, Status::Ok) => self.operation.most_answered(),
-            (true, _) => MAX_TEXT,
+    fn check_payload_length(self) -> Result<Self, FrameError> {
+        let limit = match (self.is_response(), self.status) {
+            (false, _) => self.operation.max_request_payload(),
+            (true, Status::Ok) => self.operation.max_response_payload(),
+            (true, _) => MAX_TEXT_LEN,
         };
         let length = self.payload_length;
-        if length as usize > most {
+        if length as usize > limit {
             return Err(FrameError::TooLong {
                 length,
-                most,
-                request: self.request,
+                limit,
+                request_id: self.request_id,
             });
         }
         Ok(self)
     }
 }
 
-/// The bytes of a field, which lies inside the header.
-fn field<const N: usize>(bytes: &[u8; HEADER], at: usize) -> [u8; N] {
+/// Returns the `N` bytes at offset `at`, which must be within the header.
+fn field<const N: usize>(bytes: &[u8; HEADER_LEN], at: usize) -> [u8; N] {
     let mut field = [0; N];
     field.copy_from_slice(&bytes[at..at + N]);
     field

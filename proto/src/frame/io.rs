@@ -1,8 +1,8 @@
-//! Sending and receiving frames, the same for clients and block nodes.
+//! Socket I/O for frames, shared by clients and block nodes.
 //!
-//! - [`FrameReceiver`] and [`FrameSender`] are the two directions of a connection.
-//! - [`FdReader`] also takes the descriptors that come over a UNIX socket.
-//! - [`BufferPool`] has the buffers that payloads are received into.
+//! - [`FrameReceiver`] and [`FrameSender`] are the two halves of a connection.
+//! - [`FdReader`] also receives the file descriptors passed over a UNIX socket.
+//! - [`BufferPool`] provides reusable receive buffers for payloads.
 
 mod buffers;
 mod descriptors;
@@ -12,4 +12,4 @@ mod sender;
 pub use buffers::{Buffer, BufferPool};
 pub use descriptors::{FdReader, ReceivedFds};
 pub use receiver::{FrameReceiver, ReceivedPayload};
-pub use sender::{Broken, FrameSender, Piece, WriteHalf};
+pub use sender::{FrameSender, PayloadSegment, SenderClosed, WriteHalf};

@@ -1,9 +1,10 @@
-//! Frames: samples of every released version, and what no bytes may do.
+//! Golden tests for every released frame version, and property tests of the decoders.
 //!
-//! `testdata/frame-1.txt` holds one line per sample: name, tab, hexadecimal bytes. Once
-//! released a line is never changed. `ARUSTIO_UPDATE_GOLDEN=1` appends what is missing.
-//! The last property is our fuzzer: it feeds the decoders with valid frames that were
-//! damaged, with a checksum that fits, so that it gets past the first comparison.
+//! `testdata/frame-1.txt` has one line per sample: its name, a tab, and its bytes in hexadecimal. A
+//! released line must never change. Set `ARUSTIO_UPDATE_GOLDEN=1` to append missing samples.
+//!
+//! The last property test acts as a fuzzer. It corrupts valid frames and then fixes the header
+//! checksum, so that decoding gets past the checksum test.
 
 use arustio_types::{
     BlockExtent, BlockKey, BlockSize, Checksum, ClusterId, ContentId, ErrorKind, Incarnation,
@@ -16,7 +17,7 @@ use proptest::sample::select;
 use super::body::{self, Hello, LeaseGrant, Versions};
 use super::*;
 
-const SUM: Checksum = Checksum(0x0102_0304);
+const CHECKSUM: Checksum = Checksum(0x0102_0304);
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/frame-1.txt");
 
 fn key() -> BlockKey {
@@ -53,7 +54,7 @@ fn extents() -> Vec<BlockExtent> {
 }
 
 #[test]
-fn a_run_of_blocks_may_begin_anywhere() {
+fn extent_may_start_at_any_block() {
     let first = |first| {
         vec![BlockExtent {
             first,
@@ -75,10 +76,10 @@ fn grants() -> Vec<LeaseGrant> {
     vec![grant(0x0102_0304_0506_0708, 0), grant(9, 1 << 20)]
 }
 
-/// A read, its answer, a write, and so on: every field is used by one of them.
+/// Returns named sample frames that together use every header field.
 fn samples() -> Vec<(&'static str, Vec<u8>)> {
     let frame = |header: Header, payload: &[u8]| {
-        let header = header.with(payload);
+        let header = header.with_payload(payload);
         [&header.encode()[..], payload].concat()
     };
     let read = Header {
@@ -87,24 +88,24 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         length: 4096,
         millis: 2000,
         flags: Flags::WANT_FILL,
-        ..Header::request(FrameOperation::Read, 41).of(&key())
+        ..Header::request(FrameOperation::Read, 41).with_key(&key())
     };
     let part = Header {
         offset: 65_536,
         length: 4,
         block_length: 4 << 20,
         flags: Flags::ANSWER.with(Flags::MORE),
-        ..Header::answer(FrameOperation::Read, 41, Status::Ok).of(&key())
+        ..Header::response(FrameOperation::Read, 41, Status::Ok).with_key(&key())
     };
     let write = Header {
         mount: MountId::new(6),
         block_length: 70_000,
         flags: Flags::WANTED,
-        ..Header::request(FrameOperation::Write, 42).of(&key())
+        ..Header::request(FrameOperation::Write, 42).with_key(&key())
     };
     let busy = Header {
         millis: 50,
-        ..Header::answer(FrameOperation::Read, 43, Status::Busy)
+        ..Header::response(FrameOperation::Read, 43, Status::Busy)
     };
     let remove = Header {
         flags: Flags::OF_MOUNT,
@@ -114,14 +115,14 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
     let failed = Status::Failed(ErrorKind::InvalidArgument);
     let unknown = FrameError::FrameOperation {
         code: 99,
-        request: 48,
+        request_id: 48,
     };
-    let (unknown, words) = unknown.answer().unwrap();
+    let (unknown, message) = unknown.to_response().unwrap();
     let passed = Header {
         offset: 4096,
         length: 4 << 20,
         block_length: 4 << 20,
-        ..Header::answer(FrameOperation::Pass, 47, Status::Ok).of(&key())
+        ..Header::response(FrameOperation::Pass, 47, Status::Ok).with_key(&key())
     };
     let release = Header {
         offset: 47,
@@ -132,9 +133,9 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         mount: MountId::new(6),
         length: 4 << 20,
         block_length: 4 << 20,
-        payload_crc32c: SUM.0,
+        payload_crc32c: CHECKSUM.0,
         flags: Flags::IN_FILE,
-        ..Header::request(FrameOperation::Fill, 52).of(&key())
+        ..Header::request(FrameOperation::Fill, 52).with_key(&key())
     };
     let cancel = Header {
         offset: 49,
@@ -146,11 +147,11 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         block_length: 4 << 20,
         millis: 1000,
         flags: Flags::WANT_FILL,
-        ..Header::request(FrameOperation::Read, 49).of(&key())
+        ..Header::request(FrameOperation::Read, 49).with_key(&key())
     };
-    let yours = Header {
+    let you_fill = Header {
         millis: 3000,
-        ..Header::answer(FrameOperation::Read, 49, Status::YouFill).of(&key())
+        ..Header::response(FrameOperation::Read, 49, Status::YouFill).with_key(&key())
     };
     let fill = Header {
         epoch: 9,
@@ -158,21 +159,27 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         offset: 1 << 20,
         length: 4,
         block_length: 4 << 20,
-        ..Header::request(FrameOperation::Fill, 50).of(&key())
+        ..Header::request(FrameOperation::Fill, 50).with_key(&key())
     };
     let stale = Header {
         epoch: 9,
         status: Status::Stale,
-        ..Header::request(FrameOperation::Fill, 51).of(&key())
+        ..Header::request(FrameOperation::Fill, 51).with_key(&key())
     };
     vec![
         ("read.want", frame(want, b"")),
-        ("read.yours", frame(yours, &body::encode_grants(&grants()))),
+        (
+            "read.yours",
+            frame(you_fill, &body::encode_grants(&grants())),
+        ),
         ("fill", frame(fill, b"ijkl")),
         ("fill.stale", frame(stale, b"")),
         (
             "fill.lost",
-            frame(Header::answer(FrameOperation::Fill, 50, Status::Miss), b""),
+            frame(
+                Header::response(FrameOperation::Fill, 50, Status::Miss),
+                b"",
+            ),
         ),
         (
             "hello",
@@ -182,14 +189,17 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("read.part", frame(part, b"abcd")),
         (
             "read.miss",
-            frame(Header::answer(FrameOperation::Read, 41, Status::Miss), b""),
+            frame(
+                Header::response(FrameOperation::Read, 41, Status::Miss),
+                b"",
+            ),
         ),
         ("read.busy", frame(busy, b"")),
         ("write", frame(write, b"efgh")),
         (
             "write.rejected",
             frame(
-                Header::answer(FrameOperation::Write, 42, Status::Rejected),
+                Header::response(FrameOperation::Write, 42, Status::Rejected),
                 b"full",
             ),
         ),
@@ -203,7 +213,7 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         (
             "stat.counts",
             frame(
-                Header::answer(FrameOperation::Stat, 44, Status::Ok),
+                Header::response(FrameOperation::Stat, 44, Status::Ok),
                 &body::encode_counts(&[1, 1 << 40]),
             ),
         ),
@@ -214,22 +224,28 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ),
         (
             "pass",
-            frame(Header::request(FrameOperation::Pass, 47).of(&key()), b""),
+            frame(
+                Header::request(FrameOperation::Pass, 47).with_key(&key()),
+                b"",
+            ),
         ),
-        ("pass.passed", frame(passed, &body::encode_passed(SUM))),
+        (
+            "pass.passed",
+            frame(passed, &body::encode_pass_checksum(CHECKSUM)),
+        ),
         ("release", frame(release, b"")),
         ("fill.file", in_file.encode().to_vec()),
         ("cancel", frame(cancel, b"")),
         (
             "failed",
-            frame(Header::answer(FrameOperation::Stat, 47, failed), b"why"),
+            frame(Header::response(FrameOperation::Stat, 47, failed), b"why"),
         ),
-        ("unknown", [&unknown.encode()[..], &words].concat()),
+        ("unknown", [&unknown.encode()[..], &message].concat()),
     ]
 }
 
 #[test]
-fn every_sample_of_version_1_still_has_the_same_bytes() {
+fn version_1_encoding_matches_the_golden_samples() {
     let mut text = std::fs::read_to_string(GOLDEN).unwrap_or_default();
     let mut missing = Vec::new();
     for (name, bytes) in samples() {
@@ -258,27 +274,27 @@ fn decode(bytes: &[u8]) -> Result<Header, FrameError> {
     Header::decode(bytes.first_chunk().unwrap())
 }
 
-/// With a checksum that fits.
-fn summed(mut bytes: [u8; HEADER]) -> [u8; HEADER] {
-    let sum = crc32c::crc32c(&bytes[..HEADER - 4]);
-    bytes[HEADER - 4..].copy_from_slice(&sum.to_le_bytes());
+/// Recomputes the checksum of an encoded header.
+fn with_valid_checksum(mut bytes: [u8; HEADER_LEN]) -> [u8; HEADER_LEN] {
+    let checksum = crc32c::crc32c(&bytes[..HEADER_LEN - 4]);
+    bytes[HEADER_LEN - 4..].copy_from_slice(&checksum.to_le_bytes());
     bytes
 }
 
 #[test]
-fn samples_are_read_as_what_they_were() {
+fn samples_round_trip() {
     for (name, bytes) in samples() {
         let header = decode(&bytes).unwrap();
-        let payload = &bytes[HEADER..];
+        let payload = &bytes[HEADER_LEN..];
         assert_eq!(header.payload_length as usize, payload.len(), "{name}");
         if !header.flags.has(Flags::IN_FILE) {
             assert_eq!(header.payload_crc32c, crc32c::crc32c(payload), "{name}");
         }
-        assert_eq!(header.encode()[..], bytes[..HEADER], "{name}");
+        assert_eq!(header.encode()[..], bytes[..HEADER_LEN], "{name}");
     }
     let body = |name| {
         let sample = samples().into_iter().find(|(known, _)| *known == name);
-        sample.unwrap().1[HEADER..].to_vec()
+        sample.unwrap().1[HEADER_LEN..].to_vec()
     };
     assert_eq!(Hello::decode(&body("hello")), Ok(hello()));
     assert_eq!(body::decode_extents(&body("stat")), Ok(extents()));
@@ -287,8 +303,11 @@ fn samples_are_read_as_what_they_were() {
         Ok(vec![1, 1 << 40])
     );
     assert_eq!(body::decode_grants(&body("read.yours")), Ok(grants()));
-    assert_eq!(body::decode_passed(&body("pass.passed")), Ok(SUM));
-    assert!(body::decode_passed(b"abcde").is_err());
+    assert_eq!(
+        body::decode_pass_checksum(&body("pass.passed")),
+        Ok(CHECKSUM)
+    );
+    assert!(body::decode_pass_checksum(b"abcde").is_err());
 }
 
 #[test]
@@ -309,52 +328,54 @@ fn codes_round_trip_and_are_bounded() {
 }
 
 #[test]
-fn what_is_not_understood_says_why_and_names_both_versions() {
-    let good = Header::request(FrameOperation::Read, 5).of(&key()).encode();
+fn decode_errors_report_the_cause_and_both_versions() {
+    let good = Header::request(FrameOperation::Read, 5)
+        .with_key(&key())
+        .encode();
     let with = |at: usize, value: u8| {
         let mut bytes = good;
         bytes[at] = value;
         bytes
     };
     assert_eq!(decode(&with(0, b'x')), Err(FrameError::NotAFrame));
-    assert_eq!(decode(&with(64, 1)), Err(FrameError::Damaged));
-    // A later version may have another header: its checksum is not even looked for.
+    assert_eq!(decode(&with(64, 1)), Err(FrameError::ChecksumMismatch));
+    // The version is checked before the checksum, because a later version may change the layout.
     let version = decode(&with(4, 9)).unwrap_err();
     assert_eq!(version, FrameError::Version { found: 9 });
-    let (header, words) = version.answer().unwrap();
+    let (header, message) = version.to_response().unwrap();
     assert_eq!(header.status, Status::UnknownVersion);
     assert_eq!((header.index, header.offset, header.length), (9, 1, 1));
-    let words = String::from_utf8(words).unwrap();
+    let message = String::from_utf8(message).unwrap();
     assert!(
-        words.contains("version 9 was spoken, here 1 to 1"),
-        "{words}"
+        message.contains("version 9 was spoken, here 1 to 1"),
+        "{message}"
     );
 
-    let operation = decode(&summed(with(5, 99))).unwrap_err();
+    let operation = decode(&with_valid_checksum(with(5, 99))).unwrap_err();
     assert_eq!(
         operation,
         FrameError::FrameOperation {
             code: 99,
-            request: 5
+            request_id: 5
         }
     );
-    let (header, _) = operation.answer().unwrap();
+    let (header, _) = operation.to_response().unwrap();
     assert_eq!(
-        (header.status, header.request),
+        (header.status, header.request_id),
         (Status::UnknownOperation, 5)
     );
     assert!(matches!(
-        decode(&summed(with(8, 200))),
+        decode(&with_valid_checksum(with(8, 200))),
         Err(FrameError::Status { code: 200, .. })
     ));
-    assert!(FrameError::NotAFrame.answer().is_none());
+    assert!(FrameError::NotAFrame.to_response().is_none());
 }
 
 #[test]
-fn a_flag_that_may_not_be_ignored_is_told_apart() {
-    assert_eq!(Flags::from_bits(0x00fe).strange(), Flags::NONE);
-    let strange = Flags::ANSWER.with(Flags::from_bits(0x8000)).strange();
-    assert_eq!(strange, Flags::from_bits(0x8000));
+fn unknown_mandatory_flags_are_detected() {
+    assert_eq!(Flags::from_bits(0x00fe).unsupported(), Flags::NONE);
+    let unsupported = Flags::ANSWER.with(Flags::from_bits(0x8000)).unsupported();
+    assert_eq!(unsupported, Flags::from_bits(0x8000));
     let read = Header {
         flags: Flags::from_bits(0x80fe),
         ..Header::request(FrameOperation::Read, 1)
@@ -363,8 +384,8 @@ fn a_flag_that_may_not_be_ignored_is_told_apart() {
 }
 
 #[test]
-fn payloads_are_bounded_by_what_an_operation_can_have() {
-    let claims = |header: Header, payload_length: u32| {
+fn payload_length_is_limited_per_operation() {
+    let decode_with_length = |header: Header, payload_length: u32| {
         let header = Header {
             payload_length,
             ..header
@@ -372,49 +393,52 @@ fn payloads_are_bounded_by_what_an_operation_can_have() {
         Header::decode(&header.encode())
     };
     let read = Header::request(FrameOperation::Read, 1);
-    assert!(claims(read, 0).is_ok());
+    assert!(decode_with_length(read, 0).is_ok());
     assert!(matches!(
-        claims(read, 1),
-        Err(FrameError::TooLong { most: 0, .. })
+        decode_with_length(read, 1),
+        Err(FrameError::TooLong { limit: 0, .. })
     ));
     let write = Header::request(FrameOperation::Write, 1);
-    assert!(claims(write, MAX_PAYLOAD).is_ok());
-    assert!(claims(write, MAX_PAYLOAD + 1).is_err());
-    let part = Header::answer(FrameOperation::Read, 1, Status::Ok);
-    assert!(claims(part, MAX_PAYLOAD).is_ok());
-    let failed = Header::answer(FrameOperation::Read, 1, Status::Rejected);
-    assert!(claims(failed, MAX_TEXT as u32 + 1).is_err());
+    assert!(decode_with_length(write, MAX_PAYLOAD_LEN).is_ok());
+    assert!(decode_with_length(write, MAX_PAYLOAD_LEN + 1).is_err());
+    let part = Header::response(FrameOperation::Read, 1, Status::Ok);
+    assert!(decode_with_length(part, MAX_PAYLOAD_LEN).is_ok());
+    let failed = Header::response(FrameOperation::Read, 1, Status::Rejected);
+    assert!(decode_with_length(failed, MAX_TEXT_LEN as u32 + 1).is_err());
     for operation in FrameOperation::ALL {
-        assert!(claims(Header::request(operation, 1), u32::MAX).is_err());
-        assert!(claims(Header::answer(operation, 1, Status::Ok), u32::MAX).is_err());
+        assert!(decode_with_length(Header::request(operation, 1), u32::MAX).is_err());
+        assert!(decode_with_length(Header::response(operation, 1, Status::Ok), u32::MAX).is_err());
     }
 }
 
 #[test]
-fn versions_meet_at_the_newest_common_one() {
+fn negotiation_picks_the_newest_common_version() {
     let of = |oldest, newest| Versions { oldest, newest };
-    assert_eq!(of(1, 3).common(of(2, 5)), Some(3));
-    assert_eq!(of(1, 1).common(of(1, 9)), Some(1));
-    assert_eq!(of(1, 2).common(of(3, 4)), None);
+    assert_eq!(of(1, 3).negotiate(of(2, 5)), Some(3));
+    assert_eq!(of(1, 1).negotiate(of(1, 9)), Some(1));
+    assert_eq!(of(1, 2).negotiate(of(3, 4)), None);
 }
 
 #[test]
-fn texts_are_cut_and_tamed() {
-    let long = "ä".repeat(MAX_TEXT);
+fn text_is_truncated_and_sanitized() {
+    let long = "ä".repeat(MAX_TEXT_LEN);
     let cut = body::encode_text(&long);
-    assert_eq!(cut.len(), MAX_TEXT);
-    assert_eq!(body::encode_text(&format!("a{long}")).len(), MAX_TEXT - 1);
+    assert_eq!(cut.len(), MAX_TEXT_LEN);
+    assert_eq!(
+        body::encode_text(&format!("a{long}")).len(),
+        MAX_TEXT_LEN - 1
+    );
     assert_eq!(body::decode_text(b"a\x1b[31m\nb\xff"), "a [31m b\u{fffd}");
 }
 
 #[test]
-fn leases_ascend_and_do_not_overlap() {
+fn leases_must_be_ascending_and_disjoint() {
     let grant = |offset, length| LeaseGrant {
         lease: 1,
         offset,
         length,
     };
-    let odd = [
+    let invalid = [
         vec![],
         vec![grant(0, 0)],
         vec![grant(5, 5), grant(9, 1)],
@@ -422,24 +446,24 @@ fn leases_ascend_and_do_not_overlap() {
         vec![grant(u64::MAX, 1), grant(0, 1)],
         (0..33).map(|at| grant(at, 1)).collect(),
     ];
-    for grants in odd {
+    for grants in invalid {
         assert!(body::decode_grants(&body::encode_grants(&grants)).is_err());
     }
-    let most: Vec<_> = (0..32).map(|at| grant(at * 2, 2)).collect();
-    let payload = body::encode_grants(&most);
+    let max_grants: Vec<_> = (0..32).map(|at| grant(at * 2, 2)).collect();
+    let payload = body::encode_grants(&max_grants);
     assert!(
-        payload.len() <= MAX_TEXT,
+        payload.len() <= MAX_TEXT_LEN,
         "an answer that is no part has so much room"
     );
-    assert_eq!(body::decode_grants(&payload), Ok(most));
+    assert_eq!(body::decode_grants(&payload), Ok(max_grants));
 }
 
 #[test]
-fn a_token_is_never_shown() {
-    let shown = format!("{:?}", hello());
+fn debug_output_does_not_contain_the_token() {
+    let debug_output = format!("{:?}", hello());
     assert!(
-        !shown.contains("signed") && !shown.contains("115, 105"),
-        "{shown}"
+        !debug_output.contains("signed") && !debug_output.contains("115, 105"),
+        "{debug_output}"
     );
 }
 
@@ -452,7 +476,7 @@ fn header() -> impl Strategy<Value = Header> {
         operation: codes.0,
         flags: Flags::from_bits(codes.1),
         status: Status::from_code(codes.2 % 300).unwrap_or_default(),
-        request: names.0,
+        request_id: names.0,
         content: ContentId::new(names.1),
         size_log2: names.2,
         index: names.3,
@@ -474,7 +498,7 @@ proptest! {
     }
 
     #[test]
-    fn one_wrong_bit_is_always_seen(header in header(), bit in 0..HEADER * 8) {
+    fn any_flipped_header_bit_is_detected(header in header(), bit in 0..HEADER_LEN * 8) {
         let mut bytes = header.encode();
         bytes[bit / 8] ^= 1 << (bit % 8);
         prop_assert!(Header::decode(&bytes).is_err());
@@ -500,35 +524,35 @@ proptest! {
     }
 
     #[test]
-    fn damaged_frames_never_panic_and_never_exceed_their_bounds(
+    fn corrupt_frames_never_panic_or_exceed_their_limits(
         sample in 0..samples().len(),
-        damage in vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
+        corruptions in vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
         cut in any::<prop::sample::Index>(),
     ) {
         let mut bytes = samples()[sample].1.clone();
-        for (at, value) in damage {
+        for (at, value) in corruptions {
             let at = at.index(bytes.len());
             bytes[at] = value;
         }
         let (header, payload) = bytes.split_first_chunk().unwrap();
-        if let Ok(header) = Header::decode(&summed(*header)) {
-            prop_assert!(header.payload_length <= MAX_PAYLOAD);
+        if let Ok(header) = Header::decode(&with_valid_checksum(*header)) {
+            prop_assert!(header.payload_length <= MAX_PAYLOAD_LEN);
             prop_assert_eq!(Header::decode(&header.encode()), Ok(header));
         }
         let payload = &payload[..cut.index(payload.len() + 1)];
         if let Ok(hello) = Hello::decode(payload) {
-            prop_assert!(hello.token.len() <= MAX_TOKEN);
+            prop_assert!(hello.token.len() <= MAX_TOKEN_LEN);
         }
         if let Ok(extents) = body::decode_extents(payload) {
             prop_assert_eq!(body::encode_extents(&extents).len(), payload.len());
         }
         if let Ok(grants) = body::decode_grants(payload) {
             prop_assert!(grants.len() <= MAX_GRANTS);
-            let apart = |pair: &[LeaseGrant]| pair[0].offset + pair[0].length <= pair[1].offset;
-            prop_assert!(grants.windows(2).all(apart));
+            let disjoint = |pair: &[LeaseGrant]| pair[0].offset + pair[0].length <= pair[1].offset;
+            prop_assert!(grants.windows(2).all(disjoint));
             prop_assert_eq!(body::encode_grants(&grants), payload);
         }
         let _ = body::decode_counts(payload);
-        prop_assert!(body::decode_text(payload).len() <= 3 * MAX_TEXT);
+        prop_assert!(body::decode_text(payload).len() <= 3 * MAX_TEXT_LEN);
     }
 }

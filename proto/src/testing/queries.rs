@@ -13,11 +13,11 @@ use proptest::prelude::*;
 
 use super::{
     NAME, block_size, content, duration, effects, guards, index, inode, intent, key, mount_entry,
-    mount_id, node_entry, node_info, origin, owed, path, path_conf, refusal, secrets, source,
-    status, timestamp,
+    mount_id, node_entry, node_info, origin, path, path_conf, pending_op, rejection, secrets,
+    source, status, timestamp,
 };
 
-/// Any consistency.
+/// Generates an arbitrary read consistency level.
 pub fn consistency() -> impl Strategy<Value = Consistency> {
     prop_oneof![
         Just(Consistency::Linearizable),
@@ -26,7 +26,7 @@ pub fn consistency() -> impl Strategy<Value = Consistency> {
     ]
 }
 
-/// Any query.
+/// Generates an arbitrary query.
 pub fn query() -> impl Strategy<Value = Query> {
     let limit = || any::<u32>().prop_map(|limit| limit as usize);
     prop_oneof![
@@ -43,7 +43,7 @@ pub fn query() -> impl Strategy<Value = Query> {
         Just(Query::Mounts),
         mount_id().prop_map(|mount| Query::OpenMount { mount }),
         path().prop_map(|path| Query::Conf { path }),
-        (of(owed()), limit()).prop_map(|(after, limit)| Query::Pending { after, limit }),
+        (of(pending_op()), limit()).prop_map(|(after, limit)| Query::Pending { after, limit }),
         (inode(), of(inode()), limit()).prop_map(|(root, after, limit)| Query::Detached {
             root,
             after,
@@ -57,12 +57,12 @@ pub fn query() -> impl Strategy<Value = Query> {
 }
 
 /// Generates an arbitrary query response.
-pub fn answer() -> impl Strategy<Value = QueryResponse> {
-    prop_oneof![name_answer(), table_answer()]
+pub fn query_response() -> impl Strategy<Value = QueryResponse> {
+    prop_oneof![namespace_response(), table_response()]
 }
 
-/// Any page of a directory. Of its entries some share with it what entries usually share,
-/// others do not.
+/// Generates a directory page. Some entries use the defaults of the packed format, and others do
+/// not.
 pub fn page() -> impl Strategy<Value = Page> {
     let derivation =
         (any::<u64>(), any::<u32>()).prop_map(|(incarnation, generation)| Derivation {
@@ -76,7 +76,7 @@ pub fn page() -> impl Strategy<Value = Page> {
     )
         .prop_map(|((dir, entries, next, position), (prefix, derivation))| {
             let usual =
-                |(status, name, usual)| usual_entry(&dir, &prefix, derivation, status, name, usual);
+                |(status, name, usual)| page_entry(&dir, &prefix, derivation, status, name, usual);
             let statuses: Vec<FileStatus> = entries.into_iter().map(usual).collect();
             let shared = SharedEntryFields::new(&dir, prefix.clone(), derivation);
             Page {
@@ -90,16 +90,16 @@ pub fn page() -> impl Strategy<Value = Page> {
         .boxed()
 }
 
-fn usual_entry(
+fn page_entry(
     dir: &FileStatus,
     prefix: &UfsKey,
     derivation: Option<Derivation>,
     mut entry: FileStatus,
     name: String,
-    usual: bool,
+    use_defaults: bool,
 ) -> FileStatus {
     entry.path = dir.path.join(&name).expect("the name breaks no rule");
-    if !usual {
+    if !use_defaults {
         return entry;
     }
     let slash = if entry.is_dir() { "/" } else { "" };
@@ -113,7 +113,7 @@ fn usual_entry(
     entry
 }
 
-fn name_answer() -> impl Strategy<Value = QueryResponse> {
+fn namespace_response() -> impl Strategy<Value = QueryResponse> {
     let absent = (path(), inode(), of(mount_id()), NAME, index(), path_conf()).prop_map(
         |(dir, dir_inode, mount, name, position, conf)| Absent {
             interval: conf.sync_interval,
@@ -128,18 +128,20 @@ fn name_answer() -> impl Strategy<Value = QueryResponse> {
         status().prop_map(QueryResponse::Status),
         absent.prop_map(QueryResponse::Absent),
         page().prop_map(QueryResponse::Page),
-        refusal().prop_map(QueryResponse::Rejected),
+        rejection().prop_map(QueryResponse::Rejected),
     ]
 }
 
-fn table_answer() -> impl Strategy<Value = QueryResponse> {
-    let cut = (any::<u64>(), of(content()), of(block_size()));
-    let file = (inode(), of(source()), cut).prop_map(|(inode, source, cut)| DetachedFile {
-        inode,
-        source,
-        size: cut.0,
-        content: cut.1,
-        block_size: cut.2,
+fn table_response() -> impl Strategy<Value = QueryResponse> {
+    let content_info = (any::<u64>(), of(content()), of(block_size()));
+    let file = (inode(), of(source()), content_info).prop_map(|(inode, source, content_info)| {
+        DetachedFile {
+            inode,
+            source,
+            size: content_info.0,
+            content: content_info.1,
+            block_size: content_info.2,
+        }
     });
     prop_oneof![
         vec(mount_entry(), 0..3).prop_map(QueryResponse::Mounts),
@@ -152,14 +154,18 @@ fn table_answer() -> impl Strategy<Value = QueryResponse> {
                 origins,
             }
         }),
-        (vec(intent(), 0..3), effects(), any::<u64>(), of(owed())).prop_map(
-            |(intents, effects, now, next)| QueryResponse::Pending {
+        (
+            vec(intent(), 0..3),
+            effects(),
+            any::<u64>(),
+            of(pending_op())
+        )
+            .prop_map(|(intents, effects, now, next)| QueryResponse::Pending {
                 intents,
                 effects,
                 now,
                 next,
-            }
-        ),
+            }),
         (vec(file, 0..3), of(inode()), any::<u64>()).prop_map(|(files, next, incarnation)| {
             QueryResponse::Detached {
                 files,
@@ -192,7 +198,7 @@ fn table_answer() -> impl Strategy<Value = QueryResponse> {
     ]
 }
 
-/// Generates an arbitrary turn request.
+/// Generates an arbitrary sync lock request.
 pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
     (
         inode(),
@@ -209,8 +215,8 @@ pub fn sync_request() -> impl Strategy<Value = SyncRequest> {
         })
 }
 
-/// Generates an arbitrary turn response.
-pub fn sync_turn() -> impl Strategy<Value = SyncLockResult> {
+/// Generates an arbitrary result of a sync lock request.
+pub fn sync_lock_result() -> impl Strategy<Value = SyncLockResult> {
     prop_oneof![
         timestamp().prop_map(|checked_at| SyncLockResult::Fresh { checked_at }),
         (any::<u64>(), index())

@@ -112,7 +112,7 @@ impl Admin {
         let answered = self.route.call(call, |channel, left| async move {
             let asked = wire::ChangeNodeRequest {
                 caller: Some(caller),
-                change: Some(convert::change_node(node, change)),
+                change: Some(convert::encode_node_change(node, change)),
                 deadline_millis: millis(left),
             };
             let mut admin = AdminClient::new(channel);

@@ -201,7 +201,7 @@ pub(super) async fn next<T, K>(
 }
 
 fn broken(server: &str, failure: Failure) -> FsError {
-    if failure.answered {
+    if failure.from_service {
         return stated(failure);
     }
     let why = failure.message;

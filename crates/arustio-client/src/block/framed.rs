@@ -203,7 +203,7 @@ fn unknown(node: &NodeInfo) -> NodeError {
 
 /// A read as a question.
 fn reading(asked: &BlockRead) -> Question {
-    let mut header = Header::request(FrameOperation::Read, 0).of(&asked.key);
+    let mut header = Header::request(FrameOperation::Read, 0).with_key(&asked.key);
     header.epoch = asked.epoch;
     header.offset = asked.range.start;
     header.length = asked.range.end.saturating_sub(asked.range.start);
@@ -228,7 +228,7 @@ fn read(node: &NodeInfo, asked: &BlockRead, answer: Answer) -> Result<Answer, No
 
 /// A write as a question; `None` if it is larger than any block.
 fn writing(operation: FrameOperation, write: &NodeWrite) -> Option<Question> {
-    let mut header = Header::request(operation, 0).of(&write.key);
+    let mut header = Header::request(operation, 0).with_key(&write.key);
     header.mount = write.mount;
     header.offset = write.offset;
     header.length = write.len();
@@ -266,7 +266,7 @@ fn filled(stored: BlockStored) -> BlockFilled {
 
 /// A want as a question; `None` if it is about no block that there can be.
 fn wanting(wanted: &BlockWant) -> Option<Question> {
-    let mut header = Header::request(FrameOperation::Read, 0).of(&wanted.key);
+    let mut header = Header::request(FrameOperation::Read, 0).with_key(&wanted.key);
     header.flags = Flags::WANT_FILL;
     header.epoch = wanted.epoch;
     header.offset = wanted.range.start;
@@ -465,7 +465,7 @@ impl BlockClient for FramedBlocks {
     ) -> Result<u64, NodeError> {
         let mut header = Header::request(FrameOperation::Remove, 0);
         match selector {
-            BlockSelector::Block(key) => header = header.of(&key),
+            BlockSelector::Block(key) => header = header.with_key(&key),
             BlockSelector::Content(content) => {
                 header.content = content;
                 header.flags = Flags::OF_CONTENT;
@@ -493,7 +493,7 @@ impl BlockClient for FramedBlocks {
             return Err(refused(node, "it has no UNIX socket"));
         };
         let place = Place::Unix(path);
-        let question = Question::new(Header::request(FrameOperation::Pass, 0).of(&key));
+        let question = Question::new(Header::request(FrameOperation::Pass, 0).with_key(&key));
         let answer = self.ask_at(place, node, question, deadline).await?;
         let answer = answer.ok_or_else(|| unknown(node))?;
         match answer.header.status {
@@ -513,7 +513,7 @@ fn loan(node: &NodeInfo, key: &BlockKey, answer: Answer) -> Result<BlockLoan, No
         ..
     } = answer;
     let passed = passed.ok_or_else(|| refused(node, "it passed no descriptor"))?;
-    let checksum = body::decode_passed(&payload);
+    let checksum = body::decode_pass_checksum(&payload);
     let checksum = checksum.map_err(|error| refused(node, error.to_string()))?;
     let end = header.offset.checked_add(header.length);
     let lies = passed.file.metadata().is_ok_and(|file| {
@@ -541,7 +541,7 @@ impl FramedBlocks {
         deadline: Duration,
     ) -> Result<Vec<u64>, NodeError> {
         let payload = body::encode_extents(extents);
-        let mut header = Header::request(FrameOperation::Stat, 0).with(&payload);
+        let mut header = Header::request(FrameOperation::Stat, 0).with_payload(&payload);
         header.flags = match regard {
             None => Flags::NONE,
             Some(EvictionHint::Wanted) => Flags::WANTED,

@@ -294,7 +294,7 @@ async fn read(
     let mut buffer = buffers.take((range.end - range.start) as usize);
     let offset = loan.offset + range.start;
     if buffer.length() <= AT_ONCE {
-        let slices = &mut [IoSliceMut::new(buffer.room(usize::MAX))];
+        let slices = &mut [IoSliceMut::new(buffer.unfilled_mut(usize::MAX))];
         let read = rustix::io::preadv2(&loan.file, slices, offset, ReadWriteFlags::NOWAIT);
         buffer.advance(read.unwrap_or(0));
         if buffer.filled().len() == buffer.length() {
@@ -310,7 +310,7 @@ async fn read(
 fn read_on(loan: &BlockLoan, offset: u64, mut buffer: Buffer) -> io::Result<Bytes> {
     while buffer.filled().len() < buffer.length() {
         let at = offset + buffer.filled().len() as u64;
-        match rustix::io::pread(&loan.file, buffer.room(usize::MAX), at) {
+        match rustix::io::pread(&loan.file, buffer.unfilled_mut(usize::MAX), at) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(read) => buffer.advance(read),
             Err(rustix::io::Errno::INTR) => {}

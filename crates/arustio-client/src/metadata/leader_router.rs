@@ -159,7 +159,7 @@ impl FailedTry {
                          first line says where that is (`ready: grpc ...`)";
             return ConnectError::Silent(words.to_owned());
         }
-        if !failure.answered {
+        if !failure.from_service {
             return ConnectError::Silent(plain(&failure.message));
         }
         if failure.not_leader {
@@ -170,25 +170,25 @@ impl FailedTry {
 
     /// The server does not answer whoever this is, and did nothing.
     fn is_refusal(&self) -> bool {
-        self.failure.answered && self.failure.kind == ErrorKind::Unauthenticated
+        self.failure.from_service && self.failure.kind == ErrorKind::Unauthenticated
     }
 
     /// Repeating it does not change the answer.
     fn is_last_word(&self) -> bool {
         let kind = self.failure.kind();
-        self.failure.answered && !matches!(kind, ErrorKind::Unavailable | ErrorKind::Timeout)
+        self.failure.from_service && !matches!(kind, ErrorKind::Unavailable | ErrorKind::Timeout)
     }
 
     /// What a server said that should have done it, and cannot for now.
     fn unable(self) -> Option<Failure> {
         let failure = self.failure;
-        (failure.answered && !failure.not_leader && !failure.undecided).then_some(failure)
+        (failure.from_service && !failure.not_leader && !failure.undecided).then_some(failure)
     }
 
     /// What was asked for may have been done, or may yet be.
     fn is_undecided(&self) -> bool {
         let failure = &self.failure;
-        if !failure.answered {
+        if !failure.from_service {
             return !self.unsent;
         }
         failure.undecided || failure.kind == ErrorKind::Timeout
@@ -355,7 +355,7 @@ impl LeaderRouter {
         }
         run.undecided = u32::from(tried.is_undecided());
         run.troubles.note(server, tried.trouble());
-        let answered = tried.failure.answered.then_some(tried.failure);
+        let answered = tried.failure.from_service.then_some(tried.failure);
         Err(run.failed(answered))
     }
 
@@ -367,7 +367,7 @@ impl LeaderRouter {
         from_memory: bool,
         tried: FailedTry,
     ) -> Result<(), Failed> {
-        let late = !tried.failure.answered && tried.failure.kind == ErrorKind::Timeout;
+        let late = !tried.failure.from_service && tried.failure.kind == ErrorKind::Timeout;
         run.late += u32::from(late);
         run.undecided += u32::from(tried.is_undecided());
         run.troubles.note(&server, tried.trouble());
@@ -392,7 +392,7 @@ impl LeaderRouter {
     /// that is worth following.
     fn learn(&self, server: &str, failure: &Failure) -> bool {
         let (mut servers, now) = (self.servers.lock(), Instant::now());
-        if !failure.answered {
+        if !failure.from_service {
             servers.failed(server, now);
             return false;
         }
@@ -626,7 +626,7 @@ impl LeaderRouter {
             Err(_) => {
                 let message = format!("no answer within {:.1} s", limit.as_secs_f64());
                 let mut failure = Failure::new(ErrorKind::Timeout, message);
-                failure.answered = false;
+                failure.from_service = false;
                 let unsent = false;
                 Err(FailedTry { failure, unsent })
             }

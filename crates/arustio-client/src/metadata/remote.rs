@@ -44,7 +44,7 @@ const VIEW_REST: Duration = Duration::from_millis(500);
 /// for this as long as for a block node.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(3);
 /// Largest answer that is taken: an outcome with its bounds, and some envelope.
-const MOST_BYTES: usize = arustio_proto::convert::MAX_OUTCOME + (1 << 20);
+const MOST_BYTES: usize = arustio_proto::convert::MAX_OUTCOME_BYTES + (1 << 20);
 
 /// Requests with questions under way at a time: one is read while the next one is answered.
 const MOST_QUESTIONS_UNDER_WAY: usize = 2;

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
-use arustio_proto::convert::MAX_QUESTIONS;
+use arustio_proto::convert::MAX_REQUESTS_PER_BATCH;
 use arustio_types::ErrorKind;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -81,7 +81,7 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
     fn enqueue(&self, question: Q, word: oneshot::Sender<Result<A>>) -> Option<Sender<Q, A>> {
         let mut state = self.0.state.lock();
         state.waiting.push_back((question, word));
-        let has_room = state.waiting.len() <= state.gathering * MAX_QUESTIONS;
+        let has_room = state.waiting.len() <= state.gathering * MAX_REQUESTS_PER_BATCH;
         if has_room || state.senders == self.0.most_senders {
             return None;
         }
@@ -113,7 +113,7 @@ impl<Q, A> Sender<Q, A> {
             tokio::task::yield_now().await;
             self.send_next().await;
             let mut state = self.shared.state.lock();
-            if state.waiting.len() <= state.gathering * MAX_QUESTIONS {
+            if state.waiting.len() <= state.gathering * MAX_REQUESTS_PER_BATCH {
                 return;
             }
             state.gathering += 1;
@@ -128,7 +128,7 @@ impl<Q, A> Sender<Q, A> {
             self.gathers = false;
             let waiting = std::iter::from_fn(|| state.waiting.pop_front());
             let wanted = waiting.filter(|(_, word)| !word.is_closed());
-            wanted.take(MAX_QUESTIONS).unzip()
+            wanted.take(MAX_REQUESTS_PER_BATCH).unzip()
         };
         let Some(mut first) = words.pop_front() else {
             return;
@@ -156,7 +156,7 @@ impl<Q, A> Drop for Sender<Q, A> {
         state.senders -= 1;
         state.gathering -= usize::from(self.gathers);
         // Whoever counted on this one asks again.
-        let room = state.gathering * MAX_QUESTIONS;
+        let room = state.gathering * MAX_REQUESTS_PER_BATCH;
         state.waiting.truncate(room);
     }
 }
@@ -241,11 +241,19 @@ mod tests {
     #[tokio::test]
     async fn who_asks_in_one_moment_asks_with_as_few_requests_as_carry_them() {
         let (server, together) = served(100, 100);
-        let count = u32::try_from(MAX_QUESTIONS).unwrap() * 3 + 5;
+        let count = u32::try_from(MAX_REQUESTS_PER_BATCH).unwrap() * 3 + 5;
         let expected: Vec<_> = (0..count).map(|question| question * 10).collect();
         assert_eq!(all(&together, count).await, expected);
         let sizes: Vec<usize> = server.seen.lock().iter().map(Vec::len).collect();
-        assert_eq!(sizes, [MAX_QUESTIONS, MAX_QUESTIONS, MAX_QUESTIONS, 5]);
+        assert_eq!(
+            sizes,
+            [
+                MAX_REQUESTS_PER_BATCH,
+                MAX_REQUESTS_PER_BATCH,
+                MAX_REQUESTS_PER_BATCH,
+                5
+            ]
+        );
         assert_eq!(together.0.state.lock().senders, 0);
     }
 

@@ -21,7 +21,7 @@ use arustio_proto::frame::body::{self, Hello};
 use arustio_proto::frame::io::{
     FrameReceiver, FrameSender, ReceivedFds, ReceivedPayload, WriteHalf,
 };
-use arustio_proto::frame::{Flags, FrameError, FrameOperation, HEADER, Header, Status};
+use arustio_proto::frame::{Flags, FrameError, FrameOperation, HEADER_LEN, Header, Status};
 use arustio_types::{ClusterId, ErrorKind};
 use bytes::Bytes;
 use tokio::io::AsyncRead;
@@ -74,7 +74,7 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
 ) {
     let sender = FrameSender::new(write);
     let sender = Arc::new(match peer.is_here {
-        true => sender.copying(),
+        true => sender.without_sendfile(),
         false => sender,
     });
     let (sending, stall) = (Arc::clone(&sender), endpoint.config.stall_timeout);
@@ -173,10 +173,10 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         self.abandon();
         let quiet = async {
             while self.work.join_next().await.is_some() {}
-            self.sender.room(1).await;
+            self.sender.wait_for_capacity(1).await;
             self.sender.finish();
             // What was sent last is lost if what came last was not read.
-            self.receiver.exhaust().await;
+            self.receiver.discard_until_eof().await;
         };
         // Whoever takes nothing by then has lost it.
         let _ = timeout(LAST_WORDS, quiet).await;
@@ -198,7 +198,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         let window = self.endpoint.config.window.get();
         let window = usize::try_from(window).unwrap_or(usize::MAX);
         let sender = Arc::clone(&self.sender);
-        self.meanwhile(sender.room(window)).await;
+        self.meanwhile(sender.wait_for_capacity(window)).await;
         if self.sender.is_closed() {
             return Err(ProtocolError::Gone(io::ErrorKind::BrokenPipe.into()));
         }
@@ -212,7 +212,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             }
         };
         if let Err(ProtocolError::Protocol(error)) = &next
-            && let Some((header, words)) = error.answer()
+            && let Some((header, words)) = error.to_response()
         {
             self.say(&header, words.into())?;
         }
@@ -221,7 +221,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
 
     /// What comes next; `None` from a peer that is silent for too long. One that has
     /// descriptors may be silent: it reads by itself.
-    async fn header(&mut self) -> Option<io::Result<Option<[u8; HEADER]>>> {
+    async fn header(&mut self) -> Option<io::Result<Option<[u8; HEADER_LEN]>>> {
         let idle = self.endpoint.config.idle_timeout;
         let mut header = pin!(self.receiver.header());
         loop {
@@ -252,7 +252,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     async fn hello(&mut self, header: &Header) -> Result<bool, ProtocolError> {
         let payload = self.payload(header).await?;
         if payload.crc32c != header.payload_crc32c {
-            return Err(FrameError::Damaged.into());
+            return Err(FrameError::ChecksumMismatch.into());
         }
         let theirs = Hello::decode(&payload.bytes)?;
         let shown = self.token.as_ref().map(|token| token.check(&theirs.token));
@@ -281,18 +281,18 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             ..Hello::default()
         };
         let payload = ours.encode();
-        let answer =
-            Header::answer(FrameOperation::Hello, header.request, Status::Ok).with(&payload);
+        let answer = Header::response(FrameOperation::Hello, header.request_id, Status::Ok)
+            .with_payload(&payload);
         self.say(&answer, payload.into())?;
         Ok(true)
     }
 
     async fn request(&mut self, request: Request) -> Result<(), ProtocolError> {
         let header = request.header;
-        if header.flags.strange() != Flags::NONE {
+        if header.flags.unsupported() != Flags::NONE {
             let words = format!(
                 "the flags {:#06x} are not known here",
-                header.flags.strange().bits()
+                header.flags.unsupported().bits()
             );
             return self.unsupported(&header, &words).await;
         }
@@ -314,7 +314,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
                 self.beside(header, work).await
             }
             FrameOperation::Ping => {
-                let answer = Header::answer(FrameOperation::Ping, header.request, Status::Ok);
+                let answer = Header::response(FrameOperation::Ping, header.request_id, Status::Ok);
                 self.say(&answer, Bytes::new())
             }
             FrameOperation::Hello => self.hello(&header).await.map(drop),
@@ -325,7 +325,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
                     .as_ref()
                     .map(|holds| holds.release(header.offset));
                 let mut answer =
-                    Header::answer(FrameOperation::Release, header.request, Status::Ok);
+                    Header::response(FrameOperation::Release, header.request_id, Status::Ok);
                 answer.length = released.unwrap_or(0);
                 self.say(&answer, Bytes::new())
             }
@@ -347,7 +347,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             metrics.request(name, reply.failed(), began.elapsed());
             return reply.send(&self.sender, &self.traffic).map_err(gone);
         }
-        let working = self.running.enter(header.request);
+        let working = self.running.enter(header.request_id);
         // One peer's share of the bytes that may be read from disk and not be sent yet.
         let share = self.share.clone();
         let held = self.meanwhile(share.wait(request::most(&header))).await;
@@ -366,7 +366,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         let endpoint = Arc::clone(&self.endpoint);
         let (share, gone, holder) = (self.share.clone(), self.gone.clone(), self.holder);
         let traffic = self.traffic.clone();
-        let working = self.running.enter(header.request);
+        let working = self.running.enter(header.request_id);
         self.work.spawn(async move {
             let work = fill::want(&endpoint, &share, &header, holder);
             let work = working.until_given_up(gone.run_until_cancelled(work));
@@ -504,8 +504,8 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     async fn unsupported(&mut self, header: &Header, words: &str) -> Result<(), ProtocolError> {
         self.skip(header).await?;
         let words = body::encode_text(words);
-        let answer = Header::answer(header.operation, header.request, Status::Unsupported);
-        self.say(&answer.with(&words), words.into())
+        let answer = Header::response(header.operation, header.request_id, Status::Unsupported);
+        self.say(&answer.with_payload(&words), words.into())
     }
 
     fn refuse(&self, header: &Header, kind: ErrorKind, words: &str) -> Result<(), ProtocolError> {
@@ -546,6 +546,6 @@ async fn keep(
     }
 }
 
-fn gone(broken: arustio_proto::frame::io::Broken) -> ProtocolError {
+fn gone(broken: arustio_proto::frame::io::SenderClosed) -> ProtocolError {
     ProtocolError::Gone(io::Error::new(io::ErrorKind::BrokenPipe, broken))
 }

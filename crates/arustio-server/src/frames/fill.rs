@@ -43,10 +43,10 @@ pub(super) async fn want(
 
 /// One frame for each part, and one for what else there is to say.
 fn offered(header: &Header, offer: FillOffer, held: Vec<OwnedSemaphorePermit>) -> Reply {
-    let answer = |status| Header::answer(FrameOperation::Read, header.request, status);
+    let answer = |status| Header::response(FrameOperation::Read, header.request_id, status);
     let words = |status, why| {
         let words = body::encode_text(blocks::refusal(why));
-        (answer(status).with(&words), Bytes::from(words))
+        (answer(status).with_payload(&words), Bytes::from(words))
     };
     let grant = |grant: &arustio_block::Grant| body::LeaseGrant {
         lease: grant.lease.0,
@@ -57,7 +57,7 @@ fn offered(header: &Header, offer: FillOffer, held: Vec<OwnedSemaphorePermit>) -
         (Some(first), _) => {
             let grants: Vec<_> = offer.grants.iter().map(grant).collect();
             let payload = body::encode_grants(&grants);
-            let mut yours = answer(Status::YouFill).with(&payload);
+            let mut yours = answer(Status::YouFill).with_payload(&payload);
             yours.millis = u32::try_from(first.lasts.as_millis()).unwrap_or(u32::MAX);
             Some((yours, Bytes::from(payload)))
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use arustio_block::{BlockWrite, Borrowed, Parts, Sealed, WriteOutcome};
 use arustio_proto::failure::Failure;
-use arustio_proto::frame::io::{Broken, FrameSender, Piece, ReceivedPayload};
+use arustio_proto::frame::io::{FrameSender, PayloadSegment, ReceivedPayload, SenderClosed};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status, body};
 use arustio_types::{BlockExtent, BlockKey, BlockSelector, Checksum, ErrorKind, EvictionHint};
 use bytes::Bytes;
@@ -28,7 +28,7 @@ pub(super) const AGAIN: u32 = 1000;
 /// The frames that answer a request.
 #[derive(Debug)]
 pub(super) struct Reply {
-    frames: Vec<(Header, Piece)>,
+    frames: Vec<(Header, PayloadSegment)>,
     /// Bytes that are counted until they are sent.
     held: Vec<OwnedSemaphorePermit>,
     /// What goes with the only frame.
@@ -45,13 +45,14 @@ impl Reply {
     }
 
     pub(super) fn status(asked: &Header, status: Status) -> Self {
-        let header = Header::answer(asked.operation, asked.request, status);
+        let header = Header::response(asked.operation, asked.request_id, status);
         Self::one(header, Bytes::new())
     }
 
     pub(super) fn words(asked: &Header, status: Status, words: &str) -> Self {
         let words = body::encode_text(words);
-        let header = Header::answer(asked.operation, asked.request, status).with(&words);
+        let header =
+            Header::response(asked.operation, asked.request_id, status).with_payload(&words);
         Self::one(header, words.into())
     }
 
@@ -70,7 +71,7 @@ impl Reply {
             size_log2: asked.size_log2,
             index: asked.index,
             block_length: block_length.unwrap_or(0),
-            ..Header::answer(FrameOperation::Read, asked.request, status)
+            ..Header::response(FrameOperation::Read, asked.request_id, status)
         };
         let Some(last) = parts.parts.len().checked_sub(1) else {
             return Self::one(answer(Status::Miss), Bytes::new());
@@ -86,7 +87,7 @@ impl Reply {
                 header.flags = header.flags.with(Flags::MORE);
             }
             let piece = match part.file {
-                Some(file) => Piece::of_file(part.bytes, file, part.range.start),
+                Some(file) => PayloadSegment::file_backed(part.bytes, file, part.range.start),
                 None => part.bytes.into(),
             };
             (header, piece)
@@ -137,7 +138,7 @@ impl Reply {
     }
 
     /// Hands it to the connection, and counts it.
-    pub(super) fn send(self, sender: &FrameSender, traffic: &Traffic) -> Result<(), Broken> {
+    pub(super) fn send(self, sender: &FrameSender, traffic: &Traffic) -> Result<(), SenderClosed> {
         let last = self.frames.len().saturating_sub(1);
         let mut held = self.held;
         let mut file = self.file;
@@ -148,8 +149,8 @@ impl Reply {
             };
             traffic.answered(&header);
             match file.take() {
-                Some(file) => sender.pass(&header, payload, file)?,
-                None => sender.send_piece(&header, payload, held)?,
+                Some(file) => sender.send_with_fd(&header, payload, file)?,
+                None => sender.send_segment(&header, payload, held)?,
             }
         }
         Ok(())
@@ -159,7 +160,7 @@ impl Reply {
 /// The answer to somebody for whom there is no room, who may come again after so many
 /// milliseconds.
 pub(super) fn busy(asked: &Header, again: u32) -> Header {
-    let mut busy = Header::answer(asked.operation, asked.request, Status::Busy);
+    let mut busy = Header::response(asked.operation, asked.request_id, Status::Busy);
     busy.millis = again;
     busy
 }
@@ -230,17 +231,18 @@ pub(super) async fn pass(
         // About this tier, and so about this block: others may lie on another one.
         return miss();
     };
-    let payload = body::encode_passed(checksum);
-    let mut answer = Header::answer(FrameOperation::Pass, header.request, Status::Ok).of(&key);
+    let payload = body::encode_pass_checksum(checksum);
+    let mut answer =
+        Header::response(FrameOperation::Pass, header.request_id, Status::Ok).with_key(&key);
     answer.offset = file.offset;
     answer.length = there.block_len;
     // A block has at most 256 MiB.
     answer.block_length = there.block_len as u32;
     let (file, hold) = file.into_parts();
-    holds.keep(header.request, (hold, share, place));
+    holds.keep(header.request_id, (hold, share, place));
     Ok(Reply {
         file: Some(file),
-        ..Reply::one(answer.with(&payload), payload.into())
+        ..Reply::one(answer.with_payload(&payload), payload.into())
     })
 }
 
@@ -339,8 +341,8 @@ pub(super) async fn stat(
     let extents: Vec<_> = extents.iter().map(first).collect();
     let counts = blocks::present(&*endpoint.store, &extents, regard(header)).await?;
     let payload = body::encode_counts(&counts);
-    let answer = Header::answer(FrameOperation::Stat, header.request, Status::Ok);
-    Ok(Reply::one(answer.with(&payload), payload.into()))
+    let answer = Header::response(FrameOperation::Stat, header.request_id, Status::Ok);
+    Ok(Reply::one(answer.with_payload(&payload), payload.into()))
 }
 
 /// Forgets blocks.
@@ -356,7 +358,7 @@ pub(super) async fn remove(endpoint: &Endpoint, header: &Header) -> Result<Reply
         }
     };
     let removed = endpoint.store.remove(selector).await.map_err(failure)?;
-    let mut answer = Header::answer(FrameOperation::Remove, header.request, Status::Ok);
+    let mut answer = Header::response(FrameOperation::Remove, header.request_id, Status::Ok);
     answer.length = removed.blocks;
     Ok(Reply::one(answer, Bytes::new()))
 }

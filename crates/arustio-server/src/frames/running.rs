@@ -83,7 +83,7 @@ impl RunningReads {
         if let Some(read) = state.reads.remove(&request) {
             read.cancel();
         }
-        self.sender.give_up(request);
+        self.sender.cancel_read(request);
         state.recall(request)
     }
 }

@@ -210,7 +210,7 @@ fn was_not_admitted(status: &Status) -> bool {
 /// Returns the target's own error unchanged, and marks a transport error as undecided.
 fn relayed_failure(target: NodeId, status: &Status) -> Failure {
     let failure = Failure::from(status);
-    match failure.answered {
+    match failure.from_service {
         true => failure,
         false => no_response(target, &failure.message),
     }

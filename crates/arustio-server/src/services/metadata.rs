@@ -402,7 +402,8 @@ impl MetadataNode {
 
 /// Returns a client that accepts the largest response of this service.
 fn client(channel: Channel) -> MetadataServiceClient<Channel> {
-    MetadataServiceClient::new(channel).max_decoding_message_size(convert::MAX_OUTCOME + ENVELOPE)
+    MetadataServiceClient::new(channel)
+        .max_decoding_message_size(convert::MAX_OUTCOME_BYTES + ENVELOPE)
 }
 
 /// Returns the server that executes a query. Any server can serve a stale read, but only the leader
@@ -474,7 +475,7 @@ fn or_refused(
 
 /// Whether a request may bring so many beside its first.
 fn few_enough(more: usize) -> Result<(), Failure> {
-    if more < convert::MAX_QUESTIONS {
+    if more < convert::MAX_REQUESTS_PER_BATCH {
         return Ok(());
     }
     let words = format!("{} at once; send fewer together", more + 1);

@@ -80,17 +80,20 @@ impl Neighbour {
     async fn ask(&mut self, header: Header, file: Option<&File>) -> Option<(Header, Bytes)> {
         let request = self.next;
         self.next += 1;
-        let header = Header { request, ..header };
+        let header = Header {
+            request_id: request,
+            ..header
+        };
         // A node that has closed the connection is noticed below.
         let _ = match file {
             Some(file) => {
                 let file = Arc::new(file.try_clone().unwrap());
-                self.sender.pass(&header, Bytes::new().into(), file)
+                self.sender.send_with_fd(&header, Bytes::new().into(), file)
             }
             None => self.sender.send(&header, [], Vec::new()),
         };
         let (answer, payload) = self.heard().await?;
-        assert_eq!(answer.request, request);
+        assert_eq!(answer.request_id, request);
         Some((answer, payload))
     }
 
@@ -133,7 +136,7 @@ fn brought(operation: FrameOperation, key: &BlockKey, offset: usize, bytes: &[u8
         length: bytes.len() as u64,
         block_length: LENGTH as u32,
         payload_crc32c: crc32c::crc32c(bytes),
-        ..Header::request(operation, 0).of(key)
+        ..Header::request(operation, 0).with_key(key)
     }
 }
 
@@ -199,7 +202,7 @@ async fn parts_in_files_are_copied_and_feed_who_waits() {
     let lease = peer.lease(&key).await;
     let (header, _) = read(&key, 0, LENGTH as u64);
     let want = Header {
-        request: 9,
+        request_id: 9,
         flags: Flags::WANT_FILL,
         block_length: LENGTH as u32,
         millis: 60_000,
@@ -217,7 +220,7 @@ async fn parts_in_files_are_copied_and_feed_who_waits() {
         assert_eq!(answer.status, Status::Ok);
     }
     let (fed, payload) = waits.heard().await.unwrap();
-    assert_eq!((fed.request, fed.status), (9, Status::Ok));
+    assert_eq!((fed.request_id, fed.status), (9, Status::Ok));
     assert!(all.starts_with(&payload) && !payload.is_empty());
     assert!(there(&server, key).await == all);
     server.stop().await;
@@ -368,7 +371,7 @@ async fn files_count_like_bytes_that_are_being_received() {
     let (header, payload) = whole_write(&super::peer::key(2, 0), LENGTH);
     slow.send(
         Header {
-            request: 9,
+            request_id: 9,
             ..header
         },
         &payload[..100],
@@ -382,14 +385,14 @@ async fn files_count_like_bytes_that_are_being_received() {
     let busy = async {
         while status != Status::Busy {
             status = peer.ask(header, Some(&file)).await.unwrap().0.status;
-            let forget = Header::request(FrameOperation::Remove, 0).of(&key);
+            let forget = Header::request(FrameOperation::Remove, 0).with_key(&key);
             peer.ask(forget, None).await.unwrap();
         }
     };
     tokio::time::timeout(PATIENT, busy).await.unwrap();
     slow.raw(&payload[100..]).await;
     let (answer, _) = slow.heard().await.unwrap();
-    assert_eq!((answer.request, answer.status), (9, Status::Ok));
+    assert_eq!((answer.request_id, answer.status), (9, Status::Ok));
     let write = brought(FrameOperation::Write, &key, 0, &all);
     let (answer, _) = peer.ask(write, Some(&file)).await.unwrap();
     assert_eq!(answer.status, Status::Ok);
@@ -405,12 +408,12 @@ async fn many_files_at_once_are_all_taken() {
         let key = key(1, index);
         let all = bytes_of(&key, LENGTH);
         let header = Header {
-            request: 1000 + index,
+            request_id: 1000 + index,
             ..brought(FrameOperation::Write, &key, 0, &all)
         };
         let file = Arc::new(file(&all));
         peer.sender
-            .pass(&header, Bytes::new().into(), file)
+            .send_with_fd(&header, Bytes::new().into(), file)
             .unwrap();
     }
     let mut open: Vec<u64> = (1000..1000 + count).collect();
@@ -418,7 +421,7 @@ async fn many_files_at_once_are_all_taken() {
         let (answer, _) = peer.heard().await.unwrap();
         let taken = matches!(answer.status, Status::Ok | Status::Busy);
         assert!(taken, "{answer:?}");
-        let at = open.iter().position(|known| *known == answer.request);
+        let at = open.iter().position(|known| *known == answer.request_id);
         open.swap_remove(at.expect("answered twice or never asked"));
     }
     server.stop().await;

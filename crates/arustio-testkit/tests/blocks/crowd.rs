@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use arustio_client::net;
-use arustio_proto::frame::{HEADER, Header, Status};
+use arustio_proto::frame::{HEADER_LEN, Header, Status};
 use arustio_proto::meta::v1::HelloRequest;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use futures::stream::{self, StreamExt as _};
@@ -103,7 +103,7 @@ async fn a_crowd_at_the_port_of_frames_is_told_to_come_back_and_leaves_nothing()
     let told = stream::iter(peers).map(told).buffer_unordered(CROWD);
     let told: Vec<Vec<u8>> = told.collect().await;
     let busy = told.iter().filter(|words| {
-        let header = words.first_chunk::<HEADER>().map(Header::decode);
+        let header = words.first_chunk::<HEADER_LEN>().map(Header::decode);
         matches!(header, Some(Ok(header)) if header.status == Status::Busy && header.millis > 0)
     });
     let busy = busy.count();

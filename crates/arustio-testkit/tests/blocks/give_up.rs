@@ -28,7 +28,7 @@ async fn server(memory: ByteSize) -> TestServer {
 fn want(key: &BlockKey, request: u64) -> Header {
     let (header, _) = read(key, 0, LENGTH as u64);
     Header {
-        request,
+        request_id: request,
         flags: Flags::WANT_FILL,
         block_length: LENGTH as u32,
         millis: 60_000,
@@ -47,7 +47,10 @@ async fn give_up<S: AsyncRead + AsyncWrite>(peer: &mut Peer<S>, request: u64) {
 /// Whether the next answer is a lease under this id.
 async fn granted<S: AsyncRead + AsyncWrite>(peer: &mut Peer<S>, request: u64) {
     let (answer, _) = peer.heard().await.unwrap();
-    assert_eq!((answer.status, answer.request), (Status::YouFill, request));
+    assert_eq!(
+        (answer.status, answer.request_id),
+        (Status::YouFill, request)
+    );
 }
 
 #[tokio::test]
@@ -103,7 +106,14 @@ async fn what_was_given_up_is_not_sent_and_the_rest_is() {
         let reads = 1000..1040;
         for request in reads.clone() {
             let (header, _) = read(&key(1, 0), 0, LENGTH as u64);
-            peer.send(Header { request, ..header }, &[]).await;
+            peer.send(
+                Header {
+                    request_id: request,
+                    ..header
+                },
+                &[],
+            )
+            .await;
         }
         for request in reads.clone().take(39) {
             give_up(&mut peer, request).await;
@@ -116,7 +126,7 @@ async fn what_was_given_up_is_not_sent_and_the_rest_is() {
             let (answer, payload) = peer.heard().await.unwrap();
             assert_eq!(answer.status, Status::Ok);
             heard += 1;
-            if answer.request == 1039 {
+            if answer.request_id == 1039 {
                 assert_eq!(payload.len(), LENGTH);
                 break;
             }

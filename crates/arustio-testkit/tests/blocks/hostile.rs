@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use arustio_client::block::{BlockClient as _, BlockExtent, BlockSelector};
 use arustio_proto::frame::body::Hello;
-use arustio_proto::frame::{Flags, FrameOperation, HEADER, Header, Status};
+use arustio_proto::frame::{Flags, FrameOperation, HEADER_LEN, Header, Status};
 use arustio_types::{ByteSize, ErrorKind};
 
 use super::peer::{
@@ -20,7 +20,7 @@ async fn garbage_is_closed_and_nobody_else_notices() {
     let mut server = start(|_| ()).await;
     let mut good = server.peer().await;
     let mut state = 1_u64;
-    for length in [1, HEADER - 1, HEADER, 10 * HEADER, 100_000] {
+    for length in [1, HEADER_LEN - 1, HEADER_LEN, 10 * HEADER_LEN, 100_000] {
         let mut peer = server.stranger().await;
         let byte = |_| {
             state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
@@ -76,7 +76,14 @@ async fn what_is_cut_off_anywhere_does_no_harm() {
     let mut server = start(|_| ()).await;
     let (header, payload) = whole_write(&key(1, 0), 100_000);
     let all = [&header.encode()[..], &payload].concat();
-    for cut in [1, 50, HEADER - 1, HEADER, HEADER + 1, all.len() - 1] {
+    for cut in [
+        1,
+        50,
+        HEADER_LEN - 1,
+        HEADER_LEN,
+        HEADER_LEN + 1,
+        all.len() - 1,
+    ] {
         let mut peer = server.peer().await;
         peer.raw(&all[..cut]).await;
         peer.leave().await;
@@ -150,7 +157,10 @@ async fn requests_that_make_no_sense_are_refused_one_by_one() {
     let mut twice = Header::request(FrameOperation::Remove, 0);
     twice.flags = Flags::OF_CONTENT.with(Flags::OF_MOUNT);
     let list = vec![0xff; 32];
-    let odd = (Header::request(FrameOperation::Stat, 0).with(&list), list);
+    let odd = (
+        Header::request(FrameOperation::Stat, 0).with_payload(&list),
+        list,
+    );
     for request in [nameless, (twice, Vec::new()), odd] {
         let (answer, why) = peer.ask(request).await.unwrap();
         assert_eq!(answer.status, Status::Failed(ErrorKind::InvalidArgument));
@@ -158,7 +168,7 @@ async fn requests_that_make_no_sense_are_refused_one_by_one() {
     }
     assert!(peer.is_served().await);
     let mut answer = server.peer().await;
-    let header = Header::answer(FrameOperation::Ping, 1, Status::Ok);
+    let header = Header::response(FrameOperation::Ping, 1, Status::Ok);
     answer.raw(&header.encode()).await;
     assert!(
         answer.heard().await.is_none(),
@@ -181,7 +191,14 @@ async fn a_client_that_stops_reading_stalls_only_itself_and_is_closed() {
     // Far more than the buffers of two sockets hold.
     for request in 1..=200 {
         let (header, _) = read(&key(1, 0), 0, 1 << 20);
-        deaf.raw(&Header { request, ..header }.encode()).await;
+        deaf.raw(
+            &Header {
+                request_id: request,
+                ..header
+            }
+            .encode(),
+        )
+        .await;
     }
     for _ in 0..50 {
         let (answer, payload) = good.ask(read(&key(1, 0), 0, 1 << 20)).await.unwrap();
@@ -220,7 +237,14 @@ async fn a_client_that_stops_reading_leaves_the_disk_to_others() {
     let mut deaf = server.peer().await;
     for request in 1..=200 {
         let (header, _) = read(&key(1, 0), 0, 1 << 20);
-        deaf.raw(&Header { request, ..header }.encode()).await;
+        deaf.raw(
+            &Header {
+                request_id: request,
+                ..header
+            }
+            .encode(),
+        )
+        .await;
     }
     for _ in 0..50 {
         let (answer, payload) = good.ask(read(&key(1, 0), 0, 1 << 20)).await.unwrap();
@@ -249,7 +273,7 @@ async fn connections_are_limited_and_a_free_place_is_taken_again() {
     for _ in 0..50 {
         let mut surplus = server.stranger().await;
         let (answer, _) = surplus.heard().await.unwrap();
-        assert_eq!((answer.status, answer.request), (Status::Busy, 0));
+        assert_eq!((answer.status, answer.request_id), (Status::Busy, 0));
         assert!(answer.millis > 0);
         assert!(surplus.heard().await.is_none());
     }
@@ -306,14 +330,14 @@ async fn requests_are_answered_out_of_order_and_all_of_them() {
     for request in &open {
         let (header, _) = read(&key(1, request % 9), *request, 1000);
         let header = Header {
-            request: *request,
+            request_id: *request,
             ..header
         };
         peer.raw(&header.encode()).await;
     }
     while !open.is_empty() {
         let (answer, _) = peer.heard().await.unwrap();
-        let at = open.iter().position(|known| *known == answer.request);
+        let at = open.iter().position(|known| *known == answer.request_id);
         let request = open.swap_remove(at.expect("answered twice or never asked"));
         let there = request % 9 < 8;
         assert_eq!(answer.status == Status::Ok, there, "{answer:?}");

@@ -306,7 +306,7 @@ async fn r4_the_leases_of_a_connection_end_with_it() {
     let (header, _) = want(&key, 0, LENGTH as u64);
     gone.send(
         Header {
-            request: 9,
+            request_id: 9,
             ..header
         },
         &[],
@@ -317,7 +317,7 @@ async fn r4_the_leases_of_a_connection_end_with_it() {
     let mut next = server.peer().await;
     next.send(
         Header {
-            request: 9,
+            request_id: 9,
             ..header
         },
         &[],
@@ -325,7 +325,7 @@ async fn r4_the_leases_of_a_connection_end_with_it() {
     .await;
     drop(holder);
     let (answer, _) = next.heard().await.unwrap();
-    assert_eq!((answer.status, answer.request), (Status::YouFill, 9));
+    assert_eq!((answer.status, answer.request_id), (Status::YouFill, 9));
     server.stop().await;
 }
 

@@ -1,7 +1,7 @@
 //! Bytes that nobody can mean, at every port and in the middle of a connection: whoever sends
 //! them is closed, a line is written about it at most, and everybody else is served on.
 
-use arustio_proto::frame::{FrameOperation, HEADER, Header};
+use arustio_proto::frame::{FrameOperation, HEADER_LEN, Header};
 use futures::future::join_all;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -94,10 +94,10 @@ impl Wild {
     fn bytes(&self) -> Vec<u8> {
         let mut header = Header::request(self.operation, 5);
         if self.known {
-            header = header.of(&key(1, 0));
+            header = header.with_key(&key(1, 0));
         }
         if self.honest {
-            header = header.with(&self.payload);
+            header = header.with_payload(&self.payload);
         }
         let mut raw = header.encode();
         // Magic and version stay, so that it is looked at.
@@ -107,14 +107,14 @@ impl Wild {
         let raw = forged(
             &Header::decode(&header.encode()).unwrap_or(header),
             0,
-            &raw[..HEADER - 4],
+            &raw[..HEADER_LEN - 4],
         );
         [&raw[..], &self.payload].concat()
     }
 }
 
 fn wild() -> impl Strategy<Value = Wild> {
-    let fields = vec((6..HEADER - 12, any::<u8>()), 0..6);
+    let fields = vec((6..HEADER_LEN - 12, any::<u8>()), 0..6);
     let payload = prop_oneof![Just(Vec::new()), vec(any::<u8>(), 0..300)];
     let operation = select(&FrameOperation::ALL[..]);
     (operation, fields, payload, any::<bool>(), any::<bool>()).prop_map(

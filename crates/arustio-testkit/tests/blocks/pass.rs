@@ -53,7 +53,10 @@ fn contents(loan: &BlockLoan) -> Vec<u8> {
 }
 
 fn pass(key: &BlockKey) -> (Header, Vec<u8>) {
-    (Header::request(FrameOperation::Pass, 0).of(key), Vec::new())
+    (
+        Header::request(FrameOperation::Pass, 0).with_key(key),
+        Vec::new(),
+    )
 }
 
 async fn status(peer: &mut Peer<UnixStream>, key: &BlockKey) -> Status {

@@ -9,7 +9,7 @@ use arustio_client::config::LocalConfig;
 use arustio_client::metadata::ClusterIdentity;
 use arustio_proto::frame::body::{self, Hello};
 use arustio_proto::frame::io::{BufferPool, FrameReceiver};
-use arustio_proto::frame::{FrameOperation, HEADER, Header, Status};
+use arustio_proto::frame::{FrameOperation, HEADER_LEN, Header, Status};
 use arustio_server::ServerConfig;
 use arustio_testkit::test_cluster::{LIMIT, TestServer, eventually};
 use arustio_types::cluster::{DataEndpoints, NodeInfo};
@@ -234,9 +234,16 @@ impl<S: AsyncRead + AsyncWrite> Peer<S> {
     ) -> Option<(Header, Bytes)> {
         let request = self.next;
         self.next += 1;
-        self.send(Header { request, ..header }, &payload).await;
+        self.send(
+            Header {
+                request_id: request,
+                ..header
+            },
+            &payload,
+        )
+        .await;
         let (header, payload) = self.heard().await?;
-        assert_eq!(header.request, request);
+        assert_eq!(header.request_id, request);
         Some((header, payload))
     }
 
@@ -270,12 +277,12 @@ impl<S: AsyncRead + AsyncWrite> Peer<S> {
 
 pub(crate) fn hello(hello: &Hello) -> (Header, Vec<u8>) {
     let payload = hello.encode();
-    let header = Header::request(FrameOperation::Hello, 0).with(&payload);
+    let header = Header::request(FrameOperation::Hello, 0).with_payload(&payload);
     (header, payload)
 }
 
 pub(crate) fn read(key: &BlockKey, offset: u64, length: u64) -> (Header, Vec<u8>) {
-    let mut header = Header::request(FrameOperation::Read, 0).of(key);
+    let mut header = Header::request(FrameOperation::Read, 0).with_key(key);
     header.offset = offset;
     header.length = length;
     (header, Vec::new())
@@ -284,18 +291,18 @@ pub(crate) fn read(key: &BlockKey, offset: u64, length: u64) -> (Header, Vec<u8>
 pub(crate) fn whole_write(key: &BlockKey, length: usize) -> (Header, Vec<u8>) {
     let payload = bytes_of(key, length);
     let mut header = Header::request(FrameOperation::Write, 0)
-        .of(key)
-        .with(&payload);
+        .with_key(key)
+        .with_payload(&payload);
     header.block_length = length as u32;
     (header, payload)
 }
 
 /// A header that was changed by hand, with a checksum that fits.
-pub(crate) fn forged(header: &Header, at: usize, bytes: &[u8]) -> [u8; HEADER] {
+pub(crate) fn forged(header: &Header, at: usize, bytes: &[u8]) -> [u8; HEADER_LEN] {
     let mut raw = header.encode();
     raw[at..at + bytes.len()].copy_from_slice(bytes);
-    let sum = crc32c::crc32c(&raw[..HEADER - 4]);
-    raw[HEADER - 4..].copy_from_slice(&sum.to_le_bytes());
+    let sum = crc32c::crc32c(&raw[..HEADER_LEN - 4]);
+    raw[HEADER_LEN - 4..].copy_from_slice(&sum.to_le_bytes());
     raw
 }
 

@@ -1,7 +1,7 @@
 //! Two releases that meet: what one does not know ends well.
 
 use arustio_proto::frame::body::{self, Hello, Versions};
-use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_TOKEN, Status};
+use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_TOKEN_LEN, Status};
 use arustio_testkit::test_cluster::TestServer;
 use arustio_types::{ClusterId, ErrorKind};
 
@@ -35,7 +35,7 @@ async fn an_unknown_operation_is_answered_with_both_versions_and_closed() {
     peer.raw(&forged(&header, 5, &[200])).await;
     let (answer, why) = peer.heard().await.unwrap();
     assert_eq!(
-        (answer.status, answer.request),
+        (answer.status, answer.request_id),
         (Status::UnknownOperation, 77)
     );
     assert_eq!((answer.index, answer.offset, answer.length), (1, 1, 1));
@@ -66,7 +66,7 @@ async fn what_cannot_be_served_is_refused_and_the_connection_goes_on() {
     let mut server = start(|_| ()).await;
     let mut peer = server.peer().await;
     // No descriptor can travel over TCP.
-    let pass = Header::request(FrameOperation::Pass, 0).of(&key(1, 0));
+    let pass = Header::request(FrameOperation::Pass, 0).with_key(&key(1, 0));
     let (answer, _) = peer.ask((pass, Vec::new())).await.unwrap();
     assert_eq!(answer.status, Status::Unsupported);
     assert!(peer.is_served().await);
@@ -98,7 +98,7 @@ async fn features_told_to(server: &TestServer, theirs: Hello) -> u32 {
     let (answer, payload) = peer.ask(hello(&theirs)).await.unwrap();
     assert_eq!(answer.status, Status::Ok);
     let ours = Hello::decode(&payload).unwrap();
-    assert_eq!(ours.versions, Versions::HERE);
+    assert_eq!(ours.versions, Versions::SUPPORTED);
     // What every release has known is served.
     let stored = peer.ask(whole_write(&key(1, 0), 70_000)).await.unwrap();
     assert!(matches!(
@@ -111,7 +111,7 @@ async fn features_told_to(server: &TestServer, theirs: Hello) -> u32 {
     let mut list = key(1, 0).content.get().to_le_bytes().to_vec();
     list.extend(3_u64.to_le_bytes());
     list.extend(u64::from(key(1, 0).size.log2()).to_le_bytes());
-    let asked = Header::request(FrameOperation::Stat, 0).with(&list);
+    let asked = Header::request(FrameOperation::Stat, 0).with_payload(&list);
     let (answer, payload) = peer.ask((asked, list)).await.unwrap();
     assert_eq!(answer.status, Status::Ok);
     assert_eq!(body::decode_counts(&payload), Ok(vec![70_000]));
@@ -146,20 +146,20 @@ async fn a_greeting_that_is_longer_or_shorter_than_any_is_refused_and_harms_nobo
     let greeting = Hello::default().encode();
     for length in [0, 1, greeting.len() - 1] {
         let payload = greeting[..length].to_vec();
-        let header = Header::request(FrameOperation::Hello, 0).with(&payload);
+        let header = Header::request(FrameOperation::Hello, 0).with_payload(&payload);
         let mut peer = server.stranger().await;
         assert!(peer.ask((header, payload)).await.is_none(), "{length}");
     }
     // Room for what later releases say, up to a bound.
     let longest = Hello {
-        token: vec![7; MAX_TOKEN],
+        token: vec![7; MAX_TOKEN_LEN],
         ..Hello::default()
     };
     let mut peer = server.stranger().await;
     let (answer, _) = peer.ask(hello(&longest)).await.unwrap();
     assert_eq!(answer.status, Status::Ok);
     let longer = Hello {
-        token: vec![7; MAX_TOKEN + 1],
+        token: vec![7; MAX_TOKEN_LEN + 1],
         ..Hello::default()
     };
     let mut peer = server.stranger().await;

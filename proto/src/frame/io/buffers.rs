@@ -1,17 +1,17 @@
-//! Buffers for payloads, used again.
+//! A pool of reusable receive buffers for frame payloads.
 //!
-//! A fresh buffer of some mebibytes costs about as much as what is copied into it: the
-//! system finds and clears each of its pages at the first touch, and takes each back. So a
-//! buffer that its last reader has let go of goes back on a shelf, the warmest on top, and
-//! the next payload of its size is received into it.
+//! Allocating a buffer of several MiB costs about as much as filling it, because the kernel faults
+//! in and zeroes every page, and later reclaims it. A buffer therefore returns to the pool when its
+//! last reference is dropped. The pool is LIFO, so the next payload of that size gets the buffer
+//! most likely to be in the CPU cache.
 //!
-//! They begin with a page. The kernel copies page by page out of the page cache, and some
-//! processors copy four times more slowly to a place that lies a few bytes further in its
-//! page than the source, which is where allocators put large buffers.
+//! Buffers are page-aligned. The kernel copies from the page cache one page at a time, and some
+//! CPUs copy four times more slowly if the destination's offset within its page is slightly greater
+//! than the source's. That is exactly where allocators place large buffers.
 //!
-//! Sizes are powers of two. Small payloads, sizes that would waste much of a class, and very
-//! large ones get a buffer of their own. What lies on the shelves is bounded in bytes; what
-//! is in use is the business of whoever asks.
+//! Size classes are powers of two. Payloads that are small, very large, or would waste much of
+//! their class are allocated without the pool. The total size of idle buffers is bounded; callers
+//! must bound the buffers in use.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -19,92 +19,97 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// The smallest class: below it an allocator keeps what it is given back by itself.
-const SMALLEST: usize = 64 << 10;
-/// The largest class.
-const LARGEST: usize = 16 << 20;
-/// What a client and a node keep unless they say otherwise, in bytes.
-const KEPT: usize = 32 << 20;
-/// Bytes of a page, on most systems.
-const PAGE: usize = 4096;
-/// Classes from the smallest to the largest.
-const CLASSES: usize = (LARGEST.ilog2() - SMALLEST.ilog2() + 1) as usize;
+/// The smallest size class, in bytes. The allocator already reuses smaller allocations.
+const MIN_CLASS_SIZE: usize = 64 << 10;
+/// The largest size class, in bytes.
+const MAX_CLASS_SIZE: usize = 16 << 20;
+/// Default limit on the total size of a pool's idle buffers.
+const DEFAULT_MAX_IDLE_BYTES: usize = 32 << 20;
+/// The memory page size on most systems, in bytes.
+const PAGE_SIZE: usize = 4096;
+/// The number of size classes.
+const CLASS_COUNT: usize = (MAX_CLASS_SIZE.ilog2() - MIN_CLASS_SIZE.ilog2() + 1) as usize;
 
-/// Buffers that are used again. Clones share them.
+/// A pool of reusable payload buffers. Clones share the same pool.
 #[derive(Debug, Clone)]
-pub struct BufferPool(Arc<Shelves>);
+pub struct BufferPool(Arc<PoolInner>);
 
-struct Shelves {
-    /// Bytes that may lie here.
-    most: usize,
-    idle: Mutex<Idle>,
+struct PoolInner {
+    /// Limit on the total size of the idle buffers.
+    max_idle_bytes: usize,
+    idle: Mutex<IdleBuffers>,
 }
 
 #[derive(Default)]
-struct Idle {
+struct IdleBuffers {
     bytes: usize,
-    /// By size; the one that came last is the warmest.
-    classes: [Vec<Vec<u8>>; CLASSES],
+    /// One stack of idle buffers per size class, with the most recently used on top.
+    classes: [Vec<Vec<u8>>; CLASS_COUNT],
 }
 
-impl fmt::Debug for Shelves {
+impl fmt::Debug for PoolInner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shelves")
-            .field("most", &self.most)
+            .field("most", &self.max_idle_bytes)
             .field("idle", &self.idle.lock().bytes)
             .finish()
     }
 }
 
 impl Default for BufferPool {
-    /// Keeps 32 MiB.
+    /// Creates a pool that retains up to 32 MiB of idle buffers.
     fn default() -> Self {
-        Self::keeping(KEPT)
+        Self::with_max_idle(DEFAULT_MAX_IDLE_BYTES)
     }
 }
 
 impl BufferPool {
-    /// Keeps at most so many bytes that nobody uses.
-    pub fn keeping(most: usize) -> Self {
-        Self(Arc::new(Shelves {
-            most,
+    /// Creates a pool that retains up to `max_idle_bytes` of idle buffers.
+    pub fn with_max_idle(max_idle_bytes: usize) -> Self {
+        Self(Arc::new(PoolInner {
+            max_idle_bytes,
             idle: Mutex::default(),
         }))
     }
 
-    /// An empty buffer for `length` bytes.
+    /// Returns an empty buffer with space for `length` bytes, reusing an idle one if possible.
     pub fn take(&self, length: usize) -> Buffer {
         let class = class_of(length);
         let size = class.map_or(length, size_of_class);
-        let spare = if length < SMALLEST { 0 } else { PAGE };
-        let warm = class.and_then(|class| self.0.idle.lock().take(class));
-        // The system has zeroed pages at hand: nothing is cleared here.
-        let bytes = warm.unwrap_or_else(|| vec![0; size + spare]);
+        let padding = if length < MIN_CLASS_SIZE {
+            0
+        } else {
+            PAGE_SIZE
+        };
+        let reused = class.and_then(|class| self.0.idle.lock().take(class));
+        // A large zeroed allocation uses zero pages from the kernel, so there is no memset here.
+        let bytes = reused.unwrap_or_else(|| vec![0; size + padding]);
         Buffer {
-            start: bytes.as_ptr().align_offset(PAGE).min(spare),
+            start: bytes.as_ptr().align_offset(PAGE_SIZE).min(padding),
             bytes,
             length,
             filled: 0,
-            home: class.map(|class| (class, Arc::downgrade(&self.0))),
+            pool: class.map(|class| (class, Arc::downgrade(&self.0))),
         }
     }
 
-    /// Bytes that nobody uses.
-    pub fn idle(&self) -> usize {
+    /// Returns the total size of the idle buffers in the pool.
+    pub fn idle_bytes(&self) -> usize {
         self.0.idle.lock().bytes
     }
 }
 
-impl Idle {
+impl IdleBuffers {
     fn take(&mut self, class: usize) -> Option<Vec<u8>> {
         let bytes = self.classes[class].pop()?;
         self.bytes -= bytes.len();
         Some(bytes)
     }
 
-    /// Keeps a buffer; hands it back where there is no room, to be freed outside the lock.
-    fn keep(&mut self, class: usize, bytes: Vec<u8>, most: usize) -> Option<Vec<u8>> {
-        if self.bytes + bytes.len() > most {
+    /// Adds a buffer to the pool. If that would exceed the limit, returns it so that the caller can
+    /// free it outside the lock.
+    fn put(&mut self, class: usize, bytes: Vec<u8>, max_idle_bytes: usize) -> Option<Vec<u8>> {
+        if self.bytes + bytes.len() > max_idle_bytes {
             return Some(bytes);
         }
         self.bytes += bytes.len();
@@ -113,56 +118,57 @@ impl Idle {
     }
 }
 
-/// The class whose buffers a payload of this length gets; `None` for one of its own.
+/// Returns the size class for a payload of `length` bytes, or `None` if it should not be pooled.
 fn class_of(length: usize) -> Option<usize> {
-    if !(SMALLEST..=LARGEST).contains(&length) {
+    if !(MIN_CLASS_SIZE..=MAX_CLASS_SIZE).contains(&length) {
         return None;
     }
     let size = length.next_power_of_two();
     let wasteful = size - length > length / 4;
-    (!wasteful).then(|| (size.ilog2() - SMALLEST.ilog2()) as usize)
+    (!wasteful).then(|| (size.ilog2() - MIN_CLASS_SIZE.ilog2()) as usize)
 }
 
 fn size_of_class(class: usize) -> usize {
-    SMALLEST << class
+    MIN_CLASS_SIZE << class
 }
 
-/// Bytes that are being received. Goes back on its shelf when it is dropped, or when the
-/// last clone of what became of it is.
+/// A receive buffer that is filled incrementally. It returns to its pool when dropped or, once
+/// frozen, when the last clone of its `Bytes` is dropped.
 #[derive(Debug)]
 pub struct Buffer {
     bytes: Vec<u8>,
-    /// Where it begins in them.
+    /// The offset in `bytes` at which the data starts, chosen for page alignment.
     start: usize,
     length: usize,
     filled: usize,
-    /// The shelf and its class, of those that go back.
-    home: Option<(usize, Weak<Shelves>)>,
+    /// The size class and the pool to return to. `None` if the buffer is not pooled.
+    pool: Option<(usize, Weak<PoolInner>)>,
 }
 
 impl Buffer {
-    /// Bytes that it is to have.
+    /// Returns the number of bytes that the buffer holds when it is full.
     pub fn length(&self) -> usize {
         self.length
     }
 
-    /// What has come.
+    /// Returns the bytes received so far.
     pub fn filled(&self) -> &[u8] {
         &self.bytes[self.start..self.start + self.filled]
     }
 
-    /// Where the next bytes go, at most so many; what is there now means nothing.
-    pub fn room(&mut self, most: usize) -> &mut [u8] {
-        let end = self.length.min(self.filled.saturating_add(most));
+    /// Returns up to `max_len` bytes of the unfilled space to write into. Its current contents are
+    /// unspecified.
+    pub fn unfilled_mut(&mut self, max_len: usize) -> &mut [u8] {
+        let end = self.length.min(self.filled.saturating_add(max_len));
         &mut self.bytes[self.start + self.filled..self.start + end]
     }
 
-    /// So many bytes of [`room`](Self::room) were written.
+    /// Marks the first `written` bytes of [`unfilled_mut`](Self::unfilled_mut) as filled.
     pub fn advance(&mut self, written: usize) {
         self.filled = self.length.min(self.filled + written);
     }
 
-    /// What has come, not to be changed any more.
+    /// Converts the filled part into immutable `Bytes` without copying.
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
@@ -176,13 +182,13 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let Some((class, home)) = self.home.take() else {
+        let Some((class, pool)) = self.pool.take() else {
             return;
         };
-        if let Some(home) = home.upgrade() {
+        if let Some(pool) = pool.upgrade() {
             let bytes = std::mem::take(&mut self.bytes);
-            let left_over = home.idle.lock().keep(class, bytes, home.most);
-            drop(left_over);
+            let excess = pool.idle.lock().put(class, bytes, pool.max_idle_bytes);
+            drop(excess);
         }
     }
 }
@@ -193,69 +199,73 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    fn with(buffers: &BufferPool, length: usize, byte: u8) -> Bytes {
+    fn filled_buffer(buffers: &BufferPool, length: usize, byte: u8) -> Bytes {
         let mut buffer = buffers.take(length);
         while buffer.filled().len() < buffer.length() {
-            let room = buffer.room(100_000);
-            room.fill(byte);
-            let written = room.len();
+            let unfilled = buffer.unfilled_mut(100_000);
+            unfilled.fill(byte);
+            let written = unfilled.len();
             buffer.advance(written);
         }
-        assert!(buffer.room(1).is_empty());
+        assert!(buffer.unfilled_mut(1).is_empty());
         let bytes = buffer.freeze();
-        assert!(length < SMALLEST || bytes.as_ptr().align_offset(PAGE) == 0);
+        assert!(length < MIN_CLASS_SIZE || bytes.as_ptr().align_offset(PAGE_SIZE) == 0);
         bytes
     }
 
     #[test]
-    fn a_buffer_is_used_again_once_its_last_reader_is_gone() {
-        let buffers = BufferPool::keeping(8 * MIB);
-        let whole = MIB + PAGE;
-        let first = with(&buffers, MIB, 1);
-        let place = first.as_ptr();
+    fn buffer_is_reused_after_its_last_reference_is_dropped() {
+        let buffers = BufferPool::with_max_idle(8 * MIB);
+        let allocation_size = MIB + PAGE_SIZE;
+        let first = filled_buffer(&buffers, MIB, 1);
+        let address = first.as_ptr();
         let part = first.slice(100..200);
         drop(first);
-        assert_eq!(buffers.idle(), 0);
-        let second = with(&buffers, MIB, 2);
-        assert_ne!(second.as_ptr(), place, "somebody still reads it");
+        assert_eq!(buffers.idle_bytes(), 0);
+        let second = filled_buffer(&buffers, MIB, 2);
+        assert_ne!(second.as_ptr(), address, "somebody still reads it");
         assert!(part.iter().all(|byte| *byte == 1));
         drop(part);
-        assert_eq!(buffers.idle(), whole);
-        // A little smaller, and there is nothing in it.
-        let again = with(&buffers, MIB - 100, 3);
-        assert_eq!(again.as_ptr(), place);
+        assert_eq!(buffers.idle_bytes(), allocation_size);
+        // A slightly smaller payload reuses the buffer, without seeing its old contents.
+        let again = filled_buffer(&buffers, MIB - 100, 3);
+        assert_eq!(again.as_ptr(), address);
         assert!(again.iter().all(|byte| *byte == 3) && again.len() == MIB - 100);
     }
 
     #[test]
-    fn no_more_is_kept_than_was_said_and_only_what_has_a_class() {
-        let most = 2 * (MIB + PAGE);
-        let buffers = BufferPool::keeping(most);
-        let several: Vec<Bytes> = (0..5).map(|at| with(&buffers, MIB, at)).collect();
+    fn pool_respects_its_limit_and_only_retains_size_classes() {
+        let max_idle_bytes = 2 * (MIB + PAGE_SIZE);
+        let buffers = BufferPool::with_max_idle(max_idle_bytes);
+        let several: Vec<Bytes> = (0..5).map(|at| filled_buffer(&buffers, MIB, at)).collect();
         drop(several);
-        assert_eq!(buffers.idle(), most);
-        let buffers = BufferPool::keeping(1 << 30);
-        for odd in [0, 1, SMALLEST - 1, MIB + 1, LARGEST + 1] {
-            drop(with(&buffers, odd, 7));
+        assert_eq!(buffers.idle_bytes(), max_idle_bytes);
+        let buffers = BufferPool::with_max_idle(1 << 30);
+        for unpooled in [0, 1, MIN_CLASS_SIZE - 1, MIB + 1, MAX_CLASS_SIZE + 1] {
+            drop(filled_buffer(&buffers, unpooled, 7));
         }
-        assert_eq!(buffers.idle(), 0);
-        for (length, kept) in [(SMALLEST, SMALLEST), (900 << 10, MIB), (LARGEST, LARGEST)] {
-            let buffers = BufferPool::keeping(1 << 30);
-            drop(with(&buffers, length, 7));
-            assert_eq!(buffers.idle(), kept + PAGE);
+        assert_eq!(buffers.idle_bytes(), 0);
+        for (length, class_size) in [
+            (MIN_CLASS_SIZE, MIN_CLASS_SIZE),
+            (900 << 10, MIB),
+            (MAX_CLASS_SIZE, MAX_CLASS_SIZE),
+        ] {
+            let buffers = BufferPool::with_max_idle(1 << 30);
+            drop(filled_buffer(&buffers, length, 7));
+            assert_eq!(buffers.idle_bytes(), class_size + PAGE_SIZE);
         }
     }
 
     #[test]
-    fn only_what_has_come_is_seen() {
-        let buffers = BufferPool::keeping(MIB);
-        drop(with(&buffers, MIB, 9));
+    fn reused_buffer_only_exposes_the_filled_bytes() {
+        let buffers = BufferPool::with_max_idle(MIB);
+        drop(filled_buffer(&buffers, MIB, 9));
         let mut buffer = buffers.take(MIB - 5);
-        buffer.room(10).fill(4);
+        buffer.unfilled_mut(10).fill(4);
         buffer.advance(10);
         let bytes = buffer.freeze();
         assert_eq!(bytes, [4; 10][..]);
-        // It outlives its shelf.
+        // A buffer can outlive its pool.
         drop(buffers);
         drop(bytes);
     }

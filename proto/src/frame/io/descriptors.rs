@@ -1,10 +1,9 @@
-//! The reading half of a UNIX socket that also takes the descriptors that come along.
+//! A reader for UNIX sockets that also receives passed file descriptors (`SCM_RIGHTS`).
 //!
-//! The kernel hands over a descriptor with the first byte of what it was sent with, so by
-//! the time a header is read its descriptor is in the queue; the order of descriptors is
-//! that of the frames which carry one. A peer that sends more than it was asked for is
-//! not read from any more. Used by both sides: a node passes blocks, a client hands in what
-//! it brings.
+//! The kernel delivers a descriptor with the first byte of the message that carried it. By the time
+//! a header has been read, its descriptor is therefore in the queue, and descriptors are queued in
+//! frame order. Reading fails if a peer sends too many unexpected descriptors. Both sides use this:
+//! nodes share block descriptors with clients, and clients pass memfds with their writes.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSliceMut};
@@ -19,22 +18,24 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg}
 use tokio::io::{AsyncRead, Interest, ReadBuf};
 use tokio::net::unix::OwnedReadHalf;
 
-/// Descriptors of one call; more are closed by the kernel, and then missed.
-const AT_ONCE: usize = 4;
-/// Descriptors that may wait for their frame: a buffer full of headers has fewer.
-const MOST: usize = 256;
+/// Maximum number of descriptors received per `recvmsg` call. The kernel closes any others, so
+/// their frames arrive without one.
+const MAX_FDS_PER_RECV: usize = 4;
+/// Maximum number of descriptors waiting for their frame to be processed. It exceeds the number of
+/// headers that fit in the read buffer.
+const MAX_QUEUED_FDS: usize = 256;
 
-/// Descriptors that came and were not taken yet, in order. Clones share them.
+/// A FIFO queue of received file descriptors. Clones share the same queue.
 #[derive(Debug, Clone, Default)]
 pub struct ReceivedFds(Arc<Mutex<VecDeque<OwnedFd>>>);
 
 impl ReceivedFds {
-    /// The next one.
+    /// Removes and returns the oldest descriptor, if any.
     pub fn take(&self) -> Option<OwnedFd> {
         self.0.lock().pop_front()
     }
 
-    /// Whether all were taken.
+    /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
@@ -42,7 +43,7 @@ impl ReceivedFds {
     fn add(&self, fds: impl Iterator<Item = OwnedFd>) -> io::Result<()> {
         let mut queue = self.0.lock();
         queue.extend(fds);
-        match queue.len() > MOST {
+        match queue.len() > MAX_QUEUED_FDS {
             true => Err(io::Error::other(
                 "it sent descriptors that nobody asked for",
             )),
@@ -51,7 +52,7 @@ impl ReceivedFds {
     }
 }
 
-/// Bytes, while descriptors go to a queue.
+/// An `AsyncRead` for a UNIX socket that puts received file descriptors in a [`ReceivedFds`] queue.
 #[derive(Debug)]
 pub struct FdReader {
     half: OwnedReadHalf,
@@ -59,13 +60,13 @@ pub struct FdReader {
 }
 
 impl FdReader {
-    /// Nothing was read yet; what comes along goes to `descriptors`.
+    /// Creates a reader that appends received descriptors to `descriptors`.
     pub fn new(half: OwnedReadHalf, descriptors: ReceivedFds) -> Self {
         Self { half, descriptors }
     }
 
     fn receive(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(AT_ONCE))];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_RECV))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut slices = [IoSliceMut::new(buffer)];
         let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
@@ -87,12 +88,12 @@ impl AsyncRead for FdReader {
     ) -> Poll<io::Result<()>> {
         loop {
             ready!(self.half.as_ref().poll_read_ready(cx))?;
-            let room = buffer.initialize_unfilled();
-            let tried = self
+            let unfilled = buffer.initialize_unfilled();
+            let result = self
                 .half
                 .as_ref()
-                .try_io(Interest::READABLE, || self.receive(room));
-            match tried {
+                .try_io(Interest::READABLE, || self.receive(unfilled));
+            match result {
                 Ok(read) => {
                     buffer.advance(read);
                     return Poll::Ready(Ok(()));

@@ -1,8 +1,8 @@
-//! What arrives on one connection: a header, then exactly its payload.
+//! Reads frames from a connection: a header, followed by exactly its payload.
 //!
-//! A payload is read straight into the buffer that is handed on, in pieces that are summed
-//! while they are still in the processor's cache. Nothing is allocated here for more than
-//! the caller asks for, and what nobody wants is read past in a small buffer.
+//! A payload is read directly into the buffer that is returned, in segments that are checksummed
+//! while they are still in the CPU cache. Memory is only allocated for payloads that the caller
+//! requests; others are discarded through a small buffer.
 
 use std::io;
 
@@ -11,108 +11,120 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, BufReader};
 
 use super::{Buffer, BufferPool};
-use crate::frame::{HEADER, Header};
+use crate::frame::{HEADER_LEN, Header};
 
-/// Headers and small payloads are read together up to this.
-const BUFFER: usize = 16 << 10;
-/// Read and summed at a time.
-const PIECE: usize = 256 << 10;
-/// Of a payload that comes only as long as there is room.
-const STEP: usize = 1 << 20;
+/// Size of the read buffer, which lets headers and small payloads share one system call.
+const READ_BUFFER_SIZE: usize = 16 << 10;
+/// Maximum number of payload bytes read and checksummed at a time.
+const CHECKSUM_SEGMENT_SIZE: usize = 256 << 10;
+/// Number of payload bytes that `payload_within` reserves at a time.
+const RESERVATION_SIZE: usize = 1 << 20;
 
-/// The reading half of a connection.
+/// The receiving half of a frame connection.
 #[derive(Debug)]
 pub struct FrameReceiver<R> {
     reader: BufReader<R>,
     buffers: BufferPool,
-    /// A header, as far as it came.
-    begun: [u8; HEADER],
+    /// The header being received, of which the first `filled` bytes are valid.
+    partial_header: [u8; HEADER_LEN],
     filled: usize,
 }
 
-/// A payload as it came.
+/// A received frame payload and its computed checksum.
 #[derive(Debug, Clone)]
 pub struct ReceivedPayload {
-    /// Its bytes.
+    /// The payload data.
     pub bytes: Bytes,
-    /// Their checksum now, to be compared with the one in the header.
+    /// The CRC32C of the received data, which the caller should compare with the one in the header.
     pub crc32c: u32,
 }
 
 impl<R: AsyncRead + Unpin> FrameReceiver<R> {
-    /// Nothing was read yet. Payloads are received into `buffers`.
+    /// Creates a receiver that allocates payload buffers from `buffers`.
     pub fn new(reader: R, buffers: BufferPool) -> Self {
         Self {
-            reader: BufReader::with_capacity(BUFFER, reader),
+            reader: BufReader::with_capacity(READ_BUFFER_SIZE, reader),
             buffers,
-            begun: [0; HEADER],
+            partial_header: [0; HEADER_LEN],
             filled: 0,
         }
     }
 
-    /// The next header, not decoded; `None` when the peer has closed between two frames.
-    /// Safe to drop: the next call goes on where it stopped.
+    /// Reads the next header without decoding it. Returns `None` if the peer closed the connection
+    /// between frames.
+    ///
+    /// Cancel safe: the next call resumes a partially read header.
     ///
     /// # Errors
-    /// `UnexpectedEof` inside a header, and whatever the system says.
-    pub async fn header(&mut self) -> io::Result<Option<[u8; HEADER]>> {
-        while self.filled < HEADER {
-            match self.reader.read(&mut self.begun[self.filled..]).await? {
+    /// Fails with `UnexpectedEof` if the connection closes within a header, or with any socket
+    /// error.
+    pub async fn header(&mut self) -> io::Result<Option<[u8; HEADER_LEN]>> {
+        while self.filled < HEADER_LEN {
+            match self
+                .reader
+                .read(&mut self.partial_header[self.filled..])
+                .await?
+            {
                 0 if self.filled == 0 => return Ok(None),
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 read => self.filled += read,
             }
         }
         self.filled = 0;
-        Ok(Some(self.begun))
+        Ok(Some(self.partial_header))
     }
 
-    /// Whether everything that came so far was read.
+    /// Returns whether no received bytes remain buffered, including a partial header.
     pub fn is_drained(&self) -> bool {
         self.reader.buffer().is_empty() && self.filled == 0
     }
 
-    /// The payload of a header whose length the caller accepts. `moved` is called for each
-    /// piece that came.
+    /// Reads the payload that follows `header`, calling `on_progress` after each read. The caller
+    /// must have accepted the payload's length.
     ///
     /// # Errors
-    /// `UnexpectedEof` when the peer closes inside it, and whatever the system says.
+    /// Fails with `UnexpectedEof` if the connection closes within the payload, or with any socket
+    /// error.
     pub async fn payload(
         &mut self,
         header: &Header,
-        moved: impl Fn(),
+        on_progress: impl Fn(),
     ) -> io::Result<ReceivedPayload> {
         let length = header.payload_length as usize;
         let mut buffer = self.buffers.take(length);
-        let crc32c = self.receive(&mut buffer, length, moved).await?;
+        let crc32c = self.receive(&mut buffer, length, on_progress).await?;
         Ok(ReceivedPayload {
             bytes: buffer.freeze(),
             crc32c,
         })
     }
 
-    /// The payload of a header as long as there is `room` for each piece of it before it is read.
-    /// `None` where there is none: the rest is read past.
+    /// Reads the payload that follows `header`, calling `reserve` with the size of each segment
+    /// before reading it.
+    ///
+    /// If `reserve` returns `false`, discards the whole payload and returns `None`.
     ///
     /// # Errors
-    /// As [`payload`](Self::payload).
+    /// Same as [`payload`](Self::payload).
     pub async fn payload_within(
         &mut self,
         header: &Header,
-        mut room: impl FnMut(usize) -> bool,
+        mut reserve: impl FnMut(usize) -> bool,
     ) -> io::Result<Option<ReceivedPayload>> {
-        let mut left = header.payload_length as usize;
-        let (mut buffer, mut crc32c) = (self.buffers.take(left), 0);
-        while left > 0 {
-            let next = STEP.min(left);
-            if !room(next) {
+        let mut remaining = header.payload_length as usize;
+        let (mut buffer, mut crc32c) = (self.buffers.take(remaining), 0);
+        while remaining > 0 {
+            let next = RESERVATION_SIZE.min(remaining);
+            if !reserve(next) {
                 drop(buffer);
-                self.pass_over(left as u64).await?;
+                self.discard(remaining as u64).await?;
                 return Ok(None);
             }
-            let piece = self.receive(&mut buffer, next, || {}).await?;
-            crc32c = Checksum(crc32c).followed_by(Checksum(piece), next as u64).0;
-            left -= next;
+            let segment = self.receive(&mut buffer, next, || {}).await?;
+            crc32c = Checksum(crc32c)
+                .followed_by(Checksum(segment), next as u64)
+                .0;
+            remaining -= next;
         }
         Ok(Some(ReceivedPayload {
             bytes: buffer.freeze(),
@@ -120,51 +132,52 @@ impl<R: AsyncRead + Unpin> FrameReceiver<R> {
         }))
     }
 
-    /// The next `length` bytes, after those that are in the buffer; their checksum.
+    /// Appends the next `length` bytes to `buffer` and returns the CRC32C of those bytes.
     ///
     /// # Errors
-    /// As [`payload`](Self::payload).
+    /// Same as [`payload`](Self::payload).
     pub async fn receive(
         &mut self,
         buffer: &mut Buffer,
         length: usize,
-        moved: impl Fn(),
+        on_progress: impl Fn(),
     ) -> io::Result<u32> {
         let end = buffer.filled().len() + length;
         let mut crc32c = 0;
         while buffer.filled().len() < end {
-            let piece = buffer.room(PIECE.min(end - buffer.filled().len()));
-            let read = self.reader.read(piece).await?;
+            let segment =
+                buffer.unfilled_mut(CHECKSUM_SEGMENT_SIZE.min(end - buffer.filled().len()));
+            let read = self.reader.read(segment).await?;
             if read == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            crc32c = crc32c::crc32c_append(crc32c, &piece[..read]);
+            crc32c = crc32c::crc32c_append(crc32c, &segment[..read]);
             buffer.advance(read);
-            moved();
+            on_progress();
         }
         Ok(crc32c)
     }
 
-    /// Where its payloads come from.
+    /// Returns the pool from which payload buffers are allocated.
     pub fn buffers(&self) -> &BufferPool {
         &self.buffers
     }
 
-    /// Reads past everything until the peer closes.
-    pub async fn exhaust(&mut self) {
-        // It is about to be closed in any case.
+    /// Discards all input until the peer closes the connection.
+    pub async fn discard_until_eof(&mut self) {
+        // Errors are irrelevant, since the connection is about to be closed.
         let _ = tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await;
     }
 
-    /// Reads past the payload of a header.
+    /// Discards the payload that follows `header`.
     ///
     /// # Errors
-    /// As [`payload`](Self::payload).
+    /// Same as [`payload`](Self::payload).
     pub async fn skip(&mut self, header: &Header) -> io::Result<()> {
-        self.pass_over(header.payload_length.into()).await
+        self.discard(header.payload_length.into()).await
     }
 
-    async fn pass_over(&mut self, length: u64) -> io::Result<()> {
+    async fn discard(&mut self, length: u64) -> io::Result<()> {
         let mut rest = (&mut self.reader).take(length);
         let skipped = tokio::io::copy(&mut rest, &mut tokio::io::sink()).await?;
         match skipped == length {
@@ -184,22 +197,22 @@ mod tests {
     use crate::frame::FrameOperation;
 
     #[tokio::test(start_paused = true)]
-    async fn a_header_that_comes_in_pieces_survives_impatience() {
-        let (mut theirs, ours) = tokio::io::duplex(1 << 10);
-        let mut receiver = FrameReceiver::new(ours, BufferPool::default());
+    async fn reading_a_fragmented_header_is_cancel_safe() {
+        let (mut peer, local) = tokio::io::duplex(1 << 10);
+        let mut receiver = FrameReceiver::new(local, BufferPool::default());
         let header = Header::request(FrameOperation::Ping, 9).encode();
-        for piece in header.chunks(10) {
+        for segment in header.chunks(10) {
             assert!(receiver.is_drained() || receiver.filled > 0);
-            theirs.write_all(piece).await.unwrap();
-            if receiver.filled + piece.len() < HEADER {
-                let moment = Duration::from_millis(1);
-                let early = tokio::time::timeout(moment, receiver.header()).await;
+            peer.write_all(segment).await.unwrap();
+            if receiver.filled + segment.len() < HEADER_LEN {
+                let short_timeout = Duration::from_millis(1);
+                let early = tokio::time::timeout(short_timeout, receiver.header()).await;
                 assert!(early.is_err());
             }
         }
         assert_eq!(receiver.header().await.unwrap(), Some(header));
         assert!(receiver.is_drained());
-        drop(theirs);
+        drop(peer);
         assert_eq!(receiver.header().await.unwrap(), None);
     }
 }

@@ -1,13 +1,13 @@
-//! What waits to be sent on one connection.
+//! The send queue of a frame connection.
 //!
-//! Whoever has a frame writes it at once as far as the socket takes it; the rest waits,
-//! and [`FrameSender::run`] sends it on. Nothing is awaited between the bytes of a frame, so a
-//! caller that is dropped leaves no half frame behind, and a small answer costs no switch
-//! of tasks. Bytes are never copied on the way, and those that also lie in a memory file are
-//! not even read: the system sends its pages (`sendfile`). A frame may carry a descriptor,
-//! with its first byte. What nobody waits for any more is not sent, as far as its frames
-//! have not begun. One short lock, held while a frame is handed to the system, never
-//! across an await.
+//! The calling task writes as much of a frame as the socket accepts immediately. The rest is queued
+//! and sent by [`FrameSender::run`]. Sending never awaits, so a cancelled caller cannot leave a
+//! partial frame behind, and a small response needs no task switch.
+//!
+//! Payloads are not copied in user space, and data backed by a memfd is sent with `sendfile`. A
+//! frame can carry a file descriptor, attached to its first byte. The frames of a cancelled read
+//! are dropped unless they have started sending. A single lock is held briefly during each system
+//! call, and never across an await.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -26,22 +26,24 @@ use tokio::net::{tcp, unix};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use crate::frame::{FrameOperation, Header};
-/// Pieces that are handed to the system at once.
-const MOST_SLICES: usize = 16;
-/// Below this a copy costs less than another call.
-const SMALLEST_OF_FILE: usize = 64 << 10;
+/// Maximum number of buffers in one vectored write.
+const MAX_IO_SLICES: usize = 16;
+/// Minimum size for using `sendfile`. For smaller payloads, a copy is cheaper than the extra system
+/// call.
+const MIN_SENDFILE_BYTES: usize = 64 << 10;
 
-/// The writing half of a connection.
+/// The write half of a TCP or UNIX socket.
 #[derive(Debug)]
 pub enum WriteHalf {
-    /// Of TCP.
+    /// The write half of a TCP socket.
     Tcp(tcp::OwnedWriteHalf),
-    /// Of a UNIX socket.
+    /// The write half of a UNIX socket.
     Unix(unix::OwnedWriteHalf),
 }
 
 impl WriteHalf {
-    /// `more`: something follows at once.
+    /// Writes `slices` without blocking. `more` indicates that more data follows immediately
+    /// (`MSG_MORE` on TCP).
     fn try_write(&self, slices: &[IoSlice<'_>], more: bool) -> io::Result<usize> {
         match self {
             Self::Tcp(half) if more => half.as_ref().try_io(Interest::WRITABLE, || {
@@ -54,7 +56,7 @@ impl WriteHalf {
         }
     }
 
-    /// Sends a part of a file without looking at it.
+    /// Sends a range of `file` with `sendfile`, without blocking. Only supported on TCP.
     fn try_send_file(&self, file: &File, offset: u64, length: usize) -> io::Result<usize> {
         let Self::Tcp(half) = self else {
             return Err(io::ErrorKind::Unsupported.into());
@@ -66,16 +68,17 @@ impl WriteHalf {
         })
     }
 
-    /// The same with a descriptor, which goes with the first byte.
-    fn try_pass(&self, slices: &[IoSlice<'_>], file: &File) -> io::Result<usize> {
+    /// Writes `slices` without blocking, and attaches the descriptor of `file` to the first byte.
+    /// Only supported on UNIX sockets.
+    fn try_write_with_fd(&self, slices: &[IoSlice<'_>], file: &File) -> io::Result<usize> {
         let Self::Unix(half) = self else {
             return Err(io::ErrorKind::Unsupported.into());
         };
-        let files = [file.as_fd()];
+        let fds = [file.as_fd()];
         half.as_ref().try_io(Interest::WRITABLE, || {
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
             let mut control = SendAncillaryBuffer::new(&mut space);
-            if !control.push(SendAncillaryMessage::ScmRights(&files)) {
+            if !control.push(SendAncillaryMessage::ScmRights(&fds)) {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
             let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
@@ -93,7 +96,7 @@ impl WriteHalf {
             Self::Tcp(half) => half.as_ref().as_fd(),
             Self::Unix(half) => half.as_ref().as_fd(),
         };
-        // A connection that is gone cannot be told, and needs not be.
+        // An error means that the connection is already closed.
         let _ = rustix::net::shutdown(socket, how);
     }
 
@@ -105,253 +108,276 @@ impl WriteHalf {
     }
 }
 
-/// Frames on their way to one peer.
+/// The sending half of a frame connection, with a queue for data that the socket cannot accept yet.
 #[derive(Debug)]
 pub struct FrameSender {
     half: WriteHalf,
-    /// Whether what lies in files is sent from there.
-    files: bool,
+    /// Whether file-backed payloads are sent with `sendfile`.
+    use_sendfile: bool,
     queue: Mutex<Queue>,
-    /// Something waits that the socket did not take.
-    grew: Notify,
-    /// Something went that had waited.
-    shrank: Notify,
+    /// Notified when data is queued because the socket did not accept it.
+    frames_queued: Notify,
+    /// Notified when queued data is sent or dropped.
+    queue_shrank: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
     frames: VecDeque<Frame>,
     bytes: usize,
-    broken: bool,
+    closed: bool,
 }
 
-/// Bytes to be sent.
+/// A segment of data to send, optionally backed by a file for use with `sendfile`.
 #[derive(Debug, Clone)]
-pub struct Piece {
+pub struct PayloadSegment {
     bytes: Bytes,
-    /// The same bytes in a file that is never written again, and where they begin in it.
+    /// An immutable file that contains the same bytes, and their offset in it.
     file: Option<(Arc<File>, u64)>,
 }
 
-impl From<Bytes> for Piece {
+impl From<Bytes> for PayloadSegment {
     fn from(bytes: Bytes) -> Self {
         Self { bytes, file: None }
     }
 }
 
-impl Piece {
-    /// Bytes that also lie in a file from `offset` on. The file must never be written again,
-    /// and must be in memory: whoever sends does not wait for a disk.
-    pub fn of_file(bytes: Bytes, file: Arc<File>, offset: u64) -> Self {
-        let file = (bytes.len() >= SMALLEST_OF_FILE).then_some((file, offset));
+impl PayloadSegment {
+    /// Creates a segment whose bytes are also in `file` at `offset`.
+    ///
+    /// The file must never be modified again. It must also be in memory, because the sender must
+    /// not block on disk I/O.
+    pub fn file_backed(bytes: Bytes, file: Arc<File>, offset: u64) -> Self {
+        let file = (bytes.len() >= MIN_SENDFILE_BYTES).then_some((file, offset));
         Self { bytes, file }
     }
 
-    fn advance(&mut self, gone: usize) {
-        self.bytes.advance(gone);
+    fn advance(&mut self, sent: usize) {
+        self.bytes.advance(sent);
         if let Some((_, offset)) = &mut self.file {
-            *offset += gone as u64;
+            *offset += sent as u64;
         }
     }
 }
 
-/// A frame, or what is left of it.
+/// The unsent remainder of a queued frame.
 #[derive(Debug)]
 struct Frame {
-    pieces: VecDeque<Piece>,
-    /// Goes with the first byte, and is gone then.
+    segments: VecDeque<PayloadSegment>,
+    /// The descriptor to attach to the first byte. Cleared once it is sent.
     file: Option<Arc<File>>,
-    /// The read that it answers, if it answers one.
-    read: Option<u64>,
-    /// Some of it was sent.
-    begun: bool,
-    /// Given back when the frame is gone.
-    held: Vec<OwnedSemaphorePermit>,
+    /// The request ID, if this frame is part of a `Read` response.
+    read_id: Option<u64>,
+    /// Whether part of the frame has been sent.
+    started: bool,
+    /// Permits that are released when the frame has been sent or dropped.
+    permits: Vec<OwnedSemaphorePermit>,
 }
 
-/// The connection takes nothing any more.
+/// The error returned when sending a frame on a closed connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the connection is closed")]
-pub struct Broken;
+pub struct SenderClosed;
 
 impl FrameSender {
-    /// Nothing waits yet.
+    /// Creates a sender with an empty queue. The caller must also drive [`run`](Self::run).
     pub fn new(half: WriteHalf) -> Self {
         Self {
             half,
-            files: true,
+            use_sendfile: true,
             queue: Mutex::default(),
-            grew: Notify::new(),
-            shrank: Notify::new(),
+            frames_queued: Notify::new(),
+            queue_shrank: Notify::new(),
         }
     }
 
-    /// Sends no files, but the bytes in them. For peers on this host: no device fetches the
-    /// pages there, so that the reader has to, alone, what both could share (measured: half
-    /// the speed).
+    /// Disables `sendfile`, so that payloads are always copied into the socket.
+    ///
+    /// Use this for peers on the same host. No network device reads the pages there, so `sendfile`
+    /// leaves all the work to the reader instead of sharing it, which halved the throughput in
+    /// measurements.
     #[must_use]
-    pub fn copying(self) -> Self {
+    pub fn without_sendfile(self) -> Self {
         Self {
-            files: false,
+            use_sendfile: false,
             ..self
         }
     }
 
-    /// Sends a frame as far as the socket takes it, and keeps the rest. `held` is given
-    /// back when all of it is gone. Does not wait.
+    /// Writes as much of a frame as the socket accepts and queues the rest, without waiting.
+    /// `permits` are released once the whole frame has been sent.
     ///
     /// # Errors
-    /// When the connection is closed.
+    /// Fails if the connection is closed.
     pub fn send(
         &self,
         header: &Header,
         payload: impl IntoIterator<Item = Bytes>,
-        held: Vec<OwnedSemaphorePermit>,
-    ) -> Result<(), Broken> {
-        self.push(header, payload.into_iter().map(Piece::from), held, None)
+        permits: Vec<OwnedSemaphorePermit>,
+    ) -> Result<(), SenderClosed> {
+        self.push(
+            header,
+            payload.into_iter().map(PayloadSegment::from),
+            permits,
+            None,
+        )
     }
 
-    /// The same with a payload that may lie in a file.
+    /// Sends a frame like [`send`](Self::send), using `sendfile` where possible if the payload is
+    /// file-backed.
     ///
     /// # Errors
-    /// When the connection is closed.
-    pub fn send_piece(
+    /// Fails if the connection is closed.
+    pub fn send_segment(
         &self,
         header: &Header,
-        payload: Piece,
-        held: Vec<OwnedSemaphorePermit>,
-    ) -> Result<(), Broken> {
-        let file = payload.file.filter(|_| self.files);
-        let payload = Piece { file, ..payload };
-        self.push(header, [payload], held, None)
+        payload: PayloadSegment,
+        permits: Vec<OwnedSemaphorePermit>,
+    ) -> Result<(), SenderClosed> {
+        let file = payload.file.filter(|_| self.use_sendfile);
+        let payload = PayloadSegment { file, ..payload };
+        self.push(header, [payload], permits, None)
     }
 
-    /// The same with a descriptor, which only a UNIX socket carries.
+    /// Sends a frame with the descriptor of `file` attached. Requires a UNIX socket.
     ///
     /// # Errors
-    /// When the connection is closed, which it is afterwards if it is no UNIX socket.
-    pub fn pass(&self, header: &Header, payload: Piece, file: Arc<File>) -> Result<(), Broken> {
+    /// Fails if the connection is closed. Calling this on a TCP connection closes it.
+    pub fn send_with_fd(
+        &self,
+        header: &Header,
+        payload: PayloadSegment,
+        file: Arc<File>,
+    ) -> Result<(), SenderClosed> {
         self.push(header, [payload], Vec::new(), Some(file))
     }
 
     fn push(
         &self,
         header: &Header,
-        payload: impl IntoIterator<Item = Piece>,
-        held: Vec<OwnedSemaphorePermit>,
+        payload: impl IntoIterator<Item = PayloadSegment>,
+        permits: Vec<OwnedSemaphorePermit>,
         file: Option<Arc<File>>,
-    ) -> Result<(), Broken> {
-        let is_read = header.is_answer() && header.operation == FrameOperation::Read;
-        let read = is_read.then_some(header.request);
-        let header = Piece::from(Bytes::copy_from_slice(&header.encode()));
-        let payload = payload.into_iter().filter(|piece| !piece.bytes.is_empty());
-        let pieces: VecDeque<Piece> = std::iter::once(header).chain(payload).collect();
+    ) -> Result<(), SenderClosed> {
+        let is_read = header.is_response() && header.operation == FrameOperation::Read;
+        let read_id = is_read.then_some(header.request_id);
+        let header = PayloadSegment::from(Bytes::copy_from_slice(&header.encode()));
+        let payload = payload
+            .into_iter()
+            .filter(|segment| !segment.bytes.is_empty());
+        let segments: VecDeque<PayloadSegment> = std::iter::once(header).chain(payload).collect();
         let mut queue = self.queue.lock();
-        if queue.broken {
-            return Err(Broken);
+        if queue.closed {
+            return Err(SenderClosed);
         }
         let idle = queue.frames.is_empty();
-        queue.bytes += pieces.iter().map(|piece| piece.bytes.len()).sum::<usize>();
+        queue.bytes += segments
+            .iter()
+            .map(|segment| segment.bytes.len())
+            .sum::<usize>();
         queue.frames.push_back(Frame {
-            pieces,
+            segments,
             file,
-            read,
-            begun: false,
-            held,
+            read_id,
+            started: false,
+            permits,
         });
         if idle {
-            queue.push_out(&self.half);
+            queue.flush(&self.half);
         }
         if !queue.frames.is_empty() {
-            self.grew.notify_one();
+            self.frames_queued.notify_one();
         }
-        match queue.broken {
-            true => Err(Broken),
+        match queue.closed {
+            true => Err(SenderClosed),
             false => Ok(()),
         }
     }
 
-    /// Drops the frames that answer this read, but for one that has begun to be sent.
-    pub fn give_up(&self, request: u64) {
-        let gone = self.queue.lock().take_out(request);
-        if !gone.is_empty() {
-            // Freed after the lock.
-            drop(gone);
-            self.shrank.notify_waiters();
+    /// Drops the queued response frames of the read with ID `request`, except for one that has
+    /// started sending.
+    pub fn cancel_read(&self, request: u64) {
+        let dropped = self.queue.lock().remove_response(request);
+        if !dropped.is_empty() {
+            // The frames are freed after the lock has been released.
+            drop(dropped);
+            self.queue_shrank.notify_waiters();
         }
     }
 
-    /// Bytes that wait.
-    pub fn waiting(&self) -> usize {
+    /// Returns the number of bytes queued for sending.
+    pub fn queued_bytes(&self) -> usize {
         self.queue.lock().bytes
     }
 
-    /// Waits until fewer bytes than this wait, or the connection is closed. Safe to drop.
-    pub async fn room(&self, most: usize) {
+    /// Waits until fewer than `limit` bytes are queued, or the connection is closed. Cancel safe.
+    pub async fn wait_for_capacity(&self, limit: usize) {
         loop {
-            let shrank = self.shrank.notified();
-            tokio::pin!(shrank);
-            shrank.as_mut().enable();
+            let queue_shrank = self.queue_shrank.notified();
+            tokio::pin!(queue_shrank);
+            queue_shrank.as_mut().enable();
             {
                 let queue = self.queue.lock();
-                if queue.bytes < most || queue.broken {
+                if queue.bytes < limit || queue.closed {
                     return;
                 }
             }
-            shrank.await;
+            queue_shrank.await;
         }
     }
 
-    /// Sends what waits, until the connection is closed, by [`close`](Self::close) or by a
-    /// peer that took nothing for `stall`. To be run by one task for each connection.
-    pub async fn run(&self, stall: Duration) {
+    /// Sends queued frames until the connection is closed, either by [`close`](Self::close) or
+    /// because the peer accepted no data for `stall_timeout`. Exactly one task per connection must
+    /// run this.
+    pub async fn run(&self, stall_timeout: Duration) {
         loop {
-            self.grew.notified().await;
+            self.frames_queued.notified().await;
             loop {
                 {
                     let queue = self.queue.lock();
-                    if queue.broken {
+                    if queue.closed {
                         return;
                     }
                     if queue.frames.is_empty() {
                         break;
                     }
                 }
-                let ready = tokio::time::timeout(stall, self.half.writable()).await;
+                let ready = tokio::time::timeout(stall_timeout, self.half.writable()).await;
                 if !matches!(ready, Ok(Ok(()))) {
                     self.close();
                     return;
                 }
-                self.queue.lock().push_out(&self.half);
-                self.shrank.notify_waiters();
+                self.queue.lock().flush(&self.half);
+                self.queue_shrank.notify_waiters();
             }
         }
     }
 
-    /// Tells the peer that nothing more will come; what was handed over still arrives.
+    /// Shuts down the write side of the socket. Data already written to the socket is still
+    /// delivered.
     pub fn finish(&self) {
         self.half.shutdown(Shutdown::Write);
     }
 
-    /// Drops what waits, takes nothing more, and closes the connection in both directions.
+    /// Drops all queued frames, rejects further ones, and shuts down the socket in both directions.
     pub fn close(&self) {
         self.queue.lock().fail();
         self.half.shutdown(Shutdown::Both);
-        self.grew.notify_one();
-        self.shrank.notify_waiters();
+        self.frames_queued.notify_one();
+        self.queue_shrank.notify_waiters();
     }
 
-    /// Whether it takes nothing any more.
+    /// Returns whether the connection is closed, so that sending would fail.
     pub fn is_closed(&self) -> bool {
-        self.queue.lock().broken
+        self.queue.lock().closed
     }
 }
 
 impl Queue {
-    /// Hands over what the socket takes now.
-    fn push_out(&mut self, half: &WriteHalf) {
+    /// Writes queued data until the queue is empty or the socket would block.
+    fn flush(&mut self, half: &WriteHalf) {
         while !self.frames.is_empty() {
-            match self.hand_over(half) {
+            match self.write_next(half) {
                 Ok(0) => return self.fail(),
                 Ok(written) => self.advance(written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
@@ -361,47 +387,47 @@ impl Queue {
         }
     }
 
-    /// One call: a piece of a file, a frame with a descriptor, or what comes before the next
-    /// such.
-    fn hand_over(&mut self, half: &WriteHalf) -> io::Result<usize> {
+    /// Performs one write and returns the number of bytes written. The write covers a file-backed
+    /// segment, a frame with a descriptor, or the plain segments before the next of those.
+    fn write_next(&mut self, half: &WriteHalf) -> io::Result<usize> {
         if let Some(sent) = self.send_file(half) {
             return sent;
         }
-        let alone = self.frames.front().and_then(|frame| frame.file.clone());
-        let mut slices = [IoSlice::new(&[]); MOST_SLICES];
+        let attached_file = self.frames.front().and_then(|frame| frame.file.clone());
+        let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
         let frames = self.frames.iter().enumerate();
-        let together = frames.take_while(|(at, frame)| match &alone {
+        let batch = frames.take_while(|(at, frame)| match &attached_file {
             Some(_) => *at == 0,
             None => frame.file.is_none(),
         });
-        let pieces = together.flat_map(|(_, frame)| &frame.pieces);
+        let segments = batch.flat_map(|(_, frame)| &frame.segments);
         let (mut count, mut more) = (0, false);
-        for (slice, piece) in slices.iter_mut().zip(pieces) {
-            more = piece.file.is_some();
+        for (slice, segment) in slices.iter_mut().zip(segments) {
+            more = segment.file.is_some();
             if more {
                 break;
             }
-            *slice = IoSlice::new(&piece.bytes);
+            *slice = IoSlice::new(&segment.bytes);
             count += 1;
         }
-        let Some(file) = alone else {
+        let Some(file) = attached_file else {
             return half.try_write(&slices[..count], more);
         };
-        let written = half.try_pass(&slices[..count], &file)?;
+        let written = half.try_write_with_fd(&slices[..count], &file)?;
         if let Some(frame) = self.frames.front_mut() {
             frame.file = None;
         }
         Ok(written)
     }
 
-    /// Sends of the first piece, if it lies in a file. A socket or a file that cannot do
-    /// that gets the bytes.
+    /// Sends from the first segment with `sendfile`. Returns `None` if the segment is not
+    /// file-backed or `sendfile` is unsupported, so that the caller falls back to a regular write.
     fn send_file(&mut self, half: &WriteHalf) -> Option<io::Result<usize>> {
-        let piece = self.frames.front_mut()?.pieces.front_mut()?;
-        let (file, offset) = piece.file.as_ref()?;
-        match half.try_send_file(file, *offset, piece.bytes.len()) {
-            Err(error) if cannot(&error) => {
-                piece.file = None;
+        let segment = self.frames.front_mut()?.segments.front_mut()?;
+        let (file, offset) = segment.file.as_ref()?;
+        match half.try_send_file(file, *offset, segment.bytes.len()) {
+            Err(error) if is_sendfile_unsupported(&error) => {
+                segment.file = None;
                 None
             }
             sent => Some(sent),
@@ -411,49 +437,54 @@ impl Queue {
     fn advance(&mut self, mut written: usize) {
         self.bytes -= written;
         while let Some(frame) = self.frames.front_mut() {
-            frame.begun |= written > 0;
-            while let Some(piece) = frame.pieces.front_mut() {
-                let gone = written.min(piece.bytes.len());
-                piece.advance(gone);
-                written -= gone;
-                if !piece.bytes.is_empty() {
+            frame.started |= written > 0;
+            while let Some(segment) = frame.segments.front_mut() {
+                let sent = written.min(segment.bytes.len());
+                segment.advance(sent);
+                written -= sent;
+                if !segment.bytes.is_empty() {
                     return;
                 }
-                frame.pieces.pop_front();
+                frame.segments.pop_front();
             }
             self.frames.pop_front();
         }
     }
 
-    /// Takes out what answers a read and has not begun to be sent. What they held stays with
-    /// the frame that has begun, until that is sent.
-    fn take_out(&mut self, request: u64) -> Vec<Frame> {
-        let answers = |frame: &Frame| frame.read == Some(request);
-        if !self.frames.iter().any(answers) {
+    /// Removes and returns the unstarted response frames of a read. If one of its frames is
+    /// partially sent, their permits move to that frame.
+    fn remove_response(&mut self, request: u64) -> Vec<Frame> {
+        let is_for_request = |frame: &Frame| frame.read_id == Some(request);
+        if !self.frames.iter().any(is_for_request) {
             return Vec::new();
         }
         let frames = std::mem::take(&mut self.frames).into_iter();
-        let (mut gone, kept): (Vec<_>, Vec<_>) =
-            frames.partition(|frame| answers(frame) && !frame.begun);
+        let (mut dropped, kept): (Vec<_>, Vec<_>) =
+            frames.partition(|frame| is_for_request(frame) && !frame.started);
         self.frames = kept.into();
-        if let Some(begun) = self.frames.front_mut().filter(|frame| answers(frame)) {
-            let held = gone.iter_mut().flat_map(|frame| frame.held.drain(..));
-            begun.held.extend(held);
+        if let Some(started) = self
+            .frames
+            .front_mut()
+            .filter(|frame| is_for_request(frame))
+        {
+            let permits = dropped.iter_mut().flat_map(|frame| frame.permits.drain(..));
+            started.permits.extend(permits);
         }
-        let pieces = gone.iter().flat_map(|frame| &frame.pieces);
-        self.bytes -= pieces.map(|piece| piece.bytes.len()).sum::<usize>();
-        gone
+        let segments = dropped.iter().flat_map(|frame| &frame.segments);
+        self.bytes -= segments.map(|segment| segment.bytes.len()).sum::<usize>();
+        dropped
     }
 
     fn fail(&mut self) {
-        self.broken = true;
+        self.closed = true;
         self.frames.clear();
         self.bytes = 0;
     }
 }
 
-/// Whether this is about the way, and not about the connection.
-fn cannot(error: &io::Error) -> bool {
+/// Returns whether `error` means that `sendfile` is unsupported for this file or socket, rather
+/// than that the connection failed.
+fn is_sendfile_unsupported(error: &io::Error) -> bool {
     let code = Errno::from_io_error(error);
     error.kind() == io::ErrorKind::Unsupported
         || code.is_some_and(|code| [Errno::INVAL, Errno::NOSYS, Errno::SPIPE].contains(&code))
@@ -470,54 +501,65 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
-    use crate::frame::{HEADER, Status};
+    use crate::frame::{HEADER_LEN, Status};
 
-    const LONG: Duration = Duration::from_secs(600);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
     fn pair() -> (Arc<FrameSender>, UnixStream) {
-        let (ours, theirs) = UnixStream::pair().unwrap();
-        let (_, write) = ours.into_split();
-        (Arc::new(FrameSender::new(WriteHalf::Unix(write))), theirs)
+        let (local, peer) = UnixStream::pair().unwrap();
+        let (_, write) = local.into_split();
+        (Arc::new(FrameSender::new(WriteHalf::Unix(write))), peer)
     }
 
-    /// Pieces whose bytes tell where they belong.
-    fn pieces(frame: u64) -> [Bytes; 3] {
+    /// Returns payload segments filled with the frame number, so that misplaced bytes can be
+    /// detected.
+    fn segments(frame: u64) -> [Bytes; 3] {
         [1, 70_000, 5].map(|length| Bytes::from(vec![frame as u8; length]))
     }
 
     #[tokio::test]
-    async fn frames_that_the_socket_does_not_take_arrive_whole_and_in_order() {
-        let (sender, mut theirs) = pair();
+    async fn queued_frames_arrive_complete_and_in_order() {
+        let (sender, mut peer) = pair();
         let sending = Arc::clone(&sender);
-        let running = tokio::spawn(async move { sending.run(LONG).await });
+        let running = tokio::spawn(async move { sending.run(LONG_TIMEOUT).await });
         let budget = Arc::new(Semaphore::new(100));
         for frame in 0..100 {
             let permit = Arc::clone(&budget).try_acquire_owned().unwrap();
             let header = Header::request(FrameOperation::Ping, frame);
-            sender.send(&header, pieces(frame), vec![permit]).unwrap();
+            sender.send(&header, segments(frame), vec![permit]).unwrap();
         }
-        assert!(sender.waiting() > 1 << 20, "the socket took everything");
+        assert!(
+            sender.queued_bytes() > 1 << 20,
+            "the socket took everything"
+        );
         assert!(budget.available_permits() < 50, "given back too early");
         let length = 70_006;
         for frame in 0..100 {
-            let mut bytes = vec![0; HEADER + length];
-            theirs.read_exact(&mut bytes).await.unwrap();
+            let mut bytes = vec![0; HEADER_LEN + length];
+            peer.read_exact(&mut bytes).await.unwrap();
             let header = Header::decode(bytes.first_chunk().unwrap()).unwrap();
-            assert_eq!(header.request, frame);
-            assert!(bytes[HEADER..].iter().all(|byte| *byte == frame as u8));
+            assert_eq!(header.request_id, frame);
+            assert!(bytes[HEADER_LEN..].iter().all(|byte| *byte == frame as u8));
         }
-        sender.room(1).await;
+        sender.wait_for_capacity(1).await;
         assert_eq!(budget.available_permits(), 100);
         sender.close();
         running.await.unwrap();
-        assert_eq!(sender.send(&Header::default(), [], Vec::new()), Err(Broken));
-        assert_eq!(theirs.read(&mut [0]).await.unwrap(), 0);
+        assert_eq!(
+            sender.send(&Header::default(), [], Vec::new()),
+            Err(SenderClosed)
+        );
+        assert_eq!(peer.read(&mut [0]).await.unwrap(), 0);
     }
 
-    /// A block in a memory file, as a part of which the pieces of a test lie in it.
-    fn of_file(file: &Arc<File>, content: &Bytes, range: std::ops::Range<usize>) -> Piece {
+    /// Returns a file-backed segment for `range` of `content`, which `file` also contains.
+    fn file_backed(
+        file: &Arc<File>,
+        content: &Bytes,
+        range: std::ops::Range<usize>,
+    ) -> PayloadSegment {
         let offset = range.start as u64;
-        Piece::of_file(content.slice(range), Arc::clone(file), offset)
+        PayloadSegment::file_backed(content.slice(range), Arc::clone(file), offset)
     }
 
     fn block() -> (Arc<File>, Bytes) {
@@ -527,119 +569,123 @@ mod tests {
         (Arc::new(file), content)
     }
 
-    /// Frames whose payloads lie in a file or do not, as a peer sees them.
-    async fn heard(write: WriteHalf, mut theirs: impl AsyncRead + Unpin) {
+    /// Sends a mix of file-backed and in-memory payloads, and checks that the peer receives them
+    /// intact.
+    async fn assert_frames_received(write: WriteHalf, mut peer: impl AsyncRead + Unpin) {
         let (file, content) = block();
         let ranges = [0..3_000_000, 5..70_000, 100..200, 64..1_000_000, 0..65_536];
         let sender = FrameSender::new(write);
-        let say = |at: usize| {
+        let send = |at: usize| {
             let range = ranges[at % ranges.len()].clone();
             let header = Header::request(FrameOperation::Ping, at as u64);
             match at % 3 {
                 0 => sender.send(&header, [content.slice(range.clone())], Vec::new()),
-                _ => sender.send_piece(&header, of_file(&file, &content, range), Vec::new()),
+                _ => sender.send_segment(&header, file_backed(&file, &content, range), Vec::new()),
             }
         };
-        (0..20).for_each(|at| say(at).unwrap());
-        assert!(sender.waiting() > 1 << 20, "the socket took everything");
-        let hear = async {
+        (0..20).for_each(|at| send(at).unwrap());
+        assert!(
+            sender.queued_bytes() > 1 << 20,
+            "the socket took everything"
+        );
+        let receive = async {
             for at in 0..20 {
                 let range = ranges[at % ranges.len()].clone();
-                let mut bytes = vec![0; HEADER + range.len()];
-                theirs.read_exact(&mut bytes).await.unwrap();
+                let mut bytes = vec![0; HEADER_LEN + range.len()];
+                peer.read_exact(&mut bytes).await.unwrap();
                 let header = Header::decode(bytes.first_chunk().unwrap()).unwrap();
-                assert_eq!(header.request, at as u64);
-                assert!(bytes[HEADER..] == content[range], "frame {at}");
+                assert_eq!(header.request_id, at as u64);
+                assert!(bytes[HEADER_LEN..] == content[range], "frame {at}");
             }
             sender.close();
         };
-        tokio::join!(sender.run(LONG), hear);
+        tokio::join!(sender.run(LONG_TIMEOUT), receive);
     }
 
     #[tokio::test]
-    async fn what_lies_in_a_file_is_sent_from_there_over_tcp() {
+    async fn file_backed_payloads_are_sent_over_tcp() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (ours, theirs) = tokio::join!(TcpStream::connect(address), listener.accept());
-        let (_, write) = ours.unwrap().into_split();
-        heard(WriteHalf::Tcp(write), theirs.unwrap().0).await;
+        let (local, peer) = tokio::join!(TcpStream::connect(address), listener.accept());
+        let (_, write) = local.unwrap().into_split();
+        assert_frames_received(WriteHalf::Tcp(write), peer.unwrap().0).await;
     }
 
     #[tokio::test]
-    async fn a_socket_that_takes_no_files_gets_the_bytes() {
-        let (ours, theirs) = UnixStream::pair().unwrap();
-        let (_, write) = ours.into_split();
-        heard(WriteHalf::Unix(write), theirs).await;
+    async fn file_backed_payloads_are_sent_from_memory_over_a_unix_socket() {
+        let (local, peer) = UnixStream::pair().unwrap();
+        let (_, write) = local.into_split();
+        assert_frames_received(WriteHalf::Unix(write), peer).await;
     }
 
     #[tokio::test]
-    async fn a_file_that_cannot_be_sent_is_sent_as_bytes() {
+    async fn sendfile_failure_falls_back_to_a_regular_write() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (ours, theirs) = tokio::join!(TcpStream::connect(address), listener.accept());
-        let (_, write) = ours.unwrap().into_split();
+        let (local, peer) = tokio::join!(TcpStream::connect(address), listener.accept());
+        let (_, write) = local.unwrap().into_split();
         let sender = FrameSender::new(WriteHalf::Tcp(write));
-        let content = Bytes::from(vec![7; SMALLEST_OF_FILE]);
-        // A socket is no file of that kind.
+        let content = Bytes::from(vec![7; MIN_SENDFILE_BYTES]);
+        // `sendfile` cannot read from a socket.
         let other = std::os::unix::net::UnixStream::pair().unwrap().0;
         let file = Arc::new(File::from(std::os::fd::OwnedFd::from(other)));
         let header = Header::request(FrameOperation::Ping, 1);
-        let piece = Piece::of_file(content.clone(), file, 0);
-        sender.send_piece(&header, piece, Vec::new()).unwrap();
-        let mut bytes = vec![0; HEADER + content.len()];
-        let mut theirs = theirs.unwrap().0;
-        theirs.read_exact(&mut bytes).await.unwrap();
-        assert!(bytes[HEADER..] == content[..]);
+        let segment = PayloadSegment::file_backed(content.clone(), file, 0);
+        sender.send_segment(&header, segment, Vec::new()).unwrap();
+        let mut bytes = vec![0; HEADER_LEN + content.len()];
+        let mut peer = peer.unwrap().0;
+        peer.read_exact(&mut bytes).await.unwrap();
+        assert!(bytes[HEADER_LEN..] == content[..]);
     }
 
     #[tokio::test]
-    async fn a_peer_that_takes_nothing_is_given_up_and_whoever_waits_goes_on() {
+    async fn stalled_peer_closes_the_connection_and_wakes_waiters() {
         let (sender, _theirs) = pair();
         for frame in 0..100 {
             let header = Header::request(FrameOperation::Ping, frame);
-            sender.send(&header, pieces(frame), Vec::new()).unwrap();
+            sender.send(&header, segments(frame), Vec::new()).unwrap();
         }
-        let stall = Duration::from_millis(50);
-        tokio::join!(sender.run(stall), sender.room(1));
+        let stall_timeout = Duration::from_millis(50);
+        tokio::join!(sender.run(stall_timeout), sender.wait_for_capacity(1));
         assert!(sender.is_closed());
-        assert_eq!(sender.waiting(), 0);
+        assert_eq!(sender.queued_bytes(), 0);
     }
 
     #[tokio::test]
-    async fn what_is_given_up_is_not_sent_but_for_a_frame_that_has_begun() {
+    async fn cancelled_read_drops_frames_that_have_not_started_sending() {
         const LARGE: usize = 1 << 20;
-        let (sender, mut theirs) = pair();
+        let (sender, mut peer) = pair();
         sender.half.writable().await.unwrap();
         let budget = Arc::new(Semaphore::new(6));
-        let answer = |request| Header::answer(FrameOperation::Read, request, Status::Ok);
+        let response = |request| Header::response(FrameOperation::Read, request, Status::Ok);
         for frame in 0..6 {
             let permit = Arc::clone(&budget).try_acquire_owned().unwrap();
             let payload = Bytes::from(vec![frame; LARGE]);
-            let header = answer(u64::from(frame) / 3);
+            let header = response(u64::from(frame) / 3);
             sender.send(&header, [payload], vec![permit]).unwrap();
         }
-        let ping = Header::answer(FrameOperation::Ping, 0, Status::Ok);
+        let ping = Header::response(FrameOperation::Ping, 0, Status::Ok);
         sender.send(&ping, [], Vec::new()).unwrap();
-        let waiting = sender.waiting();
-        sender.give_up(7);
-        assert_eq!(sender.waiting(), waiting, "nobody asked for that");
-        sender.give_up(0);
-        assert_eq!(sender.waiting(), waiting - 2 * (HEADER + LARGE));
+        let queued = sender.queued_bytes();
+        sender.cancel_read(7);
+        assert_eq!(sender.queued_bytes(), queued, "nobody asked for that");
+        sender.cancel_read(0);
+        assert_eq!(sender.queued_bytes(), queued - 2 * (HEADER_LEN + LARGE));
         assert_eq!(budget.available_permits(), 0, "the first is not sent yet");
-        let hear = async {
+        let receive = async {
             for (frame, request) in [(0, 0), (3, 1), (4, 1), (5, 1)] {
-                let mut bytes = vec![0; HEADER + LARGE];
-                theirs.read_exact(&mut bytes).await.unwrap();
+                let mut bytes = vec![0; HEADER_LEN + LARGE];
+                peer.read_exact(&mut bytes).await.unwrap();
                 let header = Header::decode(bytes.first_chunk().unwrap()).unwrap();
-                assert_eq!(header.request, request);
-                assert!(bytes[HEADER..].iter().all(|byte| *byte == frame));
+                assert_eq!(header.request_id, request);
+                assert!(bytes[HEADER_LEN..].iter().all(|byte| *byte == frame));
             }
-            let mut last = [0; HEADER];
-            theirs.read_exact(&mut last).await.unwrap();
+            let mut last = [0; HEADER_LEN];
+            peer.read_exact(&mut last).await.unwrap();
             assert_eq!(Header::decode(&last), Ok(ping));
             sender.close();
         };
-        tokio::join!(hear, sender.run(LONG));
+        tokio::join!(receive, sender.run(LONG_TIMEOUT));
         assert_eq!(budget.available_permits(), 6);
     }
 }

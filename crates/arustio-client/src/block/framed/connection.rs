@@ -280,7 +280,7 @@ impl Connection {
     /// When the connection ends before the answer is there, with the reason.
     pub(super) async fn ask(&self, question: &Question, until: Instant) -> Result<Answer, String> {
         let shared = &self.shared;
-        shared.sender.room(WINDOW).await;
+        shared.sender.wait_for_capacity(WINDOW).await;
         let id = shared.next.fetch_add(1, Ordering::Relaxed);
         let (entry, answered) = Entry::new(question);
         let mut ticket = shared.enter(id, entry)?;
@@ -291,12 +291,14 @@ impl Connection {
             millis => millis,
         };
         let header = Header {
-            request: id,
+            request_id: id,
             millis,
             ..question.header
         };
         let sent = match question.file.clone() {
-            Some(file) => shared.sender.pass(&header, Bytes::new().into(), file),
+            Some(file) => shared
+                .sender
+                .send_with_fd(&header, Bytes::new().into(), file),
             None => {
                 let payload = question.payload.iter().cloned();
                 shared.sender.send(&header, payload, Vec::new())
@@ -472,7 +474,7 @@ impl Shared {
         let fd = fd.ok_or_else(|| io::Error::other("it passed no descriptor"))?;
         let hold = Hold {
             shared: Arc::downgrade(self),
-            request: header.request,
+            request: header.request_id,
         };
         Ok(Some(Passed {
             file: File::from(fd),
@@ -510,13 +512,13 @@ impl Shared {
     }
 
     fn usage(&self, header: &Header, buffers: &BufferPool) -> io::Result<Use> {
-        let strange = header.flags.strange() != Flags::NONE;
-        if strange || !header.is_answer() {
+        let strange = header.flags.unsupported() != Flags::NONE;
+        if strange || !header.is_response() {
             return Err(io::Error::other("it sent what is no answer"));
         }
         let mut waiting = self.waiting.lock();
-        let Some(entry) = waiting.entries.get_mut(&header.request) else {
-            return match header.request {
+        let Some(entry) = waiting.entries.get_mut(&header.request_id) else {
+            return match header.request_id {
                 // About the connection, not about a request.
                 0 => Err(io::Error::other(format!(
                     "it ends the connection: {:?}",
@@ -538,7 +540,7 @@ impl Shared {
 
     fn part(&self, header: &Header, buffer: Buffer, matches: bool) {
         let mut waiting = self.waiting.lock();
-        let Some(entry) = waiting.entries.get_mut(&header.request) else {
+        let Some(entry) = waiting.entries.get_mut(&header.request_id) else {
             return;
         };
         if let Some(part) = entry.take(header, buffer, matches)
@@ -549,13 +551,13 @@ impl Shared {
         if header.flags.has(Flags::MORE) {
             return;
         }
-        if let Some(entry) = waiting.entries.remove(&header.request) {
+        if let Some(entry) = waiting.entries.remove(&header.request_id) {
             entry.deliver(*header, Bytes::new(), None);
         }
     }
 
     fn whole(&self, header: Header, payload: Bytes, passed: Option<Passed>) {
-        let entry = self.waiting.lock().entries.remove(&header.request);
+        let entry = self.waiting.lock().entries.remove(&header.request_id);
         if let Some(entry) = entry {
             entry.deliver(header, payload, passed);
         }
@@ -598,7 +600,7 @@ async fn greet<R: AsyncRead + Unpin>(
 ) -> Result<u32, NoConnection> {
     let unreachable = |why: &str| NoConnection::Unreachable(why.to_owned());
     let payload = hello.encode();
-    let header = Header::request(FrameOperation::Hello, 0).with(&payload);
+    let header = Header::request(FrameOperation::Hello, 0).with_payload(&payload);
     let sent = sender.send(&header, [Bytes::from(payload)], Vec::new());
     sent.map_err(|broken| NoConnection::Unreachable(broken.to_string()))?;
     let header = receiver.header().await?;
@@ -619,7 +621,7 @@ async fn greet<R: AsyncRead + Unpin>(
     }
     let theirs = Hello::decode(&payload);
     let theirs = theirs.map_err(|error| NoConnection::OtherVersion(error.to_string()))?;
-    if Versions::HERE.common(theirs.versions).is_none() {
+    if Versions::SUPPORTED.negotiate(theirs.versions).is_none() {
         let versions = theirs.versions;
         return Err(NoConnection::OtherVersion(format!("{versions:?}")));
     }

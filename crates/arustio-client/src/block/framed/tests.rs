@@ -67,19 +67,19 @@ impl Peer {
     async fn greet(&mut self, hello: Hello) {
         let asked = self.receiver.asked().await;
         assert_eq!(asked.operation, FrameOperation::Hello);
-        let header = Header::answer(FrameOperation::Hello, asked.request, Status::Ok);
+        let header = Header::response(FrameOperation::Hello, asked.request_id, Status::Ok);
         self.say(header, &hello.encode()).await;
     }
 
     async fn say(&mut self, header: Header, payload: &[u8]) {
-        let header = header.with(payload).encode();
+        let header = header.with_payload(payload).encode();
         self.write.write_all(&header).await.unwrap();
         self.write.write_all(payload).await.unwrap();
     }
 
     /// Bytes from an offset on.
     async fn part(&mut self, asked: &Header, offset: u64, payload: &[u8], more: bool) {
-        let mut header = Header::answer(FrameOperation::Read, asked.request, Status::Ok);
+        let mut header = Header::response(FrameOperation::Read, asked.request_id, Status::Ok);
         header.offset = offset;
         if more {
             header.flags = header.flags.with(Flags::MORE);
@@ -141,7 +141,7 @@ async fn answers_are_matched_by_their_ids_in_any_order() {
         peer.part(&first, first.offset + 4, b"st", false).await;
         // What is not there is an answer, too.
         let third = peer.receiver.asked().await;
-        let miss = Header::answer(FrameOperation::Read, third.request, Status::Miss);
+        let miss = Header::response(FrameOperation::Read, third.request_id, Status::Miss);
         peer.say(miss, b"").await;
         peer
     };
@@ -171,9 +171,9 @@ async fn r4_bytes_that_do_not_match_their_checksum_are_never_returned() {
     let served = async {
         let mut peer = Peer::accept(&listener).await;
         let asked = peer.receiver.asked().await;
-        let mut header = Header::answer(FrameOperation::Read, asked.request, Status::Ok);
+        let mut header = Header::response(FrameOperation::Read, asked.request_id, Status::Ok);
         header.flags = header.flags.with(Flags::MORE);
-        let mut header = header.with(b"good");
+        let mut header = header.with_payload(b"good");
         header.payload_crc32c ^= 1;
         peer.write.write_all(&header.encode()).await.unwrap();
         peer.write.write_all(b"good").await.unwrap();
@@ -212,7 +212,8 @@ async fn r4_parts_that_were_not_asked_for_end_the_connection() {
                 let mut peer = Peer::accept(&listener).await;
                 let asked = peer.receiver.asked().await;
                 for (offset, length) in parts {
-                    let header = Header::answer(FrameOperation::Read, asked.request, Status::Ok);
+                    let header =
+                        Header::response(FrameOperation::Read, asked.request_id, Status::Ok);
                     let flags = header.flags.with(Flags::MORE);
                     let header = Header {
                         offset,
@@ -221,7 +222,7 @@ async fn r4_parts_that_were_not_asked_for_end_the_connection() {
                     };
                     let payload = vec![1; length];
                     // The client may have left already.
-                    let bytes = header.with(&payload).encode();
+                    let bytes = header.with_payload(&payload).encode();
                     let _ = peer.write.write_all(&bytes).await;
                     let _ = peer.write.write_all(&payload).await;
                 }
@@ -327,11 +328,11 @@ async fn refusals_say_why() {
     let client = client();
     let busy = Header {
         millis: 50,
-        ..Header::answer(FrameOperation::Read, 0, Status::Busy)
+        ..Header::response(FrameOperation::Read, 0, Status::Busy)
     };
     let kind = Status::Failed(ErrorKind::InvalidArgument);
-    let failed = Header::answer(FrameOperation::Read, 0, kind);
-    let unsupported = Header::answer(FrameOperation::Read, 0, Status::Unsupported);
+    let failed = Header::response(FrameOperation::Read, 0, kind);
+    let unsupported = Header::response(FrameOperation::Read, 0, Status::Unsupported);
     let cases = [
         (busy, "", "busy for 50 ms"),
         (failed, "no such block", "InvalidArgument: no such block"),
@@ -340,9 +341,15 @@ async fn refusals_say_why() {
     let served = async {
         let mut peer = Peer::accept(&listener).await;
         for (header, words, _) in cases {
-            let request = peer.receiver.asked().await.request;
-            peer.say(Header { request, ..header }, words.as_bytes())
-                .await;
+            let request = peer.receiver.asked().await.request_id;
+            peer.say(
+                Header {
+                    request_id: request,
+                    ..header
+                },
+                words.as_bytes(),
+            )
+            .await;
         }
         peer
     };
@@ -486,7 +493,8 @@ async fn parts_and_leases_come_in_one_answer_and_lies_about_leases_are_seen() {
             let asked = peer.receiver.asked().await;
             assert_eq!((asked.flags, asked.millis), (Flags::WANT_FILL, 700));
             peer.part(&asked, 0, b"abcd", true).await;
-            let mut yours = Header::answer(FrameOperation::Read, asked.request, Status::YouFill);
+            let mut yours =
+                Header::response(FrameOperation::Read, asked.request_id, Status::YouFill);
             yours.millis = 3000;
             peer.say(yours, &body::encode_grants(&[grant])).await;
         }
@@ -516,14 +524,14 @@ async fn r4_parts_of_a_want_that_do_not_match_are_never_returned() {
     let served = async {
         let mut peer = Peer::accept(&listener).await;
         let asked = peer.receiver.asked().await;
-        let mut part =
-            Header::answer(FrameOperation::Read, asked.request, Status::Ok).with(b"abcd");
+        let mut part = Header::response(FrameOperation::Read, asked.request_id, Status::Ok)
+            .with_payload(b"abcd");
         part.flags = part.flags.with(Flags::MORE);
         part.payload_crc32c ^= 1;
         peer.write.write_all(&part.encode()).await.unwrap();
         peer.write.write_all(b"abcd").await.unwrap();
         peer.say(
-            Header::answer(FrameOperation::Read, asked.request, Status::Busy),
+            Header::response(FrameOperation::Read, asked.request_id, Status::Busy),
             &[],
         )
         .await;
@@ -554,7 +562,7 @@ async fn a_node_that_counts_from_the_first_block_on_is_not_believed_about_others
         let extents = body::decode_extents(&payload.bytes).unwrap();
         let asked_of: Vec<_> = extents.iter().map(|e| (e.first, e.blocks)).collect();
         assert_eq!(asked_of, [(0, 3), (0, 0)]);
-        let counted = Header::answer(FrameOperation::Stat, asked.request, Status::Ok);
+        let counted = Header::response(FrameOperation::Stat, asked.request_id, Status::Ok);
         peer.say(counted, &body::encode_counts(&[7, 0])).await;
         peer
     };
@@ -591,7 +599,7 @@ async fn a_node_is_told_what_nobody_waits_for_any_more() {
             told.send(()).unwrap();
             let cancel = peer.receiver.asked().await;
             assert_eq!(cancel.operation, FrameOperation::Cancel);
-            assert_eq!(cancel.offset, asked.request);
+            assert_eq!(cancel.offset, asked.request_id);
             // What was under way is read past, whether it is whole or not.
             peer.part(&asked, 0, b"late", true).await;
         }
@@ -603,7 +611,7 @@ async fn a_node_is_told_what_nobody_waits_for_any_more() {
         let cancel = peer.receiver.asked().await;
         assert_eq!(
             (cancel.operation, cancel.offset),
-            (FrameOperation::Cancel, late.request)
+            (FrameOperation::Cancel, late.request_id)
         );
         peer
     };

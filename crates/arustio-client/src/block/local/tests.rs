@@ -72,8 +72,8 @@ impl Node {
         };
         let asked = peer.receiver.asked().await;
         let payload = Hello::default().encode();
-        let answer =
-            Header::answer(FrameOperation::Hello, asked.request, Status::Ok).with(&payload);
+        let answer = Header::response(FrameOperation::Hello, asked.request_id, Status::Ok)
+            .with_payload(&payload);
         peer.sender
             .send(&answer, [payload.into()], Vec::new())
             .unwrap();
@@ -83,10 +83,14 @@ impl Node {
 
 impl Peer {
     fn pass(&self, header: Header, file: &File) {
-        let payload = body::encode_passed(Checksum(7));
+        let payload = body::encode_pass_checksum(Checksum(7));
         let file = Arc::new(file.try_clone().unwrap());
         self.sender
-            .pass(&header.with(&payload), Bytes::from(payload).into(), file)
+            .send_with_fd(
+                &header.with_payload(&payload),
+                Bytes::from(payload).into(),
+                file,
+            )
             .unwrap();
     }
 }
@@ -125,11 +129,11 @@ fn sealed() -> File {
 
 /// What a node says with a descriptor.
 fn passed(asked: &Header, offset: u64) -> Header {
-    let answer = Header::answer(FrameOperation::Pass, asked.request, Status::Ok);
+    let answer = Header::response(FrameOperation::Pass, asked.request_id, Status::Ok);
     Header {
         offset,
         length: LENGTH,
-        ..answer.of(&asked.key().unwrap())
+        ..answer.with_key(&asked.key().unwrap())
     }
 }
 
@@ -210,9 +214,9 @@ async fn what_is_dropped_is_given_back_once_nobody_reads_it() {
         peer.pass(passed(&second, 0), &sealed());
         let release = peer.receiver.asked().await;
         assert_eq!(release.operation, FrameOperation::Release);
-        assert_eq!(release.offset, first.request);
+        assert_eq!(release.offset, first.request_id);
         let release = peer.receiver.asked().await;
-        assert_eq!(release.offset, second.request);
+        assert_eq!(release.offset, second.request_id);
         peer
     };
     let asked = async {
@@ -267,7 +271,7 @@ async fn what_nobody_waits_for_any_more_is_given_back() {
         let release = peer.receiver.asked().await;
         assert_eq!(
             (release.operation, release.offset),
-            (FrameOperation::Release, asked.request)
+            (FrameOperation::Release, asked.request_id)
         );
         peer
     };
@@ -307,7 +311,7 @@ async fn what_is_not_the_block_is_refused_and_given_back() {
             spoil(&mut header);
             peer.pass(header, &file);
             let release = peer.receiver.asked().await;
-            assert_eq!(release.offset, asked.request);
+            assert_eq!(release.offset, asked.request_id);
             peer
         };
         let asked = async {
@@ -327,8 +331,8 @@ async fn a_node_that_promises_a_descriptor_and_sends_none_is_left() {
         for _ in 0..2 {
             let mut peer = node.accept().await;
             let asked = peer.receiver.asked().await;
-            let payload = body::encode_passed(Checksum(7));
-            let header = passed(&asked, 0).with(&payload);
+            let payload = body::encode_pass_checksum(Checksum(7));
+            let header = passed(&asked, 0).with_payload(&payload);
             peer.sender
                 .send(&header, [payload.into()], Vec::new())
                 .unwrap();

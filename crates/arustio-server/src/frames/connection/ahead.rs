@@ -12,7 +12,7 @@ use std::os::fd::OwnedFd;
 use std::pin::pin;
 
 use arustio_block::Ending;
-use arustio_proto::frame::{Flags, FrameOperation, HEADER, Header};
+use arustio_proto::frame::{Flags, FrameOperation, HEADER_LEN, Header};
 use tokio::io::AsyncRead;
 
 use super::{Connection, ProtocolError};
@@ -43,7 +43,7 @@ impl Ahead {
     fn give_up(&mut self, read: u64) {
         self.0.retain(|next| match next {
             Ok(Some(Request { header, .. })) => {
-                header.operation != FrameOperation::Read || header.request != read
+                header.operation != FrameOperation::Read || header.request_id != read
             }
             _ => true,
         });
@@ -76,7 +76,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     }
 
     /// Takes what was read: a `Cancel` at once, everything else in its turn.
-    pub(super) fn heard(&mut self, bytes: io::Result<Option<[u8; HEADER]>>) {
+    pub(super) fn heard(&mut self, bytes: io::Result<Option<[u8; HEADER_LEN]>>) {
         let next = bytes
             .map_err(ProtocolError::from)
             .and_then(|bytes| match bytes {
@@ -91,9 +91,9 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         }
     }
 
-    fn decoded(&mut self, bytes: &[u8; HEADER]) -> Result<Request, ProtocolError> {
+    fn decoded(&mut self, bytes: &[u8; HEADER_LEN]) -> Result<Request, ProtocolError> {
         let header = match Header::decode(bytes) {
-            Ok(header) if header.is_answer() => {
+            Ok(header) if header.is_response() => {
                 return Err(ProtocolError::Disorder("a peer sent an answer"));
             }
             Ok(header) => header,

@@ -46,7 +46,7 @@ impl Admin {
         request: wire::ChangeNodeRequest,
     ) -> Result<wire::ChangeNodeResponse, Failure> {
         let change = given_or(request.change, "the change")?;
-        let command = convert::node_change(change).map_err(failure)?;
+        let command = convert::decode_node_change(change).map_err(failure)?;
         let store = &self.late.there()?.store;
         let deadline = bounded(request.deadline_millis);
         let proposed = store.propose(context(deadline), command).await;

@@ -92,8 +92,8 @@ impl<R: AsyncRead + Unpin> Peer<R> {
         };
         let asked = peer.receiver.asked().await;
         let payload = hello.encode();
-        let answer = Header::answer(FrameOperation::Hello, asked.request, Status::Ok);
-        let answer = answer.with(&payload);
+        let answer = Header::response(FrameOperation::Hello, asked.request_id, Status::Ok);
+        let answer = answer.with_payload(&payload);
         let sent = peer.sender.send(&answer, [payload.into()], Vec::new());
         sent.unwrap();
         peer
@@ -102,7 +102,7 @@ impl<R: AsyncRead + Unpin> Peer<R> {
     /// The next request is answered so.
     async fn answer(&mut self, status: Status) -> Header {
         let asked = self.receiver.asked().await;
-        let answer = Header::answer(asked.operation, asked.request, status);
+        let answer = Header::response(asked.operation, asked.request_id, status);
         self.sender.send(&answer, [], Vec::new()).unwrap();
         asked
     }

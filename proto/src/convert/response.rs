@@ -1,4 +1,4 @@
-//! Answers.
+//! Protobuf conversions for query responses.
 
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::QueryResponse;
@@ -7,15 +7,15 @@ use arustio_types::{ClusterId, ContentId, FsPath, Incarnation, InodeId, LogIndex
 
 use super::ConvertError;
 use super::field::{
-    MAX_LIST, MAX_TEXT, bits, block_size, bounded, list, message, messages, optional,
+    MAX_LIST_LEN, MAX_TEXT_LEN, bits, block_size, check_length, list, message, messages, optional,
     optional_path, path, required, required_bits, text,
 };
 use crate::meta::v1 as wire;
 
 impl From<&QueryResponse> for wire::Answer {
-    fn from(answer: &QueryResponse) -> Self {
+    fn from(response: &QueryResponse) -> Self {
         use wire::answer::Kind;
-        let kind = match answer {
+        let kind = match response {
             QueryResponse::Status(status) => Kind::Status(status.into()),
             QueryResponse::Absent(absent) => Kind::Absent(absent.into()),
             QueryResponse::Page(page) => Kind::PackedPage(page.into()),
@@ -69,7 +69,7 @@ impl From<&QueryResponse> for wire::Answer {
                 incarnation: incarnation.get(),
                 applied: applied.get(),
             }),
-            QueryResponse::Rejected(refusal) => Kind::Refused(refusal.into()),
+            QueryResponse::Rejected(rejection) => Kind::Refused(rejection.into()),
         };
         Self { kind: Some(kind) }
     }
@@ -77,14 +77,14 @@ impl From<&QueryResponse> for wire::Answer {
 
 impl TryFrom<wire::Answer> for QueryResponse {
     type Error = ConvertError;
-    fn try_from(answer: wire::Answer) -> Result<Self, ConvertError> {
+    fn try_from(response: wire::Answer) -> Result<Self, ConvertError> {
         use wire::answer::Kind;
-        Ok(match required(answer.kind, "answer")? {
+        Ok(match required(response.kind, "answer")? {
             Kind::Status(status) => Self::Status(status.try_into()?),
             Kind::Absent(absent) => Self::Absent(absent.try_into()?),
             Kind::Page(page) => Self::Page(page.try_into()?),
             Kind::PackedPage(page) => Self::Page(page.try_into()?),
-            Kind::Mounts(mounts) => Self::Mounts(list(mounts.entries, MAX_LIST, "mounts")?),
+            Kind::Mounts(mounts) => Self::Mounts(list(mounts.entries, MAX_LIST_LEN, "mounts")?),
             Kind::OpenedMount(opened) => Self::OpenedMount {
                 entry: message(opened.entry, "opened_mount.entry")?,
                 secrets: message(opened.secrets, "opened_mount.secrets")?,
@@ -92,28 +92,28 @@ impl TryFrom<wire::Answer> for QueryResponse {
             Kind::Conf(conf) => Self::Conf {
                 own: message(conf.own, "conf.own")?,
                 effective: message(conf.effective, "conf.effective")?,
-                origins: list(conf.origins, MAX_LIST, "conf.origins")?,
+                origins: list(conf.origins, MAX_LIST_LEN, "conf.origins")?,
             },
             Kind::Pending(pending) => Self::Pending {
-                intents: list(pending.intents, MAX_LIST, "pending.intents")?,
-                effects: list(pending.effects, MAX_LIST, "pending.effects")?,
+                intents: list(pending.intents, MAX_LIST_LEN, "pending.intents")?,
+                effects: list(pending.effects, MAX_LIST_LEN, "pending.effects")?,
                 now: pending.now,
                 next: optional(pending.next)?,
             },
             Kind::Detached(detached) => Self::Detached {
-                files: list(detached.files, MAX_LIST, "detached.files")?,
+                files: list(detached.files, MAX_LIST_LEN, "detached.files")?,
                 next: detached.next.map(InodeId::new),
                 incarnation: Incarnation::new(detached.incarnation),
             },
             Kind::Usage(part) => Self::Usage(part.try_into()?),
             Kind::ClusterView(view) => Self::ClusterView(view.try_into()?),
-            Kind::Nodes(found) => Self::Nodes(list(found.nodes, MAX_LIST, "nodes")?),
+            Kind::Nodes(node_list) => Self::Nodes(list(node_list.nodes, MAX_LIST_LEN, "nodes")?),
             Kind::Identity(identity) => Self::Identity {
                 cluster: ClusterId::new(required_bits(identity.cluster, "identity.cluster")?),
                 incarnation: Incarnation::new(identity.incarnation),
                 applied: LogIndex::new(identity.applied),
             },
-            Kind::Refused(refusal) => Self::Rejected(refusal.try_into()?),
+            Kind::Refused(rejection) => Self::Rejected(rejection.try_into()?),
         })
     }
 }
@@ -135,7 +135,7 @@ impl From<&UsagePart> for wire::UsageAnswer {
 impl TryFrom<wire::UsageAnswer> for UsagePart {
     type Error = ConvertError;
     fn try_from(part: wire::UsageAnswer) -> Result<Self, ConvertError> {
-        bounded(part.unloaded.len(), MAX_UNLOADED, "usage.unloaded")?;
+        check_length(part.unloaded.len(), MAX_UNLOADED, "usage.unloaded")?;
         let unloaded = part.unloaded.iter();
         Ok(Self {
             files: part.files,
@@ -170,7 +170,7 @@ impl TryFrom<wire::Absent> for Absent {
             dir: path(&absent.dir, "absent.dir")?,
             dir_inode: InodeId::new(absent.dir_inode),
             mount: absent.mount.map(MountId::new),
-            name: text(absent.name, MAX_TEXT, "absent.name")?,
+            name: text(absent.name, MAX_TEXT_LEN, "absent.name")?,
             position: LogIndex::new(absent.position),
             interval: absent.interval.map(TryInto::try_into).transpose()?,
         })
@@ -219,7 +219,7 @@ impl TryFrom<wire::ClusterView> for ClusterView {
     fn try_from(view: wire::ClusterView) -> Result<Self, ConvertError> {
         Ok(Self {
             epoch: view.epoch,
-            nodes: list(view.nodes, MAX_LIST, "view.nodes")?,
+            nodes: list(view.nodes, MAX_LIST_LEN, "view.nodes")?,
         })
     }
 }
