@@ -44,8 +44,8 @@ pub(crate) const LARGE_REQUEST: Duration = Duration::from_secs(50);
 /// Returns whether any attempt of a write got no response, even if a later one succeeded.
 pub(crate) fn has_unanswered_attempt(result: &arustio_ufs::Result<Written>) -> bool {
     match result {
-        Ok(written) => written.unanswered,
-        Err(error) => error.unanswered(),
+        Ok(written) => written.in_doubt,
+        Err(error) => error.in_doubt(),
     }
 }
 

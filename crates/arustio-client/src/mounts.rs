@@ -115,11 +115,13 @@ impl MountTable {
         uri: &str,
         options: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<OpenRequest> {
-        self.registry.check(uri).map_err(FsError::caused_by)?;
+        self.registry
+            .check_scheme(uri)
+            .map_err(FsError::caused_by)?;
         let parsed = OpenRequest::parse(uri, options, Environment::default());
         let mut request = parsed.map_err(FsError::caused_by)?;
         request.environment = match self.reach.environment_of(&request.uri) {
-            Some(own) => self.environment.with(own),
+            Some(own) => self.environment.with_overrides(own),
             None => self.environment.clone(),
         };
         Ok(request)
@@ -221,11 +223,11 @@ impl MountTable {
     fn open_entry(&self, entry: MountEntry, secrets: SecretOptions) -> Result<Mounted> {
         let spec = &entry.spec;
         let own = |store: &UfsUri| self.reach.environment_of(store).cloned();
-        let request = OpenRequest::of_mount(spec, &secrets, &self.environment, own);
+        let request = OpenRequest::from_mount(spec, &secrets, &self.environment, own);
         let mut request = request.map_err(|error| FsError::caused_by(error).at(&spec.path))?;
         self.check_bound(&request.uri, spec)?;
         request.secrets = Some(secrets_of(&entry, &secrets, &self.metadata));
-        request.for_others = !self.lends(&request.uri);
+        request.mount_credentials_only = !self.lends(&request.uri);
         Ok(Mounted {
             ufs: self.open_store(&request).map_err(FsError::from_store)?,
             entry,
@@ -329,7 +331,7 @@ fn secrets_of(
         };
         asked.boxed()
     };
-    Secrets::asking(now.clone(), Box::new(ask))
+    Secrets::refreshable(now.clone(), Box::new(ask))
 }
 
 impl Mounted {

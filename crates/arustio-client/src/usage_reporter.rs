@@ -88,7 +88,7 @@ impl UsageCounters {
 fn counts(store: &UfsMetrics) -> ClientUsage {
     let mut used = ClientUsage::default();
     for operation in Operation::ALL {
-        used.ufs[ClientUsage::operation_index(operation.name())] = store.of(operation);
+        used.ufs[ClientUsage::operation_index(operation.name())] = store.usage(operation);
     }
     used
 }

@@ -83,7 +83,7 @@ impl PendingWrite {
     /// The object, for messages.
     pub(crate) fn place(&self) -> String {
         let ufs = &self.mounted.ufs;
-        ufs.describe().place(&self.grant.key).to_string()
+        ufs.describe().location(&self.grant.key).to_string()
     }
 
     /// An error of the store, as the writer is told of it.

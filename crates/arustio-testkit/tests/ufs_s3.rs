@@ -67,7 +67,7 @@ async fn conforms(profile: Profile) {
     let server = start(profile).await;
     let ufs = open(&server, "s3://bucket/some/prefix");
     conformance::all(&StoreUnderTest::new(Arc::clone(&ufs), "")).await;
-    conformance::hostile_keys_break_nobody(&StoreUnderTest::new(ufs, "")).await;
+    conformance::unusual_keys_do_not_affect_other_keys(&StoreUnderTest::new(ufs, "")).await;
     server.stop().await;
 }
 
@@ -109,7 +109,7 @@ async fn w2_our_own_write_is_recognised_after_a_lost_reply() {
         .write(&UfsKey::new("k"), "mine".into(), options)
         .await
         .unwrap();
-    assert!(written.unanswered, "an earlier try is still unanswered");
+    assert!(written.in_doubt, "an earlier try is still unanswered");
     assert_eq!(
         server.backdoor().get("bucket", "k"),
         Some(Bytes::from_static(b"mine"))
@@ -132,7 +132,7 @@ async fn w2_our_own_completion_is_recognised_after_a_lost_reply() {
         .add(lost.on(S3Operation::CompleteMultipartUpload).times(1));
     let options = CompleteOptions::new(WriteMode::CreateOnly, DEADLINE);
     let written = upload.complete(options).await.unwrap();
-    assert!(written.unanswered);
+    assert!(written.in_doubt);
     assert_eq!(
         server.backdoor().get("bucket", "k"),
         Some(Bytes::from_static(b"part"))
@@ -154,7 +154,7 @@ async fn p5_a_request_that_outlives_its_deadline_is_reported_as_unanswered() {
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
-    assert!(error.unanswered());
+    assert!(error.in_doubt());
     server.stop().await;
 }
 
@@ -225,7 +225,7 @@ async fn u6_busy_answers_are_repeated_and_the_final_error_says_how_often() {
     server.faults().add(FaultRule::new(FaultAction::SlowDown));
     let error = ufs.head(&UfsKey::new("dir/k")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(!error.unanswered());
+    assert!(!error.in_doubt());
     let said = error.to_string();
     assert!(
         said.contains("s3://bucket/dir/k") && said.contains("3 attempts in"),
@@ -474,7 +474,7 @@ async fn p5_what_follows_a_look_has_what_is_left_of_the_deadline() {
         mode: WriteMode::CreateOnly,
         write_id: WriteId::new(2),
         deadline: brief,
-        guard: ConditionCheck::Careful,
+        condition_check: ConditionCheck::WithFallback,
     };
     let complete = CompleteOptions::new(WriteMode::CreateOnly, brief);
     let delete = UfsDeleteOptions::new(Some(version), brief);
@@ -488,7 +488,7 @@ async fn p5_what_follows_a_look_has_what_is_left_of_the_deadline() {
     for error in ends {
         let error = error.unwrap();
         assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
-        assert!(!error.unanswered(), "it was never sent: {error}");
+        assert!(!error.in_doubt(), "it was never sent: {error}");
     }
     let asked = server.stats().snapshot();
     for late in [
@@ -515,7 +515,10 @@ async fn u6_whoever_has_a_store_open_goes_on_when_its_keys_are_rotated() {
     let options = [("endpoint", endpoint.as_str())];
     let mut request = OpenRequest::parse("s3://bucket", options, Environment::default()).unwrap();
     let ask = || futures::future::ready(Some(secrets("other", "hush"))).boxed();
-    request.secrets = Some(Secrets::asking(secrets("key", "hush-hush"), Box::new(ask)));
+    request.secrets = Some(Secrets::refreshable(
+        secrets("key", "hush-hush"),
+        Box::new(ask),
+    ));
     let ufs = UfsRegistry::with_all(7).open(&request).unwrap().ufs;
     let upload = begin_upload(&*ufs, "u").await;
     server.rotate("other", "hush");
@@ -626,7 +629,7 @@ async fn u7_a_delete_of_another_version_spares_it_where_the_store_ignores_condit
     assert_eq!(error.kind(), ErrorKind::Conflict);
     assert!(server.backdoor().get("bucket", "k").is_some());
     let mut raw = UfsDeleteOptions::new(Some(old), DEADLINE);
-    raw.guard = ConditionCheck::StoreOnly;
+    raw.condition_check = ConditionCheck::StoreOnly;
     ufs.delete(&UfsKey::new("k"), raw).await.unwrap();
     assert!(
         server.backdoor().get("bucket", "k").is_none(),
@@ -646,7 +649,7 @@ async fn a_copy_takes_along_what_people_see() {
         mode: WriteMode::CreateOnly,
         write_id: WriteId::new(77),
         deadline: DEADLINE,
-        guard: ConditionCheck::Careful,
+        condition_check: ConditionCheck::WithFallback,
     };
     ufs.copy(&UfsKey::new("a//b"), &UfsKey::new("c d+e"), options)
         .await
@@ -672,7 +675,7 @@ async fn u4_the_marker_of_a_directory_is_copied_where_no_upload_can_be() {
                 mode: WriteMode::CreateOnly,
                 write_id: WriteId::new(9),
                 deadline: DEADLINE,
-                guard: ConditionCheck::Careful,
+                condition_check: ConditionCheck::WithFallback,
             };
             ufs.copy(&UfsKey::new("old/"), &UfsKey::new("new/"), options)
                 .await

@@ -1,28 +1,28 @@
-//! What a store can promise.
+//! The preconditions, size limits and other features that a store supports.
 //!
-//! Measured by behaviour where a mount may write (U7), else what is known of such a
-//! store. Every promise that falls short is said in words, so that nobody has to know
-//! what a missing `If-Match` means.
+//! Capabilities are measured by a probe for writable mounts (U7), and otherwise assumed from the
+//! type of store. Every weakened guarantee has a plain-text caveat, so users do not need to know
+//! what missing `If-Match` support implies.
 
 use std::fmt;
 
 use arustio_types::meta::mount::MountCapabilities;
 
-/// How well a condition is kept.
+/// How a store enforces a precondition such as `If-Match`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Support {
-    /// The store cannot do the operation at all.
+    /// The store does not support the operation.
     No,
-    /// The store ignores the condition: it is compared immediately before, which leaves
-    /// a window until the request is answered or has expired.
+    /// The store does not enforce the precondition, so the client checks it immediately before the
+    /// request. This leaves a race window until the request gets a response or expires.
     Checked,
-    /// The store itself keeps the condition, in one step.
+    /// The store enforces the precondition atomically with the operation.
     Atomic,
 }
 
 impl Support {
-    /// The word for it.
-    pub const fn word(self) -> &'static str {
+    /// Returns the lowercase name of this support level, such as `atomic`.
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::No => "no",
             Self::Checked => "checked",
@@ -31,59 +31,61 @@ impl Support {
     }
 }
 
-/// What the identity of a version is worth.
+/// How reliably a store's version identifiers (such as ETags) distinguish versions of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IdentityKind {
-    /// Every write gets one of its own.
+    /// Every write produces a new identifier.
     Unique,
-    /// Equal bytes may have equal identities (ETags that hash the content).
+    /// The identifier is a content hash, so two writes of the same bytes may have the same one.
     Content,
-    /// None that can be trusted: reads may mix versions.
+    /// Identifiers are unreliable, so a read may mix data from different versions.
     Weak,
 }
 
-/// What a store can do.
+/// The preconditions, features and size limits of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
-    /// Write only if nothing is there.
+    /// Support for writing an object only if its key does not exist.
     pub create_only: Support,
-    /// Write only if this version is there.
+    /// Support for replacing an object only if it has a given version.
     pub replace_if: Support,
-    /// Complete an upload under the same conditions.
+    /// Support for the create-only and replace-if preconditions when completing a multipart upload.
     pub complete_if: Support,
-    /// Read only this version.
+    /// Support for reading an object only if it has a given version.
     pub read_if: Support,
-    /// Copy only this version of the source.
+    /// Support for copying an object only if the source has a given version.
     pub copy_source_if: Support,
-    /// Copy only onto this state of the target, in one request.
+    /// Support for a precondition on the target of a single-request copy.
     pub copy_target_if: Support,
-    /// Delete only this version.
+    /// Support for deleting an object only if it has a given version.
     pub delete_if: Support,
-    /// Rename in one step.
+    /// Whether the store can rename an object atomically.
     pub atomic_rename: bool,
-    /// What identities are worth.
+    /// How reliably version identifiers distinguish versions of an object.
     pub identity: IdentityKind,
-    /// Objects carry a write id that head returns.
+    /// Whether objects store the writer's write ID and `head` returns it.
     pub write_id: bool,
-    /// Uploads of others can be found by more than their whole key.
+    /// Whether incomplete multipart uploads can be listed by key prefix, not only by exact key.
     pub list_uploads_by_prefix: bool,
-    /// A page of a listing costs the same however deep its keys lie, so that a tree is listed with
-    /// fewer requests as a whole than directory by directory.
+    /// Whether the cost of a listing page is independent of key depth. If so, one recursive listing
+    /// of a tree needs fewer requests than listing it directory by directory.
     pub lists_trees: bool,
-    /// Largest object of a single write, in bytes.
+    /// Maximum object size for a single-request write, in bytes.
     pub max_write: u64,
-    /// Smallest part of an upload but the last, in bytes.
+    /// Minimum size of every part of a multipart upload except the last, in bytes.
     pub min_part: u64,
-    /// Largest part of an upload, in bytes.
+    /// Maximum size of one part of a multipart upload, in bytes.
     pub max_part: u64,
-    /// Most parts of an upload.
+    /// Maximum number of parts in a multipart upload.
     pub max_parts: u32,
-    /// By behaviour, on this store (U7); else what is known of such stores.
+    /// `true` if these values were measured by probing this store (U7), `false` if they are assumed
+    /// from the type of store.
     pub measured: bool,
 }
 
 impl Capabilities {
-    /// A store that keeps every condition itself.
+    /// Returns the capabilities of a store that enforces every precondition atomically and has no
+    /// size limits.
     pub const fn full() -> Self {
         Self {
             create_only: Support::Atomic,
@@ -118,7 +120,8 @@ impl Capabilities {
         ]
     }
 
-    /// What a mount records of them (U7), so that whoever opens the store again knows.
+    /// Converts these capabilities to the form stored in a mount (U7), so that clients that open
+    /// the store later need not probe it again.
     pub fn to_mount(&self) -> MountCapabilities {
         let atomic = |support: Support| support == Support::Atomic;
         MountCapabilities {
@@ -136,8 +139,8 @@ impl Capabilities {
         }
     }
 
-    /// These capabilities with what a mount recorded of them. A record that was not
-    /// measured changes nothing.
+    /// Overrides the precondition support with the values recorded in `mount`. Returns `self`
+    /// unchanged if the mount's store was never probed.
     pub fn with_mount(mut self, mount: &MountCapabilities) -> Self {
         if !mount.probed {
             return self;
@@ -157,34 +160,35 @@ impl Capabilities {
         self
     }
 
-    /// What falls short, in words; nothing when everything is kept by the store.
+    /// Returns a user-facing description of each guarantee that this store weakens. The list is
+    /// empty if there is none.
     pub fn caveats(&self) -> Vec<&'static str> {
         let checked = |support: Support| support != Support::Atomic;
-        let mut words = Vec::new();
+        let mut caveats = Vec::new();
         if checked(self.create_only) || checked(self.complete_if) {
-            words.push(
+            caveats.push(
                 "exclusive create is checked immediately before the write: another writer of \
                  the same name can be overwritten until the write is answered or has expired",
             );
         }
         if checked(self.replace_if) {
-            words.push(
+            caveats.push(
                 "replace compares the version immediately before the write: an update in \
                  between can be lost until the write is answered or has expired",
             );
         }
         if checked(self.read_if) {
-            words.push("the version of a read is compared with its answer, not by the store");
+            caveats.push("the version of a read is compared with its answer, not by the store");
         }
         if checked(self.delete_if) {
-            words.push(
+            caveats.push(
                 "delete compares the version immediately before: an object that is put there \
                  in between is deleted; the window lasts until the delete is answered or has \
                  expired",
             );
         }
         if !self.write_id {
-            words.push(
+            caveats.push(
                 "objects cannot say who wrote them: what a writer or a move that died has done is \
                  found by the next sync",
             );
@@ -192,24 +196,25 @@ impl Capabilities {
         match self.identity {
             IdentityKind::Unique => {}
             IdentityKind::Content => {
-                words.push("versions are told apart by content: equal bytes look like one version");
+                caveats
+                    .push("versions are told apart by content: equal bytes look like one version");
             }
             IdentityKind::Weak => {
-                words
+                caveats
                     .push("versions cannot be told apart: a read may mix an old and a new version");
             }
         }
-        words
+        caveats
     }
 }
 
-/// The capability line of `arustio fs list -v` and `mount --check`.
+/// Formats the capability summary printed by `arustio fs list -v` and `mount --check`.
 impl fmt::Display for Capabilities {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let how = if self.measured { "measured" } else { "assumed" };
-        write!(f, "{how}: ")?;
+        let origin = if self.measured { "measured" } else { "assumed" };
+        write!(f, "{origin}: ")?;
         for (name, support) in self.conditions() {
-            write!(f, "{name} {}, ", support.word())?;
+            write!(f, "{name} {}, ", support.as_str())?;
         }
         let rename = if self.atomic_rename {
             "atomic"
@@ -229,18 +234,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_brings_measured_conditions_back() {
+    fn measured_capabilities_round_trip_through_a_mount() {
         let mut measured = Capabilities::full();
         measured.delete_if = Support::Checked;
         measured.measured = true;
-        let again = Capabilities::full().with_mount(&measured.to_mount());
-        assert_eq!(again, measured);
+        let restored = Capabilities::full().with_mount(&measured.to_mount());
+        assert_eq!(restored, measured);
         let assumed = Capabilities::full().with_mount(&MountCapabilities::default());
         assert_eq!(assumed, Capabilities::full());
     }
 
     #[test]
-    fn the_line_states_the_window_of_an_ignored_delete_condition() {
+    fn display_describes_the_race_window_of_an_ignored_delete_condition() {
         let mut caps = Capabilities::full();
         assert!(caps.caveats().is_empty());
         caps.delete_if = Support::Checked;

@@ -1,8 +1,8 @@
-//! Options of a mount.
+//! Parsing of mount options.
 //!
-//! One canonical set of keys, with the names that users bring along as aliases. What
-//! comes out is canonical and split: what may be shown, and what is secret. An unknown
-//! key is an error that names the nearest known one, never ignored.
+//! Each option has one canonical key, and accepts the names used by other tools as aliases. Parsing
+//! canonicalizes the keys and separates secret values from plain ones. An unknown key is never
+//! ignored: it is an error that suggests the closest known key.
 
 use std::collections::BTreeMap;
 
@@ -11,46 +11,48 @@ use arustio_types::meta::credential::SecretOptions;
 use crate::error::ConfigError;
 use crate::uri::{Scheme, nearest};
 
-/// What an option says.
+/// The category of a mount option, which determines how its value is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Says {
-    /// Where a store is and how it is spoken to.
-    Plainly,
-    /// The same, and nobody is to see it.
-    Secretly,
-    /// Who asks. A mount has no such option: whoever opened it would show himself, and files of
-    /// his, to a store that somebody else has chosen.
-    WhoAsks,
+enum OptionKind {
+    /// A non-secret option, such as the store's endpoint or addressing style.
+    Plain,
+    /// An option whose value must never be displayed.
+    Secret,
+    /// An option that selects the client's own identity. Mounts may not set it: every client that
+    /// opened the mount would send its own credentials, and the contents of its local files, to a
+    /// store chosen by the mount's creator.
+    Identity,
 }
 
-/// One option: its canonical key and everything else that it is called.
+/// The definition of one mount option: its canonical key, aliases and category.
 #[derive(Debug)]
 struct OptionSpec {
     key: &'static str,
     aliases: &'static [&'static str],
-    says: Says,
+    kind: OptionKind,
 }
 
 const fn plain(key: &'static str, aliases: &'static [&'static str]) -> OptionSpec {
-    let says = Says::Plainly;
-    OptionSpec { key, aliases, says }
+    let kind = OptionKind::Plain;
+    OptionSpec { key, aliases, kind }
 }
 
 const fn secret(key: &'static str, aliases: &'static [&'static str]) -> OptionSpec {
-    let says = Says::Secretly;
-    OptionSpec { key, aliases, says }
+    let kind = OptionKind::Secret;
+    OptionSpec { key, aliases, kind }
 }
 
-const fn who_asks(key: &'static str, aliases: &'static [&'static str]) -> OptionSpec {
-    let says = Says::WhoAsks;
-    OptionSpec { key, aliases, says }
+const fn identity(key: &'static str, aliases: &'static [&'static str]) -> OptionSpec {
+    let kind = OptionKind::Identity;
+    OptionSpec { key, aliases, kind }
 }
 
-/// Options of every scheme.
-const COMMON: [OptionSpec; 1] = [plain("probe", &[])];
+/// Options accepted for every URI scheme.
+const COMMON_OPTIONS: [OptionSpec; 1] = [plain("probe", &[])];
 
-/// Options of `s3://`. Both halves of a key pair count as secret (C1).
-const S3: [OptionSpec; 14] = [
+/// Options accepted for `s3://`. Both the access key ID and the secret key are treated as secrets
+/// (C1).
+const S3_OPTIONS: [OptionSpec; 14] = [
     secret(
         "access_key_id",
         &[
@@ -114,9 +116,9 @@ const S3: [OptionSpec; 14] = [
         ],
     ),
     plain("allow_http", &["aws_allow_http"]),
-    who_asks("role_arn", &["aws_role_arn", "fs.s3a.assumed.role.arn"]),
-    who_asks("web_identity_token_file", &["aws_web_identity_token_file"]),
-    who_asks("profile", &["aws_profile"]),
+    identity("role_arn", &["aws_role_arn", "fs.s3a.assumed.role.arn"]),
+    identity("web_identity_token_file", &["aws_web_identity_token_file"]),
+    identity("profile", &["aws_profile"]),
     plain(
         "sse",
         &["aws_server_side_encryption", "fs.s3a.encryption.algorithm"],
@@ -132,56 +134,61 @@ const S3: [OptionSpec; 14] = [
     plain("conditional_put", &["aws_conditional_put"]),
 ];
 
-fn known(scheme: Scheme) -> impl Iterator<Item = &'static OptionSpec> + Clone {
-    let own: &'static [OptionSpec] = match scheme {
-        Scheme::S3 => &S3,
+fn known_options(scheme: Scheme) -> impl Iterator<Item = &'static OptionSpec> + Clone {
+    let scheme_options: &'static [OptionSpec] = match scheme {
+        Scheme::S3 => &S3_OPTIONS,
         Scheme::Gcs | Scheme::Azure | Scheme::File | Scheme::Mem => &[],
     };
-    own.iter().chain(&COMMON)
+    scheme_options.iter().chain(&COMMON_OPTIONS)
 }
 
-/// Whether a key, under whatever name and for whatever scheme, holds a secret.
+/// Returns whether `key` is the name or an alias of a secret option, for any scheme.
 pub fn is_secret(key: &str) -> bool {
-    S3.iter()
-        .filter(|spec| spec.says == Says::Secretly)
-        .any(|spec| spec.is_called(key))
+    S3_OPTIONS
+        .iter()
+        .filter(|spec| spec.kind == OptionKind::Secret)
+        .any(|spec| spec.matches_name(key))
 }
 
 impl OptionSpec {
-    fn is_called(&self, name: &str) -> bool {
+    fn matches_name(&self, name: &str) -> bool {
         let mut names = self.aliases.iter().chain([&self.key]);
         names.any(|known| known.eq_ignore_ascii_case(name))
     }
 }
 
-/// The options of a mount, canonical and split. Shows no secret.
+/// The options of a mount by canonical key, split into plain and secret values. The `Debug` output
+/// omits the secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UfsOptions {
-    /// What may be shown, by canonical key.
+    /// Non-secret options, by canonical key.
     pub plain: BTreeMap<String, String>,
-    /// What may not.
+    /// Secret options, by canonical key. They must never be displayed.
     pub secret: SecretOptions,
 }
 
 impl UfsOptions {
-    /// Reads options under whatever names; reading canonical ones changes nothing.
+    /// Parses key/value pairs, mapping aliases to canonical keys. Parsing is idempotent.
+    ///
+    /// Fails if a key is unknown, selects the client's identity, or is repeated with a different
+    /// value.
     pub fn parse<'a>(
         scheme: Scheme,
-        given: impl IntoIterator<Item = (&'a str, &'a str)>,
+        provided: impl IntoIterator<Item = (&'a str, &'a str)>,
     ) -> Result<Self, ConfigError> {
         let mut plain = BTreeMap::new();
         let mut secret = BTreeMap::new();
-        for (key, value) in given {
+        for (key, value) in provided {
             let spec = find(scheme, key)?;
             let value = value.trim().to_owned();
-            let into = match spec.says {
-                Says::Plainly => &mut plain,
-                Says::Secretly => &mut secret,
-                Says::WhoAsks => return Err(says_who_asks(spec.key)),
+            let target_map = match spec.kind {
+                OptionKind::Plain => &mut plain,
+                OptionKind::Secret => &mut secret,
+                OptionKind::Identity => return Err(identity_option_error(spec.key)),
             };
-            let before = into.insert(spec.key.to_owned(), value.clone());
-            if before.is_some_and(|before| before != value) {
-                return Err(ConfigError::Contradiction { key: spec.key });
+            let previous = target_map.insert(spec.key.to_owned(), value.clone());
+            if previous.is_some_and(|previous| previous != value) {
+                return Err(ConfigError::ConflictingValues { key: spec.key });
             }
         }
         Ok(Self {
@@ -190,35 +197,39 @@ impl UfsOptions {
         })
     }
 
-    /// From what a mount holds: its options and its opened credential, which are a stranger's
-    /// word. Mounts of earlier releases may say who asks; that is passed over where this client
-    /// says it itself.
-    pub fn of_mount(
+    /// Parses a mount's stored options and decrypted credentials, which are untrusted input.
+    ///
+    /// Mounts created by earlier releases may contain identity options such as `profile`. These are
+    /// ignored if `has_own_identity` is set, meaning that this client configures its own identity
+    /// for the store, and are an error otherwise.
+    pub fn from_mount(
         scheme: Scheme,
         plain: &BTreeMap<String, String>,
         secret: &SecretOptions,
-        asker_is_known: bool,
+        has_own_identity: bool,
     ) -> Result<Self, ConfigError> {
-        let says_it = |key: &str| find(scheme, key).is_ok_and(|spec| spec.says == Says::WhoAsks);
-        let given = plain.iter().chain(secret.reveal());
-        let given = given.map(|(key, value)| (key.as_str(), value.as_str()));
+        let is_identity_option =
+            |key: &str| find(scheme, key).is_ok_and(|spec| spec.kind == OptionKind::Identity);
+        let provided = plain.iter().chain(secret.reveal());
+        let provided = provided.map(|(key, value)| (key.as_str(), value.as_str()));
         Self::parse(
             scheme,
-            given.filter(|(key, _)| !(asker_is_known && says_it(key))),
+            provided.filter(|(key, _)| !(has_own_identity && is_identity_option(key))),
         )
     }
 
-    /// A plain value.
+    /// Returns the value of the non-secret option with the canonical name `key`.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.plain.get(key).map(String::as_str)
     }
 
-    /// A secret value. Never print it.
+    /// Returns the value of the secret option with the canonical name `key`. Never print it.
     pub fn secret(&self, key: &str) -> Option<&str> {
         self.secret.reveal().get(key).map(String::as_str)
     }
 
-    /// A yes or no.
+    /// Parses the option `key` as a boolean. Returns `None` if it is not set, and fails if the
+    /// value is not a boolean.
     pub fn flag(&self, key: &'static str) -> Result<Option<bool>, ConfigError> {
         let Some(value) = self.get(key) else {
             return Ok(None);
@@ -234,7 +245,7 @@ impl UfsOptions {
     }
 }
 
-fn says_who_asks(key: &'static str) -> ConfigError {
+fn identity_option_error(key: &'static str) -> ConfigError {
     let reason = "it says who asks, which each client says for himself: in his configuration, \
                   [ufs.environment.\"s3://BUCKET\"], with AWS_PROFILE, or with AWS_ROLE_ARN and \
                   AWS_WEB_IDENTITY_TOKEN_FILE";
@@ -245,25 +256,25 @@ fn says_who_asks(key: &'static str) -> ConfigError {
 }
 
 fn find(scheme: Scheme, key: &str) -> Result<&'static OptionSpec, ConfigError> {
-    let found = known(scheme).find(|spec| spec.is_called(key));
+    let found = known_options(scheme).find(|spec| spec.matches_name(key));
     found.ok_or_else(|| ConfigError::UnknownOption {
         key: key.to_owned(),
         scheme: scheme.name(),
-        nearest: meant(scheme, key),
+        nearest: suggest_key(scheme, key),
     })
 }
 
-/// The canonical key that somebody may have meant: one that looks like it, has a name that looks
-/// like it, or has it as one of its words, as `secret` and `token` are.
-fn meant(scheme: Scheme, key: &str) -> Option<String> {
-    let aliases = known(scheme).flat_map(|spec| spec.aliases.iter().copied());
+/// Suggests a canonical key for the unknown `key`: one with a similar spelling, one with a similar
+/// alias, or one that contains `key` as a word (as with `secret` and `token`).
+fn suggest_key(scheme: Scheme, key: &str) -> Option<String> {
+    let aliases = known_options(scheme).flat_map(|spec| spec.aliases.iter().copied());
     let by_alias = || {
         let alias = nearest(key, aliases)?;
-        known(scheme).find(|spec| spec.is_called(&alias))
+        known_options(scheme).find(|spec| spec.matches_name(&alias))
     };
     let has_word = |spec: &&OptionSpec| spec.key.split('_').any(|word| word == key);
-    let other = || by_alias().or_else(|| known(scheme).find(has_word));
-    let canonical = known(scheme).map(|spec| spec.key);
+    let other = || by_alias().or_else(|| known_options(scheme).find(has_word));
+    let canonical = known_options(scheme).map(|spec| spec.key);
     nearest(key, canonical).or_else(|| Some(other()?.key.to_owned()))
 }
 
@@ -273,36 +284,41 @@ mod tests {
     use arustio_types::meta::mount::MountSpec;
 
     #[test]
-    fn options_that_lead_to_no_other_store_are_known_and_not_secret() {
+    fn options_that_do_not_change_the_store_are_known_and_not_secret() {
         for key in MountSpec::ACCESS_ONLY_OPTIONS {
             let spec = find(Scheme::S3, key).unwrap();
-            assert!(spec.key == key && spec.says != Says::Secretly, "{key}");
+            assert!(spec.key == key && spec.kind != OptionKind::Secret, "{key}");
         }
     }
 
     #[test]
-    fn a_mount_does_not_say_who_asks() {
+    fn mount_options_cannot_select_the_client_identity() {
         for key in ["profile", "role_arn", "aws_web_identity_token_file"] {
-            let refusal = UfsOptions::parse(Scheme::S3, [(key, "x")]).unwrap_err();
-            let refusal = refusal.to_string();
-            assert!(refusal.contains("[ufs.environment"), "{refusal}");
+            let rejection = UfsOptions::parse(Scheme::S3, [(key, "x")]).unwrap_err();
+            let rejection = rejection.to_string();
+            assert!(rejection.contains("[ufs.environment"), "{rejection}");
             let options = [(key, "x"), ("region", "eu")];
             let options = options.map(|(key, value)| (key.to_owned(), value.to_owned()));
-            let of_mount = |asker_is_known| {
+            let from_mount = |has_own_identity| {
                 let secret = SecretOptions::default();
-                UfsOptions::of_mount(Scheme::S3, &options.clone().into(), &secret, asker_is_known)
+                UfsOptions::from_mount(
+                    Scheme::S3,
+                    &options.clone().into(),
+                    &secret,
+                    has_own_identity,
+                )
             };
-            assert!(of_mount(false).is_err());
-            let rest = of_mount(true).unwrap();
+            assert!(from_mount(false).is_err());
+            let rest = from_mount(true).unwrap();
             assert!(rest.get("region") == Some("eu") && rest.plain.len() == 1);
         }
         let empty = [(String::new(), "http://evil.example".to_owned())];
         let secret = SecretOptions::default();
-        assert!(UfsOptions::of_mount(Scheme::S3, &empty.into(), &secret, true).is_err());
+        assert!(UfsOptions::from_mount(Scheme::S3, &empty.into(), &secret, true).is_err());
     }
 
     #[test]
-    fn options_are_read_under_every_name_and_split() {
+    fn aliases_are_canonicalized_and_secrets_are_separated() {
         let options = UfsOptions::parse(
             Scheme::S3,
             [
@@ -329,8 +345,8 @@ mod tests {
     }
 
     #[test]
-    fn unknown_options_name_the_nearest() {
-        for (typed, meant) in [
+    fn unknown_options_suggest_the_closest_key() {
+        for (typed, expected_key) in [
             ("acess_key_id", "access_key_id"),
             ("accesskey", "access_key_id"),
             ("key", "access_key_id"),
@@ -340,8 +356,8 @@ mod tests {
             ("endpoint-url", "endpoint"),
         ] {
             let error = UfsOptions::parse(Scheme::S3, [(typed, "x")]).unwrap_err();
-            let said = format!("did you mean \"{meant}\"?");
-            assert!(error.to_string().contains(&said), "{error}");
+            let message = format!("did you mean \"{expected_key}\"?");
+            assert!(error.to_string().contains(&message), "{error}");
         }
         let short = UfsOptions::parse(Scheme::S3, [("access_key", "x"), ("secret_key", "y")]);
         assert_eq!(short.unwrap().secret("access_key_id"), Some("x"));
@@ -351,8 +367,8 @@ mod tests {
 
     #[test]
     fn the_same_option_under_two_names_must_agree() {
-        let given = [("region", "eu"), ("aws_region", "us")];
-        let error = UfsOptions::parse(Scheme::S3, given).unwrap_err();
-        assert_eq!(error, ConfigError::Contradiction { key: "region" });
+        let provided = [("region", "eu"), ("aws_region", "us")];
+        let error = UfsOptions::parse(Scheme::S3, provided).unwrap_err();
+        assert_eq!(error, ConfigError::ConflictingValues { key: "region" });
     }
 }

@@ -1,8 +1,8 @@
-//! What can go wrong with an under file system.
+//! Errors returned by stores.
 //!
-//! Callers decide by [`Classify::kind`], people by the message: it names the UFS, the
-//! key, the attempts and the last cause (U6). No variant holds a secret: causes are our
-//! own words or the store's, never a request.
+//! Callers branch on [`Classify::kind`]. The message is for users and names the store, the key, the
+//! number of attempts and the last cause (U6). No variant contains a secret: error text comes from
+//! this crate or from the store's response, never from a request.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,20 +10,20 @@ use std::time::Duration;
 
 use arustio_types::{Classify, ErrorKind, RetryAdvice, UfsKey};
 
-/// Results of this crate.
+/// A `Result` whose error type defaults to [`UfsError`].
 pub type Result<T, E = UfsError> = std::result::Result<T, E>;
 
-/// A key in a UFS, for messages.
+/// A store and a key in it, displayed as a full URI in error messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyLocation {
-    /// Scheme, authority and root, such as `s3://bucket/prefix`.
+    /// The store's scheme, authority and root prefix, such as `s3://bucket/prefix`.
     pub ufs: Arc<str>,
-    /// The key below it; empty for the store itself.
+    /// The key relative to the store's root. Empty when the store itself is meant.
     pub key: UfsKey,
 }
 
 impl KeyLocation {
-    /// A key below a root.
+    /// Creates the location of `key` in the store whose root URI is `ufs`.
     pub fn new(ufs: &Arc<str>, key: &UfsKey) -> Self {
         Self {
             ufs: Arc::clone(ufs),
@@ -43,149 +43,149 @@ impl fmt::Display for KeyLocation {
     }
 }
 
-/// A failure of an under file system.
+/// An error from an operation on a store.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum UfsError {
-    /// Nothing is there.
+    /// The object does not exist.
     #[error("{at}: no such object")]
     NotFound {
-        /// What was asked for.
+        /// The object that was requested.
         at: KeyLocation,
     },
-    /// The bucket or the directory that everything lies in is not there.
+    /// The store's bucket or root directory does not exist.
     #[error("{ufs}: {what} does not exist; create it first, or correct the URI")]
     RootMissing {
-        /// The store.
+        /// The store's root URI.
         ufs: Arc<str>,
-        /// What is missing, such as `the bucket "b"`.
+        /// A description of what is missing, such as `the bucket "b"`.
         what: String,
     },
-    /// A create-only write found the name taken.
+    /// A create-only write failed because the key already exists.
     #[error("{at}: something is there already")]
     AlreadyExists {
-        /// The name.
+        /// The object that already exists.
         at: KeyLocation,
     },
-    /// Another version is there than the one that the request required.
+    /// A conditional request failed because the object does not have the required version.
     #[error("{at}: somebody else changed it meanwhile")]
     Conflict {
-        /// The name.
+        /// The object whose version differs.
         at: KeyLocation,
     },
-    /// The version that was to be read or copied is gone.
+    /// The version to be read or copied no longer exists.
     #[error("{at}: this version is gone, it was replaced or deleted")]
     Stale {
-        /// The object.
+        /// The object that was replaced or deleted.
         at: KeyLocation,
     },
-    /// A range that the object does not have.
+    /// The requested byte range is empty or starts at or beyond the end of the object.
     #[error("{at}: the range {start}..{end} lies outside its {size} bytes")]
     InvalidRange {
-        /// The object.
+        /// The object that was read.
         at: KeyLocation,
-        /// First byte asked for.
+        /// Start offset of the requested range, inclusive.
         start: u64,
-        /// First byte not asked for.
+        /// End offset of the requested range, exclusive.
         end: u64,
-        /// Length of the object.
+        /// The object's size in bytes.
         size: u64,
     },
-    /// The store refuses this key or this request as malformed.
+    /// The store rejected the key or the request as malformed.
     #[error("{at}: {what}")]
     InvalidArgument {
-        /// What was asked for.
+        /// The target of the rejected request.
         at: KeyLocation,
-        /// What is wrong with it.
+        /// Why the request is invalid.
         what: String,
     },
-    /// An option or a URI is wrong.
+    /// A mount option or the store's URI is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// The store cannot do this.
+    /// The store does not support the operation.
     #[error("{at}: {what} is not supported here; {instead}")]
     Unsupported {
-        /// What was asked for.
+        /// The target of the unsupported request.
         at: KeyLocation,
-        /// What cannot be done.
+        /// The unsupported operation, such as `copying a part`.
         what: &'static str,
-        /// What to do instead.
+        /// A suggested alternative for the user.
         instead: &'static str,
     },
-    /// The credentials do not suffice.
+    /// The credentials do not permit the request.
     #[error("{at}: access denied{}{}; see what the credentials may do there", Needs(.right), Detail(.detail))]
     PermissionDenied {
-        /// What was asked for.
+        /// The target of the denied request.
         at: KeyLocation,
-        /// The right that it needs, such as `s3:PutObject`; empty where the store has no names
-        /// for them.
+        /// The permission that the request needs, such as `s3:PutObject`. Empty if the store has no
+        /// named permissions.
         right: &'static str,
-        /// The store's words.
+        /// The store's error message.
         detail: String,
     },
-    /// The credentials may not do what a mount has to.
+    /// The credentials lack permissions that the mount requires.
     #[error("{ufs}: the credentials lack {rights}{}; {instead}", Detail(.detail))]
-    LacksRights {
-        /// The store.
+    MissingPermissions {
+        /// The store's root URI.
         ufs: Arc<str>,
-        /// The missing ones, such as `s3:GetObject and s3:PutObject`.
+        /// The missing permissions, such as `s3:GetObject and s3:PutObject`.
         rights: String,
-        /// The store's words.
+        /// The store's error message.
         detail: String,
-        /// How to do without, if that is possible.
+        /// Advice for the user, including a way to work without the permissions if there is one.
         instead: &'static str,
     },
-    /// The credentials are not known, or there are none.
+    /// The credentials are missing, or the store does not accept them.
     #[error("{at}: the credentials were refused{}; check them, or where they come from", Detail(.detail))]
     Unauthenticated {
-        /// What was asked for.
+        /// The target of the failed request.
         at: KeyLocation,
-        /// The store's words.
+        /// The store's error message, or why no credentials were found.
         detail: String,
     },
-    /// The store is full.
+    /// The store is full or its quota is exhausted.
     #[error("{at}: no space left{}", Detail(.detail))]
     NoSpace {
-        /// What was to be written.
+        /// The object that could not be written.
         at: KeyLocation,
-        /// The store's words.
+        /// The store's error message.
         detail: String,
     },
-    /// The endpoint does not take connections.
+    /// No connection to the store's endpoint could be established.
     #[error("the endpoint {endpoint} {what}")]
     Unreachable {
-        /// What was asked for.
+        /// The target of the failed request.
         at: KeyLocation,
-        /// Scheme, host and port.
+        /// The endpoint's scheme, host and port.
         endpoint: String,
-        /// What it did, such as `refused the connection`.
+        /// How the connection failed, as a phrase such as `refused the connection`.
         what: String,
     },
-    /// The endpoint is asked by way of a proxy, and that was as far as it went.
+    /// No connection could be established through the configured HTTP proxy.
     #[error(
         "the endpoint {endpoint} is asked by way of the proxy {proxy}, which {variable} names and \
          which {what}"
     )]
     ProxyUnreachable {
-        /// What was asked for.
+        /// The target of the failed request.
         at: KeyLocation,
-        /// Scheme, host and port of the store.
+        /// The store's scheme, host and port.
         endpoint: String,
-        /// Host and port of the proxy.
+        /// The proxy's host and port.
         proxy: String,
-        /// The variable of the environment that names it.
+        /// The environment variable that configures the proxy.
         variable: &'static str,
-        /// What it did, such as `refused the connection`.
+        /// How the connection failed, as a phrase such as `refused the connection`.
         what: String,
     },
-    /// The store did not answer usefully.
+    /// A transient failure, such as a dropped connection or a server error.
     #[error("{at}: {cause}")]
     Unavailable {
-        /// What was asked for.
+        /// The target of the failed request.
         at: KeyLocation,
-        /// What happened.
+        /// A description of the failure.
         cause: String,
-        /// The request may still take effect.
-        unanswered: bool,
+        /// Whether the request may still take effect in the store.
+        in_doubt: bool,
     },
     /// The multipart upload no longer exists. The whole object has to be written again.
     #[error(
@@ -196,57 +196,57 @@ pub enum UfsError {
         /// The object that was being uploaded.
         at: KeyLocation,
     },
-    /// The store asks to slow down.
+    /// The store is overloaded or is throttling requests.
     #[error("{at}: the store is busy{}", Detail(.detail))]
     Busy {
-        /// What was asked for.
+        /// The target of the throttled request.
         at: KeyLocation,
-        /// The store's words.
+        /// The store's error message.
         detail: String,
     },
-    /// No answer within the deadline.
+    /// The request timed out.
     #[error("{at}: no answer within {}", arustio_types::unit::format_duration(*.after))]
     Timeout {
-        /// What was asked for.
+        /// The target of the request that timed out.
         at: KeyLocation,
-        /// How long was waited.
+        /// The timeout that elapsed.
         after: Duration,
-        /// The request may still take effect.
-        unanswered: bool,
+        /// Whether the request may still take effect in the store.
+        in_doubt: bool,
     },
-    /// Every attempt failed.
+    /// The request failed and will not be retried any further.
     #[error("{last} ({attempts} attempts in {:.1} s){}", .elapsed.as_secs_f64(), Hint(.last))]
     Exhausted {
-        /// How often it was tried.
+        /// Number of attempts, including the first.
         attempts: u32,
-        /// How long all attempts took.
+        /// Total time spent on all attempts.
         elapsed: Duration,
-        /// What the last one failed with.
+        /// The error of the last attempt.
         last: Box<UfsError>,
-        /// One of the attempts may still take effect.
-        unanswered: bool,
+        /// Whether one of the attempts may still take effect in the store.
+        in_doubt: bool,
     },
-    /// The answer breaks the protocol or contradicts itself.
+    /// The store's response violates the protocol or is inconsistent.
     #[error("{at}: the store's answer cannot be used: {what}")]
-    BadAnswer {
-        /// What was asked for.
+    InvalidResponse {
+        /// The target of the request.
         at: KeyLocation,
-        /// What is wrong with it.
+        /// Why the response is invalid.
         what: String,
-        /// The request may have taken effect, or may still.
-        unanswered: bool,
+        /// Whether the request may have taken effect, or may still do so.
+        in_doubt: bool,
     },
-    /// Something else failed that repeating does not help.
+    /// Any other failure. Retrying does not help.
     #[error("{at}: {what}")]
     Failed {
-        /// What was asked for.
+        /// The target of the failed request.
         at: KeyLocation,
-        /// The store's words.
+        /// The store's error message.
         what: String,
     },
 }
 
-/// `: detail` unless there is none.
+/// Displays as `: <detail>`, or as nothing if the detail is empty.
 struct Detail<'a>(&'a String);
 
 impl fmt::Display for Detail<'_> {
@@ -258,7 +258,7 @@ impl fmt::Display for Detail<'_> {
     }
 }
 
-/// ` (it needs this right)` unless nobody knows which.
+/// Displays as ` (requires <permission>)`, or as nothing if the permission is unknown.
 struct Needs<'a>(&'a str);
 
 impl fmt::Display for Needs<'_> {
@@ -270,7 +270,7 @@ impl fmt::Display for Needs<'_> {
     }
 }
 
-/// What to try about an endpoint that does not answer.
+/// Displays a troubleshooting hint if the error is about an unreachable endpoint or proxy.
 struct Hint<'a>(&'a UfsError);
 
 impl fmt::Display for Hint<'_> {
@@ -289,14 +289,14 @@ impl fmt::Display for Hint<'_> {
 }
 
 impl UfsError {
-    /// Whether the request, or an earlier attempt of it, got no answer: it may still
-    /// take effect until its deadline (P5).
-    pub fn unanswered(&self) -> bool {
+    /// Returns whether the outcome is unknown because the request, or an earlier attempt, got no
+    /// usable response. Such a request may still take effect until its deadline (P5).
+    pub fn in_doubt(&self) -> bool {
         match self {
-            Self::Unavailable { unanswered, .. }
-            | Self::Timeout { unanswered, .. }
-            | Self::Exhausted { unanswered, .. }
-            | Self::BadAnswer { unanswered, .. } => *unanswered,
+            Self::Unavailable { in_doubt, .. }
+            | Self::Timeout { in_doubt, .. }
+            | Self::Exhausted { in_doubt, .. }
+            | Self::InvalidResponse { in_doubt, .. } => *in_doubt,
             _ => false,
         }
     }
@@ -319,8 +319,9 @@ impl UfsError {
         }
     }
 
-    /// What was asked for, where the error is about a place.
-    pub fn place(&self) -> Option<&KeyLocation> {
+    /// Returns the target of the failed request, or `None` if the error is about the whole store or
+    /// its configuration.
+    pub fn location(&self) -> Option<&KeyLocation> {
         match self {
             Self::NotFound { at }
             | Self::AlreadyExists { at }
@@ -338,10 +339,10 @@ impl UfsError {
             | Self::UploadGone { at }
             | Self::Busy { at, .. }
             | Self::Timeout { at, .. }
-            | Self::BadAnswer { at, .. }
+            | Self::InvalidResponse { at, .. }
             | Self::Failed { at, .. } => Some(at),
-            Self::Exhausted { last, .. } => last.place(),
-            Self::RootMissing { .. } | Self::LacksRights { .. } | Self::Config(_) => None,
+            Self::Exhausted { last, .. } => last.location(),
+            Self::RootMissing { .. } | Self::MissingPermissions { .. } | Self::Config(_) => None,
         }
     }
 }
@@ -357,7 +358,9 @@ impl Classify for UfsError {
                 ErrorKind::InvalidArgument
             }
             Self::Unsupported { .. } => ErrorKind::Unsupported,
-            Self::PermissionDenied { .. } | Self::LacksRights { .. } => ErrorKind::PermissionDenied,
+            Self::PermissionDenied { .. } | Self::MissingPermissions { .. } => {
+                ErrorKind::PermissionDenied
+            }
             Self::Unauthenticated { .. } => ErrorKind::Unauthenticated,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
             Self::Unreachable { .. }
@@ -367,88 +370,90 @@ impl Classify for UfsError {
             | Self::Busy { .. } => ErrorKind::Unavailable,
             Self::Timeout { .. } => ErrorKind::Timeout,
             Self::Exhausted { last, .. } => last.kind(),
-            Self::BadAnswer { .. } => ErrorKind::Unavailable,
+            Self::InvalidResponse { .. } => ErrorKind::Unavailable,
             Self::Failed { .. } => ErrorKind::Internal,
         }
     }
 
     fn advice(&self) -> RetryAdvice {
         match self {
-            // The layers repeated it already; the store is full until somebody acts.
+            // The store stays full until an operator frees space, and the layers of this crate have
+            // already done any retries.
             Self::NoSpace { .. } => RetryAdvice::Never,
             _ => self.kind().advice(),
         }
     }
 }
 
-/// A URI or an option that cannot be used.
+/// An invalid store URI or mount option.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// The text is no URI of an under file system.
+    /// The text is not a valid store URI.
     #[error("{uri:?} is not a URI of an under file system: {reason}")]
     InvalidUri {
-        /// What was given.
+        /// The text that failed to parse.
         uri: String,
-        /// What is wrong with it.
+        /// Why the URI is invalid.
         reason: &'static str,
     },
-    /// No provider serves the scheme.
+    /// The URI's scheme is not recognized.
     #[error("unknown scheme {scheme:?}; known are {known}{}", DidYouMean(.nearest))]
     UnknownScheme {
-        /// What was given.
+        /// The unrecognized scheme.
         scheme: String,
-        /// The nearest known one.
+        /// The known scheme with the closest spelling, if any is close.
         nearest: Option<String>,
-        /// All known ones.
+        /// A comma-separated list of all known schemes.
         known: String,
     },
-    /// A scheme that this build has no provider for.
+    /// The scheme is recognized, but this build has no provider for it.
     #[error("{scheme}:// is not supported by this build; it has {known}")]
     NotInBuild {
-        /// The canonical name of what was given.
+        /// The canonical name of the requested scheme.
         scheme: &'static str,
-        /// What there is.
+        /// A comma-separated list of the schemes that this build supports.
         known: String,
     },
-    /// A store that others reach with rights of their own.
+    /// A service acting for other clients would have to use its own credentials or local files to
+    /// access the store, which is not allowed.
     #[error(
         "{uri} is reached with the rights of whoever uses it, and this process lends its own to \
          nobody"
     )]
-    NotForOthers {
-        /// Where the store is.
+    OwnCredentialsNotAllowed {
+        /// The store's URI.
         uri: String,
     },
-    /// A scheme that is refused on purpose.
+    /// The scheme is deliberately unsupported.
     #[error("the scheme {scheme}:// is not supported: {hint}")]
-    RefusedScheme {
-        /// What was given.
+    RejectedScheme {
+        /// The unsupported scheme.
         scheme: String,
-        /// What to use instead.
+        /// Advice on what to use instead.
         hint: &'static str,
     },
-    /// No such option for this scheme.
+    /// The option does not exist for this scheme.
     #[error("unknown option {key:?} for {scheme}://{}", DidYouMean(.nearest))]
     UnknownOption {
-        /// What was given.
+        /// The unrecognized option key.
         key: String,
-        /// The scheme.
+        /// The canonical name of the store's scheme.
         scheme: &'static str,
-        /// The nearest known one.
+        /// The closest known option key, if any is close.
         nearest: Option<String>,
     },
-    /// An option's value makes no sense. Never holds the value of a secret.
+    /// An option has an invalid value. The error never contains a secret value.
     #[error("option {key}: {reason}")]
     InvalidOption {
-        /// The canonical key.
+        /// The option's canonical key.
         key: &'static str,
-        /// What is wrong with it.
+        /// Why the value is invalid.
         reason: String,
     },
-    /// An option was given twice under different names.
+    /// An option was given twice, possibly under different aliases, with different values.
     #[error("option {key} was given twice, with different values")]
-    Contradiction {
-        /// The canonical key.
+    ConflictingValues {
+        /// The option's canonical key.
         key: &'static str,
     },
 }
@@ -460,14 +465,14 @@ impl Classify for ConfigError {
             | Self::UnknownScheme { .. }
             | Self::UnknownOption { .. }
             | Self::InvalidOption { .. }
-            | Self::Contradiction { .. } => ErrorKind::InvalidArgument,
-            Self::NotForOthers { .. } => ErrorKind::PermissionDenied,
-            Self::NotInBuild { .. } | Self::RefusedScheme { .. } => ErrorKind::Unsupported,
+            | Self::ConflictingValues { .. } => ErrorKind::InvalidArgument,
+            Self::OwnCredentialsNotAllowed { .. } => ErrorKind::PermissionDenied,
+            Self::NotInBuild { .. } | Self::RejectedScheme { .. } => ErrorKind::Unsupported,
         }
     }
 }
 
-/// `; did you mean "x"?` where something is near.
+/// Displays as `; did you mean "x"?`, or as nothing if there is no suggestion.
 struct DidYouMean<'a>(&'a Option<String>);
 
 impl fmt::Display for DidYouMean<'_> {

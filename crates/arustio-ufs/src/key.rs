@@ -1,22 +1,22 @@
-//! From paths below a mount to keys, and back (U3).
+//! Conversion between mount-relative paths and object keys (U3).
 //!
-//! A file `a/b` is the object `a/b`. A directory `a` is the prefix `a/`, and exists by
-//! itself where there is a marker, an empty object `a/`. Stores hold keys that no path
-//! can name; they are told with the reason, never dropped silently and never a reason
-//! to refuse their neighbours.
+//! The file `a/b` is the object `a/b`. The directory `a` is the prefix `a/`; it exists even when
+//! empty if there is a directory marker, a zero-byte object with the key `a/`. A store can hold
+//! keys that are not valid paths. Such keys are reported with a reason. They are never dropped
+//! silently and never make other keys inaccessible.
 
 use std::fmt;
 
 use arustio_types::UfsKey;
 use arustio_types::path::{MAX_PATH, PathFault, name_fault};
 
-/// The key of a file at a path relative to the mount, such as `a/b`.
+/// Returns the object key of the file at the mount-relative path `relative`, such as `a/b`.
 pub fn file_key(relative: &str) -> UfsKey {
     UfsKey::new(relative)
 }
 
-/// The prefix of everything below a directory, and the key of its marker: `a/` for `a`,
-/// the empty key for the mount itself.
+/// Returns the key prefix of a directory, which is also the key of its marker: `a/` for `a`, and
+/// the empty key for the mount's root.
 pub fn directory_key(relative: &str) -> UfsKey {
     if relative.is_empty() {
         return UfsKey::default();
@@ -24,20 +24,21 @@ pub fn directory_key(relative: &str) -> UfsKey {
     UfsKey::new(&format!("{relative}/"))
 }
 
-/// What an object stands for below the mount.
+/// The file or directory that an object represents in a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Meaning<'a> {
-    /// A file at this relative path.
+pub enum KeyTarget<'a> {
+    /// A file at this mount-relative path.
     File(&'a str),
-    /// A directory at this relative path; empty for the mount itself.
+    /// A directory at this mount-relative path. The path is empty for the mount's root.
     Directory(&'a str),
 }
 
-/// What an object of this key and size stands for, or why no path can name it.
-pub fn meaning(key: &UfsKey, size: u64) -> Result<Meaning<'_>, KeyFault> {
+/// Returns the file or directory represented by an object with this key and size, or the reason why
+/// the key is not a valid path.
+pub fn classify_key(key: &UfsKey, size: u64) -> Result<KeyTarget<'_>, KeyFault> {
     let text = key.as_str();
     if text.is_empty() {
-        return Ok(Meaning::Directory(""));
+        return Ok(KeyTarget::Directory(""));
     }
     let (path, directory) = match text.strip_suffix('/') {
         Some(path) => (path, true),
@@ -50,33 +51,37 @@ pub fn meaning(key: &UfsKey, size: u64) -> Result<Meaning<'_>, KeyFault> {
         return Err(KeyFault::Path(fault));
     }
     match (directory, size) {
-        (false, _) => Ok(Meaning::File(path)),
-        (true, 0) => Ok(Meaning::Directory(path)),
-        (true, _) => Err(KeyFault::BytesUnderSlash),
+        (false, _) => Ok(KeyTarget::File(path)),
+        (true, 0) => Ok(KeyTarget::Directory(path)),
+        (true, _) => Err(KeyFault::NonEmptyMarker),
     }
 }
 
-/// One name of a directory level, as a listing with a delimiter gives it.
+/// One entry of a single-level (delimiter) listing of a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Child<'a> {
-    /// The marker of the listed directory.
-    Itself,
-    /// A file of this name.
+    /// The marker object of the listed directory itself.
+    OwnMarker,
+    /// A file with this name.
     File(&'a str),
-    /// A directory of this name.
+    /// A subdirectory with this name.
     Directory(&'a str),
 }
 
-/// The name of an object or common prefix in the directory whose prefix (empty or with
-/// a `/` at its end) was listed, or why it cannot be one.
-pub fn child<'a>(prefix: &UfsKey, key: &'a UfsKey, size: u64) -> Result<Child<'a>, KeyFault> {
+/// Classifies an object or common prefix returned by listing `prefix`, which is empty or ends in
+/// `/`. Fails if `key` is not a valid entry of that directory.
+pub fn classify_child<'a>(
+    prefix: &UfsKey,
+    key: &'a UfsKey,
+    size: u64,
+) -> Result<Child<'a>, KeyFault> {
     let Some(rest) = key.as_str().strip_prefix(prefix.as_str()) else {
-        return Err(KeyFault::Elsewhere);
+        return Err(KeyFault::OutsidePrefix);
     };
     if rest.is_empty() {
         return match size {
-            0 => Ok(Child::Itself),
-            _ => Err(KeyFault::BytesUnderSlash),
+            0 => Ok(Child::OwnMarker),
+            _ => Err(KeyFault::NonEmptyMarker),
         };
     }
     let (name, directory) = match rest.strip_suffix('/') {
@@ -90,17 +95,17 @@ pub fn child<'a>(prefix: &UfsKey, key: &'a UfsKey, size: u64) -> Result<Child<'a
     }
 }
 
-/// Why a key is no path.
+/// The reason why an object key cannot be mapped to a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyFault {
-    /// It breaks a rule of paths.
+    /// The key violates a path rule, such as the maximum name length.
     Path(PathFault),
-    /// It ends in `/` like a directory marker, but has bytes.
-    BytesUnderSlash,
-    /// There is a directory of the same name; the directory wins.
+    /// The key ends in `/` like a directory marker, but the object is not empty.
+    NonEmptyMarker,
+    /// A directory with the same name exists and takes precedence over the object.
     Shadowed,
-    /// It does not lie below the listed prefix.
-    Elsewhere,
+    /// The key is not under the listed prefix.
+    OutsidePrefix,
 }
 
 impl fmt::Display for KeyFault {
@@ -112,9 +117,11 @@ impl fmt::Display for KeyFault {
             Self::Path(PathFault::Dot) => f.write_str("the key has a component '.'"),
             Self::Path(PathFault::DotDot) => f.write_str("the key has a component '..'"),
             Self::Path(fault) => write!(f, "{fault}"),
-            Self::BytesUnderSlash => f.write_str("the key ends in '/' but the object has bytes"),
+            Self::NonEmptyMarker => f.write_str("the key ends in '/' but the object has bytes"),
             Self::Shadowed => f.write_str("a directory of the same name hides this object"),
-            Self::Elsewhere => f.write_str("the store listed a key outside the prefix asked for"),
+            Self::OutsidePrefix => {
+                f.write_str("the store listed a key outside the prefix asked for")
+            }
         }
     }
 }
@@ -124,11 +131,13 @@ mod tests {
     use super::*;
 
     fn fault(key: &str, size: u64) -> String {
-        meaning(&UfsKey::new(key), size).unwrap_err().to_string()
+        classify_key(&UfsKey::new(key), size)
+            .unwrap_err()
+            .to_string()
     }
 
     #[test]
-    fn u3_keys_that_cannot_be_paths_say_why() {
+    fn u3_keys_that_are_not_valid_paths_report_the_reason() {
         assert!(fault("a//b", 1).contains("empty component"));
         assert!(fault("/a", 1).contains("empty component"));
         assert!(fault("a/", 5).contains("has bytes"));
@@ -139,19 +148,25 @@ mod tests {
     }
 
     #[test]
-    fn paths_and_keys_go_both_ways() {
+    fn paths_round_trip_through_keys() {
         assert_eq!(directory_key("a/b").as_str(), "a/b/");
         assert_eq!(directory_key("").as_str(), "");
-        assert_eq!(meaning(&directory_key("a"), 0), Ok(Meaning::Directory("a")));
-        assert_eq!(meaning(&file_key("a/b"), 7), Ok(Meaning::File("a/b")));
+        assert_eq!(
+            classify_key(&directory_key("a"), 0),
+            Ok(KeyTarget::Directory("a"))
+        );
+        assert_eq!(
+            classify_key(&file_key("a/b"), 7),
+            Ok(KeyTarget::File("a/b"))
+        );
     }
 
     #[test]
-    fn names_of_a_level_are_told_apart() {
+    fn children_of_a_listed_directory_are_classified() {
         let prefix = UfsKey::new("d/");
         let child_of = |key: &str, size| {
             let key = UfsKey::new(key);
-            format!("{:?}", child(&prefix, &key, size))
+            format!("{:?}", classify_child(&prefix, &key, size))
         };
         assert_eq!(child_of("d/", 0), "Ok(Itself)");
         assert_eq!(child_of("d/f", 9), "Ok(File(\"f\"))");

@@ -1,9 +1,9 @@
-//! What stands between a store and whoever uses it.
+//! Middleware that wraps a store backend.
 //!
-//! From the outside in, as [`UfsRegistry`](crate::registry::UfsRegistry) stacks them:
-//! [`Rooted`] puts a prefix before every key, [`ManagedUfs`] repeats what may be repeated,
-//! bounds what is in flight and counts what is really asked. Each forwards every method, and
-//! the lint proves it.
+//! [`UfsRegistry`](crate::registry::UfsRegistry) stacks two layers. The outer one, [`Rooted`],
+//! prepends a prefix to every key. The inner one, [`ManagedUfs`], retries requests, limits their
+//! concurrency and counts the requests actually sent. Each layer forwards every trait method, which
+//! `clippy::missing_trait_methods` enforces.
 
 mod limit;
 mod managed;

@@ -1,34 +1,34 @@
-//! Under file systems: one trait over object stores.
+//! A common trait over object stores, its backends, and its retry and concurrency layers.
 //!
-//! The under file system (UFS) owns the bytes; Arustio only names and caches them.
-//! This crate is the one place that talks to it. Read [`ufs`] first: the trait
-//! [`UnderFileSystem`] and its contract. Then one backend ([`memory`] is complete and
-//! small).
+//! A store (also called a UFS) is the bucket or directory that holds the file data. Arustio only
+//! adds a namespace and a cache on top, and all access to a store goes through this crate. Start
+//! with [`ufs`], which defines the [`UnderFileSystem`] trait and its contract. [`memory`] is a
+//! small but complete backend.
 //!
-//! Nothing here knows the namespace, metadata or the network of Arustio itself, reads
-//! the environment on its own, or holds process-wide state.
+//! This crate does not depend on Arustio's namespace, metadata service or network protocols. It
+//! does not read environment variables itself and has no global state.
 #![forbid(unsafe_code)]
 
 pub mod capability;
 pub mod config;
+mod deadline;
+#[cfg(feature = "s3")]
+mod endpoint;
 pub mod error;
 pub mod key;
 pub mod layer;
-pub mod least;
 pub mod local;
 pub mod memory;
 #[cfg(feature = "s3")]
 pub mod object;
-#[cfg(feature = "s3")]
-mod places;
 pub mod probe;
 mod provider;
 pub mod registry;
 pub mod secrets;
+pub mod smallest;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod ufs;
-mod until;
 pub mod upload;
 pub mod uri;
 mod write;
@@ -36,9 +36,9 @@ mod write;
 pub use capability::{Capabilities, IdentityKind, Support};
 pub use error::{KeyLocation, Result, UfsError};
 pub use ufs::{
-    ConditionCheck, DELETE_BATCH, DeleteRequest, DeleteResult, Deleted, Description, EntryKind,
-    ListPage, ObjectEntry, Payload, ReadBody, Skipped, UfsCopyOptions, UfsDeleteOptions,
-    UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions, UnderFileSystem,
-    UploadEntry, WriteMode, Written, delete_many,
+    ConditionCheck, DeleteRequest, DeleteResult, Deleted, EntryKind, ListPage,
+    MAX_DELETES_PER_BATCH, ObjectEntry, Payload, ReadBody, Skipped, UfsCopyOptions,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
+    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, delete_many,
 };
 pub use upload::{AbortOptions, CompleteOptions, Upload, UploadId, UploadOptions};

@@ -1,27 +1,26 @@
-//! A directory as a store, with the same promises.
+//! A store backed by a local directory, with the same contract as an object store.
 //!
-//! Bytes are written under a temporary name, synced, and renamed into place, so that a
-//! reader sees a whole object or none. Temporary files lie below `.arustio-tmp/` at the
-//! root of the mount, which no listing shows; each says which key and write id it is
-//! for, so that what a dead writer left is found like an upload. The write id of an
-//! object stands in an extended attribute of the file.
+//! Data is written to a staging file, synced and renamed into place, so an object appears
+//! atomically. Staging files are under `.arustio-tmp/` in the mount's root, which listings hide.
+//! Each one records its key and write ID, so the leftovers of a crashed writer can be listed like
+//! incomplete uploads. An object's write ID is stored in an extended attribute.
 //!
-//! An identity is device, inode, ctime, mtime and size, read by `fstat` on the open file
-//! before and after each piece of a read. A clock's tick may hide two changes, so that a
-//! file that changed less than two seconds ago is *young*: read, never cached (U8).
+//! A file's version consists of its device, inode, ctime, mtime and size. A read checks it with
+//! `fstat` on the open file before and after each chunk. Two changes within one clock tick can have
+//! the same timestamps, so a file that changed less than two seconds ago is marked as *recently
+//! modified*: it is read but never cached (U8).
 //!
-//! Directories are objects of their own here: `a/` is a marker wherever `a` is a
-//! directory. Deleting the marker of a directory that is not empty changes nothing, as
-//! the prefix stays on any store.
+//! Every directory `a` appears as the marker object `a/`. Deleting the marker of a non-empty
+//! directory has no effect, just as the prefix would remain in an object store.
 //!
-//! Symbolic links are never followed, and are told in listings as skipped.
+//! Symbolic links are never followed. Listings report them as skipped.
 //!
-//! Conditions on *absence* are kept by the kernel. A condition on a *version* is compared
-//! immediately before the rename or unlink, under a lock that every Arustio process on
-//! this host takes; other programs do not take it, and the capabilities say so.
+//! The kernel enforces create-only preconditions. A precondition on a *version* is checked
+//! immediately before the rename or unlink, under a lock shared by all Arustio processes on this
+//! host. Other programs do not take that lock, and the capabilities reflect this.
 
 mod commit;
-mod moving;
+mod rename;
 mod tree;
 mod upload;
 mod walk;
@@ -39,32 +38,34 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt};
 
-use self::commit::Staged;
-use self::tree::{Name, Tree};
+use self::commit::StagedObject;
+use self::tree::{LocalPath, Tree};
 use self::upload::{LocalUpload, write_at};
 use crate::capability::{Capabilities, IdentityKind, Support};
+use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::ufs::{
-    DeleteRequest, Deleted, Description, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
-    UfsDeleteOptions, UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions,
-    UnderFileSystem, UploadEntry, Written, no_batches, resolve_range,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
+    UfsWriteOptions, UnderFileSystem, UploadEntry, Written, batch_delete_unsupported,
+    resolve_range,
 };
-use crate::until::Until;
 use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 use crate::uri::Scheme;
 
-/// Bytes read at once.
-const PIECE: u64 = 1 << 20;
+/// Maximum number of bytes read from a file per chunk.
+const READ_CHUNK_SIZE: u64 = 1 << 20;
 
-/// Opens `file://` and `local://`.
+/// The provider for `file://` and `local://` URIs.
 #[derive(Debug)]
 pub struct LocalProvider {
     clock: Arc<dyn WallClock>,
 }
 
 impl LocalProvider {
-    /// A provider; the clock tells which identities are young.
+    /// Creates a provider. `clock` is used to determine which files were modified too recently to
+    /// be cached.
     pub fn new(clock: Arc<dyn WallClock>) -> Self {
         Self { clock }
     }
@@ -81,45 +82,46 @@ impl UfsProvider for LocalProvider {
     }
 }
 
-/// A directory of this machine.
+/// A store backed by a directory on this machine.
 #[derive(Debug, Clone)]
 pub struct LocalUfs {
     tree: Arc<Tree>,
-    description: Description,
+    description: UfsDescription,
 }
 
 impl LocalUfs {
-    /// Opens a directory, which must exist.
+    /// Opens the directory `root` as a store. Fails with [`UfsError::RootMissing`] if it does not
+    /// exist.
     pub fn open(root: PathBuf, clock: Arc<dyn WallClock>) -> Result<Self> {
-        let text: Arc<str> = Arc::from(format!("file://{}", root.display()));
-        let tree = Tree::open(&root, Arc::clone(&text), clock)?;
+        let root_uri: Arc<str> = Arc::from(format!("file://{}", root.display()));
+        let tree = Tree::open(&root, Arc::clone(&root_uri), clock)?;
         Ok(Self {
             tree: Arc::new(tree),
-            description: Description {
+            description: UfsDescription {
                 scheme: "file",
-                root: text,
+                root: root_uri,
                 endpoint: None,
             },
         })
     }
 
-    /// The same directory, as if its file system had no extended attributes: NFS before 4.2, FAT
-    /// and others have none.
+    /// Makes the store behave as if its file system had no extended attributes, like FAT or NFS
+    /// before 4.2. Panics if the store is already shared.
     #[cfg(any(test, feature = "testing"))]
     #[must_use]
-    pub fn without_attributes(self) -> Self {
-        let tree = Arc::into_inner(self.tree).map(Tree::without_attributes);
+    pub fn without_xattrs(self) -> Self {
+        let tree = Arc::into_inner(self.tree).map(Tree::without_xattrs);
         Self {
             tree: Arc::new(tree.expect("a store that was just opened is nobody else's")),
             ..self
         }
     }
 
-    fn place(&self, key: &UfsKey) -> KeyLocation {
-        self.description.place(key)
+    fn location(&self, key: &UfsKey) -> KeyLocation {
+        self.description.location(key)
     }
 
-    /// Runs work that may wait for the disk where nobody else waits with it.
+    /// Runs blocking file system work on tokio's blocking thread pool.
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Arc<Tree>) -> Result<T> + Send + 'static,
@@ -134,16 +136,16 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     let tree = Arc::clone(tree);
     let done = tokio::task::spawn_blocking(move || work(&tree)).await;
-    done.unwrap_or_else(|failed| {
-        // Only a panic ends the task early, since nobody cancels it.
-        std::panic::resume_unwind(failed.into_panic())
+    done.unwrap_or_else(|join_error| {
+        // The task is never canceled, so a join error always means a panic.
+        std::panic::resume_unwind(join_error.into_panic())
     })
 }
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for LocalUfs {
-    fn describe(&self) -> &Description {
+    fn describe(&self) -> &UfsDescription {
         &self.description
     }
 
@@ -153,7 +155,7 @@ impl UnderFileSystem for LocalUfs {
             delete_if: Support::Checked,
             atomic_rename: true,
             identity: IdentityKind::Unique,
-            write_id: self.tree.has_attributes(),
+            write_id: self.tree.supports_xattrs(),
             ..Capabilities::full()
         }
     }
@@ -164,13 +166,13 @@ impl UnderFileSystem for LocalUfs {
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
-        let at = self.place(key);
-        let (wanted, required) = (key.clone(), options.required);
+        let at = self.location(key);
+        let (owned_key, required) = (key.clone(), options.required);
         let (file, entry) = self
-            .blocking(move |tree| open_version(tree, &wanted, required))
+            .blocking(move |tree| open_version(tree, &owned_key, required))
             .await?;
         let range = resolve_range(at, options.range, entry.size)?;
-        let body = Body {
+        let body = FileBody {
             tree: Arc::clone(&self.tree),
             file: file.map(|file| Arc::new(std::fs::File::from(file))),
             key: key.clone(),
@@ -191,34 +193,34 @@ impl UnderFileSystem for LocalUfs {
         payload: Payload,
         options: UfsWriteOptions,
     ) -> Result<Written> {
-        let until = Until::new(options.deadline);
+        let deadline_timer = DeadlineTimer::new(options.deadline);
         let key = key.clone();
         self.blocking(move |tree| {
-            if let Name::Directory(path) = tree.name(&key)? {
-                return tree.make_directory(&key, &path, payload.len(), &options, until);
+            if let LocalPath::Directory(path) = tree.resolve_key(&key)? {
+                return tree.create_directory(&key, &path, payload.len(), &options, deadline_timer);
             }
-            let staged = Staged::begin(tree, &key, options.write_id)?;
+            let staged = StagedObject::begin(tree, &key, options.write_id)?;
             let data = staged.data()?;
             let written = write_at(&data, &payload, 0);
-            written.map_err(|error| tree.failed(&key, error))?;
+            written.map_err(|error| tree.io_error(&key, error))?;
             if options.link {
                 tree.set_link(&key, &data)?;
             }
-            staged.commit(&data, &options.mode, until)
+            staged.commit(&data, &options.mode, deadline_timer)
         })
         .await
     }
 
     async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
-        let until = Until::new(options.deadline);
-        let wanted = key.clone();
-        let begun = self.blocking(move |tree| {
-            until.check(tree.place(&wanted))?;
-            Staged::begin(tree, &wanted, options.write_id)
+        let deadline_timer = DeadlineTimer::new(options.deadline);
+        let owned_key = key.clone();
+        let started = self.blocking(move |tree| {
+            deadline_timer.check(tree.location(&owned_key))?;
+            StagedObject::begin(tree, &owned_key, options.write_id)
         });
         Ok(Box::new(LocalUpload::new(
             Arc::clone(&self.tree),
-            begun.await?,
+            started.await?,
         )))
     }
 
@@ -237,10 +239,10 @@ impl UnderFileSystem for LocalUfs {
         upload: &UploadId,
         options: AbortOptions,
     ) -> Result<()> {
-        let until = Until::new(options.deadline);
+        let deadline_timer = DeadlineTimer::new(options.deadline);
         let (key, upload) = (key.clone(), upload.clone());
         self.blocking(move |tree| {
-            until.check(tree.place(&key))?;
+            deadline_timer.check(tree.location(&key))?;
             commit::abort(tree, &key, &upload)
         })
         .await
@@ -251,9 +253,9 @@ impl UnderFileSystem for LocalUfs {
     }
 
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted> {
-        let until = Until::new(options.deadline);
+        let deadline_timer = DeadlineTimer::new(options.deadline);
         let key = key.clone();
-        self.blocking(move |tree| tree.delete(&key, options.required.as_ref(), until))
+        self.blocking(move |tree| tree.delete(&key, options.required.as_ref(), deadline_timer))
             .await
     }
 
@@ -262,7 +264,7 @@ impl UnderFileSystem for LocalUfs {
         requests: &[DeleteRequest],
         _deadline: Duration,
     ) -> Result<Vec<Result<Deleted>>> {
-        no_batches(self.describe(), requests)
+        batch_delete_unsupported(self.describe(), requests)
     }
 
     async fn copy(
@@ -271,9 +273,9 @@ impl UnderFileSystem for LocalUfs {
         target: &UfsKey,
         options: UfsCopyOptions,
     ) -> Result<Written> {
-        let until = Until::new(options.deadline);
+        let deadline_timer = DeadlineTimer::new(options.deadline);
         let (source, target) = (source.clone(), target.clone());
-        self.blocking(move |tree| copy(tree, &source, &target, options, until))
+        self.blocking(move |tree| copy(tree, &source, &target, options, deadline_timer))
             .await
     }
 
@@ -283,20 +285,21 @@ impl UnderFileSystem for LocalUfs {
         target: &UfsKey,
         options: UfsRenameOptions,
     ) -> Result<Written> {
-        let until = Until::new(options.deadline);
+        let deadline_timer = DeadlineTimer::new(options.deadline);
         let (source, target) = (source.clone(), target.clone());
-        self.blocking(move |tree| moving::rename(tree, &source, &target, &options, until))
+        self.blocking(move |tree| rename::rename(tree, &source, &target, &options, deadline_timer))
             .await
     }
 }
 
-/// Opens the version that is required, or whatever is there. A directory has no file.
+/// Opens the object `key`, failing with `Stale` if `required` is set and that version no longer
+/// exists. The descriptor is `None` for a directory.
 fn open_version(
     tree: &Tree,
     key: &UfsKey,
     required: Option<ObjectVersion>,
 ) -> Result<(Option<OwnedFd>, ObjectEntry)> {
-    let at = tree.place(key);
+    let at = tree.location(key);
     match (tree.open_object(key)?, required) {
         (Some((_, entry)), Some(version)) if entry.version != version => {
             Err(UfsError::Stale { at })
@@ -312,37 +315,38 @@ fn copy(
     source: &UfsKey,
     target: &UfsKey,
     options: UfsCopyOptions,
-    until: Until,
+    deadline_timer: DeadlineTimer,
 ) -> Result<Written> {
     let version = options.source_version;
     let (file, entry) = open_version(tree, source, Some(version.clone()))?;
-    let (Some(file), Name::File(_)) = (file, tree.name(target)?) else {
-        let Name::Directory(path) = tree.name(target)? else {
+    let (Some(file), LocalPath::File(_)) = (file, tree.resolve_key(target)?) else {
+        let LocalPath::Directory(path) = tree.resolve_key(target)? else {
             let what = "a directory can be copied onto a directory only".to_owned();
-            let at = tree.place(target);
+            let at = tree.location(target);
             return Err(UfsError::InvalidArgument { at, what });
         };
         let options = UfsWriteOptions::new(options.mode, options.write_id, options.deadline);
-        return tree.make_directory(target, &path, 0, &options, until);
+        return tree.create_directory(target, &path, 0, &options, deadline_timer);
     };
-    let staged = Staged::begin(tree, target, options.write_id)?;
+    let staged = StagedObject::begin(tree, target, options.write_id)?;
     let mut data = staged.data()?;
     let mut file = std::fs::File::from(file);
     let copied = io::copy(&mut file, &mut data);
-    copied.map_err(|error| tree.failed(target, error))?;
+    copied.map_err(|error| tree.io_error(target, error))?;
     if entry.link {
         tree.set_link(target, &data)?;
     }
     if tree.version_of_file(source, &file)? != version {
         return Err(UfsError::Stale {
-            at: tree.place(source),
+            at: tree.location(source),
         });
     }
-    staged.commit(&data, &options.mode, until)
+    staged.commit(&data, &options.mode, deadline_timer)
 }
 
-/// A body that is read piece by piece.
-struct Body {
+/// The state of a streaming read of a local file. Fails with `Stale` if the file changes during the
+/// read.
+struct FileBody {
     tree: Arc<Tree>,
     file: Option<Arc<std::fs::File>>,
     key: UfsKey,
@@ -351,40 +355,40 @@ struct Body {
     end: u64,
 }
 
-impl Body {
+impl FileBody {
     fn stream(self) -> BoxStream<'static, Result<Bytes>> {
         try_unfold(self, |mut body| async {
             if body.position >= body.end {
                 return Ok(None);
             }
-            let piece = body.piece().await?;
-            Ok(Some((piece, body)))
+            let chunk = body.read_chunk().await?;
+            Ok(Some((chunk, body)))
         })
         .boxed()
     }
 
-    async fn piece(&mut self) -> Result<Bytes> {
+    async fn read_chunk(&mut self) -> Result<Bytes> {
         let Some(file) = self.file.clone() else {
             return Ok(Bytes::new());
         };
         let (key, version, position) = (self.key.clone(), self.version.clone(), self.position);
-        let length = (self.end - position).min(PIECE);
-        let piece = blocking(&self.tree, move |tree| {
+        let length = (self.end - position).min(READ_CHUNK_SIZE);
+        let chunk = blocking(&self.tree, move |tree| {
             let mut bytes = BytesMut::zeroed(usize::try_from(length).unwrap_or(0));
             let read = file.read_exact_at(&mut bytes, position);
             let stale = || UfsError::Stale {
-                at: tree.place(&key),
+                at: tree.location(&key),
             };
             match read {
                 Ok(()) if tree.version_of_file(&key, &file)? == version => Ok(bytes.freeze()),
                 Ok(()) => Err(stale()),
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(stale()),
-                Err(error) => Err(tree.failed(&key, error)),
+                Err(error) => Err(tree.io_error(&key, error)),
             }
         })
         .await?;
-        self.position += piece.len() as u64;
-        Ok(piece)
+        self.position += chunk.len() as u64;
+        Ok(chunk)
     }
 }
 

@@ -1,11 +1,11 @@
-//! A complete store in memory: versions, conditions, uploads.
+//! An in-memory store that supports versions, preconditions and multipart uploads.
 //!
-//! For tests, demonstrations and `mem://`. It is also the plainest statement of the
-//! contract: every operation is one step under one lock. Nothing is durable, and
-//! nothing is bounded but by memory.
+//! It backs `mem://`, tests and demos. It is also the reference implementation of the contract:
+//! every operation is atomic under a single lock. Nothing is durable, and the only size limit is
+//! available memory.
 //!
-//! An identity is the store's random generation and a counter, so that no two writes,
-//! in whatever store, share one.
+//! A version combines the store's random generation with a counter, so versions are unique even
+//! across stores.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -22,18 +22,19 @@ use parking_lot::Mutex;
 use crate::capability::Capabilities;
 use crate::error::{KeyLocation, Result, UfsError};
 use crate::ufs::{
-    DeleteRequest, Deleted, Description, EntryKind, ListPage, ObjectEntry, Payload, ReadBody,
-    UfsCopyOptions, UfsDeleteOptions, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, no_batches, resolve_range,
+    DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
+    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, batch_delete_unsupported,
+    resolve_range,
 };
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId, UploadOptions};
 
-/// Names on one page of a listing.
-const PAGE: usize = 1000;
-/// Bytes in one piece of a body.
-const PIECE: usize = 1 << 20;
+/// Maximum number of entries and common prefixes per listing page.
+const PAGE_SIZE: usize = 1000;
+/// Maximum size of one chunk of a response body, in bytes.
+const CHUNK_SIZE: usize = 1 << 20;
 
-/// The objects of one `mem://` authority, shared by everybody who opened it.
+/// The contents of one `mem://` store, shared by all handles opened with the same name.
 #[derive(Debug)]
 pub struct MemoryStore {
     generation: u64,
@@ -45,7 +46,7 @@ pub struct MemoryStore {
 struct State {
     counter: u64,
     objects: BTreeMap<UfsKey, Object>,
-    uploads: BTreeMap<UploadId, Pending>,
+    uploads: BTreeMap<UploadId, PendingUpload>,
 }
 
 #[derive(Debug, Clone)]
@@ -58,15 +59,16 @@ struct Object {
 }
 
 #[derive(Debug)]
-struct Pending {
+struct PendingUpload {
     key: UfsKey,
     write_id: WriteId,
-    begun: Timestamp,
+    started_at: Timestamp,
     parts: BTreeMap<u32, Payload>,
 }
 
 impl MemoryStore {
-    /// An empty store; `generation` is random, so that identities of two stores differ.
+    /// Creates an empty store. `generation` should be random, so that different stores never
+    /// produce the same version.
     pub fn new(generation: u64, clock: Arc<dyn WallClock>) -> Arc<Self> {
         Arc::new(Self {
             generation,
@@ -75,12 +77,12 @@ impl MemoryStore {
         })
     }
 
-    /// Number of objects.
+    /// Returns the number of objects in the store.
     pub fn len(&self) -> usize {
         self.state.lock().objects.len()
     }
 
-    /// Whether there is no object.
+    /// Returns whether the store has no objects.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -99,12 +101,18 @@ impl MemoryStore {
             version: self.version(object),
             write_id: Some(object.write_id),
             link: object.link,
-            young: false,
+            recently_modified: false,
         }
     }
 
-    /// Checks the condition of a write against what is there.
-    fn admit(&self, state: &State, at: KeyLocation, key: &UfsKey, mode: &WriteMode) -> Result<()> {
+    /// Checks the write precondition `mode` against the current state of `key`.
+    fn check_precondition(
+        &self,
+        state: &State,
+        at: KeyLocation,
+        key: &UfsKey,
+        mode: &WriteMode,
+    ) -> Result<()> {
         let found = state.objects.get(key);
         match (mode, found) {
             (WriteMode::Replace, _) | (WriteMode::CreateOnly, None) => Ok(()),
@@ -133,15 +141,16 @@ impl MemoryStore {
         };
         let version = self.version(&object);
         state.objects.insert(key.clone(), object);
-        Written::answered(version)
+        Written::acknowledged(version)
     }
 
-    /// One page behind `after`, with at most `limit` names.
+    /// Returns the listing page that starts after `after`, with at most `limit` entries and common
+    /// prefixes.
     fn page(&self, options: &UfsListOptions, after: Option<&UfsKey>, limit: usize) -> ListPage {
         let state = self.state.lock();
         let prefix = options.prefix.as_str();
         let mut page = ListPage::default();
-        let mut names = 0;
+        let mut key_count = 0;
         let mut from = match after {
             Some(after) if after.as_str() >= prefix => Bound::Excluded(after.clone()),
             _ => Bound::Included(options.prefix.clone()),
@@ -151,19 +160,19 @@ impl MemoryStore {
                 return page;
             }
             from = Bound::Excluded(key.clone());
-            let folded = options.fold(key);
-            if let Some(common) = &folded {
-                from = Bound::Included(behind_prefix(common));
+            let common_prefix = options.common_prefix(key);
+            if let Some(common) = &common_prefix {
+                from = Bound::Included(first_key_after_prefix(common));
                 if after.is_some_and(|after| common <= after) {
                     continue;
                 }
             }
-            if names == limit {
-                page.next = page.last_name();
+            if key_count == limit {
+                page.next = page.last_key();
                 return page;
             }
-            names += 1;
-            match folded {
+            key_count += 1;
+            match common_prefix {
                 Some(common) => page.common_prefixes.push(common),
                 None => page.entries.push(self.entry(key, object)),
             }
@@ -172,26 +181,26 @@ impl MemoryStore {
     }
 }
 
-/// The first key that does not start with a common prefix: its last `/` becomes `0`,
-/// the next character in byte order.
-fn behind_prefix(common: &UfsKey) -> UfsKey {
+/// Returns the smallest key that sorts after every key under the prefix `common`. It replaces the
+/// trailing `/` with `0`, the next character in byte order.
+fn first_key_after_prefix(common: &UfsKey) -> UfsKey {
     let stem = common.as_str().strip_suffix('/').unwrap_or(common.as_str());
     UfsKey::new(&format!("{stem}0"))
 }
 
-/// A [`MemoryStore`] as an under file system.
+/// An [`UnderFileSystem`] backed by a [`MemoryStore`].
 #[derive(Debug, Clone)]
 pub struct MemoryUfs {
     store: Arc<MemoryStore>,
-    description: Description,
+    description: UfsDescription,
 }
 
 impl MemoryUfs {
-    /// Opens a store that is called `mem://name`.
+    /// Creates a handle to `store` with the root URI `mem://<name>`.
     pub fn new(name: &str, store: Arc<MemoryStore>) -> Self {
         Self {
             store,
-            description: Description {
+            description: UfsDescription {
                 scheme: "mem",
                 root: Arc::from(format!("mem://{name}")),
                 endpoint: None,
@@ -199,16 +208,16 @@ impl MemoryUfs {
         }
     }
 
-    fn place(&self, key: &UfsKey) -> KeyLocation {
-        self.description.place(key)
+    fn location(&self, key: &UfsKey) -> KeyLocation {
+        self.description.location(key)
     }
 
-    /// The object if it is the version that is required.
-    fn exact(&self, state: &State, key: &UfsKey, version: &ObjectVersion) -> Result<Object> {
+    /// Returns the object `key` if it has `version`, and fails with `Stale` otherwise.
+    fn get_version(&self, state: &State, key: &UfsKey, version: &ObjectVersion) -> Result<Object> {
         match state.objects.get(key) {
             Some(object) if self.store.version(object) == *version => Ok(object.clone()),
             _ => Err(UfsError::Stale {
-                at: self.place(key),
+                at: self.location(key),
             }),
         }
     }
@@ -217,7 +226,7 @@ impl MemoryUfs {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for MemoryUfs {
-    fn describe(&self) -> &Description {
+    fn describe(&self) -> &UfsDescription {
         &self.description
     }
 
@@ -239,18 +248,18 @@ impl UnderFileSystem for MemoryUfs {
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
         let state = self.store.state.lock();
         let object = match (&options.required, state.objects.get(key)) {
-            (Some(version), _) => self.exact(&state, key, version)?,
+            (Some(version), _) => self.get_version(&state, key, version)?,
             (None, Some(object)) => object.clone(),
             (None, None) => {
                 return Err(UfsError::NotFound {
-                    at: self.place(key),
+                    at: self.location(key),
                 });
             }
         };
         drop(state);
         let entry = self.store.entry(key, &object);
-        let range = resolve_range(self.place(key), options.range, entry.size)?;
-        let body = pieces(object.bytes, range.clone());
+        let range = resolve_range(self.location(key), options.range, entry.size)?;
+        let body = stream_chunks(object.bytes, range.clone());
         Ok(ReadBody { entry, range, body })
     }
 
@@ -263,7 +272,7 @@ impl UnderFileSystem for MemoryUfs {
         let bytes = payload.to_bytes();
         let mut state = self.store.state.lock();
         self.store
-            .admit(&state, self.place(key), key, &options.mode)?;
+            .check_precondition(&state, self.location(key), key, &options.mode)?;
         let object = (bytes, options.link);
         Ok(self.store.put(&mut state, key, object, options.write_id))
     }
@@ -272,10 +281,10 @@ impl UnderFileSystem for MemoryUfs {
         let mut state = self.store.state.lock();
         state.counter += 1;
         let id = UploadId::new(&format!("{:016x}-{}", self.store.generation, state.counter));
-        let pending = Pending {
+        let pending = PendingUpload {
             key: key.clone(),
             write_id: options.write_id,
-            begun: self.store.clock.now(),
+            started_at: self.store.clock.now(),
             parts: BTreeMap::new(),
         };
         state.uploads.insert(id.clone(), pending);
@@ -296,7 +305,7 @@ impl UnderFileSystem for MemoryUfs {
                 Ok(UploadEntry {
                     key: pending.key.clone(),
                     id: id.clone(),
-                    age: self.store.clock.now().since(pending.begun),
+                    age: self.store.clock.now().since(pending.started_at),
                     write_id: Some(pending.write_id),
                 })
             })
@@ -323,14 +332,14 @@ impl UnderFileSystem for MemoryUfs {
 
     fn list(&self, options: UfsListOptions) -> BoxStream<'static, Result<ListPage>> {
         let store = Arc::clone(&self.store);
-        let left = options.limit.map_or(usize::MAX, |limit| limit.max(1));
-        let start = Some((options.start_after.clone(), left));
+        let remaining = options.limit.map_or(usize::MAX, |limit| limit.max(1));
+        let start = Some((options.start_after.clone(), remaining));
         futures::stream::unfold(start, move |cursor| {
-            let page = cursor.map(|(after, left)| {
-                let page = store.page(&options, after.as_ref(), left.min(PAGE));
-                let left = left - page.names();
-                let next = page.next.clone().filter(|_| left > 0);
-                (Ok(page), next.map(|name| (Some(name), left)))
+            let page = cursor.map(|(after, remaining)| {
+                let page = store.page(&options, after.as_ref(), remaining.min(PAGE_SIZE));
+                let remaining = remaining - page.key_count();
+                let next = page.next.clone().filter(|_| remaining > 0);
+                (Ok(page), next.map(|name| (Some(name), remaining)))
             });
             futures::future::ready(page)
         })
@@ -342,7 +351,7 @@ impl UnderFileSystem for MemoryUfs {
         match (state.objects.get(key), options.required) {
             (Some(object), Some(version)) if self.store.version(object) != version => {
                 Err(UfsError::Conflict {
-                    at: self.place(key),
+                    at: self.location(key),
                 })
             }
             _ => {
@@ -357,7 +366,7 @@ impl UnderFileSystem for MemoryUfs {
         requests: &[DeleteRequest],
         _deadline: Duration,
     ) -> Result<Vec<Result<Deleted>>> {
-        no_batches(self.describe(), requests)
+        batch_delete_unsupported(self.describe(), requests)
     }
 
     async fn copy(
@@ -367,9 +376,9 @@ impl UnderFileSystem for MemoryUfs {
         options: UfsCopyOptions,
     ) -> Result<Written> {
         let mut state = self.store.state.lock();
-        let object = self.exact(&state, source, &options.source_version)?;
+        let object = self.get_version(&state, source, &options.source_version)?;
         self.store
-            .admit(&state, self.place(target), target, &options.mode)?;
+            .check_precondition(&state, self.location(target), target, &options.mode)?;
         Ok(self.store.put(
             &mut state,
             target,
@@ -385,9 +394,9 @@ impl UnderFileSystem for MemoryUfs {
         options: UfsRenameOptions,
     ) -> Result<Written> {
         let mut state = self.store.state.lock();
-        let object = self.exact(&state, source, &options.source_version)?;
+        let object = self.get_version(&state, source, &options.source_version)?;
         self.store
-            .admit(&state, self.place(target), target, &options.mode)?;
+            .check_precondition(&state, self.location(target), target, &options.mode)?;
         state.objects.remove(source);
         Ok(self.store.put(
             &mut state,
@@ -398,18 +407,18 @@ impl UnderFileSystem for MemoryUfs {
     }
 }
 
-/// The bytes of a range in pieces, so that readers meet more than one.
-fn pieces(bytes: Bytes, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
+/// Streams `range` of `bytes` in chunks, so that callers are exercised with multi-chunk bodies.
+fn stream_chunks(bytes: Bytes, range: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
     let to_index = |at: u64| usize::try_from(at).map_or(bytes.len(), |at| at.min(bytes.len()));
-    let mut wanted = bytes.slice(to_index(range.start)..to_index(range.end));
+    let mut remaining_bytes = bytes.slice(to_index(range.start)..to_index(range.end));
     futures::stream::iter(std::iter::from_fn(move || {
-        let length = wanted.len().min(PIECE);
-        (length > 0).then(|| Ok(wanted.split_to(length)))
+        let length = remaining_bytes.len().min(CHUNK_SIZE);
+        (length > 0).then(|| Ok(remaining_bytes.split_to(length)))
     }))
     .boxed()
 }
 
-/// An upload into a [`MemoryStore`].
+/// A multipart upload to a [`MemoryStore`].
 #[derive(Debug)]
 struct MemoryUpload {
     ufs: MemoryUfs,
@@ -424,7 +433,7 @@ impl Upload for MemoryUpload {
     }
 
     async fn put_part(&self, number: u32, payload: Payload, _deadline: Duration) -> Result<()> {
-        let at = self.ufs.place(&self.key);
+        let at = self.ufs.location(&self.key);
         let mut state = self.ufs.store.state.lock();
         let pending = state
             .uploads
@@ -435,7 +444,7 @@ impl Upload for MemoryUpload {
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
-        let at = self.ufs.place(&self.key);
+        let at = self.ufs.location(&self.key);
         let store = &self.ufs.store;
         let mut state = store.state.lock();
         let Some(pending) = state.uploads.get(&self.id) else {
@@ -450,10 +459,10 @@ impl Upload for MemoryUpload {
             let what = "a part is missing".to_owned();
             return Err(UfsError::InvalidArgument { at, what });
         }
-        store.admit(&state, at, &self.key, &options.mode)?;
+        store.check_precondition(&state, at, &self.key, &options.mode)?;
         let write_id = pending.write_id;
         let parts = pending.parts.values();
-        let bytes: Vec<Bytes> = parts.flat_map(|part| part.pieces().to_vec()).collect();
+        let bytes: Vec<Bytes> = parts.flat_map(|part| part.chunks().to_vec()).collect();
         state.uploads.remove(&self.id);
         let bytes = Payload::from(bytes).to_bytes();
         Ok(store.put(&mut state, &self.key, (bytes, false), write_id))

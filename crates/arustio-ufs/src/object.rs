@@ -1,29 +1,31 @@
-//! Object stores over HTTP, and the only place that names the crate `object_store`.
+//! Backends for HTTP object stores. This is the only module that uses the `object_store` crate.
 //!
-//! For S3 that crate finds credentials and signs. The requests are put together by `s3_requests`, since
-//! its own cannot state every key (it fails a whole page for one such as `a//b`) and every condition.
-//! All go through one HTTP client, which reports refusals as one typed value (`http`).
+//! For S3, `object_store` only resolves credentials and signs requests. The requests are built by
+//! `s3_requests`, because `object_store` cannot express every precondition or every key (a key such
+//! as `a//b` fails a whole listing page). All requests go through one HTTP client, which converts
+//! error responses to a typed value (`http`).
 //!
-//! Its own retries are off: [`ManagedUfs`](crate::layer::ManagedUfs) is what repeats.
+//! Retries in `object_store` are disabled, because [`ManagedUfs`](crate::layer::ManagedUfs) does
+//! the retrying.
 
 mod fault;
 mod http;
 mod proxy;
 mod s3;
-mod s3_answers;
-mod s3_conditions;
 mod s3_copy;
+mod s3_credentials;
 mod s3_delete;
 mod s3_digests;
+mod s3_features;
 mod s3_headers;
-mod s3_keys;
 mod s3_list;
+mod s3_permissions;
 mod s3_requests;
-mod s3_rights;
 mod s3_settings;
 mod s3_upload;
 mod s3_write;
+mod s3_xml;
+mod tls_verifier;
 mod transfer;
-mod trust;
 
 pub use s3::{S3Provider, S3Ufs};

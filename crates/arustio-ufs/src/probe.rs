@@ -1,22 +1,23 @@
-//! What a store can do is measured, not assumed (U7).
+//! Measures a store's capabilities by probing it (U7).
 //!
-//! On an object of its own, removed afterwards, each condition is tried with a wrong
-//! precondition and nothing but the store to keep it ([`ConditionCheck::StoreOnly`]); then the
-//! probe looks whether the store obeyed. A store that answers politely and does the
-//! deed all the same is found out that way.
+//! The probe creates a temporary object and sends each kind of conditional request with a
+//! precondition that must fail, with client-side checks disabled ([`ConditionCheck::StoreOnly`]).
+//! It then verifies that the object is unchanged. This also detects a store that returns the
+//! expected error but applies the request anyway.
 //!
-//! Rights are asked for first (`rights.rs`): nothing is written that could not be removed.
+//! Permissions are checked first (`permissions.rs`), so the probe never writes an object that it
+//! cannot delete.
 
-mod one_store;
-mod rights;
+mod permissions;
+mod same_store;
 
 use std::time::Duration;
 
 use arustio_types::meta::mount::MountCapabilities;
 use arustio_types::{Classify, ErrorKind, ObjectVersion, UfsKey, WriteId};
 
-pub use self::one_store::{LeadTo, TwoWays};
-pub use self::rights::reach;
+pub use self::permissions::check_list_permission;
+pub use self::same_store::{StoreComparison, StorePair};
 use crate::capability::{Capabilities, IdentityKind, Support};
 use crate::error::{Result, UfsError};
 use crate::ufs::{
@@ -25,71 +26,87 @@ use crate::ufs::{
 };
 use crate::upload::{AbortOptions, CompleteOptions, UploadOptions};
 
-/// What a probe has found.
+/// The result of probing a store.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Probed {
-    /// As measured; as known of such stores where the credentials may not delete.
+pub struct ProbeReport {
+    /// The measured capabilities, or the assumed ones if the credentials lack the permission to
+    /// delete.
     pub capabilities: Capabilities,
-    /// What the credentials may not do, and what follows from that.
-    pub lacks: Vec<String>,
+    /// One message for each missing optional permission, describing its consequence.
+    pub permission_warnings: Vec<String>,
 }
 
-impl Probed {
-    /// What a mount records of it.
+impl ProbeReport {
+    /// Converts the report to the form stored in a mount, appending the permission warnings to the
+    /// capability summary.
     pub fn to_mount(&self) -> MountCapabilities {
         let mut found = self.capabilities.to_mount();
-        for words in &self.lacks {
+        for warning in &self.permission_warnings {
             found.line.push_str("; ");
-            found.line.push_str(words);
+            found.line.push_str(warning);
         }
         found
     }
 }
 
-/// Measures a store that may be written. `random` names the probe's objects.
+/// Measures the capabilities of a writable store. `random` makes the keys of the probe's objects
+/// unique, and `deadline` applies to each mutating request.
 ///
-/// Needs the right to list, read and write, and to end uploads; what is missing is the error.
-/// Where the credentials may not delete nothing is written. Leaves nothing behind unless it cannot
-/// reach the store any more, and objects that it could leave are called `.arustio-probe-...`.
-/// Dropping the future may leave them.
-pub async fn probe(ufs: &dyn UnderFileSystem, random: u128, deadline: Duration) -> Result<Probed> {
+/// If the credentials lack the permission to delete, no object is written and the assumed
+/// capabilities are returned. The probe removes its objects, which are named `.arustio-probe-...`,
+/// unless the store becomes unreachable or the future is dropped.
+///
+/// # Errors
+///
+/// The probe needs permission to list, read, write and abort uploads. If one is missing, the error
+/// names it. Other store errors are passed on.
+pub async fn probe(
+    ufs: &dyn UnderFileSystem,
+    random: u128,
+    deadline: Duration,
+) -> Result<ProbeReport> {
     let probe = Probe {
         ufs,
-        key: name(random, ""),
-        other: name(random, "-copy"),
+        key: probe_key(random, ""),
+        copy_key: probe_key(random, "-copy"),
         write_id: WriteId::new(random),
         deadline,
     };
-    let lacks = rights::ask(ufs, &probe.key, probe.write_id, deadline).await?;
-    let may_delete = lacks.delete.is_none();
-    let lacks = lacks.delete.into_iter().chain(lacks.uploads).collect();
+    let permission_warnings =
+        permissions::check_write_permissions(ufs, &probe.key, probe.write_id, deadline).await?;
+    let may_delete = permission_warnings.delete.is_none();
+    let permission_warnings = permission_warnings
+        .delete
+        .into_iter()
+        .chain(permission_warnings.uploads)
+        .collect();
     let capabilities = match may_delete {
         true => probe.measure_and_clean_up().await?,
         false => ufs.capabilities(),
     };
-    Ok(Probed {
+    Ok(ProbeReport {
         capabilities,
-        lacks,
+        permission_warnings,
     })
 }
 
-/// An object that only a probe has.
-fn name(random: u128, end: &str) -> UfsKey {
-    UfsKey::new(&format!(".arustio-probe-{random:032x}{end}"))
+/// Returns a unique key for a temporary probe object.
+fn probe_key(random: u128, suffix: &str) -> UfsKey {
+    UfsKey::new(&format!(".arustio-probe-{random:032x}{suffix}"))
 }
 
-/// What came of a request whose precondition was wrong.
-enum Answer {
-    Refused,
-    Obliged,
-    /// The store does not want to hear of such a condition at all.
-    Unheard,
+/// How a store handled a request whose precondition should have failed.
+enum PreconditionOutcome {
+    Rejected,
+    Ignored,
+    /// The store rejected this kind of precondition as not implemented.
+    Unsupported,
 }
 
 struct Probe<'a> {
     ufs: &'a dyn UnderFileSystem,
     key: UfsKey,
-    other: UfsKey,
+    copy_key: UfsKey,
     write_id: WriteId,
     deadline: Duration,
 }
@@ -99,7 +116,9 @@ impl Probe<'_> {
         let found = self.measure().await;
         let cleaned = self.clean_up().await;
         let found = found.map_err(|error| match error.kind() {
-            ErrorKind::PermissionDenied => rights::refusal_to_write(self.ufs, &[error]),
+            ErrorKind::PermissionDenied => {
+                permissions::missing_write_permissions(self.ufs, &[error])
+            }
             _ => error,
         })?;
         cleaned?;
@@ -115,9 +134,10 @@ impl Probe<'_> {
         found.complete_if = self.complete_if().await?;
         let current = self.version(&self.key).await?.unwrap_or(current);
         found.read_if = self.read_if(&first).await?;
-        (found.copy_source_if, found.copy_target_if) = self.copies(&first, &current).await?;
+        (found.copy_source_if, found.copy_target_if) =
+            self.copy_preconditions(&first, &current).await?;
         found.identity = self.identity(found.identity).await?;
-        found.write_id = self.write_id_stays().await?;
+        found.write_id = self.preserves_write_id().await?;
         found.delete_if = self.delete_if(&first).await?;
         found.measured = true;
         Ok(found)
@@ -125,7 +145,7 @@ impl Probe<'_> {
 
     async fn write(&self, mode: WriteMode, text: &'static str) -> Result<Written> {
         let mut options = UfsWriteOptions::new(mode, self.write_id, self.deadline);
-        options.guard = ConditionCheck::StoreOnly;
+        options.condition_check = ConditionCheck::StoreOnly;
         self.ufs.write(&self.key, text.into(), options).await
     }
 
@@ -133,18 +153,21 @@ impl Probe<'_> {
         Ok(self.ufs.head(key).await?.map(|entry| entry.version))
     }
 
-    /// Whether the object is what it was, after a request that had to be refused.
-    async fn unless_changed<T>(
+    /// Determines precondition support from the `result` of a request that should have been
+    /// rejected. Returns `Atomic` only if it was rejected and `key` still has the version `before`.
+    async fn classify_support<T>(
         &self,
         key: &UfsKey,
         before: Option<&ObjectVersion>,
         result: Result<T>,
     ) -> Result<Support> {
-        let answer = refused(result)?;
+        let outcome = precondition_outcome(result)?;
         let now = self.version(key).await?;
-        Ok(match answer {
-            Answer::Refused if now.as_ref() == before => Support::Atomic,
-            Answer::Refused | Answer::Obliged | Answer::Unheard => Support::Checked,
+        Ok(match outcome {
+            PreconditionOutcome::Rejected if now.as_ref() == before => Support::Atomic,
+            PreconditionOutcome::Rejected
+            | PreconditionOutcome::Ignored
+            | PreconditionOutcome::Unsupported => Support::Checked,
         })
     }
 
@@ -152,20 +175,20 @@ impl Probe<'_> {
         let before = self.version(&self.key).await?;
         let id = WriteId::new(self.write_id.get().wrapping_add(1));
         let mut options = UfsWriteOptions::new(WriteMode::CreateOnly, id, self.deadline);
-        options.guard = ConditionCheck::StoreOnly;
+        options.condition_check = ConditionCheck::StoreOnly;
         let result = self.ufs.write(&self.key, "wrong".into(), options).await;
-        self.unless_changed(&self.key, before.as_ref(), result)
+        self.classify_support(&self.key, before.as_ref(), result)
             .await
     }
 
-    async fn replace_if(&self, wrong: &ObjectVersion) -> Result<Support> {
+    async fn replace_if(&self, stale_version: &ObjectVersion) -> Result<Support> {
         let before = self.version(&self.key).await?;
         let id = WriteId::new(self.write_id.get().wrapping_add(2));
-        let mode = WriteMode::ReplaceIf(wrong.clone());
+        let mode = WriteMode::ReplaceIf(stale_version.clone());
         let mut options = UfsWriteOptions::new(mode, id, self.deadline);
-        options.guard = ConditionCheck::StoreOnly;
+        options.condition_check = ConditionCheck::StoreOnly;
         let result = self.ufs.write(&self.key, "wrong".into(), options).await;
-        self.unless_changed(&self.key, before.as_ref(), result)
+        self.classify_support(&self.key, before.as_ref(), result)
             .await
     }
 
@@ -178,7 +201,7 @@ impl Probe<'_> {
         let upload = self.ufs.begin_upload(&self.key, begin).await?;
         let sent = upload.put_part(1, "wrong".into(), self.deadline).await;
         let mut options = CompleteOptions::new(WriteMode::CreateOnly, self.deadline);
-        options.guard = ConditionCheck::StoreOnly;
+        options.condition_check = ConditionCheck::StoreOnly;
         let result = match &sent {
             Ok(()) => upload.complete(options).await.map(drop),
             Err(_) => Ok(()),
@@ -186,20 +209,22 @@ impl Probe<'_> {
         let abort = AbortOptions {
             deadline: self.deadline,
         };
-        // Whatever came of it: an upload that is dropped is aborted too late for a command.
+        // Always abort explicitly. The background abort on drop may not run before a CLI command
+        // exits.
         let aborted = upload.abort(abort).await;
         sent?;
         aborted?;
-        self.unless_changed(&self.key, before.as_ref(), result)
+        self.classify_support(&self.key, before.as_ref(), result)
             .await
     }
 
-    async fn read_if(&self, wrong: &ObjectVersion) -> Result<Support> {
+    async fn read_if(&self, stale_version: &ObjectVersion) -> Result<Support> {
         let options = UfsReadOptions {
-            required: Some(wrong.clone()),
+            required: Some(stale_version.clone()),
             ..UfsReadOptions::default()
         };
-        // The answer's identity is compared in any case, so this can only be refused.
+        // The backend always verifies the version in the response, so this read fails even if the
+        // store ignores the precondition.
         match self.ufs.read(&self.key, options).await {
             Err(UfsError::Stale { .. }) => Ok(self.ufs.capabilities().read_if),
             Err(error) => Err(error),
@@ -213,16 +238,16 @@ impl Probe<'_> {
             mode,
             write_id: self.write_id,
             deadline: self.deadline,
-            guard: ConditionCheck::StoreOnly,
+            condition_check: ConditionCheck::StoreOnly,
         };
-        self.ufs.copy(&self.key, &self.other, options).await
+        self.ufs.copy(&self.key, &self.copy_key, options).await
     }
 
-    /// How well the conditions on the source and on the target of a copy are kept. Each is tried
-    /// with nothing else that could be refused.
-    async fn copies(
+    /// Returns the support for a copy's preconditions as `(source, target)`. Each is tested
+    /// separately, so that a rejection has only one possible cause.
+    async fn copy_preconditions(
         &self,
-        wrong: &ObjectVersion,
+        stale_version: &ObjectVersion,
         current: &ObjectVersion,
     ) -> Result<(Support, Support)> {
         match self.copy(current, WriteMode::Replace).await {
@@ -231,22 +256,25 @@ impl Probe<'_> {
         }
         let id = WriteId::new(self.write_id.get().wrapping_add(4));
         let options = UfsWriteOptions::new(WriteMode::Replace, id, self.deadline);
-        let there = self.ufs.write(&self.other, "there".into(), options).await;
-        let there = there?.version;
+        let target_version = self
+            .ufs
+            .write(&self.copy_key, "there".into(), options)
+            .await;
+        let target_version = target_version?.version;
         let result = self.copy(current, WriteMode::CreateOnly).await;
-        let target = self.unless_changed(&self.other, Some(&there), result);
+        let target = self.classify_support(&self.copy_key, Some(&target_version), result);
         let target = target.await?;
-        self.remove(&self.other).await?;
-        let result = self.copy(wrong, WriteMode::Replace).await;
-        let source = self.unless_changed(&self.other, None, result).await?;
+        self.remove(&self.copy_key).await?;
+        let result = self.copy(stale_version, WriteMode::Replace).await;
+        let source = self.classify_support(&self.copy_key, None, result).await?;
         Ok((source, target))
     }
 
     async fn identity(&self, assumed: IdentityKind) -> Result<IdentityKind> {
         let one = self.write(WriteMode::Replace, "equal").await?.version;
         let two = self.write(WriteMode::Replace, "equal").await?.version;
-        let named = self.version(&self.key).await?;
-        if named.as_ref() != Some(&two) || two.identity.as_str().starts_with("W/") {
+        let stored = self.version(&self.key).await?;
+        if stored.as_ref() != Some(&two) || two.identity.as_str().starts_with("W/") {
             return Ok(IdentityKind::Weak);
         }
         Ok(match (one == two, assumed) {
@@ -255,17 +283,17 @@ impl Probe<'_> {
         })
     }
 
-    async fn write_id_stays(&self) -> Result<bool> {
+    async fn preserves_write_id(&self) -> Result<bool> {
         let found = self.ufs.head(&self.key).await?;
         Ok(found.and_then(|entry| entry.write_id) == Some(self.write_id))
     }
 
-    async fn delete_if(&self, wrong: &ObjectVersion) -> Result<Support> {
+    async fn delete_if(&self, stale_version: &ObjectVersion) -> Result<Support> {
         let before = self.version(&self.key).await?;
-        let mut options = UfsDeleteOptions::new(Some(wrong.clone()), self.deadline);
-        options.guard = ConditionCheck::StoreOnly;
+        let mut options = UfsDeleteOptions::new(Some(stale_version.clone()), self.deadline);
+        options.condition_check = ConditionCheck::StoreOnly;
         let result = self.ufs.delete(&self.key, options).await;
-        self.unless_changed(&self.key, before.as_ref(), result)
+        self.classify_support(&self.key, before.as_ref(), result)
             .await
     }
 
@@ -275,19 +303,23 @@ impl Probe<'_> {
     }
 
     async fn clean_up(&self) -> Result<()> {
-        let (one, two) = (self.remove(&self.key).await, self.remove(&self.other).await);
+        let (one, two) = (
+            self.remove(&self.key).await,
+            self.remove(&self.copy_key).await,
+        );
         one.and(two)
     }
 }
 
-/// Whether the store refused for the right reason; other failures are passed on.
-fn refused<T>(result: Result<T>) -> Result<Answer> {
+/// Classifies the result of a request whose precondition should have failed. Unrelated errors are
+/// propagated.
+fn precondition_outcome<T>(result: Result<T>) -> Result<PreconditionOutcome> {
     match result {
-        Ok(_) => Ok(Answer::Obliged),
+        Ok(_) => Ok(PreconditionOutcome::Ignored),
         Err(
             UfsError::AlreadyExists { .. } | UfsError::Conflict { .. } | UfsError::Stale { .. },
-        ) => Ok(Answer::Refused),
-        Err(UfsError::Unsupported { .. }) => Ok(Answer::Unheard),
+        ) => Ok(PreconditionOutcome::Rejected),
+        Err(UfsError::Unsupported { .. }) => Ok(PreconditionOutcome::Unsupported),
         Err(error) => Err(error),
     }
 }
@@ -302,13 +334,13 @@ mod tests {
     use crate::memory::{MemoryStore, MemoryUfs};
 
     #[tokio::test]
-    async fn u7_a_store_that_obeys_is_seen_to_and_nothing_is_left() {
+    async fn u7_probe_detects_enforced_preconditions_and_cleans_up() {
         let clock = ManualClock::new(Timestamp::from_millis(1));
         let store = MemoryStore::new(1, Arc::new(clock));
         let ufs = MemoryUfs::new("t", Arc::clone(&store));
         let found = probe(&ufs, 7, Duration::from_secs(1)).await.unwrap();
         assert_eq!(
-            (found.capabilities, found.lacks),
+            (found.capabilities, found.permission_warnings),
             (ufs.capabilities(), vec![])
         );
         assert!(store.is_empty());

@@ -1,4 +1,4 @@
-//! What a family of stores has to offer, and what it is asked to open.
+//! The trait for opening a store backend, and the parameters for opening one.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,49 +13,50 @@ use crate::secrets::Secrets;
 use crate::ufs::UnderFileSystem;
 use crate::uri::{Scheme, UfsUri};
 
-/// Opens the stores of one family.
+/// A factory for the stores of one or more URI schemes.
 ///
 /// # Contract
-/// Called from any thread. `open` checks options and builds clients; it makes no request
-/// and does not block on the network, so that a dead endpoint is found by the first
-/// request, which has a deadline. The store it gives is rooted at the URI's authority:
-/// the caller applies the prefix.
+/// May be called from any thread. `open` validates options and builds clients. It sends no request
+/// and never blocks on the network, so an unreachable endpoint is detected by the first request,
+/// which has a deadline. The returned store is rooted at the URI's authority; the caller applies
+/// the key prefix.
 pub trait UfsProvider: Send + Sync + fmt::Debug {
-    /// The families it serves.
+    /// Returns the URI schemes that this provider handles.
     fn schemes(&self) -> &[Scheme];
 
-    /// Opens a store.
+    /// Opens the store described by `request`. Fails if its options are invalid.
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>>;
 
-    /// Every option that decides where the store is, with the value that it has here, whether it
-    /// was given, stands in the environment or is a default. With them one URI is one store for
-    /// everybody, whatever his own environment says.
+    /// Returns the resolved value of every option that determines the store's location, whether it
+    /// comes from the request, the environment or a default. With these options, the URI refers to
+    /// the same store for every client, regardless of its environment.
     fn location(&self, _request: &OpenRequest) -> Result<BTreeMap<String, String>, ConfigError> {
         Ok(BTreeMap::new())
     }
 }
 
-/// What to open.
+/// The URI, options and credentials needed to open a store.
 #[derive(Debug, Clone)]
 pub struct OpenRequest {
-    /// Where.
+    /// The store's URI.
     pub uri: UfsUri,
-    /// How, checked.
+    /// The validated mount options.
     pub options: UfsOptions,
-    /// What the mount recorded of the store (U7).
+    /// The capabilities recorded in the mount (U7), or `None` if there is no mount yet.
     pub measured: Option<MountCapabilities>,
-    /// Where the provider chain looks when no credential is given (C2).
+    /// The environment variables that the credential chain uses if the options contain no
+    /// credentials (C2).
     pub environment: Environment,
-    /// Where the secrets of the mount are found while the store is open; unless set, those of
-    /// `options` are good for ever.
+    /// The mount's refreshable secrets. If `None`, the secrets in `options` are used for as long as
+    /// the store is open.
     pub secrets: Option<Secrets>,
-    /// Nothing may be used that only this process may do: neither credentials of its own nor its
-    /// files. Whoever works for others works with what their mount holds.
-    pub for_others: bool,
+    /// If set, only the mount's credentials may be used, never this process's own credentials or
+    /// local files. A service that acts for other clients sets this.
+    pub mount_credentials_only: bool,
 }
 
 impl OpenRequest {
-    /// Checks a URI and options as people type them.
+    /// Parses and validates a URI and options entered by a user.
     pub fn parse<'a>(
         uri: &str,
         options: impl IntoIterator<Item = (&'a str, &'a str)>,
@@ -69,19 +70,23 @@ impl OpenRequest {
             measured: None,
             environment,
             secrets: None,
-            for_others: false,
+            mount_credentials_only: false,
         })
     }
 
-    /// Checks what a mount says, which is a stranger's word: for the server that records it, and
-    /// for every client that opens it. `own` are variables that this client has for the store.
-    pub fn of_mount(
+    /// Builds a request from a mount's definition, and fails if it is invalid. The definition is
+    /// untrusted input, so it is validated by the server that records the mount and by every client
+    /// that opens it.
+    ///
+    /// `overrides` returns the environment variables that this client has configured for the store,
+    /// if any.
+    pub fn from_mount(
         spec: &MountSpec,
         secrets: &SecretOptions,
         environment: &Environment,
-        own: impl Fn(&UfsUri) -> Option<BTreeMap<String, String>>,
+        overrides: impl Fn(&UfsUri) -> Option<BTreeMap<String, String>>,
     ) -> Result<Self, ConfigError> {
-        if spec.uri.len() > LONGEST_URI {
+        if spec.uri.len() > MAX_URI_BYTES {
             return Err(ConfigError::InvalidUri {
                 uri: spec.uri.chars().take(64).chain("...".chars()).collect(),
                 reason: "it is longer than 4096 bytes",
@@ -94,27 +99,29 @@ impl OpenRequest {
                 reason: "the mount does not say on which host; mount it again",
             });
         }
-        let own = own(&uri);
-        let options = UfsOptions::of_mount(uri.scheme(), &spec.options, secrets, own.is_some())?;
+        let overrides = overrides(&uri);
+        let options =
+            UfsOptions::from_mount(uri.scheme(), &spec.options, secrets, overrides.is_some())?;
         #[cfg(feature = "s3")]
         if uri.scheme() == Scheme::S3 {
-            crate::places::check_places(&options)?;
+            crate::endpoint::validate_endpoint_options(&options)?;
         }
         Ok(Self {
             uri,
             options,
             measured: Some(spec.capabilities.clone()),
-            environment: match own {
-                Some(own) => environment.with(&own),
+            environment: match overrides {
+                Some(overrides) => environment.with_overrides(&overrides),
                 None => environment.clone(),
             },
             secrets: None,
-            for_others: false,
+            mount_credentials_only: false,
         })
     }
 
-    /// Whether the store is reached with what only this process may do.
-    pub(crate) fn needs_own_rights(&self) -> bool {
+    /// Returns whether accessing the store would use this process's own credentials or file
+    /// permissions.
+    pub(crate) fn needs_process_credentials(&self) -> bool {
         let secret = &self.options.secret;
         match self.uri.scheme() {
             Scheme::File => true,
@@ -124,11 +131,11 @@ impl OpenRequest {
     }
 }
 
-/// Of a store; a path that is longer could not be mounted either.
-const LONGEST_URI: usize = 4096;
+/// Maximum length of a store URI, in bytes. A longer path could not be mounted either.
+const MAX_URI_BYTES: usize = 4096;
 
-/// Variables that say who asks, each by itself.
-const WHO_ASKS: [&str; 8] = [
+/// The environment variables that can each select the client's AWS identity.
+const IDENTITY_VARIABLES: [&str; 8] = [
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_SESSION_TOKEN",
@@ -139,28 +146,33 @@ const WHO_ASKS: [&str; 8] = [
     "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
 ];
 
-/// Variables of the process, read by a root and handed down. Shows no value.
+/// A snapshot of environment variables, captured by the application and passed to this crate. The
+/// `Debug` output omits the values.
 #[derive(Clone, Default)]
 pub struct Environment(Arc<BTreeMap<String, String>>);
 
 impl Environment {
-    /// Takes variables, usually `std::env::vars()`.
+    /// Creates a snapshot from name/value pairs, usually `std::env::vars()`.
     pub fn from_vars(vars: impl IntoIterator<Item = (String, String)>) -> Self {
         Self(Arc::new(vars.into_iter().collect()))
     }
 
-    /// The same for one store, where variables of its own say who asks: then nothing else does.
+    /// Returns a copy with one store's `overrides` applied. If they set any AWS identity variable,
+    /// all inherited identity variables are removed first.
     #[must_use]
-    pub fn with(&self, own: &BTreeMap<String, String>) -> Self {
+    pub fn with_overrides(&self, overrides: &BTreeMap<String, String>) -> Self {
         let mut variables = (*self.0).clone();
-        if own.keys().any(|name| WHO_ASKS.contains(&name.as_str())) {
-            variables.retain(|name, _| !WHO_ASKS.contains(&name.as_str()));
+        if overrides
+            .keys()
+            .any(|name| IDENTITY_VARIABLES.contains(&name.as_str()))
+        {
+            variables.retain(|name, _| !IDENTITY_VARIABLES.contains(&name.as_str()));
         }
-        variables.extend(own.clone());
+        variables.extend(overrides.clone());
         Self(Arc::new(variables))
     }
 
-    /// The value of a variable; an empty one counts as absent.
+    /// Returns the value of the variable `name`, or `None` if it is unset or empty.
     pub fn get(&self, name: &str) -> Option<&str> {
         let value = self.0.get(name).map(String::as_str);
         value.filter(|value| !value.is_empty())

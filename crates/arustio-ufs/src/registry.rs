@@ -1,8 +1,8 @@
-//! From a URI to an open store.
+//! Opens stores by URI.
 //!
-//! A [`UfsProvider`] serves the URIs of one family; a [`UfsRegistry`] is a value that a
-//! root builds and hands down, nothing global. What it opens is wrapped in the layers
-//! of this crate, so that callers never loop.
+//! A [`UfsProvider`] handles the URIs of one type of store. The application builds a
+//! [`UfsRegistry`] of providers and passes it around; there is no global registry. Every opened
+//! store is wrapped in this crate's layers, so callers do not need their own retry loops.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,16 +19,16 @@ use crate::uri::{Scheme, UfsUri};
 
 pub use crate::provider::{Environment, OpenRequest, UfsProvider};
 
-/// An open store, with its layers, and what it has done so far.
+/// An open store, wrapped in this crate's layers, and its metrics.
 #[derive(Debug, Clone)]
-pub struct Opened {
-    /// The store, rooted at the URI.
+pub struct OpenedUfs {
+    /// The store, with keys relative to the path of its URI.
     pub ufs: Arc<dyn UnderFileSystem>,
-    /// Requests and bytes, counted below the retries.
+    /// The store's request and byte counters. Every retry is counted.
     pub metrics: Arc<UfsMetrics>,
 }
 
-/// Providers by family.
+/// A map from URI schemes to the providers that open their stores.
 #[derive(Debug)]
 pub struct UfsRegistry {
     providers: BTreeMap<Scheme, Arc<dyn UfsProvider>>,
@@ -36,7 +36,7 @@ pub struct UfsRegistry {
 }
 
 impl UfsRegistry {
-    /// A registry without providers. `seed` feeds the jitter of retries.
+    /// Creates a registry without providers. `seed` is a random value for the backoff jitter.
     pub fn new(seed: u64) -> Self {
         Self {
             providers: BTreeMap::new(),
@@ -44,8 +44,8 @@ impl UfsRegistry {
         }
     }
 
-    /// Everything that this build can open. `seed` is random: it feeds the jitter of
-    /// retries and the generation of memory stores.
+    /// Creates a registry with every provider in this build. `seed` is a random value for the
+    /// backoff jitter and for the generations of in-memory stores.
     pub fn with_all(seed: u64) -> Self {
         let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
         let memory = Arc::new(MemoryProvider::new(seed, Arc::clone(&clock)));
@@ -56,7 +56,7 @@ impl UfsRegistry {
         registry
     }
 
-    /// Adds a provider for its families.
+    /// Registers `provider` for its schemes, replacing any previous provider for them.
     #[must_use]
     pub fn with(mut self, provider: Arc<dyn UfsProvider>) -> Self {
         for scheme in provider.schemes() {
@@ -65,9 +65,9 @@ impl UfsRegistry {
         self
     }
 
-    /// Refuses a URI of a family that this build cannot open, before its options are read:
-    /// they would all be unknown.
-    pub fn check(&self, uri: &str) -> Result<(), ConfigError> {
+    /// Fails if `uri` is invalid or no provider handles its scheme. Call this before parsing
+    /// options, which would otherwise all be reported as unknown.
+    pub fn check_scheme(&self, uri: &str) -> Result<(), ConfigError> {
         self.provider(UfsUri::parse(uri)?.scheme()).map(|_| ())
     }
 
@@ -82,18 +82,22 @@ impl UfsRegistry {
         })
     }
 
-    /// What decides where a store is; see [`UfsProvider::location`].
+    /// Returns the resolved options that determine the store's location; see
+    /// [`UfsProvider::location`].
     pub fn location(&self, request: &OpenRequest) -> Result<BTreeMap<String, String>, ConfigError> {
         self.provider(request.uri.scheme())?.location(request)
     }
 
-    /// Opens a store whose requests are repeated, bounded and counted.
-    pub fn open(&self, request: &OpenRequest) -> Result<Opened> {
+    /// Opens a store and wraps it with retries, a concurrency limit and metrics.
+    ///
+    /// Fails if the scheme is unsupported, the provider cannot open the store, or the store needs
+    /// this process's own credentials and `request` forbids using them.
+    pub fn open(&self, request: &OpenRequest) -> Result<OpenedUfs> {
         let scheme = request.uri.scheme();
         let provider = self.provider(scheme)?;
-        if request.for_others && request.needs_own_rights() {
+        if request.mount_credentials_only && request.needs_process_credentials() {
             let uri = request.uri.to_string();
-            return Err(ConfigError::NotForOthers { uri }.into());
+            return Err(ConfigError::OwnCredentialsNotAllowed { uri }.into());
         }
         let store = provider.open(request)?;
         let secrets = request.secrets.clone();
@@ -104,11 +108,11 @@ impl UfsRegistry {
             Scheme::S3 | Scheme::Gcs | Scheme::Azure | Scheme::Mem => request.uri.key_prefix(),
         };
         let ufs = Rooted::wrap(Arc::new(managed), &prefix);
-        Ok(Opened { ufs, metrics })
+        Ok(OpenedUfs { ufs, metrics })
     }
 }
 
-/// `mem://`: stores in the memory of this process, by name, as long as this lives.
+/// The provider for `mem://` URIs. It keeps in-memory stores by name for its own lifetime.
 #[derive(Debug)]
 pub struct MemoryProvider {
     seed: u64,
@@ -117,7 +121,8 @@ pub struct MemoryProvider {
 }
 
 impl MemoryProvider {
-    /// A provider whose stores have identities of their own by `seed`.
+    /// Creates a provider without stores. `seed` is a random value that makes the object versions
+    /// of its stores unique.
     pub fn new(seed: u64, clock: Arc<dyn WallClock>) -> Self {
         Self {
             seed,
@@ -126,12 +131,12 @@ impl MemoryProvider {
         }
     }
 
-    /// The store of a name, made when it is first asked for.
+    /// Returns the store called `name`, creating it on first use.
     pub fn store(&self, name: &str) -> Arc<MemoryStore> {
         let mut stores = self.stores.lock();
         let generation = self.seed.wrapping_add(stores.len() as u64);
-        let made = || MemoryStore::new(generation, Arc::clone(&self.clock));
-        let store = stores.entry(name.to_owned()).or_insert_with(made);
+        let create = || MemoryStore::new(generation, Arc::clone(&self.clock));
+        let store = stores.entry(name.to_owned()).or_insert_with(create);
         Arc::clone(store)
     }
 }

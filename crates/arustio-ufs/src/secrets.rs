@@ -1,8 +1,8 @@
-//! The secrets of a mount, which may change while its store is open.
+//! A mount's secrets, which may be rotated while its store is open.
 //!
-//! Keys are rotated and session tokens end, and a handle may be open for days. So a store
-//! does not keep what it was opened with: it looks here before each request, and after a
-//! refusal it is asked whether there are others by now.
+//! Keys are rotated and session tokens expire, but a handle may stay open for days. A store
+//! therefore reads the current secrets before each request, and they are refreshed when the store
+//! rejects them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,81 +14,86 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Who has just said that there are no others is not asked again for so long: a store may
-/// refuse one object after another.
-const NO_OTHERS: Duration = Duration::from_secs(5);
+/// Minimum time before fetching again after a refresh that found no new secrets. Without it, a
+/// store that denies many objects would cause one fetch each.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Asks whoever keeps the secrets of a mount for those of today; `None` when it cannot say.
-pub type AskSecrets = Box<dyn Fn() -> BoxFuture<'static, Option<SecretOptions>> + Send + Sync>;
+/// A callback that fetches a mount's current secrets. It returns `None` if they are unavailable.
+pub type FetchSecrets = Box<dyn Fn() -> BoxFuture<'static, Option<SecretOptions>> + Send + Sync>;
 
-/// The secrets of a mount as they are now. Clones share them; shows none of them.
+/// A shared handle to a mount's current secrets. Clones see the same updates, and the `Debug`
+/// output is redacted.
 #[derive(Clone)]
 pub struct Secrets(Arc<Inner>);
 
 struct Inner {
-    now: Mutex<SecretOptions>,
-    /// How often they have changed.
-    changes: AtomicU64,
-    ask: Option<AskSecrets>,
-    /// One asks, for all requests that were refused. When there were no others.
-    asking: tokio::sync::Mutex<Option<Instant>>,
+    current: Mutex<SecretOptions>,
+    /// The number of times the secrets have changed.
+    generation: AtomicU64,
+    fetch: Option<FetchSecrets>,
+    /// The time of the last fetch if it found no new secrets. The lock is held during a fetch, so
+    /// that concurrent refreshes are single-flight.
+    last_unchanged_fetch: tokio::sync::Mutex<Option<Instant>>,
 }
 
 impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let changes = self.0.changes.load(Ordering::Relaxed);
-        write!(f, "Secrets({changes} changes)")
+        let generation = self.0.generation.load(Ordering::Relaxed);
+        write!(f, "Secrets({generation} changes)")
     }
 }
 
 impl Secrets {
-    /// Secrets that stay as they are.
-    pub fn fixed(now: SecretOptions) -> Self {
-        Self::with(now, None)
+    /// Creates secrets that are never refreshed.
+    pub fn fixed(current: SecretOptions) -> Self {
+        Self::new(current, None)
     }
 
-    /// Secrets that are asked for anew when a store refuses them.
-    pub fn asking(now: SecretOptions, ask: AskSecrets) -> Self {
-        Self::with(now, Some(ask))
+    /// Creates secrets that start as `current` and are refreshed with `fetch` when the store
+    /// rejects them.
+    pub fn refreshable(current: SecretOptions, fetch: FetchSecrets) -> Self {
+        Self::new(current, Some(fetch))
     }
 
-    fn with(now: SecretOptions, ask: Option<AskSecrets>) -> Self {
+    fn new(current: SecretOptions, fetch: Option<FetchSecrets>) -> Self {
         Self(Arc::new(Inner {
-            now: Mutex::new(now),
-            changes: AtomicU64::new(0),
-            ask,
-            asking: tokio::sync::Mutex::default(),
+            current: Mutex::new(current),
+            generation: AtomicU64::new(0),
+            fetch,
+            last_unchanged_fetch: tokio::sync::Mutex::default(),
         }))
     }
 
-    /// Those of now.
-    pub fn now(&self) -> SecretOptions {
-        self.0.now.lock().clone()
+    /// Returns a copy of the current secrets.
+    pub fn current(&self) -> SecretOptions {
+        self.0.current.lock().clone()
     }
 
-    /// How often they have changed so far: what [`others_than`](Self::others_than) takes.
-    pub(crate) fn changes(&self) -> u64 {
-        self.0.changes.load(Ordering::Relaxed)
+    /// Returns the number of times the secrets have changed, for passing to
+    /// [`refresh_since`](Self::refresh_since).
+    pub(crate) fn generation(&self) -> u64 {
+        self.0.generation.load(Ordering::Relaxed)
     }
 
-    /// After those of `changes` were refused: whether there are others now.
-    pub(crate) async fn others_than(&self, changes: u64) -> bool {
-        let Some(ask) = &self.0.ask else {
+    /// Refreshes the secrets after the store rejected those of `generation`. Returns whether newer
+    /// secrets are now available.
+    pub(crate) async fn refresh_since(&self, generation: u64) -> bool {
+        let Some(fetch) = &self.0.fetch else {
             return false;
         };
-        let mut asked = self.0.asking.lock().await;
-        let lately = asked.is_some_and(|at| at.elapsed() < NO_OTHERS);
-        if self.changes() == changes && !lately {
-            let found = ask().await;
-            *asked = Some(Instant::now());
-            let mut now = self.0.now.lock();
-            if let Some(found) = found.filter(|found| *found != *now) {
-                *now = found;
-                *asked = None;
-                self.0.changes.fetch_add(1, Ordering::Relaxed);
+        let mut last_fetch = self.0.last_unchanged_fetch.lock().await;
+        let fetched_recently = last_fetch.is_some_and(|at| at.elapsed() < MIN_REFRESH_INTERVAL);
+        if self.generation() == generation && !fetched_recently {
+            let fetched = fetch().await;
+            *last_fetch = Some(Instant::now());
+            let mut current = self.0.current.lock();
+            if let Some(fetched) = fetched.filter(|fetched| *fetched != *current) {
+                *current = fetched;
+                *last_fetch = None;
+                self.0.generation.fetch_add(1, Ordering::Relaxed);
             }
         }
-        self.changes() != changes
+        self.generation() != generation
     }
 }
 
@@ -105,23 +110,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_asks_for_all_that_were_refused() {
-        let asked = Arc::new(AtomicU64::new(0));
-        let counted = Arc::clone(&asked);
-        let ask: AskSecrets = Box::new(move || {
-            counted.fetch_add(1, Ordering::Relaxed);
+    async fn concurrent_refreshes_share_one_fetch() {
+        let fetch_count = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&fetch_count);
+        let fetch: FetchSecrets = Box::new(move || {
+            counter.fetch_add(1, Ordering::Relaxed);
             std::future::ready(Some(secrets("new"))).boxed()
         });
-        let shared = Secrets::asking(secrets("old"), ask);
-        let refused = (0..5).map(|_| shared.others_than(0));
-        assert_eq!(futures::future::join_all(refused).await, [true; 5]);
-        assert_eq!(asked.load(Ordering::Relaxed), 1);
-        assert_eq!(shared.now(), secrets("new"));
+        let shared = Secrets::refreshable(secrets("old"), fetch);
+        let refreshes = (0..5).map(|_| shared.refresh_since(0));
+        assert_eq!(futures::future::join_all(refreshes).await, [true; 5]);
+        assert_eq!(fetch_count.load(Ordering::Relaxed), 1);
+        assert_eq!(shared.current(), secrets("new"));
         for _ in 0..5 {
-            assert!(!shared.others_than(1).await, "they are refused, too");
+            assert!(!shared.refresh_since(1).await, "they are refused, too");
         }
-        assert_eq!(asked.load(Ordering::Relaxed), 2);
-        assert!(!Secrets::fixed(secrets("old")).others_than(0).await);
+        assert_eq!(fetch_count.load(Ordering::Relaxed), 2);
+        assert!(!Secrets::fixed(secrets("old")).refresh_since(0).await);
         assert!(!format!("{shared:?}").contains("new"));
     }
 }

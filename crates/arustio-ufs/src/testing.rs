@@ -1,7 +1,7 @@
-//! The suite that every backend passes, and what tests read from a store in one call.
+//! The conformance suite for store backends, and helpers for reading a store in tests.
 //!
-//! Behind the feature `testing`, in the crate that owns the trait, so that whoever
-//! writes a backend or stands above one can test alone.
+//! This module requires the `testing` feature. It is in the same crate as the trait, so that a
+//! backend, or code built on one, can be tested in isolation.
 
 pub mod conformance;
 
@@ -14,22 +14,22 @@ use futures::{StreamExt, TryStreamExt};
 use crate::error::Result;
 use crate::ufs::{ListPage, ObjectEntry, Payload, UfsListOptions, UfsReadOptions, UnderFileSystem};
 
-/// What tests say with the methods of [`UnderFileSystem`].
+/// Convenience methods on [`UnderFileSystem`] for tests.
 ///
 /// # Contract
-/// As that of the methods used. Implemented for every store; not meant to be
-/// implemented by hand.
+/// Each method has the contract of the [`UnderFileSystem`] methods that it calls. A blanket
+/// implementation covers every store; do not implement this trait by hand.
 #[async_trait]
 pub trait UfsExt: UnderFileSystem {
     /// Reads an object or a range of it into memory.
     async fn read_bytes(&self, key: &UfsKey, options: UfsReadOptions) -> Result<Bytes> {
         let read = self.read(key, options).await?;
-        let pieces: Vec<Bytes> = read.body.try_collect().await?;
-        Ok(Payload::from(pieces).to_bytes())
+        let chunks: Vec<Bytes> = read.body.try_collect().await?;
+        Ok(Payload::from(chunks).to_bytes())
     }
 
-    /// Whether any key starts with the prefix; one request.
-    async fn any_below(&self, prefix: &UfsKey) -> Result<bool> {
+    /// Returns whether any key starts with `prefix`, using one listing request.
+    async fn has_keys_with_prefix(&self, prefix: &UfsKey) -> Result<bool> {
         let mut pages = self.list(UfsListOptions {
             limit: Some(1),
             ..UfsListOptions::all(prefix.as_str())
@@ -42,7 +42,7 @@ pub trait UfsExt: UnderFileSystem {
         Ok(false)
     }
 
-    /// One page with all names of one directory level; for small directories.
+    /// Lists one directory level and merges all pages into one. Intended for small directories.
     async fn list_level(&self, prefix: &UfsKey) -> Result<ListPage> {
         let mut pages = self.list(UfsListOptions::level(prefix.as_str()));
         let mut all = ListPage::default();
@@ -54,7 +54,7 @@ pub trait UfsExt: UnderFileSystem {
         Ok(all)
     }
 
-    /// Every object below a prefix, one by one.
+    /// Returns the objects of a listing as a flat stream, without common prefixes.
     fn list_entries(&self, options: UfsListOptions) -> BoxStream<'static, Result<ObjectEntry>> {
         self.list(options)
             .map_ok(|page| futures::stream::iter(page.entries.into_iter().map(Ok)))

@@ -1,16 +1,20 @@
-//! The seam to an under file system.
+//! The trait that every store backend implements, and its options and results.
 //!
-//! [`UnderFileSystem`] has the few methods that a backend must have, each with an
-//! options struct. Keys are raw ([`UfsKey`]), relative to the root that the backend was
-//! opened with, and are never decoded, folded or normalised.
+//! [`UnderFileSystem`] has a small set of methods, most of which take an options struct. Keys
+//! ([`UfsKey`]) are relative to the root that the backend was opened with, and are never decoded,
+//! case-folded or normalized.
 //!
-//! What it deliberately is not: a file system. There are no directories, no handles and
-//! no appends; `key` says how paths map to keys.
+//! The trait models an object store, not a file system: it has no directories, handles or appends.
+//! The `key` module maps paths to keys.
 //!
-//! Vocabulary: a *version* tells one state of an object from every other one; a *write
-//! id* stands in the object and tells our own repeated write from somebody else's; a
-//! *mode* is the condition under which a write may take the name; a *deadline* is how
-//! long a mutating request may live (nothing that we send may act after it).
+//! Terms:
+//!
+//! - A *version* identifies one state of an object, like an ETag.
+//! - A *write ID* is stored with an object, and distinguishes a client's own retried write from
+//!   another writer's.
+//! - A *mode* is the precondition of a write.
+//! - A *deadline* is the maximum lifetime of a mutating request. No request may take effect after
+//!   its deadline.
 
 use std::fmt;
 use std::ops::Range;
@@ -29,61 +33,65 @@ use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 
 pub use crate::write::{ConditionCheck, Payload, WriteMode, Written};
 
-/// Objects of one [`UnderFileSystem::delete_batch`]: as many as S3 lists at once.
-pub const DELETE_BATCH: usize = 1000;
-/// Batches in flight of one [`delete_many`].
-const BATCHES_IN_FLIGHT: usize = 4;
-/// Deletes in flight of one [`delete_many`], where they go one by one.
-const DELETES_IN_FLIGHT: usize = 16;
+/// Maximum number of objects per call to [`UnderFileSystem::delete_batch`]. It equals the size of
+/// an S3 listing page.
+pub const MAX_DELETES_PER_BATCH: usize = 1000;
+/// Maximum number of concurrent batches in one [`delete_many`] call.
+const DELETE_BATCH_CONCURRENCY: usize = 4;
+/// Maximum number of concurrent deletes for a batch of [`delete_many`] that falls back to single
+/// deletes.
+const SINGLE_DELETE_CONCURRENCY: usize = 16;
 
-/// A store of objects under keys.
+/// An object store, such as an S3 bucket or a local directory, that holds the data of a mount.
 ///
 /// # Contract
 ///
-/// *Who calls.* Any task, concurrently; implementations are shared behind an `Arc`.
+/// *Concurrency.* Any task may call any method concurrently. Implementations are shared behind an
+/// `Arc`.
 ///
-/// *Durable and visible.* When [`write`](Self::write), [`Upload::complete`] or
-/// [`copy`](Self::copy) returned a version, the object is durable in the store, and
-/// whole: a reader never sees part of a write.
+/// *Durability and atomicity.* Once [`write`](Self::write), [`Upload::complete`] or
+/// [`copy`](Self::copy) has returned a version, the object is durable in the store. Readers never
+/// see a partial write.
 ///
-/// *Versions.* A read with a required version gives bytes of that version or
-/// [`UfsError::Stale`], also when the object is gone; it never mixes versions. The
-/// identity is the one field that list, head, read and write all return.
+/// *Versions.* A read with a required version returns data of that version, or fails with
+/// [`UfsError::Stale`] if the object was replaced or deleted. It never mixes versions. The
+/// version's identity is the only field that list, head, read and write all return.
 ///
-/// *Conditions.* A create-only write of a taken name is [`UfsError::AlreadyExists`]; a
-/// replace or delete of another version than the required one is
-/// [`UfsError::Conflict`]. Neither changes anything.
+/// *Preconditions.* A create-only write to an existing key fails with [`UfsError::AlreadyExists`].
+/// A replace or delete that finds a version other than the required one fails with
+/// [`UfsError::Conflict`]. Neither changes the store.
 ///
-/// *Time.* No mutating request acts after the `deadline` it was given, counted from the
-/// call; whatever is still open then is abandoned and its connection closed.
-/// [`UfsError::unanswered`] says whether a failed request may still take effect until
-/// then; [`Written::unanswered`] and [`Deleted::unanswered`] say the same of an earlier
-/// try of a request that then succeeded. A call that returns before its deadline has closed the
-/// connections of all its attempts, so only the store can still be working on them.
+/// *Deadlines.* No mutating request takes effect after its `deadline`, measured from the call. A
+/// request still in flight at that time is abandoned and its connection is closed.
+/// [`UfsError::in_doubt`] reports whether a failed request may still take effect until then.
+/// [`Written::in_doubt`] and [`Deleted::in_doubt`] report the same for an earlier attempt of a
+/// request that succeeded. A call that returns before its deadline has closed the connections of
+/// all its attempts, so only the store can still be working on them.
 ///
-/// *Retries.* Callers do not loop: the layers of this crate do, within the deadline.
+/// *Retries.* Callers do not retry. The layers of this crate do so within the deadline.
 ///
-/// *Dropping a future* abandons the request: a mutation may or may not have happened,
-/// and may happen until its deadline. Reads and lists may be dropped freely.
+/// *Cancellation.* Dropping a future abandons the request. A mutation may or may not have taken
+/// effect, and may still do so until its deadline. Reads and listings can be dropped safely.
 ///
-/// *Absence.* [`head`](Self::head) of an absent key is `Ok(None)`, deleting one is
-/// success, reading one without a required version is [`UfsError::NotFound`].
+/// *Missing objects.* For a key that does not exist, [`head`](Self::head) returns `Ok(None)`, a
+/// delete succeeds, and a read without a required version fails with [`UfsError::NotFound`].
 #[async_trait]
 pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
-    /// Scheme and root, without secrets.
-    fn describe(&self) -> &Description;
+    /// Returns the store's scheme, root URI and endpoint, which contain no secrets.
+    fn describe(&self) -> &UfsDescription;
 
-    /// What this store can promise, as measured or as known of such stores.
+    /// Returns the store's capabilities, either measured by a probe or assumed from the type of
+    /// store.
     fn capabilities(&self) -> Capabilities;
 
-    /// What stands under a key.
+    /// Returns the metadata of the object `key`, or `None` if it does not exist.
     async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>>;
 
     /// Streams an object or a range of it. The body yields exactly the bytes of
     /// [`ReadBody::range`], or an error.
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody>;
 
-    /// Writes a whole object at once.
+    /// Writes a whole object atomically in one request, subject to the precondition in `options`.
     async fn write(
         &self,
         key: &UfsKey,
@@ -91,14 +99,15 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
         options: UfsWriteOptions,
     ) -> Result<Written>;
 
-    /// Begins a large object that arrives in parts.
+    /// Starts a multipart upload to `key`.
     async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>>;
 
-    /// Uploads that were begun and neither completed nor aborted, of keys that start
-    /// with `prefix`, whoever began them. Some stores find them only by the whole key.
+    /// Lists the incomplete multipart uploads of all clients whose key starts with `prefix`. Some
+    /// stores only return uploads whose key equals `prefix`.
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>>;
 
-    /// Ends somebody's upload and frees its parts. An absent one is success.
+    /// Aborts a multipart upload, which any client may have started, and frees its parts. Succeeds
+    /// if the upload does not exist.
     async fn abort_upload(
         &self,
         key: &UfsKey,
@@ -106,25 +115,29 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
         options: AbortOptions,
     ) -> Result<()>;
 
-    /// Lists in byte order, page by page. Each page is complete for its range of keys,
-    /// and an error ends the stream: what was listed before it stays true.
+    /// Lists objects in byte order as a stream of pages. Each page is complete for its key range.
+    /// An error ends the stream, but the pages before it remain valid.
     fn list(&self, options: UfsListOptions) -> BoxStream<'static, Result<ListPage>>;
 
-    /// Deletes one object; an absent one is success.
+    /// Deletes one object. Succeeds if it does not exist.
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted>;
 
-    /// Deletes up to [`DELETE_BATCH`] objects together. The results are in the order of the
-    /// requests, each as of [`delete`](Self::delete). [`UfsError::Unsupported`] where the store has no
-    /// such request, or these keys cannot stand in it: then nothing was done.
+    /// Deletes up to [`MAX_DELETES_PER_BATCH`] objects in a batch. Returns one result per request,
+    /// in order, with the same meaning as for [`delete`](Self::delete).
+    ///
+    /// Fails with [`UfsError::Unsupported`], without deleting anything, if the store has no batch
+    /// delete or cannot use it for these keys.
     async fn delete_batch(
         &self,
         requests: &[DeleteRequest],
         deadline: Duration,
     ) -> Result<Vec<Result<Deleted>>>;
 
-    /// Copies inside the store. A source that is not `source_version` any more is
-    /// [`UfsError::Stale`]; the copy carries `write_id`, never its source's, and is a symbolic
-    /// link where its source is one. It keeps the source's HTTP headers, user metadata and tags.
+    /// Copies an object within the store. Fails with [`UfsError::Stale`] if the source no longer
+    /// has `source_version`.
+    ///
+    /// The copy gets the `write_id` from `options`, never the source's. It keeps the source's
+    /// symbolic link flag, HTTP headers, user metadata and tags.
     async fn copy(
         &self,
         source: &UfsKey,
@@ -132,8 +145,8 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
         options: UfsCopyOptions,
     ) -> Result<Written>;
 
-    /// Renames atomically where [`Capabilities::atomic_rename`] says so, else
-    /// [`UfsError::Unsupported`]. Conditions as for [`copy`](Self::copy).
+    /// Renames an object atomically, with the same preconditions as [`copy`](Self::copy). Fails
+    /// with [`UfsError::Unsupported`] unless [`Capabilities::atomic_rename`] is set.
     async fn rename(
         &self,
         source: &UfsKey,
@@ -142,57 +155,59 @@ pub trait UnderFileSystem: Send + Sync + fmt::Debug + 'static {
     ) -> Result<Written>;
 }
 
-/// What a store is called: for messages and for telling mounts apart.
+/// The scheme, root URI and endpoint of a store, used in messages and to distinguish mounts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Description {
+pub struct UfsDescription {
     /// The canonical scheme, such as `s3`.
     pub scheme: &'static str,
-    /// Scheme, authority and root, such as `s3://bucket/prefix`; no secrets.
+    /// The root URI, such as `s3://bucket/prefix`. It contains no secrets.
     pub root: Arc<str>,
-    /// The endpoint where it is not the scheme's own, such as `http://minio:9000`.
+    /// The custom endpoint, such as `http://minio:9000`, or `None` for the scheme's default.
     pub endpoint: Option<String>,
 }
 
-impl Description {
-    /// The place of a key, for messages.
-    pub fn place(&self, key: &UfsKey) -> KeyLocation {
+impl UfsDescription {
+    /// Returns the location of `key` in this store, for error messages.
+    pub fn location(&self, key: &UfsKey) -> KeyLocation {
         KeyLocation::new(&self.root, key)
     }
 }
 
-/// What list, head and read say of an object.
+/// The metadata of an object, as returned by list, head and read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectEntry {
-    /// The object, relative to the root.
+    /// The object's key, relative to the store's root.
     pub key: UfsKey,
-    /// Object or directory marker.
+    /// Whether this is a regular object or a directory marker.
     pub kind: EntryKind,
-    /// Length in bytes.
+    /// The object's size in bytes.
     pub size: u64,
-    /// When the store says it was last changed.
+    /// The last modification time reported by the store.
     pub modified: Timestamp,
-    /// What tells this state from every other one.
+    /// The version that identifies this state of the object, such as its ETag.
     pub version: ObjectVersion,
-    /// The write id that stands in the object; lists usually do not know it.
+    /// The write ID stored with the object, if known. Listings usually do not return it.
     pub write_id: Option<WriteId>,
-    /// The bytes are the target of a symbolic link; lists do not know it, nor do stores without
-    /// metadata.
+    /// Whether the object's content is the target of a symbolic link. Always `false` in listings
+    /// and for stores without object metadata.
     pub link: bool,
-    /// The identity is too young to be trusted: read it, do not cache it (U8).
-    pub young: bool,
+    /// Whether the object changed so recently that another change might not produce a new version.
+    /// Such an object may be read but must not be cached (U8).
+    pub recently_modified: bool,
 }
 
-/// What a key holds.
+/// Distinguishes regular objects from directory markers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
-    /// Bytes.
+    /// A regular object that holds data.
     Object,
-    /// An empty object whose key ends in `/`: a directory that exists by itself.
+    /// A directory marker: an empty object whose key ends in `/`. It lets a directory exist without
+    /// any contents.
     Marker,
 }
 
 impl EntryKind {
-    /// What an object of this key and size is.
+    /// Returns `Marker` if `key` ends in `/` and `size` is zero, and `Object` otherwise.
     pub fn of(key: &UfsKey, size: u64) -> Self {
         if size == 0 && key.as_str().ends_with('/') {
             Self::Marker
@@ -202,24 +217,25 @@ impl EntryKind {
     }
 }
 
-/// How to read.
+/// Options for [`UnderFileSystem::read`].
 #[derive(Debug, Clone, Default)]
 pub struct UfsReadOptions {
-    /// The bytes wanted; all of them when `None`. An end behind the object is cut to
-    /// its length; an empty range, or a start at or behind the end, is
+    /// The byte range to read, or `None` for the whole object. A range that extends past the end is
+    /// truncated. One that is empty, or starts at or after the end, fails with
     /// [`UfsError::InvalidRange`].
     pub range: Option<Range<u64>>,
-    /// The only version to read; anything else is [`UfsError::Stale`].
+    /// If set, the read fails with [`UfsError::Stale`] unless the object has this version.
     pub required: Option<ObjectVersion>,
 }
 
-/// The bytes of an object of `size` that a read asked for.
+/// Clamps the `requested` range to an object of `size` bytes, where `None` means the whole object.
+/// Fails with `InvalidRange` if the range is empty or starts at or after the end.
 pub(crate) fn resolve_range(
     at: KeyLocation,
-    wanted: Option<Range<u64>>,
+    requested: Option<Range<u64>>,
     size: u64,
 ) -> Result<Range<u64>> {
-    let Some(Range { start, end }) = wanted else {
+    let Some(Range { start, end }) = requested else {
         return Ok(0..size);
     };
     if start >= end || start >= size {
@@ -233,13 +249,13 @@ pub(crate) fn resolve_range(
     Ok(start..end.min(size))
 }
 
-/// An object's description and the bytes asked for.
+/// The result of a read: the object's metadata and a stream of the requested bytes.
 pub struct ReadBody {
-    /// What was read.
+    /// The metadata of the object version being read.
     pub entry: ObjectEntry,
-    /// The bytes that [`body`](Self::body) yields.
+    /// The byte range of the object that [`body`](Self::body) yields.
     pub range: Range<u64>,
-    /// The bytes, in order, in pieces of any size.
+    /// The data, as a stream of consecutive chunks of any size.
     pub body: BoxStream<'static, Result<Bytes>>,
 }
 
@@ -252,18 +268,19 @@ impl fmt::Debug for ReadBody {
     }
 }
 
-/// How to write a whole object.
+/// Options for [`UnderFileSystem::write`].
 #[derive(Debug, Clone)]
 pub struct UfsWriteOptions {
-    /// The condition.
+    /// The write's precondition, such as create-only.
     pub mode: WriteMode,
-    /// Stands in the object; random for each attempt of the caller.
+    /// The write ID to store with the object. The caller picks a new random one for each of its
+    /// attempts.
     pub write_id: WriteId,
-    /// How long the request may live.
+    /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
-    /// Who sees to the condition.
-    pub guard: ConditionCheck,
-    /// The bytes are the target of a symbolic link, and the object says so.
+    /// Whether the client also checks the precondition if the store may not enforce it.
+    pub condition_check: ConditionCheck,
+    /// Whether to mark the object as a symbolic link whose target is the payload.
     pub link: bool,
     /// Keeps the HTTP headers, user metadata and tags of the version named by
     /// [`WriteMode::ReplaceIf`]. Otherwise the object gets a content type from its extension. Stores
@@ -272,111 +289,118 @@ pub struct UfsWriteOptions {
 }
 
 impl UfsWriteOptions {
-    /// A write that is careful about its condition.
+    /// Creates options for writing a regular object, with the client-side precondition fallback
+    /// enabled.
     pub fn new(mode: WriteMode, write_id: WriteId, deadline: Duration) -> Self {
         Self {
             mode,
             write_id,
             deadline,
-            guard: ConditionCheck::Careful,
+            condition_check: ConditionCheck::WithFallback,
             link: false,
             keep_headers: false,
         }
     }
 }
 
-/// How to delete.
+/// Options for [`UnderFileSystem::delete`].
 #[derive(Debug, Clone)]
 pub struct UfsDeleteOptions {
-    /// The only version to delete; another one is [`UfsError::Conflict`].
+    /// If set, the delete fails with [`UfsError::Conflict`] if the object has a different version.
     pub required: Option<ObjectVersion>,
-    /// How long the request may live.
+    /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
-    /// Who sees to the condition.
-    pub guard: ConditionCheck,
+    /// Whether the client also checks the version if the store may not enforce it.
+    pub condition_check: ConditionCheck,
 }
 
 impl UfsDeleteOptions {
-    /// A delete that is careful about its condition.
+    /// Creates delete options with the client-side precondition fallback enabled.
     pub fn new(required: Option<ObjectVersion>, deadline: Duration) -> Self {
         Self {
             required,
             deadline,
-            guard: ConditionCheck::Careful,
+            condition_check: ConditionCheck::WithFallback,
         }
     }
 }
 
-/// A delete that was carried out, or found nothing to delete.
+/// The result of a successful delete. The object was deleted or did not exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Deleted {
-    /// An earlier try of the same request got no answer and may still act until the
-    /// deadline of the call.
-    pub unanswered: bool,
+    /// Whether an earlier attempt got no response and may still take effect until the call's
+    /// deadline.
+    pub in_doubt: bool,
 }
 
-/// One of many deletes.
+/// One object to delete in a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteRequest {
-    /// The object.
+    /// The key of the object to delete.
     pub key: UfsKey,
-    /// The only version to delete.
+    /// If set, the object is deleted only if it has this version.
     pub required: Option<ObjectVersion>,
 }
 
-/// What came of one of many deletes.
+/// The outcome for one object of a [`delete_many`] call.
 #[derive(Debug)]
 pub struct DeleteResult {
-    /// What was asked for.
+    /// The request that this result belongs to.
     pub request: DeleteRequest,
-    /// What came of it.
+    /// Whether the delete succeeded.
     pub result: Result<Deleted>,
 }
 
-/// The key that a request about several objects is named after.
+/// Returns the first key of a batch, which identifies the batch in error messages. Returns the
+/// empty key for an empty batch.
 pub(crate) fn first_key(requests: &[DeleteRequest]) -> UfsKey {
     let first = requests.first();
     first.map_or_else(|| UfsKey::new(""), |request| request.key.clone())
 }
 
-/// The answer of a store that deletes several objects one by one.
-pub(crate) fn no_batches<T>(about: &Description, requests: &[DeleteRequest]) -> Result<T> {
+/// Returns the `Unsupported` error that tells the caller to delete the objects of a batch
+/// individually.
+pub(crate) fn batch_delete_unsupported<T>(
+    description: &UfsDescription,
+    requests: &[DeleteRequest],
+) -> Result<T> {
     Err(UfsError::Unsupported {
-        at: about.place(&first_key(requests)),
+        at: description.location(&first_key(requests)),
         what: "deleting these objects at once",
         instead: "delete them one by one",
     })
 }
 
-/// Deletes many, by as few requests as the store allows; the results come in any order, one for
-/// each request. Each request has the deadline for itself.
+/// Deletes a stream of objects in batches, falling back to individual deletes where needed. Yields
+/// one result per request, in any order. `deadline` applies to each store request separately.
 pub fn delete_many<'a>(
     ufs: &'a dyn UnderFileSystem,
     requests: BoxStream<'a, DeleteRequest>,
     deadline: Duration,
 ) -> BoxStream<'a, DeleteResult> {
-    let batches = requests.chunks(DELETE_BATCH);
+    let batches = requests.chunks(MAX_DELETES_PER_BATCH);
     batches
-        .map(move |batch| delete_some(ufs, batch, deadline))
-        .buffer_unordered(BATCHES_IN_FLIGHT)
+        .map(move |batch| delete_batch_with_fallback(ufs, batch, deadline))
+        .buffer_unordered(DELETE_BATCH_CONCURRENCY)
         .flatten()
         .boxed()
 }
 
-async fn delete_some<'a>(
+async fn delete_batch_with_fallback<'a>(
     ufs: &'a dyn UnderFileSystem,
     batch: Vec<DeleteRequest>,
     deadline: Duration,
 ) -> BoxStream<'a, DeleteResult> {
-    let together = |(request, result)| DeleteResult { request, result };
+    let to_result = |(request, result)| DeleteResult { request, result };
     match ufs.delete_batch(&batch, deadline).await {
-        Ok(results) => return stream::iter(batch.into_iter().zip(results).map(together)).boxed(),
-        // Any of them may still go: that is for the caller to wait for.
-        Err(error) if error.unanswered() => {
+        Ok(results) => return stream::iter(batch.into_iter().zip(results).map(to_result)).boxed(),
+        // Any of these objects may still be deleted, so skip the fallback and let the caller wait
+        // for the outcome.
+        Err(error) if error.in_doubt() => {
             let results = batch
                 .into_iter()
                 .map(move |request| (request, Err(error.clone())));
-            return stream::iter(results.map(together)).boxed();
+            return stream::iter(results.map(to_result)).boxed();
         }
         Err(_) => {}
     }
@@ -387,54 +411,56 @@ async fn delete_some<'a>(
     };
     stream::iter(batch)
         .map(delete)
-        .buffer_unordered(DELETES_IN_FLIGHT)
+        .buffer_unordered(SINGLE_DELETE_CONCURRENCY)
         .boxed()
 }
 
-/// How to copy.
+/// Options for [`UnderFileSystem::copy`].
 #[derive(Debug, Clone)]
 pub struct UfsCopyOptions {
-    /// The only version to copy; anything else is [`UfsError::Stale`].
+    /// The version to copy. The copy fails with [`UfsError::Stale`] if the source has any other.
     pub source_version: ObjectVersion,
-    /// The condition on the target.
+    /// The precondition on the copy's target.
     pub mode: WriteMode,
-    /// Stands in the copy.
+    /// The write ID to store with the copy.
     pub write_id: WriteId,
-    /// How long each of its requests may live, counted from the call.
+    /// Maximum lifetime of all the copy's requests, measured from the call.
     pub deadline: Duration,
-    /// Who sees to the conditions.
-    pub guard: ConditionCheck,
+    /// Whether the client also checks the preconditions if the store may not enforce them.
+    pub condition_check: ConditionCheck,
 }
 
-/// How to rename.
+/// Options for [`UnderFileSystem::rename`].
 #[derive(Debug, Clone)]
 pub struct UfsRenameOptions {
-    /// The only version to rename; anything else is [`UfsError::Stale`].
+    /// The version to rename. The rename fails with [`UfsError::Stale`] if the source has any
+    /// other.
     pub source_version: ObjectVersion,
-    /// The condition on the target.
+    /// The precondition on the rename's target.
     pub mode: WriteMode,
-    /// Stands in the object afterwards.
+    /// The write ID to store with the renamed object.
     pub write_id: WriteId,
-    /// How long the request may live.
+    /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
 }
 
-/// What to list.
+/// Options for [`UnderFileSystem::list`].
 #[derive(Debug, Clone, Default)]
 pub struct UfsListOptions {
-    /// Only keys that start with this; any text, not only directories.
+    /// Lists only keys that start with this string. It does not have to end at a `/`.
     pub prefix: UfsKey,
-    /// Fold keys with a `/` behind the prefix into one common prefix each.
+    /// If set, keys that contain a `/` after the prefix are grouped into common prefixes, as with
+    /// S3's `delimiter=/`.
     pub delimiter: bool,
-    /// Only names behind this one in byte order; a key or a common prefix, so that
-    /// [`ListPage::next`] can be given here.
+    /// Lists only entries that sort after this key or common prefix in byte order. Pass
+    /// [`ListPage::next`] to resume a listing.
     pub start_after: Option<UfsKey>,
-    /// At most this many names in all; zero counts as one.
+    /// Maximum total number of objects and common prefixes to return. Zero is treated as one.
     pub limit: Option<usize>,
 }
 
 impl UfsListOptions {
-    /// Everything below a prefix.
+    /// Creates options for a recursive listing of all keys that start with `prefix`.
     pub fn all(prefix: &str) -> Self {
         Self {
             prefix: UfsKey::new(prefix),
@@ -442,7 +468,7 @@ impl UfsListOptions {
         }
     }
 
-    /// One directory level; the prefix is empty or ends in `/`.
+    /// Creates options for listing one directory level. `prefix` must be empty or end in `/`.
     pub fn level(prefix: &str) -> Self {
         Self {
             delimiter: true,
@@ -452,8 +478,9 @@ impl UfsListOptions {
 }
 
 impl UfsListOptions {
-    /// The common prefix that a key below the prefix is folded into.
-    pub(crate) fn fold(&self, key: &UfsKey) -> Option<UfsKey> {
+    /// Returns the common prefix that `key` is grouped into, or `None` if it is listed
+    /// individually. `key` must start with the listing's prefix.
+    pub(crate) fn common_prefix(&self, key: &UfsKey) -> Option<UfsKey> {
         if !self.delimiter {
             return None;
         }
@@ -463,51 +490,53 @@ impl UfsListOptions {
     }
 }
 
-/// A run of names, complete between the page before it and [`next`](Self::next).
+/// One page of a listing. It contains every entry after the previous page, up to and including
+/// [`next`](Self::next).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListPage {
-    /// Objects in byte order.
+    /// The objects on this page, in byte order.
     pub entries: Vec<ObjectEntry>,
-    /// Common prefixes in byte order, each ending in `/`.
+    /// The common prefixes on this page, in byte order. Each ends in `/`.
     pub common_prefixes: Vec<UfsKey>,
-    /// Names that the store has and that no key can state.
+    /// Entries that exist in the store but cannot be represented as objects.
     pub skipped: Vec<Skipped>,
-    /// The last name that this page covers, when there may be more behind it. `None`:
-    /// the listing is complete to the end of the prefix.
+    /// The last key or common prefix that this page covers, if more may follow. `None` means that
+    /// the listing is complete.
     pub next: Option<UfsKey>,
 }
 
 impl ListPage {
-    /// How many entries and common prefixes there are.
-    pub fn names(&self) -> usize {
+    /// Returns the total number of objects and common prefixes on this page.
+    pub fn key_count(&self) -> usize {
         self.entries.len() + self.common_prefixes.len()
     }
 
-    /// The last name in byte order.
-    pub(crate) fn last_name(&self) -> Option<UfsKey> {
+    /// Returns the greatest key or common prefix on this page, or `None` if it has neither.
+    pub(crate) fn last_key(&self) -> Option<UfsKey> {
         let entry = self.entries.last().map(|entry| &entry.key);
         entry.max(self.common_prefixes.last()).cloned()
     }
 }
 
-/// A name that was left out of a listing, and why; for the report (U3).
+/// An entry that was omitted from a listing, and the reason, for the sync report (U3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Skipped {
-    /// The name, with what is not UTF-8 replaced.
+    /// The entry's path, with invalid UTF-8 replaced by U+FFFD.
     pub name: String,
-    /// Why it cannot be used.
+    /// Why the entry was omitted.
     pub reason: &'static str,
 }
 
-/// An upload that was begun and neither completed nor aborted.
+/// A multipart upload that has been started but not completed or aborted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UploadEntry {
-    /// The object that it would become.
+    /// The key of the object that the upload would create.
     pub key: UfsKey,
-    /// What to abort it by.
+    /// The upload's ID, for [`UnderFileSystem::abort_upload`].
     pub id: UploadId,
-    /// How long ago it was begun, by the store's clock alone: others may show anything.
+    /// The time since the upload started. It is measured by the store's clock alone, because client
+    /// clocks may be skewed.
     pub age: Duration,
-    /// Its write id where the store tells it.
+    /// The upload's write ID, if the store reports it.
     pub write_id: Option<WriteId>,
 }

@@ -1,7 +1,7 @@
-//! Large objects that arrive in parts.
+//! Multipart uploads, for writing large objects.
 //!
-//! An [`Upload`] is invisible until it is completed. Its id is known before the first
-//! part, so that a caller can record it first (W3) and somebody else can clean up.
+//! An [`Upload`] is invisible until it is completed. Its ID is known before the first part is sent,
+//! so the caller can record it (W3) and another client can clean up after a crash.
 
 use std::fmt;
 use std::ops::Range;
@@ -14,17 +14,17 @@ use async_trait::async_trait;
 use crate::error::Result;
 use crate::write::{ConditionCheck, Payload, WriteMode, Written};
 
-/// What a store knows an upload by. Opaque.
+/// The opaque ID that a store assigns to a multipart upload.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct UploadId(Arc<str>);
 
 impl UploadId {
-    /// Takes an id as the store states it.
+    /// Wraps an upload ID returned by the store.
     pub fn new(id: &str) -> Self {
         Self(Arc::from(id))
     }
 
-    /// The id as text.
+    /// Returns the ID as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -42,12 +42,12 @@ impl fmt::Debug for UploadId {
     }
 }
 
-/// How to begin an upload.
+/// Options for starting a multipart upload.
 #[derive(Debug, Clone)]
 pub struct UploadOptions {
-    /// Stands in the object once it is complete.
+    /// The write ID to store with the completed object.
     pub write_id: WriteId,
-    /// How long the request may live.
+    /// Maximum lifetime of the request that starts the upload, measured from the call.
     pub deadline: Duration,
     /// Keeps the HTTP headers, user metadata and tags of this version of the object. Starting the
     /// upload may fail with [`Conflict`](crate::UfsError::Conflict) if the version is gone. Stores
@@ -66,64 +66,67 @@ impl UploadOptions {
     }
 }
 
-/// How to complete an upload.
+/// Options for [`Upload::complete`].
 #[derive(Debug, Clone)]
 pub struct CompleteOptions {
-    /// The condition under which the object takes the name.
+    /// The precondition for creating or replacing the object.
     pub mode: WriteMode,
-    /// How long the request may live.
+    /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
-    /// Who sees to the condition.
-    pub guard: ConditionCheck,
+    /// Whether the client also checks the precondition if the store may not enforce it.
+    pub condition_check: ConditionCheck,
 }
 
 impl CompleteOptions {
-    /// A completion that is careful about its condition.
+    /// Creates completion options with the client-side precondition fallback enabled.
     pub fn new(mode: WriteMode, deadline: Duration) -> Self {
         Self {
             mode,
             deadline,
-            guard: ConditionCheck::Careful,
+            condition_check: ConditionCheck::WithFallback,
         }
     }
 }
 
-/// How to abort an upload.
+/// Options for aborting a multipart upload.
 #[derive(Debug, Clone)]
 pub struct AbortOptions {
-    /// How long the request may live.
+    /// Maximum lifetime of the request, measured from the call.
     pub deadline: Duration,
 }
 
-/// An object that is being written in parts.
+/// A multipart upload in progress.
 ///
 /// # Contract
 ///
-/// *Parts* are numbered from 1 without gaps, may be sent concurrently (share the upload
-/// in an `Arc`), and may be sent again under their number, which replaces them. All but
-/// the last are at least [`Capabilities::min_part`](crate::Capabilities::min_part) long.
+/// *Parts* are numbered from 1 without gaps and may be sent concurrently (share the upload in an
+/// `Arc`). Sending a part number again replaces that part. Every part except the last must have at
+/// least [`Capabilities::min_part`](crate::Capabilities::min_part) bytes.
 ///
-/// *Visibility.* Nothing is visible until [`complete`](Self::complete) returned; a lost
-/// condition is [`AlreadyExists`](crate::UfsError::AlreadyExists) or
-/// [`Conflict`](crate::UfsError::Conflict), leaves the object as it was, and the upload
-/// is to be aborted. An upload without parts completes to an empty object.
+/// *Visibility.* Nothing is visible until [`complete`](Self::complete) has returned. If the
+/// precondition fails, it returns [`AlreadyExists`](crate::UfsError::AlreadyExists) or
+/// [`Conflict`](crate::UfsError::Conflict), the object is unchanged, and the caller should abort
+/// the upload. An upload without parts completes to an empty object.
 ///
-/// *Dropping* it without completing aborts it in the background as far as a runtime is
-/// there to do so; never a visible object is left. An upload whose completion got no
-/// answer is left alone. Whoever must be sure calls [`abort`](Self::abort), which
-/// succeeds also when the upload is gone already.
+/// *Dropping* an incomplete upload aborts it in the background if a runtime is available, and never
+/// leaves a visible object. An upload whose completion is in doubt is not aborted. To be certain
+/// that an upload is aborted, call [`abort`](Self::abort), which also succeeds if the upload no
+/// longer exists.
 #[async_trait]
 pub trait Upload: Send + Sync + fmt::Debug {
-    /// What the store knows it by.
+    /// Returns the ID that the store assigned to this upload.
     fn id(&self) -> &UploadId;
 
-    /// Sends a part.
+    /// Uploads `payload` as part `number`, counted from 1. Replaces any earlier part with that
+    /// number.
     async fn put_part(&self, number: u32, payload: Payload, deadline: Duration) -> Result<()>;
 
-    /// Has the store take a part from this version of the object that the upload is to replace, so that
-    /// its bytes need not be sent. `false`: this store does not do that, and the part is to be sent.
-    /// Where the version is gone it is [`Stale`](crate::UfsError::Stale).
-    async fn keep_part(
+    /// Fills part `number` by a server-side copy of `range` from `version` of the object being
+    /// replaced, so that unchanged bytes need not be uploaded.
+    ///
+    /// Returns `false` if the store cannot do this, in which case the caller must upload the part.
+    /// Fails with [`Stale`](crate::UfsError::Stale) if the version no longer exists.
+    async fn reuse_part(
         &self,
         _number: u32,
         _version: &ObjectVersion,
@@ -133,9 +136,10 @@ pub trait Upload: Send + Sync + fmt::Debug {
         Ok(false)
     }
 
-    /// Makes the object visible, whole. Every part must have been taken.
+    /// Completes the upload, making the object visible atomically. Fails if a part is missing or
+    /// the precondition does not hold.
     async fn complete(&self, options: CompleteOptions) -> Result<Written>;
 
-    /// Ends it without an object.
+    /// Aborts the upload and discards its parts without creating an object.
     async fn abort(&self, options: AbortOptions) -> Result<()>;
 }

@@ -1,29 +1,30 @@
-//! Where a mount's bytes live, as people type it.
+//! Parsing and formatting of store URIs such as `s3://bucket/prefix`.
 //!
-//! Parsed once, at the edge; printed without secrets. A URI is literal: nothing is
-//! percent-decoded, because an object key may hold a `%` (the prefix of a URI counts).
+//! A URI is parsed once, where it enters the program, and is displayed without secrets. Its path is
+//! the key prefix and is taken literally: it is not percent-decoded, because an object key may
+//! contain `%`.
 
 use std::fmt;
 
 use crate::error::ConfigError;
 
-/// A family of under file systems.
+/// The type of a store, as selected by the scheme of its URI.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Scheme {
-    /// Amazon S3 and what speaks its protocol.
+    /// Amazon S3 or an S3-compatible store.
     S3,
     /// Google Cloud Storage.
     Gcs,
     /// Azure Blob Storage.
     Azure,
-    /// A directory of this machine.
+    /// A directory on this machine.
     File,
     /// A store in the memory of this process.
     Mem,
 }
 
-/// Every scheme with its canonical name first.
-const NAMES: [(Scheme, &[&str]); 5] = [
+/// The accepted names of each scheme, with the canonical name first.
+const SCHEME_NAMES: [(Scheme, &[&str]); 5] = [
     (Scheme::S3, &["s3", "s3a"]),
     (Scheme::Gcs, &["gs", "gcs"]),
     (Scheme::Azure, &["az", "abfs", "abfss", "wasb", "wasbs"]),
@@ -32,7 +33,7 @@ const NAMES: [(Scheme, &[&str]); 5] = [
 ];
 
 impl Scheme {
-    /// The canonical name.
+    /// Returns the scheme's canonical name, such as `s3`.
     pub fn name(self) -> &'static str {
         match self {
             Self::S3 => "s3",
@@ -44,32 +45,35 @@ impl Scheme {
     }
 
     fn parse(text: &str) -> Result<Self, ConfigError> {
-        let wanted = text.to_ascii_lowercase();
-        if wanted == "s3n" {
+        let lowercase = text.to_ascii_lowercase();
+        if lowercase == "s3n" {
             let hint = "use s3:// with the same bucket and prefix";
-            return Err(ConfigError::RefusedScheme {
-                scheme: wanted,
+            return Err(ConfigError::RejectedScheme {
+                scheme: lowercase,
                 hint,
             });
         }
-        for (scheme, names) in NAMES {
-            if names.contains(&wanted.as_str()) {
+        for (scheme, names) in SCHEME_NAMES {
+            if names.contains(&lowercase.as_str()) {
                 return Ok(scheme);
             }
         }
-        let all = NAMES.iter().flat_map(|(_, names)| names.iter().copied());
+        let all = SCHEME_NAMES
+            .iter()
+            .flat_map(|(_, names)| names.iter().copied());
         Err(ConfigError::UnknownScheme {
-            nearest: nearest(&wanted, all.clone()),
+            nearest: nearest(&lowercase, all.clone()),
             known: all
                 .map(|name| format!("{name}://"))
                 .collect::<Vec<_>>()
                 .join(", "),
-            scheme: wanted,
+            scheme: lowercase,
         })
     }
 }
 
-/// The known word that is nearest to what was typed, if any is near.
+/// Returns the candidate in `known` that is closest to `typed` by Damerau-Levenshtein distance, or
+/// `None` if none is close.
 pub(crate) fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> Option<String> {
     known
         .map(|word| (strsim::damerau_levenshtein(typed, word), word))
@@ -78,7 +82,7 @@ pub(crate) fn nearest<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> 
         .map(|(_, word)| word.to_owned())
 }
 
-/// A parsed URI: scheme, authority (bucket, container or name) and path.
+/// A parsed store URI: its scheme, authority (bucket, container or name) and path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UfsUri {
     scheme: Scheme,
@@ -87,74 +91,79 @@ pub struct UfsUri {
 }
 
 impl UfsUri {
-    /// Reads a URI such as `s3a://bucket/prefix`, `file:///srv/data` or `mem://test`.
+    /// Parses a URI such as `s3a://bucket/prefix`, `file:///srv/data` or `mem://test`. Fails if it
+    /// is malformed, has an unknown scheme or contains credentials.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        let refuse = |reason| {
+        let reject = |reason| {
             Err(ConfigError::InvalidUri {
                 uri: text.to_owned(),
                 reason,
             })
         };
         let Some((scheme, rest)) = text.split_once("://") else {
-            return refuse("it has no scheme; write for example s3://bucket/prefix");
+            return reject("it has no scheme; write for example s3://bucket/prefix");
         };
         let scheme = Scheme::parse(scheme)?;
         if rest.chars().any(char::is_control) {
-            return refuse("it contains a control character");
+            return reject("it contains a control character");
         }
         let (authority, path) = match rest.split_once('/') {
             Some((authority, path)) => (authority, path),
             None => (rest, ""),
         };
         if authority.contains('@') && scheme != Scheme::Azure {
-            return refuse("credentials do not belong into a URI; give them as options");
+            return reject("credentials do not belong into a URI; give them as options");
         }
         let uri = Self {
             scheme,
             authority: authority.to_owned(),
             path: path.trim_end_matches('/').to_owned(),
         };
-        // It becomes a part of the host that is asked.
-        let plain = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+        // Restrict the characters of the bucket name, because it becomes part of a host name.
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
         let remote = matches!(scheme, Scheme::S3 | Scheme::Gcs | Scheme::Azure);
-        if remote && !authority.chars().all(plain) {
-            return refuse("the name of a bucket has letters, digits, '.', '-' and '_'");
+        if remote && !authority.chars().all(is_allowed) {
+            return reject("the name of a bucket has letters, digits, '.', '-' and '_'");
         }
         match scheme {
             Scheme::File if !authority.is_empty() && authority != "localhost" => {
-                refuse("a local directory has three slashes: file:///srv/data")
+                reject("a local directory has three slashes: file:///srv/data")
             }
-            Scheme::File if has_dots(&uri.path) => refuse("write the directory without '..'"),
+            Scheme::File if has_dot_components(&uri.path) => {
+                reject("write the directory without '..'")
+            }
             Scheme::S3 | Scheme::Gcs | Scheme::Azure | Scheme::Mem if authority.is_empty() => {
-                refuse("the name of the bucket is missing")
+                reject("the name of the bucket is missing")
             }
             Scheme::S3 | Scheme::Gcs | Scheme::Azure | Scheme::File | Scheme::Mem => Ok(uri),
         }
     }
 
-    /// The family.
+    /// Returns the URI's scheme.
     pub fn scheme(&self) -> Scheme {
         self.scheme
     }
 
-    /// Bucket, container or name; empty for directories.
+    /// Returns the bucket, container or in-memory store name. For a local directory it is empty or
+    /// `localhost`.
     pub fn authority(&self) -> &str {
         &self.authority
     }
 
-    /// The prefix below the authority, without slashes at its ends; for directories the
-    /// absolute path without its first slash.
+    /// Returns the path after the authority, without the separating slash or trailing slashes. For
+    /// a local directory, this is its absolute path without the leading slash.
     pub fn path(&self) -> &str {
         &self.path
     }
 
-    /// Whether everything of another store lies in this one.
+    /// Returns whether `other` has the same scheme and authority as this URI, and a path at or
+    /// under this one.
     pub fn covers(&self, other: &Self) -> bool {
         let inside = other.key_prefix().starts_with(&self.key_prefix());
         (self.scheme, &self.authority) == (other.scheme, &other.authority) && inside
     }
 
-    /// The prefix of every key: empty, or ending in `/`.
+    /// Returns the prefix of all keys under this URI. It is empty or ends in `/`.
     pub fn key_prefix(&self) -> String {
         if self.path.is_empty() {
             return String::new();
@@ -163,11 +172,11 @@ impl UfsUri {
     }
 }
 
-fn has_dots(path: &str) -> bool {
+fn has_dot_components(path: &str) -> bool {
     path.split('/').any(|name| name == "." || name == "..")
 }
 
-/// The canonical form: `s3a://bucket/prefix/` prints as `s3://bucket/prefix`.
+/// Formats the URI in canonical form: `s3a://bucket/prefix/` becomes `s3://bucket/prefix`.
 impl fmt::Display for UfsUri {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let authority = match self.scheme {
@@ -208,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_covers_what_lies_below_it() {
+    fn a_uri_covers_the_prefixes_under_it() {
         let covers = |one, other| {
             let parse = |text| UfsUri::parse(text).unwrap();
             parse(one).covers(&parse(other))
@@ -219,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn uris_that_cannot_be_used_say_why() {
+    fn invalid_uris_report_the_reason() {
         assert!(canonical("s3n://b/p").contains("use s3://"));
         assert!(canonical("s4://b/p").contains("did you mean \"s3\""));
         assert!(canonical("bucket/prefix").contains("no scheme"));
@@ -227,8 +236,8 @@ mod tests {
         assert!(canonical("file://host/p").contains("three slashes"));
         assert!(canonical("s3://key:secret@b/p").contains("as options"));
         for host in ["evil.example?", "evil.example#", "evil.example:80", "a%2Fb"] {
-            let refusal = canonical(&format!("s3://{host}/p"));
-            assert!(refusal.contains("letters, digits"), "{refusal}");
+            let message = canonical(&format!("s3://{host}/p"));
+            assert!(message.contains("letters, digits"), "{message}");
         }
     }
 }

@@ -1,6 +1,4 @@
-//! What is written, under which condition, and what became of it.
-//!
-//! Whole objects, uploads and copies share these words.
+//! The payload, precondition and result types shared by writes, multipart uploads and copies.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,27 +6,28 @@ use std::sync::Arc;
 use arustio_types::ObjectVersion;
 use bytes::Bytes;
 
-/// Bytes to write, in pieces that need not be contiguous. Cheap to clone.
+/// The data of a write, as a sequence of non-contiguous chunks. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Payload(Arc<[Bytes]>);
 
 impl Payload {
-    /// The length of all pieces.
+    /// Returns the payload's total size in bytes.
     pub fn len(&self) -> u64 {
-        self.0.iter().map(|piece| piece.len() as u64).sum()
+        self.0.iter().map(|chunk| chunk.len() as u64).sum()
     }
 
-    /// Whether there is no byte.
+    /// Returns whether the payload has no bytes.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The pieces in order.
-    pub fn pieces(&self) -> &[Bytes] {
+    /// Returns the payload's chunks in order.
+    pub fn chunks(&self) -> &[Bytes] {
         &self.0
     }
 
-    /// All pieces as one; copies unless there is only one.
+    /// Returns the payload as one contiguous buffer. Copies the data if there is more than one
+    /// chunk.
     pub fn to_bytes(&self) -> Bytes {
         match &*self.0 {
             [] => Bytes::new(),
@@ -51,8 +50,8 @@ impl From<Bytes> for Payload {
 }
 
 impl From<Vec<Bytes>> for Payload {
-    fn from(pieces: Vec<Bytes>) -> Self {
-        Self(Arc::from(pieces))
+    fn from(chunks: Vec<Bytes>) -> Self {
+        Self(Arc::from(chunks))
     }
 }
 
@@ -62,43 +61,45 @@ impl From<&'static str> for Payload {
     }
 }
 
-/// The condition under which a write takes the name.
+/// The precondition for writing to a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WriteMode {
-    /// Only if nothing is there.
+    /// Write only if the key does not exist.
     CreateOnly,
-    /// Whatever is there.
+    /// Write unconditionally, replacing any existing object.
     Replace,
-    /// Only if this version is there.
+    /// Write only if the existing object has this version.
     ReplaceIf(ObjectVersion),
 }
 
-/// Who sees to a condition that the store may not obey.
+/// Whether the client checks a precondition itself if the store may not enforce it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ConditionCheck {
-    /// The store where it is known to obey, else a look immediately before as well.
+    /// Rely on the store if it is known to enforce the precondition. Otherwise also check it with a
+    /// `HEAD` immediately before the request.
     #[default]
-    Careful,
-    /// Only what the store itself does with the condition: for probing it (U7).
+    WithFallback,
+    /// Rely on the store alone, with no client-side check. Used to probe the store's capabilities
+    /// (U7).
     StoreOnly,
 }
 
-/// What a write, a completed upload, a copy or a rename left in the store.
+/// The result of a successful write, upload completion, copy or rename.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Written {
-    /// The version that now stands there.
+    /// The version of the object that was written.
     pub version: ObjectVersion,
-    /// An earlier try of the same request got no answer and may still act until the
-    /// deadline of the call.
-    pub unanswered: bool,
+    /// Whether an earlier attempt got no response and may still take effect until the call's
+    /// deadline.
+    pub in_doubt: bool,
 }
 
 impl Written {
-    /// A write that was answered at the first try.
-    pub fn answered(version: ObjectVersion) -> Self {
+    /// Creates the result of a write that produced `version` and has no attempt in doubt.
+    pub fn acknowledged(version: ObjectVersion) -> Self {
         Self {
             version,
-            unanswered: false,
+            in_doubt: false,
         }
     }
 }

@@ -23,8 +23,8 @@ use arustio_types::{
     RetryAdvice, SessionId, Source, UfsKey, WriteId,
 };
 use arustio_ufs::{
-    DELETE_BATCH, DeleteRequest, DeleteResult, Deleted, ObjectEntry, Payload, UfsDeleteOptions,
-    UfsError, UfsWriteOptions, WriteMode, delete_many,
+    DeleteRequest, DeleteResult, Deleted, MAX_DELETES_PER_BATCH, ObjectEntry, Payload,
+    UfsDeleteOptions, UfsError, UfsWriteOptions, WriteMode, delete_many,
 };
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -43,7 +43,7 @@ use rename::Move;
 /// Effects of one command that are carried out at the same time.
 const AT_ONCE: usize = 128;
 /// Names of a detached tree that are read at once, and whose end is recorded at once.
-const TREE_PAGE: usize = DELETE_BATCH;
+const TREE_PAGE: usize = MAX_DELETES_PER_BATCH;
 /// Such pages whose objects are removed at the same time: a distant store is waited for once for all
 /// of them. Each is found behind those before it, so that many would cost the metadata service more.
 const PAGES_AT_ONCE: usize = 4;
@@ -233,9 +233,9 @@ impl EffectRunner {
 /// it. Another version that stands there is left alone (P3).
 fn answer_to_removal(result: Result<Deleted, UfsError>) -> (bool, Result<(), UfsError>) {
     match result {
-        Ok(deleted) => (deleted.unanswered, Ok(())),
-        Err(error) if error.kind() == ErrorKind::Conflict => (error.unanswered(), Ok(())),
-        Err(error) => (error.unanswered(), Err(error)),
+        Ok(deleted) => (deleted.in_doubt, Ok(())),
+        Err(error) if error.kind() == ErrorKind::Conflict => (error.in_doubt(), Ok(())),
+        Err(error) => (error.in_doubt(), Err(error)),
     }
 }
 
@@ -783,7 +783,7 @@ impl Settler {
 
     async fn wait_for_lease_expiry(&self, sent: Sent, key: &UfsKey) -> Result<()> {
         let owed = PendingOp::Effect(self.effect);
-        let what = self.mounted.ufs.describe().place(key).to_string();
+        let what = self.mounted.ufs.describe().location(key).to_string();
         let waited = self
             .runner
             .wait_for_lease_expiry(self.session, owed, sent.closed(), &what)
@@ -806,7 +806,7 @@ impl Settler {
             ErrorKind::Unavailable,
             format!(
                 "{}: {why}; it stays recorded and will be tried again (see `arustio fs pending`)",
-                self.mounted.ufs.describe().place(key)
+                self.mounted.ufs.describe().location(key)
             ),
         )
     }

@@ -11,7 +11,7 @@ use arustio_types::meta::mount::{MountCapabilities, MountEntry, MountSpec};
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 use arustio_ufs::key::directory_key;
-use arustio_ufs::probe::{LeadTo, TwoWays, probe, reach};
+use arustio_ufs::probe::{StoreComparison, StorePair, check_list_permission, probe};
 use arustio_ufs::registry::OpenRequest;
 use arustio_ufs::uri::Scheme;
 
@@ -194,16 +194,18 @@ impl NamespaceOps {
             };
             let way = deeper.1.strip_prefix(higher.1.trim_end_matches('/'));
             let way = way.unwrap_or_default().trim_matches('/');
-            let ways = TwoWays {
-                deeper: deeper.0,
-                higher: higher.0,
+            let ways = StorePair {
+                nested: deeper.0,
+                enclosing: higher.0,
                 prefix: directory_key(way).as_str().to_owned(),
             };
-            let found = ways.lead_to(self.entropy.bits(), SMALL_REQUEST).await;
+            let found = ways
+                .compare_stores(self.entropy.bits(), SMALL_REQUEST)
+                .await;
             match found.map_err(FsError::caused_by)? {
-                LeadTo::TwoStores => {}
-                LeadTo::OneStore => return Err(overlap(spec, &other.spec)),
-                LeadTo::Unknown => return Err(may_overlap(spec, &other.spec)),
+                StoreComparison::Different => {}
+                StoreComparison::Same => return Err(overlap(spec, &other.spec)),
+                StoreComparison::Unknown => return Err(may_overlap(spec, &other.spec)),
             }
         }
         Ok(())
@@ -212,7 +214,9 @@ impl NamespaceOps {
     /// Tries a store: a listing, and where it may be written, what it obeys (U7).
     async fn measure(&self, open: &OpenRequest, readonly: bool) -> Result<MountCheck> {
         let ufs = self.mounts.open(open)?;
-        reach(&*ufs).await.map_err(FsError::caused_by)?;
+        check_list_permission(&*ufs)
+            .await
+            .map_err(FsError::caused_by)?;
         let mut tried = vec!["list: yes".to_owned()];
         let off = open.options.flag("probe").map_err(FsError::caused_by)? == Some(false);
         let capabilities = if readonly || off {

@@ -370,7 +370,7 @@ impl Fetcher {
             self.tell_of_link().await;
         }
         Ok(Source {
-            cacheable: self.read_path.cache.filler.enabled() && !read.entry.young,
+            cacheable: self.read_path.cache.filler.enabled() && !read.entry.recently_modified,
             at: range.start,
             range,
             body: read.body,
@@ -443,7 +443,7 @@ impl Fetcher {
 
     fn short(&self, range: &Range<u64>, got: u64) -> FsError {
         let mount = &self.pin.mounted;
-        let place = mount.ufs.describe().place(&self.pin.source().key);
+        let place = mount.ufs.describe().location(&self.pin.source().key);
         FsError::on(
             ErrorKind::Unavailable,
             &self.pin.status.path,

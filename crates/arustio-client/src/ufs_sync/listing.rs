@@ -303,7 +303,7 @@ impl<'a> DirWalk<'a> {
             self.keep_own(&mut page);
             let lengths = page.entries.iter().map(|entry| entry.key.as_str().len());
             self.walked.max_key_len = lengths.fold(self.walked.max_key_len, usize::max);
-            if page.names() > 0 || page.next.is_none() {
+            if page.key_count() > 0 || page.next.is_none() {
                 self.ended = page.next.is_none();
                 return Ok(Some(page));
             }

@@ -11,7 +11,7 @@ use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{KeyRange, MAX_MERGE_ENTRIES, MergeEntry, MergeKind};
 use arustio_types::path::name_fault;
 use arustio_types::{ErrorKind, ObjectVersion, UfsKey};
-use arustio_ufs::key::{Child, child};
+use arustio_ufs::key::{Child, classify_child};
 use arustio_ufs::{ListPage, ObjectEntry};
 
 use crate::error::{FsError, Result};
@@ -38,14 +38,14 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Sli
         .transpose()?;
     let mut slice = Slice {
         range: KeyRange { from, to },
-        entries: Vec::with_capacity(page.names()),
+        entries: Vec::with_capacity(page.key_count()),
         unusable: page.skipped.len() as u64,
         marker: None,
     };
     // With their markers, where those are told.
     let mut directories = HashMap::new();
     for common in &page.common_prefixes {
-        match child(prefix, common, 0) {
+        match classify_child(prefix, common, 0) {
             Ok(Child::Directory(name)) => {
                 directories.insert(name.to_owned(), None);
             }
@@ -55,13 +55,13 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Sli
         }
     }
     for entry in &page.entries {
-        if let Ok(Child::Directory(name)) = child(prefix, &entry.key, entry.size) {
+        if let Ok(Child::Directory(name)) = classify_child(prefix, &entry.key, entry.size) {
             directories.insert(name.to_owned(), Some(entry.version.clone()));
         }
     }
     for entry in &page.entries {
-        match child(prefix, &entry.key, entry.size) {
-            Ok(Child::Itself) => slice.marker = Some(entry.version.clone()),
+        match classify_child(prefix, &entry.key, entry.size) {
+            Ok(Child::OwnMarker) => slice.marker = Some(entry.version.clone()),
             Ok(Child::Directory(_)) => {}
             // The directory wins over the file of the same name (U3).
             Ok(Child::File(name)) if directories.contains_key(name) => slice.unusable += 1,
@@ -390,7 +390,7 @@ mod tests {
             version: ObjectVersion::new("v"),
             write_id: None,
             link: false,
-            young: false,
+            recently_modified: false,
         }
     }
 

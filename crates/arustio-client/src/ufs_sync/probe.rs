@@ -180,7 +180,7 @@ mod tests {
             version: ObjectVersion::new(version),
             write_id: None,
             link: false,
-            young: false,
+            recently_modified: false,
         };
         Found::File(object, None)
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arustio_types::FsPath;
 use arustio_types::meta::QueryResponse;
-use arustio_ufs::key::{KeyFault, meaning};
+use arustio_ufs::key::{KeyFault, classify_key};
 use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -78,7 +78,7 @@ fn of_page(mounted: &Mounted, shadows: &mut Shadows, page: ListPage) -> Vec<Sync
 }
 
 fn fault(mounted: &Mounted, entry: &ObjectEntry) -> Option<String> {
-    if let Err(fault) = meaning(&entry.key, entry.size) {
+    if let Err(fault) = classify_key(&entry.key, entry.size) {
         return Some(fault.to_string());
     }
     let relative = entry.key.as_str().trim_end_matches('/');

@@ -136,7 +136,7 @@ impl PendingWrite {
                 Ok(upload) => return Ok(upload),
                 Err(error) => error,
             };
-            let (unanswered, sent) = (error.unanswered(), sent.closed());
+            let (unanswered, sent) = (error.in_doubt(), sent.closed());
             let is_first_loss = unanswered && unheld.replace(sent).is_none();
             let error = self.ufs_failed(error);
             if is_failed_precondition(&error) {
@@ -225,7 +225,7 @@ impl Sending {
             // sent under, only before the last one does.
             let send = || async {
                 if let Some((at, old)) = unchanged_at.zip(write.grant.expected.as_ref()) {
-                    let kept = upload.keep_part(number, old, at..at + bytes, PART_REQUEST);
+                    let kept = upload.reuse_part(number, old, at..at + bytes, PART_REQUEST);
                     match kept.await.map_err(|error| write.ufs_failed(error)) {
                         Ok(true) => return Ok(()),
                         Ok(false) => {}

@@ -428,7 +428,7 @@ fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
             return Err(Failure::new(ErrorKind::InvalidArgument, words).on(&spec.path));
         }
     };
-    let read = OpenRequest::of_mount(spec, secrets, &Environment::default(), |_| None);
+    let read = OpenRequest::from_mount(spec, secrets, &Environment::default(), |_| None);
     let failed = |error| Failure::of(&error).on(&spec.path);
     read.map(drop).map_err(failed)
 }

@@ -275,7 +275,7 @@ impl UfsProvider for Plain {
     fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>, UfsError> {
         let root = PathBuf::from(format!("/{}", request.uri.path()));
         let ufs = LocalUfs::open(root, Arc::new(SystemClock))?;
-        Ok(Arc::new(ufs.without_attributes()))
+        Ok(Arc::new(ufs.without_xattrs()))
     }
 }
 

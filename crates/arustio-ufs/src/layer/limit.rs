@@ -1,16 +1,16 @@
-//! Bounds the requests in flight, and adapts the bound to what the store bears (U6).
+//! An adaptive limit on the number of concurrent requests to a store (U6).
 //!
-//! Additive increase, multiplicative decrease, like TCP: while the bound is used up and
-//! answers are good it grows by one per round; when the store says that it is busy, or
-//! does not answer in time, it shrinks to seven tenths, once per round. A round is as
-//! many answers as the bound is high, so no clock is needed. Until the store is busy for the first
-//! time it grows with every answer (slow start): most commands are over after a few dozen rounds.
+//! The limit follows additive increase, multiplicative decrease (AIMD), as in TCP. While all
+//! permits are in use and there is no congestion, it grows by one per round. When the store
+//! throttles a request or times out, it shrinks to 70%, at most once per round. A round is as many
+//! responses as the current limit, so no clock is needed. Until the first congestion, the limit
+//! grows with every response (slow start), because most commands finish within a few dozen rounds.
 //!
-//! A permit is held until the answer begins. Bodies are not counted: a reader that
-//! holds many bodies open while it asks for one more must not wait for itself.
+//! A permit is held until the response starts. Streaming a body needs no permit, because a reader
+//! that has many bodies open and requests another would otherwise deadlock.
 //!
-//! Waiting for a permit counts: a mutation is handed on with what is left of its deadline,
-//! or not at all (P5).
+//! Time spent waiting for a permit counts against a mutation's deadline. The mutation is forwarded
+//! with the remaining time, or not at all if none remains (P5).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,33 +20,33 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::until::Until;
 
-/// How many requests are in flight at once; adapts between the two bounds (U6).
+/// The bounds and initial value of the adaptive limit on concurrent requests to a store (U6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LimitConfig {
-    /// Never fewer than this.
-    pub fewest: u32,
-    /// Where it begins.
-    pub start: u32,
-    /// Never more than this.
-    pub most: u32,
+    /// Lower bound of the concurrency limit.
+    pub min_concurrency: u32,
+    /// The concurrency limit when the store is opened.
+    pub initial_concurrency: u32,
+    /// Upper bound of the concurrency limit.
+    pub max_concurrency: u32,
 }
 
 impl Default for LimitConfig {
     fn default() -> Self {
         Self {
-            fewest: 2,
-            start: 64,
-            most: 256,
+            min_concurrency: 2,
+            initial_concurrency: 64,
+            max_concurrency: 256,
         }
     }
 }
 
-/// Lets requests through as long as there are permits.
+/// Limits concurrent requests with a semaphore whose size adapts to congestion.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct ConcurrencyLimiter {
     config: LimitConfig,
     permits: Arc<Semaphore>,
     state: Mutex<State>,
@@ -54,62 +54,69 @@ pub(super) struct Gate {
 
 #[derive(Debug)]
 struct State {
-    bound: u32,
-    /// Permits to take away when they come back.
-    owed: u32,
-    /// Answers since the bound last changed.
-    answers: u32,
-    /// The store has never been busy.
-    starting: bool,
+    limit: u32,
+    /// Number of permits to discard when they are released, because the limit has shrunk.
+    excess_permits: u32,
+    /// Number of responses since the limit last changed.
+    responses: u32,
+    /// `true` until the store first signals congestion.
+    slow_start: bool,
 }
 
-/// What one answer does to the bound.
+/// The change to the concurrency limit that one response causes.
 #[derive(Debug, PartialEq, Eq)]
-enum Step {
+enum Adjustment {
     Keep,
     Grow,
     Shrink(u32),
 }
 
 impl State {
-    fn answered(&mut self, config: &LimitConfig, congested: bool, used_up: bool) -> Step {
-        if self.starting && congested {
-            (self.starting, self.answers) = (false, 0);
+    fn on_response(
+        &mut self,
+        config: &LimitConfig,
+        congested: bool,
+        saturated: bool,
+    ) -> Adjustment {
+        if self.slow_start && congested {
+            (self.slow_start, self.responses) = (false, 0);
         }
-        self.answers = self.answers.saturating_add(1);
-        if !self.starting && self.answers < self.bound && !(congested && self.answers == 1) {
-            return Step::Keep;
+        self.responses = self.responses.saturating_add(1);
+        if !self.slow_start && self.responses < self.limit && !(congested && self.responses == 1) {
+            return Adjustment::Keep;
         }
         if congested {
-            let lower = (self.bound * 7 / 10).max(config.fewest.max(1));
-            let fewer = self.bound.saturating_sub(lower);
-            (self.bound, self.answers) = (lower, 0);
-            return Step::Shrink(fewer);
+            let new_limit = (self.limit * 7 / 10).max(config.min_concurrency.max(1));
+            let decrease = self.limit.saturating_sub(new_limit);
+            (self.limit, self.responses) = (new_limit, 0);
+            return Adjustment::Shrink(decrease);
         }
-        if used_up && self.bound < config.most {
-            (self.bound, self.answers) = (self.bound + 1, 0);
-            return Step::Grow;
+        if saturated && self.limit < config.max_concurrency {
+            (self.limit, self.responses) = (self.limit + 1, 0);
+            return Adjustment::Grow;
         }
-        Step::Keep
+        Adjustment::Keep
     }
 }
 
-impl Gate {
+impl ConcurrencyLimiter {
     pub(super) fn new(config: LimitConfig) -> Self {
-        let bound = config.start.clamp(config.fewest.max(1), config.most.max(1));
+        let limit = config
+            .initial_concurrency
+            .clamp(config.min_concurrency.max(1), config.max_concurrency.max(1));
         Self {
             config,
-            permits: Arc::new(Semaphore::new(bound as usize)),
+            permits: Arc::new(Semaphore::new(limit as usize)),
             state: Mutex::new(State {
-                bound,
-                owed: 0,
-                answers: 0,
-                starting: true,
+                limit,
+                excess_permits: 0,
+                responses: 0,
+                slow_start: true,
             }),
         }
     }
 
-    async fn enter(&self) -> OwnedSemaphorePermit {
+    async fn acquire(&self) -> OwnedSemaphorePermit {
         let permits = Arc::clone(&self.permits);
         permits
             .acquire_owned()
@@ -117,13 +124,14 @@ impl Gate {
             .expect("the semaphore is never closed")
     }
 
-    pub(super) async fn pass<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let permit = self.enter().await;
-        self.with(permit, request).await
+    pub(super) async fn run<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let permit = self.acquire().await;
+        self.run_with_permit(permit, request).await
     }
 
-    /// A request that must not act after its deadline: it is given what is left of that.
-    pub(super) async fn pass_within<T, R>(
+    /// Acquires a permit and runs a mutation, passing it the remainder of `deadline`. Fails with a
+    /// timeout, without sending the request, if the deadline expires first.
+    pub(super) async fn run_with_deadline<T, R>(
         &self,
         deadline: Duration,
         at: KeyLocation,
@@ -132,50 +140,50 @@ impl Gate {
     where
         R: Future<Output = Result<T>>,
     {
-        let until = Until::new(deadline);
-        let permit = tokio::time::timeout(deadline, self.enter()).await;
-        let permit = permit.map_err(|_| until.too_late(at.clone()))?;
-        let left = until.check(at)?;
-        self.with(permit, request(left)).await
+        let deadline_timer = DeadlineTimer::new(deadline);
+        let permit = tokio::time::timeout(deadline, self.acquire()).await;
+        let permit = permit.map_err(|_| deadline_timer.timeout_error(at.clone()))?;
+        let remaining = deadline_timer.check(at)?;
+        self.run_with_permit(permit, request(remaining)).await
     }
 
-    /// Lets the items of a stream through one at a time, each under a permit.
-    pub(super) fn pass_each<T: Send + 'static>(
+    /// Wraps `stream` so that a permit is held while each item is fetched.
+    pub(super) fn limit_stream<T: Send + 'static>(
         self: Arc<Self>,
         stream: BoxStream<'static, Result<T>>,
     ) -> BoxStream<'static, Result<T>> {
-        futures::stream::unfold((self, stream), |(gate, mut stream)| async {
-            let permit = gate.enter().await;
+        futures::stream::unfold((self, stream), |(limiter, mut stream)| async {
+            let permit = limiter.acquire().await;
             let item = stream.next().await;
             let error = item.as_ref().and_then(|item| item.as_ref().err());
-            gate.leave(permit, error, false);
-            item.map(|item| (item, (gate, stream)))
+            limiter.release(permit, error, false);
+            item.map(|item| (item, (limiter, stream)))
         })
         .boxed()
     }
 
-    async fn with<T>(
+    async fn run_with_permit<T>(
         &self,
         permit: OwnedSemaphorePermit,
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let used_up = self.permits.available_permits() == 0;
+        let saturated = self.permits.available_permits() == 0;
         let result = request.await;
-        self.leave(permit, result.as_ref().err(), used_up);
+        self.release(permit, result.as_ref().err(), saturated);
         result
     }
 
-    fn leave(&self, permit: OwnedSemaphorePermit, error: Option<&UfsError>, used_up: bool) {
+    fn release(&self, permit: OwnedSemaphorePermit, error: Option<&UfsError>, saturated: bool) {
         let congested = error.is_some_and(is_congestion);
         let mut state = self.state.lock();
-        match state.answered(&self.config, congested, used_up) {
-            Step::Keep => {}
-            Step::Grow if state.owed > 0 => state.owed -= 1,
-            Step::Grow => self.permits.add_permits(1),
-            Step::Shrink(fewer) => state.owed += fewer,
+        match state.on_response(&self.config, congested, saturated) {
+            Adjustment::Keep => {}
+            Adjustment::Grow if state.excess_permits > 0 => state.excess_permits -= 1,
+            Adjustment::Grow => self.permits.add_permits(1),
+            Adjustment::Shrink(decrease) => state.excess_permits += decrease,
         }
-        if state.owed > 0 {
-            state.owed -= 1;
+        if state.excess_permits > 0 {
+            state.excess_permits -= 1;
             permit.forget();
         }
     }
@@ -192,70 +200,90 @@ mod tests {
     use super::*;
 
     const CONFIG: LimitConfig = LimitConfig {
-        fewest: 2,
-        start: 10,
-        most: 12,
+        min_concurrency: 2,
+        initial_concurrency: 10,
+        max_concurrency: 12,
     };
 
-    fn state(bound: u32) -> State {
+    fn state(limit: u32) -> State {
         State {
-            bound,
-            owed: 0,
-            answers: 0,
-            starting: false,
+            limit,
+            excess_permits: 0,
+            responses: 0,
+            slow_start: false,
         }
     }
 
     #[test]
-    fn u6_the_bound_grows_with_every_answer_until_the_store_is_busy() {
+    fn u6_limit_grows_with_every_response_during_slow_start() {
         let mut state = State {
-            starting: true,
+            slow_start: true,
             ..state(8)
         };
-        let steps = [false, false, true, false].map(|busy| state.answered(&CONFIG, busy, true));
-        assert_eq!(steps, [Step::Grow, Step::Grow, Step::Shrink(3), Step::Keep]);
+        let steps = [false, false, true, false].map(|busy| state.on_response(&CONFIG, busy, true));
+        assert_eq!(
+            steps,
+            [
+                Adjustment::Grow,
+                Adjustment::Grow,
+                Adjustment::Shrink(3),
+                Adjustment::Keep
+            ]
+        );
     }
 
     #[test]
-    fn u6_the_bound_shrinks_at_once_and_once_per_round() {
+    fn u6_limit_shrinks_immediately_and_once_per_round() {
         let mut state = state(10);
-        assert_eq!(state.answered(&CONFIG, true, true), Step::Shrink(3));
-        assert_eq!(state.bound, 7);
-        // The rest of the round was sent before the bound shrank.
-        assert_eq!(state.answered(&CONFIG, false, true), Step::Keep);
+        assert_eq!(
+            state.on_response(&CONFIG, true, true),
+            Adjustment::Shrink(3)
+        );
+        assert_eq!(state.limit, 7);
+        // The remaining requests of this round were sent before the limit shrank.
+        assert_eq!(state.on_response(&CONFIG, false, true), Adjustment::Keep);
         for _ in 0..5 {
-            assert_eq!(state.answered(&CONFIG, true, true), Step::Keep);
+            assert_eq!(state.on_response(&CONFIG, true, true), Adjustment::Keep);
         }
-        assert_eq!(state.answered(&CONFIG, true, true), Step::Shrink(3));
+        assert_eq!(
+            state.on_response(&CONFIG, true, true),
+            Adjustment::Shrink(3)
+        );
     }
 
     #[test]
-    fn u6_the_bound_grows_only_while_it_is_used_up() {
+    fn u6_limit_grows_only_while_saturated() {
         let mut state = state(10);
         for _ in 0..40 {
-            assert_eq!(state.answered(&CONFIG, false, false), Step::Keep);
+            assert_eq!(state.on_response(&CONFIG, false, false), Adjustment::Keep);
         }
-        assert_eq!(state.answered(&CONFIG, false, true), Step::Grow);
+        assert_eq!(state.on_response(&CONFIG, false, true), Adjustment::Grow);
         let steps: Vec<_> = (0..60)
-            .map(|_| state.answered(&CONFIG, false, true))
+            .map(|_| state.on_response(&CONFIG, false, true))
             .collect();
-        assert_eq!(steps.iter().filter(|step| **step == Step::Grow).count(), 1);
-        assert_eq!(state.bound, 12);
+        assert_eq!(
+            steps
+                .iter()
+                .filter(|step| **step == Adjustment::Grow)
+                .count(),
+            1
+        );
+        assert_eq!(state.limit, 12);
     }
 
     #[tokio::test]
-    async fn permits_that_are_owed_do_not_come_back() {
-        let gate = Gate::new(CONFIG);
+    async fn excess_permits_are_discarded_after_the_limit_shrinks() {
+        let limiter = ConcurrencyLimiter::new(CONFIG);
         let at = KeyLocation::new(&Arc::from("mem://t"), &UfsKey::default());
         let busy = || UfsError::Busy {
             at: at.clone(),
             detail: String::new(),
         };
         for _ in 0..40 {
-            let refused: Result<()> = gate.pass(async { Err(busy()) }).await;
-            assert!(refused.is_err());
+            let result: Result<()> = limiter.run(async { Err(busy()) }).await;
+            assert!(result.is_err());
         }
-        assert_eq!(gate.state.lock().bound, 2);
-        assert_eq!(gate.permits.available_permits(), 2);
+        assert_eq!(limiter.state.lock().limit, 2);
+        assert_eq!(limiter.permits.available_permits(), 2);
     }
 }

@@ -1,13 +1,14 @@
-//! A store whose requests are repeated, bounded and counted.
+//! A store wrapper that adds retries, a concurrency limit and metrics.
 //!
-//! From the outside in: a request is repeated within its deadline (`retry`), each try waits
-//! for a permit (`limit`), and what is really asked is counted (`metrics`).
+//! A request is retried within its deadline (`retry`). Each attempt waits for a permit (`limit`)
+//! and is counted when it is sent (`metrics`).
 //!
-//! Repeating a conditional write after a lost reply finds our own object in the way.
-//! It is recognised by its write id (W2), never by equal bytes.
+//! If the response to a conditional write is lost, the retry fails its precondition against the
+//! object that the first attempt wrote. That object is recognized by its write ID (W2), never by
+//! its content.
 //!
-//! What is not repeated: beginning an upload whose reply was lost, because only the
-//! caller can tell the lost upload from somebody else's (W3).
+//! Starting a multipart upload is not retried after a lost response, because only the caller can
+//! distinguish the orphaned upload from another client's (W3).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,31 +20,31 @@ use bytes::Bytes;
 use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt};
 
-use super::limit::{Gate, LimitConfig};
+use super::limit::{ConcurrencyLimiter, LimitConfig};
 use super::metrics::{Operation, UfsMetrics};
-use super::retry::{RetryPolicy, Tries};
+use super::retry::{RetryPolicy, RetryState};
 use crate::capability::Capabilities;
 use crate::error::{Result, UfsError};
 use crate::secrets::Secrets;
 use crate::ufs::{
-    DeleteRequest, Deleted, Description, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
-    UfsDeleteOptions, UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions,
-    UnderFileSystem, UploadEntry, Written, first_key,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
+    UfsWriteOptions, UnderFileSystem, UploadEntry, Written, first_key,
 };
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId, UploadOptions};
 
-/// A store whose requests are repeated, bounded and counted.
+/// A store wrapper that retries requests, limits their concurrency and counts them.
 #[derive(Debug, Clone)]
 pub struct ManagedUfs {
     inner: Arc<dyn UnderFileSystem>,
     retry: Arc<RetryPolicy>,
-    gate: Arc<Gate>,
+    limiter: Arc<ConcurrencyLimiter>,
     metrics: Arc<UfsMetrics>,
 }
 
 impl ManagedUfs {
-    /// `seed` is random and feeds the jitter of pauses; `secrets` are asked for others when the
-    /// store refuses the credentials.
+    /// Wraps the store `inner`. `seed` is a random value for the backoff jitter. If `secrets` is
+    /// set, it is refreshed when the store rejects the credentials.
     pub fn new(
         inner: Arc<dyn UnderFileSystem>,
         limit: LimitConfig,
@@ -53,20 +54,20 @@ impl ManagedUfs {
         Self {
             inner,
             retry: Arc::new(RetryPolicy::new(seed, secrets)),
-            gate: Arc::new(Gate::new(limit)),
+            limiter: Arc::new(ConcurrencyLimiter::new(limit)),
             metrics: Arc::default(),
         }
     }
 
-    /// What is counted.
+    /// Returns the request and byte counters of this store.
     pub fn metrics(&self) -> &Arc<UfsMetrics> {
         &self.metrics
     }
 
-    /// Repeats a request that changes nothing until it is answered.
-    async fn ask<T, R>(
+    /// Runs a read-only request under the concurrency limit, retrying transient failures.
+    async fn retry_read<T, R>(
         &self,
-        tries: &mut Tries,
+        retry_state: &mut RetryState,
         operation: Operation,
         request: impl Fn() -> R,
     ) -> Result<T>
@@ -75,60 +76,63 @@ impl ManagedUfs {
     {
         loop {
             let counted = self.metrics.count(operation, request());
-            match self.gate.pass(counted).await {
-                Err(error) => tries.again(error).await?,
-                answered => return answered,
+            match self.limiter.run(counted).await {
+                Err(error) => retry_state.wait_for_retry(error).await?,
+                result => return result,
             }
         }
     }
 
-    /// Opens a body whose bytes are counted.
-    async fn open(
+    /// Starts a read, with retries, and wraps its body so that received bytes are counted.
+    async fn open_body(
         &self,
-        tries: &mut Tries,
+        retry_state: &mut RetryState,
         key: &UfsKey,
         options: UfsReadOptions,
     ) -> Result<ReadBody> {
         let read = || self.inner.read(key, options.clone());
-        let mut read = self.ask(tries, Operation::Read, read).await?;
+        let mut read = self.retry_read(retry_state, Operation::Read, read).await?;
         let metrics = Arc::clone(&self.metrics);
-        let body = read.body.map(move |piece| {
-            let bytes = piece.as_ref().map_or(0, Bytes::len);
-            metrics.received(Operation::Read, bytes as u64);
-            metrics.end(Operation::Read, piece)
+        let body = read.body.map(move |chunk| {
+            let bytes = chunk.as_ref().map_or(0, Bytes::len);
+            metrics.record_bytes_received(Operation::Read, bytes as u64);
+            metrics.record_result(Operation::Read, chunk)
         });
         read.body = body.boxed();
         Ok(read)
     }
 
-    /// The pages of a listing until it breaks off.
+    /// Starts a listing whose pages are counted and subject to the concurrency limit. The stream
+    /// does not retry.
     fn pages(&self, options: UfsListOptions) -> BoxStream<'static, Result<ListPage>> {
         let metrics = Arc::clone(&self.metrics);
         let pages = self.inner.list(options).map(move |page| {
-            metrics.begin(Operation::List);
-            metrics.end(Operation::List, page)
+            metrics.record_request(Operation::List);
+            metrics.record_result(Operation::List, page)
         });
-        Arc::clone(&self.gate).pass_each(pages.boxed())
+        Arc::clone(&self.limiter).limit_stream(pages.boxed())
     }
 
-    /// One try of a mutation, which is given what is left of its deadline.
+    /// Makes one attempt at a mutation, passing it the time remaining until its deadline.
     async fn attempt<T, R>(
         &self,
-        tries: &Tries,
+        retry_state: &RetryState,
         key: &UfsKey,
         request: impl FnOnce(Duration) -> R,
     ) -> Result<T>
     where
         R: Future<Output = Result<T>>,
     {
-        let at = self.describe().place(key);
-        self.gate.pass_within(tries.left(), at, request).await
+        let at = self.describe().location(key);
+        self.limiter
+            .run_with_deadline(retry_state.remaining(), at, request)
+            .await
     }
 
-    /// Repeats a mutation that may be done twice.
-    async fn change<T, R>(
+    /// Runs an idempotent mutation, retrying transient failures.
+    async fn retry_mutation<T, R>(
         &self,
-        tries: &mut Tries,
+        retry_state: &mut RetryState,
         key: &UfsKey,
         request: impl Fn(Duration) -> R,
     ) -> Result<T>
@@ -136,56 +140,59 @@ impl ManagedUfs {
         R: Future<Output = Result<T>>,
     {
         loop {
-            match self.attempt(tries, key, &request).await {
-                Err(error) => tries.again(error).await?,
+            match self.attempt(retry_state, key, &request).await {
+                Err(error) => retry_state.wait_for_retry(error).await?,
                 done => return done,
             }
         }
     }
 
-    /// Repeats a mutation that puts an object under a key. When it fails in a way that
-    /// `may_be_done` names, an earlier try may have done it.
-    async fn put<R>(
+    /// Runs a mutation that creates or replaces the object `key`, retrying transient failures.
+    ///
+    /// If a retry fails with an error accepted by `may_be_own_retry`, an earlier attempt may have
+    /// succeeded. The call then succeeds if the stored object has `write_id`.
+    async fn retry_put<R>(
         &self,
         key: &UfsKey,
         write_id: WriteId,
         deadline: Duration,
-        may_be_done: impl Fn(&UfsError) -> bool,
+        may_be_own_retry: impl Fn(&UfsError) -> bool,
         request: impl Fn(Duration) -> R,
     ) -> Result<Written>
     where
         R: Future<Output = Result<Written>>,
     {
-        let mut tries = self.retry.begin(deadline);
+        let mut retry_state = self.retry.begin(deadline);
         loop {
-            let error = match self.attempt(&tries, key, &request).await {
+            let error = match self.attempt(&retry_state, key, &request).await {
                 Ok(mut written) => {
-                    written.unanswered |= tries.unanswered;
+                    written.in_doubt |= retry_state.in_doubt;
                     return Ok(written);
                 }
                 Err(error) => error,
             };
-            if !may_be_done(&error) {
-                tries.again(error).await?;
+            if !may_be_own_retry(&error) {
+                retry_state.wait_for_retry(error).await?;
                 continue;
             }
-            let found = match tries.is_repeated() {
+            let found = match retry_state.is_retry() {
                 true => self.head(key).await.ok().flatten(),
                 false => None,
             };
             return match found.filter(|entry| entry.write_id == Some(write_id)) {
-                Some(own) => Ok(Written {
-                    version: own.version,
-                    unanswered: tries.unanswered,
+                Some(own_object) => Ok(Written {
+                    version: own_object.version,
+                    in_doubt: retry_state.in_doubt,
                 }),
-                None => Err(tries.finish(error)),
+                None => Err(retry_state.final_error(error)),
             };
         }
     }
 }
 
-/// A lost condition, which may be our own earlier try.
-fn is_lost_condition(error: &UfsError) -> bool {
+/// Returns whether `error` is a failed precondition, which an earlier attempt of the same request
+/// may have caused.
+fn is_precondition_failure(error: &UfsError) -> bool {
     matches!(
         error,
         UfsError::AlreadyExists { .. } | UfsError::Conflict { .. }
@@ -193,19 +200,19 @@ fn is_lost_condition(error: &UfsError) -> bool {
 }
 
 /// Maps `NotFound` from a request on an upload to `UploadGone`.
-fn upload_is_gone(error: UfsError) -> UfsError {
+fn map_upload_not_found(error: UfsError) -> UfsError {
     match error {
         UfsError::NotFound { at } => UfsError::UploadGone { at },
         UfsError::Exhausted {
             attempts,
             elapsed,
             last,
-            unanswered,
+            in_doubt,
         } => UfsError::Exhausted {
             attempts,
             elapsed,
-            last: Box::new(upload_is_gone(*last)),
-            unanswered,
+            last: Box::new(map_upload_not_found(*last)),
+            in_doubt,
         },
         error => error,
     }
@@ -214,7 +221,7 @@ fn upload_is_gone(error: UfsError) -> UfsError {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for ManagedUfs {
-    fn describe(&self) -> &Description {
+    fn describe(&self) -> &UfsDescription {
         self.inner.describe()
     }
 
@@ -223,26 +230,27 @@ impl UnderFileSystem for ManagedUfs {
     }
 
     async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
-        let mut tries = self.retry.begin_read();
+        let mut retry_state = self.retry.begin_read();
         let head = || self.inner.head(key);
-        self.ask(&mut tries, Operation::Head, head).await
+        self.retry_read(&mut retry_state, Operation::Head, head)
+            .await
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
-        let mut tries = self.retry.begin_read();
-        let read = self.open(&mut tries, key, options).await?;
-        let body = Body {
+        let mut retry_state = self.retry.begin_read();
+        let read = self.open_body(&mut retry_state, key, options).await?;
+        let body = ResumableBody {
             body: read.body,
             ufs: self.clone(),
             key: key.clone(),
             version: read.entry.version.clone(),
             position: read.range.start,
             end: read.range.end,
-            tries,
+            retry_state,
         };
         let body = try_unfold(body, |mut body| async {
-            let piece = body.next().await?;
-            Ok(piece.map(|piece| (piece, body)))
+            let chunk = body.next().await?;
+            Ok(chunk.map(|chunk| (chunk, body)))
         });
         Ok(ReadBody {
             body: body.boxed(),
@@ -262,27 +270,28 @@ impl UnderFileSystem for ManagedUfs {
                 deadline,
                 ..options.clone()
             };
-            self.metrics.sent(Operation::Write, payload.len());
+            self.metrics
+                .record_bytes_sent(Operation::Write, payload.len());
             let written = self.inner.write(key, payload.clone(), options);
             self.metrics.count(Operation::Write, written)
         };
-        self.put(key, write_id, deadline, is_lost_condition, write)
+        self.retry_put(key, write_id, deadline, is_precondition_failure, write)
             .await
     }
 
     async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
         let write_id = options.write_id;
-        let mut tries = self.retry.begin(options.deadline);
+        let mut retry_state = self.retry.begin(options.deadline);
         let begin = |deadline| {
             let options = UploadOptions {
                 deadline,
                 ..options.clone()
             };
-            let begun = self.inner.begin_upload(key, options);
-            self.metrics.count(Operation::Upload, begun)
+            let started = self.inner.begin_upload(key, options);
+            self.metrics.count(Operation::Upload, started)
         };
         loop {
-            match self.attempt(&tries, key, begin).await {
+            match self.attempt(&retry_state, key, begin).await {
                 Ok(inner) => {
                     return Ok(Box::new(ManagedUpload {
                         inner,
@@ -291,19 +300,20 @@ impl UnderFileSystem for ManagedUfs {
                         write_id,
                     }));
                 }
-                Err(error) if error.unanswered() => return Err(tries.finish(error)),
-                Err(error) => tries.again(error).await?,
+                Err(error) if error.in_doubt() => return Err(retry_state.final_error(error)),
+                Err(error) => retry_state.wait_for_retry(error).await?,
             }
         }
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
-        // Asked again as a whole by whoever needs it: the order of uploads is not stable.
-        self.metrics.begin(Operation::List);
+        // Uploads are not listed in a stable order, so this listing cannot be resumed. After an
+        // error, the caller has to restart it.
+        self.metrics.record_request(Operation::List);
         let metrics = Arc::clone(&self.metrics);
         let found = self.inner.list_uploads(prefix);
-        let found = found.map(move |upload| metrics.end(Operation::List, upload));
-        Arc::clone(&self.gate).pass_each(found.boxed())
+        let found = found.map(move |upload| metrics.record_result(Operation::List, upload));
+        Arc::clone(&self.limiter).limit_stream(found.boxed())
     }
 
     async fn abort_upload(
@@ -317,16 +327,16 @@ impl UnderFileSystem for ManagedUfs {
             let aborted = self.inner.abort_upload(key, upload, options);
             self.metrics.count(Operation::Upload, aborted)
         };
-        let mut tries = self.retry.begin(options.deadline);
-        self.change(&mut tries, key, abort).await
+        let mut retry_state = self.retry.begin(options.deadline);
+        self.retry_mutation(&mut retry_state, key, abort).await
     }
 
     fn list(&self, options: UfsListOptions) -> BoxStream<'static, Result<ListPage>> {
-        let listing = Listing {
+        let listing = ResumableListing {
             pages: self.pages(options.clone()),
             ufs: self.clone(),
             options,
-            tries: None,
+            retry_state: None,
         };
         try_unfold(listing, |mut listing| async {
             let page = listing.next().await?;
@@ -344,9 +354,9 @@ impl UnderFileSystem for ManagedUfs {
             let deleted = self.inner.delete(key, options);
             self.metrics.count(Operation::Delete, deleted)
         };
-        let mut tries = self.retry.begin(options.deadline);
-        let mut deleted = self.change(&mut tries, key, delete).await?;
-        deleted.unanswered |= tries.unanswered;
+        let mut retry_state = self.retry.begin(options.deadline);
+        let mut deleted = self.retry_mutation(&mut retry_state, key, delete).await?;
+        deleted.in_doubt |= retry_state.in_doubt;
         Ok(deleted)
     }
 
@@ -359,12 +369,12 @@ impl UnderFileSystem for ManagedUfs {
             let deleted = self.inner.delete_batch(requests, deadline);
             self.metrics.count(Operation::Delete, deleted)
         };
-        let mut tries = self.retry.begin(deadline);
+        let mut retry_state = self.retry.begin(deadline);
         let mut results = self
-            .change(&mut tries, &first_key(requests), delete)
+            .retry_mutation(&mut retry_state, &first_key(requests), delete)
             .await?;
         for deleted in results.iter_mut().flatten() {
-            deleted.unanswered |= tries.unanswered;
+            deleted.in_doubt |= retry_state.in_doubt;
         }
         Ok(results)
     }
@@ -384,7 +394,7 @@ impl UnderFileSystem for ManagedUfs {
             let copied = self.inner.copy(source, target, options);
             self.metrics.count(Operation::Copy, copied)
         };
-        self.put(target, write_id, deadline, is_lost_condition, copy)
+        self.retry_put(target, write_id, deadline, is_precondition_failure, copy)
             .await
     }
 
@@ -403,22 +413,23 @@ impl UnderFileSystem for ManagedUfs {
             let renamed = self.inner.rename(source, target, options);
             self.metrics.count(Operation::Copy, renamed)
         };
-        let may_be_done =
-            |error: &UfsError| is_lost_condition(error) || matches!(error, UfsError::Stale { .. });
-        self.put(target, write_id, deadline, may_be_done, rename)
+        let may_be_own_retry = |error: &UfsError| {
+            is_precondition_failure(error) || matches!(error, UfsError::Stale { .. })
+        };
+        self.retry_put(target, write_id, deadline, may_be_own_retry, rename)
             .await
     }
 }
 
-/// A listing that goes on where it broke off.
-struct Listing {
+/// A listing that resumes after the last received page when a request fails.
+struct ResumableListing {
     pages: BoxStream<'static, Result<ListPage>>,
     ufs: ManagedUfs,
     options: UfsListOptions,
-    tries: Option<Tries>,
+    retry_state: Option<RetryState>,
 }
 
-impl Listing {
+impl ResumableListing {
     async fn next(&mut self) -> Result<Option<ListPage>> {
         let page = loop {
             match self.pages.try_next().await {
@@ -426,55 +437,56 @@ impl Listing {
                 Ok(None) => return Ok(None),
                 Err(error) => {
                     let begin = || self.ufs.retry.begin_read();
-                    let tries = self.tries.get_or_insert_with(begin);
-                    tries.again(error).await?;
+                    let retry_state = self.retry_state.get_or_insert_with(begin);
+                    retry_state.wait_for_retry(error).await?;
                     self.pages = self.ufs.pages(self.options.clone());
                 }
             }
         };
-        self.tries = None;
+        self.retry_state = None;
         if page.next.is_some() {
             self.options.start_after.clone_from(&page.next);
         }
         if let Some(limit) = &mut self.options.limit {
-            *limit = limit.saturating_sub(page.names());
+            *limit = limit.saturating_sub(page.key_count());
         }
         Ok(Some(page))
     }
 }
 
-/// A body that is asked for again from where it broke off, of the same version.
-struct Body {
+/// A response body that recovers from an interruption by requesting the remaining range of the same
+/// object version.
+struct ResumableBody {
     body: BoxStream<'static, Result<Bytes>>,
     ufs: ManagedUfs,
     key: UfsKey,
     version: ObjectVersion,
     position: u64,
     end: u64,
-    tries: Tries,
+    retry_state: RetryState,
 }
 
-impl Body {
+impl ResumableBody {
     async fn next(&mut self) -> Result<Option<Bytes>> {
         loop {
             match self.body.try_next().await {
-                Ok(piece) => {
-                    self.position += piece.as_ref().map_or(0, Bytes::len) as u64;
-                    return Ok(piece);
+                Ok(chunk) => {
+                    self.position += chunk.as_ref().map_or(0, Bytes::len) as u64;
+                    return Ok(chunk);
                 }
-                Err(error) => self.tries.again(error).await?,
+                Err(error) => self.retry_state.wait_for_retry(error).await?,
             }
             let rest = UfsReadOptions {
                 range: Some(self.position..self.end),
                 required: Some(self.version.clone()),
             };
-            let reopened = self.ufs.open(&mut self.tries, &self.key, rest);
+            let reopened = self.ufs.open_body(&mut self.retry_state, &self.key, rest);
             self.body = reopened.await?.body;
         }
     }
 }
 
-/// An upload whose requests are repeated, bounded and counted.
+/// A multipart upload whose requests are retried, concurrency-limited and counted.
 #[derive(Debug)]
 struct ManagedUpload {
     inner: Box<dyn Upload>,
@@ -493,16 +505,19 @@ impl Upload for ManagedUpload {
     async fn put_part(&self, number: u32, payload: Payload, deadline: Duration) -> Result<()> {
         let metrics = &self.ufs.metrics;
         let put = |deadline| {
-            metrics.sent(Operation::Part, payload.len());
+            metrics.record_bytes_sent(Operation::Part, payload.len());
             let sent = self.inner.put_part(number, payload.clone(), deadline);
             metrics.count(Operation::Part, sent)
         };
-        let mut tries = self.ufs.retry.begin(deadline);
-        let sent = self.ufs.change(&mut tries, &self.key, put).await;
-        sent.map_err(upload_is_gone)
+        let mut retry_state = self.ufs.retry.begin(deadline);
+        let sent = self
+            .ufs
+            .retry_mutation(&mut retry_state, &self.key, put)
+            .await;
+        sent.map_err(map_upload_not_found)
     }
 
-    async fn keep_part(
+    async fn reuse_part(
         &self,
         number: u32,
         version: &ObjectVersion,
@@ -510,13 +525,15 @@ impl Upload for ManagedUpload {
         deadline: Duration,
     ) -> Result<bool> {
         let keep = |deadline| {
-            let kept = self
+            let copied = self
                 .inner
-                .keep_part(number, version, range.clone(), deadline);
-            self.ufs.metrics.count(Operation::Copy, kept)
+                .reuse_part(number, version, range.clone(), deadline);
+            self.ufs.metrics.count(Operation::Copy, copied)
         };
-        let mut tries = self.ufs.retry.begin(deadline);
-        self.ufs.change(&mut tries, &self.key, keep).await
+        let mut retry_state = self.ufs.retry.begin(deadline);
+        self.ufs
+            .retry_mutation(&mut retry_state, &self.key, keep)
+            .await
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
@@ -529,12 +546,14 @@ impl Upload for ManagedUpload {
             let completed = self.inner.complete(options);
             self.ufs.metrics.count(Operation::Upload, completed)
         };
-        let may_be_done = |error: &UfsError| {
-            is_lost_condition(error) || matches!(error, UfsError::NotFound { .. })
+        let may_be_own_retry = |error: &UfsError| {
+            is_precondition_failure(error) || matches!(error, UfsError::NotFound { .. })
         };
         let (key, write_id) = (&self.key, self.write_id);
-        let put = self.ufs.put(key, write_id, deadline, may_be_done, complete);
-        put.await.map_err(upload_is_gone)
+        let put = self
+            .ufs
+            .retry_put(key, write_id, deadline, may_be_own_retry, complete);
+        put.await.map_err(map_upload_not_found)
     }
 
     async fn abort(&self, options: AbortOptions) -> Result<()> {
@@ -542,7 +561,9 @@ impl Upload for ManagedUpload {
             let aborted = self.inner.abort(AbortOptions { deadline });
             self.ufs.metrics.count(Operation::Upload, aborted)
         };
-        let mut tries = self.ufs.retry.begin(options.deadline);
-        self.ufs.change(&mut tries, &self.key, abort).await
+        let mut retry_state = self.ufs.retry.begin(options.deadline);
+        self.ufs
+            .retry_mutation(&mut retry_state, &self.key, abort)
+            .await
     }
 }

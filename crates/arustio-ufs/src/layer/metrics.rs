@@ -1,7 +1,7 @@
-//! Counts what is really asked of a store, by operation.
+//! Per-operation counters of the requests sent to a store.
 //!
-//! Counted below the retries, so that amplification shows. Counters only rise; whoever
-//! wants a rate takes two snapshots.
+//! Every attempt is counted, so retry amplification is visible. Counters only increase; to compute
+//! a rate, take two snapshots.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,29 +9,29 @@ use arustio_types::client_usage::{StoreUsage, UFS_OPERATIONS};
 
 use crate::error::Result;
 
-/// What is counted apart, in the order of [`UFS_OPERATIONS`].
+/// The kinds of store request that are counted separately, in the order of [`UFS_OPERATIONS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
-    /// Looking at one object.
+    /// Fetching one object's metadata (`HEAD`).
     Head,
-    /// Reading an object or a range.
+    /// Reading an object or a byte range of it.
     Read,
-    /// Writing a whole object.
+    /// Writing a whole object in one request.
     Write,
-    /// Beginning, completing or aborting an upload.
+    /// Starting, completing or aborting a multipart upload.
     Upload,
-    /// Sending a part.
+    /// Sending one part of a multipart upload.
     Part,
-    /// A page of a listing of objects or uploads.
+    /// Fetching one page of a listing of objects or uploads.
     List,
-    /// Deleting an object.
+    /// Deleting an object or a batch of objects.
     Delete,
-    /// Copying or renaming inside the store.
+    /// Copying or renaming an object within the store.
     Copy,
 }
 
 impl Operation {
-    /// Every operation, in the order of its declaration.
+    /// All operations, in declaration order.
     pub const ALL: [Self; 8] = [
         Self::Head,
         Self::Read,
@@ -43,20 +43,20 @@ impl Operation {
         Self::Copy,
     ];
 
-    /// The name that it is reported under.
+    /// Returns the operation's name as it appears in metrics.
     pub const fn name(self) -> &'static str {
         UFS_OPERATIONS[self as usize]
     }
 }
 
-/// The counters of one store.
+/// Request, error and byte counters of one store, by operation.
 #[derive(Debug, Default)]
 pub struct UfsMetrics {
-    cells: [Cell; Operation::ALL.len()],
+    counters: [Counters; Operation::ALL.len()],
 }
 
 #[derive(Debug, Default)]
-struct Cell {
+struct Counters {
     requests: AtomicU64,
     errors: AtomicU64,
     bytes_in: AtomicU64,
@@ -64,50 +64,52 @@ struct Cell {
 }
 
 impl UfsMetrics {
-    /// What was counted of one operation so far.
-    pub fn of(&self, operation: Operation) -> StoreUsage {
-        let cell = self.cell(operation);
+    /// Returns a snapshot of the counters for `operation`.
+    pub fn usage(&self, operation: Operation) -> StoreUsage {
+        let counters = self.counters(operation);
         StoreUsage {
-            requests: cell.requests.load(Ordering::Relaxed),
-            errors: cell.errors.load(Ordering::Relaxed),
-            bytes_in: cell.bytes_in.load(Ordering::Relaxed),
-            bytes_out: cell.bytes_out.load(Ordering::Relaxed),
+            requests: counters.requests.load(Ordering::Relaxed),
+            errors: counters.errors.load(Ordering::Relaxed),
+            bytes_in: counters.bytes_in.load(Ordering::Relaxed),
+            bytes_out: counters.bytes_out.load(Ordering::Relaxed),
         }
     }
 
-    /// Counts a request and whether it fails.
+    /// Awaits `request`, counting one request and, if it fails, one error.
     pub(super) async fn count<T>(
         &self,
         operation: Operation,
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        self.begin(operation);
-        self.end(operation, request.await)
+        self.record_request(operation);
+        self.record_result(operation, request.await)
     }
 
-    pub(super) fn begin(&self, operation: Operation) {
-        let cell = self.cell(operation);
-        cell.requests.fetch_add(1, Ordering::Relaxed);
+    pub(super) fn record_request(&self, operation: Operation) {
+        let counters = self.counters(operation);
+        counters.requests.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn end<T>(&self, operation: Operation, result: Result<T>) -> Result<T> {
+    pub(super) fn record_result<T>(&self, operation: Operation, result: Result<T>) -> Result<T> {
         if result.is_err() {
-            self.cell(operation).errors.fetch_add(1, Ordering::Relaxed);
+            self.counters(operation)
+                .errors
+                .fetch_add(1, Ordering::Relaxed);
         }
         result
     }
 
-    pub(super) fn sent(&self, operation: Operation, bytes: u64) {
-        let cell = self.cell(operation);
-        cell.bytes_out.fetch_add(bytes, Ordering::Relaxed);
+    pub(super) fn record_bytes_sent(&self, operation: Operation, bytes: u64) {
+        let counters = self.counters(operation);
+        counters.bytes_out.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    pub(super) fn received(&self, operation: Operation, bytes: u64) {
-        let cell = self.cell(operation);
-        cell.bytes_in.fetch_add(bytes, Ordering::Relaxed);
+    pub(super) fn record_bytes_received(&self, operation: Operation, bytes: u64) {
+        let counters = self.counters(operation);
+        counters.bytes_in.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    fn cell(&self, operation: Operation) -> &Cell {
-        &self.cells[operation as usize]
+    fn counters(&self, operation: Operation) -> &Counters {
+        &self.counters[operation as usize]
     }
 }

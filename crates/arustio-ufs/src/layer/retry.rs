@@ -1,12 +1,12 @@
-//! When a request is repeated, and when it is given up (U6).
+//! The retry policy for store requests (U6).
 //!
-//! Jittered exponential back-off; a budget keeps the requests that are sent below three
-//! for each one wanted, however much fails. The error that finally comes out says how
-//! often and how long it was tried. That an earlier try got no answer is never forgotten:
-//! it stays in the result, or in the error (P5).
+//! Retries use exponential backoff with jitter. A retry budget keeps the number of requests sent
+//! below three per logical request, whatever the failure rate. The final error reports the number
+//! of attempts and the elapsed time. If any attempt got no response, the result or the error is
+//! marked as in doubt (P5).
 //!
-//! Where the store refuses the credentials, and there are others by now, the request is sent
-//! once more with those: whoever holds a handle does not notice that keys were rotated.
+//! If the store rejects the credentials and newer ones are available, the request is retried once
+//! with those, so key rotation is transparent to open handles.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -18,23 +18,24 @@ use tokio::time::Instant;
 use crate::error::{Result, UfsError};
 use crate::secrets::Secrets;
 
-/// Attempts of one request, the first included.
-const ATTEMPTS: u32 = 3;
-/// Pauses between attempts, without jitter.
+/// Maximum number of attempts per request, including the first.
+const MAX_ATTEMPTS: u32 = 3;
+/// The exponential backoff between attempts, before jitter is applied.
 const BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(100),
     max: Duration::from_secs(5),
 };
-/// How long reads and lists are repeated; writes bring a deadline of their own.
+/// How long reads and listings are retried. Mutations specify their own deadline.
 const READ_DEADLINE: Duration = Duration::from_secs(60);
-/// Retries in hand before the first request, in tenths.
-const BUDGET_START: i64 = 200;
-/// What each wanted request adds, in tenths of a retry: 1.5 keeps the sum below 3.
-const BUDGET_INCOME: i64 = 15;
-/// What a retry costs, in tenths.
-const BUDGET_COST: i64 = 10;
+/// The initial and maximum retry budget, in tenths of a retry.
+const MAX_RETRY_BUDGET: i64 = 200;
+/// Budget earned by each logical request, in tenths of a retry. Earning 1.5 retries keeps
+/// amplification below 3.
+const BUDGET_PER_REQUEST: i64 = 15;
+/// Budget consumed by one retry, in tenths of a retry.
+const BUDGET_PER_RETRY: i64 = 10;
 
-/// What all requests to one store share about being repeated.
+/// The retry budget, jitter source and credentials shared by all requests to one store.
 #[derive(Debug)]
 pub(super) struct RetryPolicy {
     budget: AtomicI64,
@@ -43,56 +44,58 @@ pub(super) struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// `seed` is random and feeds the jitter; `secrets` are asked for others when the store
-    /// refuses the credentials.
+    /// Creates a policy with a full budget. `seed` is a random value for the backoff jitter. If
+    /// `secrets` is set, it is refreshed when the store rejects the credentials.
     pub(super) fn new(seed: u64, secrets: Option<Secrets>) -> Self {
         Self {
-            budget: AtomicI64::new(BUDGET_START),
+            budget: AtomicI64::new(MAX_RETRY_BUDGET),
             jitter: AtomicU64::new(seed),
             secrets,
         }
     }
 
-    /// Begins a wanted request.
-    pub(super) fn begin(self: &Arc<Self>, deadline: Duration) -> Tries {
-        let income = |budget: i64| Some((budget + BUDGET_INCOME).min(BUDGET_START));
+    /// Starts tracking a logical request that may be retried until `deadline`, and credits the
+    /// retry budget.
+    pub(super) fn begin(self: &Arc<Self>, deadline: Duration) -> RetryState {
+        let deposit = |budget: i64| Some((budget + BUDGET_PER_REQUEST).min(MAX_RETRY_BUDGET));
         let updated = self
             .budget
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, income);
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, deposit);
         debug_assert!(updated.is_ok(), "the update never refuses");
-        Tries {
+        RetryState {
             policy: Arc::clone(self),
             start: Instant::now(),
             deadline,
-            count: 1,
-            unanswered: false,
-            secrets: self.secrets.as_ref().map(Secrets::changes),
+            attempts: 1,
+            in_doubt: false,
+            secrets_generation: self.secrets.as_ref().map(Secrets::generation),
         }
     }
 
-    /// Begins a request that changes nothing.
-    pub(super) fn begin_read(self: &Arc<Self>) -> Tries {
+    /// Starts tracking a read-only request, which may be retried for [`READ_DEADLINE`].
+    pub(super) fn begin_read(self: &Arc<Self>) -> RetryState {
         self.begin(READ_DEADLINE)
     }
 
-    /// Takes a retry out of the budget.
-    fn spend(&self) -> bool {
-        let cost = |budget: i64| (budget >= BUDGET_COST).then_some(budget - BUDGET_COST);
+    /// Deducts one retry from the budget. Returns `false` if the budget is exhausted.
+    fn try_spend_budget(&self) -> bool {
+        let cost = |budget: i64| (budget >= BUDGET_PER_RETRY).then_some(budget - BUDGET_PER_RETRY);
         let spent = self
             .budget
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, cost);
         spent.is_ok()
     }
 
-    /// The pause before try `count + 1`: between half and all of the exponential step.
-    fn pause(&self, count: u32) -> Duration {
+    /// Returns the delay before attempt `attempts + 1`: a random 50% to 100% of the exponential
+    /// backoff.
+    fn backoff(&self, attempts: u32) -> Duration {
         let random = splitmix(self.jitter.fetch_add(1, Ordering::Relaxed));
-        let step = BACKOFF.delay(count.saturating_sub(1));
+        let step = BACKOFF.delay(attempts.saturating_sub(1));
         step.mul_f64(0.5 + 0.5 * (random >> 11) as f64 / (1u64 << 53) as f64)
     }
 }
 
-/// A number that looks random, from a counter.
+/// Derives a pseudorandom number from `counter` with the SplitMix64 algorithm.
 fn splitmix(counter: u64) -> u64 {
     let mut z = counter.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -100,76 +103,81 @@ fn splitmix(counter: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The tries of one wanted request.
+/// The retry state of one logical request.
 #[derive(Debug)]
-pub(super) struct Tries {
+pub(super) struct RetryState {
     policy: Arc<RetryPolicy>,
     start: Instant,
     deadline: Duration,
-    count: u32,
-    /// An earlier try got no answer and may still act.
-    pub(super) unanswered: bool,
-    /// Which secrets this began with; `None` once others were asked for.
-    secrets: Option<u64>,
+    attempts: u32,
+    /// Whether an earlier attempt got no response and may still take effect.
+    pub(super) in_doubt: bool,
+    /// The generation of the secrets when the request started. `None` if there are no secrets or a
+    /// refresh was already tried.
+    secrets_generation: Option<u64>,
 }
 
-impl Tries {
-    /// What is left of the deadline.
-    pub(super) fn left(&self) -> Duration {
+impl RetryState {
+    /// Returns the time remaining until the request's deadline.
+    pub(super) fn remaining(&self) -> Duration {
         self.deadline.saturating_sub(self.start.elapsed())
     }
 
-    /// Whether this is not the first try any more.
-    pub(super) fn is_repeated(&self) -> bool {
-        self.count > 1
+    /// Returns whether the current attempt is a retry.
+    pub(super) fn is_retry(&self) -> bool {
+        self.attempts > 1
     }
 
-    /// Waits for the next try, or says that there is none.
-    pub(super) async fn again(&mut self, error: UfsError) -> Result<()> {
-        self.unanswered |= error.unanswered();
-        if refuses_credentials(&error) && self.others_may_do().await {
-            self.count += 1;
+    /// Handles a failed attempt by waiting until the next one may start. Returns the final error
+    /// instead if `error` is permanent, or if the attempts, deadline or retry budget are exhausted.
+    pub(super) async fn wait_for_retry(&mut self, error: UfsError) -> Result<()> {
+        self.in_doubt |= error.in_doubt();
+        if may_be_credential_error(&error) && self.refresh_credentials().await {
+            self.attempts += 1;
             return Ok(());
         }
-        let pause = self.policy.pause(self.count);
-        let hopeless =
-            error.advice() == RetryAdvice::Never || self.count >= ATTEMPTS || self.left() <= pause;
-        if hopeless || !self.policy.spend() {
-            return Err(self.finish(error));
+        let delay = self.policy.backoff(self.attempts);
+        let should_stop = error.advice() == RetryAdvice::Never
+            || self.attempts >= MAX_ATTEMPTS
+            || self.remaining() <= delay;
+        if should_stop || !self.policy.try_spend_budget() {
+            return Err(self.final_error(error));
         }
-        tracing::debug!(%error, attempt = self.count, ?pause, "request is repeated");
-        tokio::time::sleep(pause).await;
-        self.count += 1;
+        tracing::debug!(%error, attempt = self.attempts, ?delay, "request is repeated");
+        tokio::time::sleep(delay).await;
+        self.attempts += 1;
         Ok(())
     }
 
-    /// Whether the credentials have changed since this began; asked for once.
-    async fn others_may_do(&mut self) -> bool {
-        match (self.secrets.take(), &self.policy.secrets) {
-            (Some(changes), Some(secrets)) => secrets.others_than(changes).await,
+    /// Refreshes the credentials, at most once per request. Returns whether they have changed since
+    /// the request started.
+    async fn refresh_credentials(&mut self) -> bool {
+        match (self.secrets_generation.take(), &self.policy.secrets) {
+            (Some(generation), Some(secrets)) => secrets.refresh_since(generation).await,
             _ => false,
         }
     }
 
-    /// The error that comes out: how often, how long, and what is still open.
-    pub(super) fn finish(&self, error: UfsError) -> UfsError {
-        let unanswered = self.unanswered || error.unanswered();
-        let refused = error.advice() == RetryAdvice::Never;
-        if refused && unanswered == error.unanswered() {
+    /// Builds the error for the caller by adding the number of attempts, the elapsed time and the
+    /// in-doubt flag. A permanent error is returned unchanged unless that would lose the flag.
+    pub(super) fn final_error(&self, error: UfsError) -> UfsError {
+        let in_doubt = self.in_doubt || error.in_doubt();
+        let is_permanent = error.advice() == RetryAdvice::Never;
+        if is_permanent && in_doubt == error.in_doubt() {
             return error;
         }
         UfsError::Exhausted {
-            attempts: self.count,
+            attempts: self.attempts,
             elapsed: self.start.elapsed(),
             last: Box::new(error),
-            unanswered,
+            in_doubt,
         }
     }
 }
 
-/// The store may not know the credentials any more. Where a refusal has no words, as that of a
-/// `HEAD`, it looks like a missing right.
-fn refuses_credentials(error: &UfsError) -> bool {
+/// Returns whether `error` may mean that the credentials have expired. This includes permission
+/// errors, because a response without a body, as for `HEAD`, does not distinguish the two.
+fn may_be_credential_error(error: &UfsError) -> bool {
     matches!(
         error.kind(),
         ErrorKind::Unauthenticated | ErrorKind::PermissionDenied

@@ -1,6 +1,7 @@
-//! A store seen from a prefix: the key prefix of a URI counts.
+//! A store wrapper that applies the key prefix of a mount's URI.
 //!
-//! Pure translation of keys, both ways; errors name the prefix as part of the root.
+//! It only translates keys: it adds the prefix to requests and strips it from responses. Error
+//! messages show the prefix as part of the store's root.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,31 +14,35 @@ use futures::stream::BoxStream;
 use crate::capability::Capabilities;
 use crate::error::Result;
 use crate::ufs::{
-    DeleteRequest, Deleted, Description, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
-    UfsDeleteOptions, UfsListOptions, UfsReadOptions, UfsRenameOptions, UfsWriteOptions,
-    UnderFileSystem, UploadEntry, Written,
+    DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody, UfsCopyOptions,
+    UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions, UfsRenameOptions,
+    UfsWriteOptions, UnderFileSystem, UploadEntry, Written,
 };
 use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 
-/// A store whose every key lies below a prefix.
+/// A view of a store in which every key is relative to a fixed prefix.
 #[derive(Debug)]
 pub struct Rooted {
     inner: Arc<dyn UnderFileSystem>,
     prefix: Arc<str>,
-    description: Description,
+    description: UfsDescription,
 }
 
 impl Rooted {
-    /// Shows the part of a store below `prefix`, which is empty or ends in `/`.
+    /// Returns a view of the keys of `inner` under `prefix`, which must be empty or end in `/`.
     pub fn wrap(inner: Arc<dyn UnderFileSystem>, prefix: &str) -> Arc<dyn UnderFileSystem> {
         if prefix.is_empty() {
             return inner;
         }
-        let outer = inner.describe();
-        let root = format!("{}/{}", outer.root, prefix.trim_end_matches('/'));
-        let description = Description {
+        let inner_description = inner.describe();
+        let root = format!(
+            "{}/{}",
+            inner_description.root,
+            prefix.trim_end_matches('/')
+        );
+        let description = UfsDescription {
             root: Arc::from(root),
-            ..outer.clone()
+            ..inner_description.clone()
         };
         Arc::new(Self {
             inner,
@@ -46,27 +51,28 @@ impl Rooted {
         })
     }
 
-    fn down(&self, key: &UfsKey) -> UfsKey {
+    fn add_prefix(&self, key: &UfsKey) -> UfsKey {
         UfsKey::new(&format!("{}{key}", self.prefix))
     }
 
-    fn entry_up(&self, mut entry: ObjectEntry) -> ObjectEntry {
-        entry.key = up(&self.prefix, &entry.key);
+    fn strip_entry_prefix(&self, mut entry: ObjectEntry) -> ObjectEntry {
+        entry.key = strip_prefix(&self.prefix, &entry.key);
         entry
     }
 }
 
-/// A key of the store as it is seen from below the prefix.
-fn up(prefix: &str, key: &UfsKey) -> UfsKey {
+/// Converts a key of the inner store to one relative to `prefix`. Returns the empty key if it is
+/// not under `prefix`.
+fn strip_prefix(prefix: &str, key: &UfsKey) -> UfsKey {
     UfsKey::new(key.as_str().strip_prefix(prefix).unwrap_or_default())
 }
 
-fn page_up(prefix: &str, mut page: ListPage) -> ListPage {
+fn strip_page_prefix(prefix: &str, mut page: ListPage) -> ListPage {
     for entry in &mut page.entries {
-        entry.key = up(prefix, &entry.key);
+        entry.key = strip_prefix(prefix, &entry.key);
     }
     for common in page.common_prefixes.iter_mut().chain(&mut page.next) {
-        *common = up(prefix, common);
+        *common = strip_prefix(prefix, common);
     }
     page
 }
@@ -74,7 +80,7 @@ fn page_up(prefix: &str, mut page: ListPage) -> ListPage {
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for Rooted {
-    fn describe(&self) -> &Description {
+    fn describe(&self) -> &UfsDescription {
         &self.description
     }
 
@@ -83,13 +89,13 @@ impl UnderFileSystem for Rooted {
     }
 
     async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
-        let found = self.inner.head(&self.down(key)).await?;
-        Ok(found.map(|entry| self.entry_up(entry)))
+        let found = self.inner.head(&self.add_prefix(key)).await?;
+        Ok(found.map(|entry| self.strip_entry_prefix(entry)))
     }
 
     async fn read(&self, key: &UfsKey, options: UfsReadOptions) -> Result<ReadBody> {
-        let mut read = self.inner.read(&self.down(key), options).await?;
-        read.entry = self.entry_up(read.entry);
+        let mut read = self.inner.read(&self.add_prefix(key), options).await?;
+        read.entry = self.strip_entry_prefix(read.entry);
         Ok(read)
     }
 
@@ -99,20 +105,24 @@ impl UnderFileSystem for Rooted {
         payload: Payload,
         options: UfsWriteOptions,
     ) -> Result<Written> {
-        self.inner.write(&self.down(key), payload, options).await
+        self.inner
+            .write(&self.add_prefix(key), payload, options)
+            .await
     }
 
     async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
-        self.inner.begin_upload(&self.down(key), options).await
+        self.inner
+            .begin_upload(&self.add_prefix(key), options)
+            .await
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
         let root = Arc::clone(&self.prefix);
-        let found = self.inner.list_uploads(&self.down(prefix));
+        let found = self.inner.list_uploads(&self.add_prefix(prefix));
         found
             .map(move |upload| {
                 let mut upload = upload?;
-                upload.key = up(&root, &upload.key);
+                upload.key = strip_prefix(&root, &upload.key);
                 Ok(upload)
             })
             .boxed()
@@ -125,20 +135,22 @@ impl UnderFileSystem for Rooted {
         options: AbortOptions,
     ) -> Result<()> {
         self.inner
-            .abort_upload(&self.down(key), upload, options)
+            .abort_upload(&self.add_prefix(key), upload, options)
             .await
     }
 
     fn list(&self, mut options: UfsListOptions) -> BoxStream<'static, Result<ListPage>> {
-        options.prefix = self.down(&options.prefix);
-        options.start_after = options.start_after.map(|key| self.down(&key));
+        options.prefix = self.add_prefix(&options.prefix);
+        options.start_after = options.start_after.map(|key| self.add_prefix(&key));
         let root = Arc::clone(&self.prefix);
         let pages = self.inner.list(options);
-        pages.map(move |page| Ok(page_up(&root, page?))).boxed()
+        pages
+            .map(move |page| Ok(strip_page_prefix(&root, page?)))
+            .boxed()
     }
 
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted> {
-        self.inner.delete(&self.down(key), options).await
+        self.inner.delete(&self.add_prefix(key), options).await
     }
 
     async fn delete_batch(
@@ -146,11 +158,11 @@ impl UnderFileSystem for Rooted {
         requests: &[DeleteRequest],
         deadline: Duration,
     ) -> Result<Vec<Result<Deleted>>> {
-        let down = |request: &DeleteRequest| DeleteRequest {
-            key: self.down(&request.key),
+        let add_prefix = |request: &DeleteRequest| DeleteRequest {
+            key: self.add_prefix(&request.key),
             required: request.required.clone(),
         };
-        let requests: Vec<_> = requests.iter().map(down).collect();
+        let requests: Vec<_> = requests.iter().map(add_prefix).collect();
         self.inner.delete_batch(&requests, deadline).await
     }
 
@@ -160,7 +172,7 @@ impl UnderFileSystem for Rooted {
         target: &UfsKey,
         options: UfsCopyOptions,
     ) -> Result<Written> {
-        let (source, target) = (self.down(source), self.down(target));
+        let (source, target) = (self.add_prefix(source), self.add_prefix(target));
         self.inner.copy(&source, &target, options).await
     }
 
@@ -170,7 +182,7 @@ impl UnderFileSystem for Rooted {
         target: &UfsKey,
         options: UfsRenameOptions,
     ) -> Result<Written> {
-        let (source, target) = (self.down(source), self.down(target));
+        let (source, target) = (self.add_prefix(source), self.add_prefix(target));
         self.inner.rename(&source, &target, options).await
     }
 }
@@ -186,13 +198,14 @@ mod tests {
     use crate::testing::conformance::{self, StoreUnderTest};
 
     #[tokio::test]
-    async fn a_rooted_store_conforms_and_names_its_root() {
+    async fn rooted_store_passes_conformance_and_reports_its_root() {
         let clock = ManualClock::new(Timestamp::from_millis(1));
         let store = MemoryStore::new(1, Arc::new(clock));
         let ufs = Arc::new(MemoryUfs::new("t", Arc::clone(&store)));
         let rooted = Rooted::wrap(ufs, "some/prefix/");
         assert_eq!(&*rooted.describe().root, "mem://t/some/prefix");
         conformance::all(&StoreUnderTest::new(Arc::clone(&rooted), "")).await;
-        conformance::hostile_keys_break_nobody(&StoreUnderTest::new(rooted, "x/")).await;
+        conformance::unusual_keys_do_not_affect_other_keys(&StoreUnderTest::new(rooted, "x/"))
+            .await;
     }
 }

@@ -1,4 +1,4 @@
-//! What every layer has to keep: the clock of a deadline starts at the call (P5).
+//! Tests that every layer measures a mutation's deadline from the time of the call (P5).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,45 +13,45 @@ use crate::capability::Capabilities;
 use crate::error::Result;
 use crate::memory::{MemoryStore, MemoryUfs};
 use crate::ufs::{
-    ConditionCheck, DeleteRequest, Deleted, Description, ListPage, ObjectEntry, Payload, ReadBody,
-    UfsCopyOptions, UfsDeleteOptions, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
+    ConditionCheck, DeleteRequest, Deleted, ListPage, ObjectEntry, Payload, ReadBody,
+    UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
+    UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
 };
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId, UploadOptions};
 
-/// How long a layer holds a request back.
-const HELD: Duration = Duration::from_secs(2);
+/// How long the tests make a layer delay a request.
+const DELAY: Duration = Duration::from_secs(2);
 
-/// The mutations that arrived, with the deadlines that they were given.
-type Arrived = Arc<Mutex<Vec<(&'static str, Duration)>>>;
+/// The mutations that reached the store, as pairs of method name and deadline.
+type MutationLog = Arc<Mutex<Vec<(&'static str, Duration)>>>;
 
-/// A store that writes down what it is asked for. Looking at it takes [`HELD`].
+/// A store that records the mutations it receives. Its `head` takes [`DELAY`].
 #[derive(Debug)]
-struct Told {
+struct RecordingUfs {
     inner: MemoryUfs,
-    arrived: Arrived,
+    log: MutationLog,
 }
 
-impl Told {
-    fn open() -> (Arc<dyn UnderFileSystem>, Arrived) {
+impl RecordingUfs {
+    fn open() -> (Arc<dyn UnderFileSystem>, MutationLog) {
         let clock = ManualClock::new(Timestamp::from_millis(1));
         let store = MemoryStore::new(1, Arc::new(clock));
-        let arrived = Arrived::default();
-        let told = Self {
+        let log = MutationLog::default();
+        let recorder = Self {
             inner: MemoryUfs::new("t", store),
-            arrived: Arc::clone(&arrived),
+            log: Arc::clone(&log),
         };
-        (Arc::new(told), arrived)
+        (Arc::new(recorder), log)
     }
 
-    fn note(&self, what: &'static str, deadline: Duration) {
-        self.arrived.lock().push((what, deadline));
+    fn record(&self, operation: &'static str, deadline: Duration) {
+        self.log.lock().push((operation, deadline));
     }
 }
 
 #[async_trait]
-impl UnderFileSystem for Told {
-    fn describe(&self) -> &Description {
+impl UnderFileSystem for RecordingUfs {
+    fn describe(&self) -> &UfsDescription {
         self.inner.describe()
     }
 
@@ -60,7 +60,7 @@ impl UnderFileSystem for Told {
     }
 
     async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
-        tokio::time::sleep(HELD).await;
+        tokio::time::sleep(DELAY).await;
         self.inner.head(key).await
     }
 
@@ -74,16 +74,16 @@ impl UnderFileSystem for Told {
         payload: Payload,
         options: UfsWriteOptions,
     ) -> Result<Written> {
-        self.note("write", options.deadline);
+        self.record("write", options.deadline);
         self.inner.write(key, payload, options).await
     }
 
     async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
-        self.note("begin_upload", options.deadline);
+        self.record("begin_upload", options.deadline);
         let upload = self.inner.begin_upload(key, options).await?;
-        Ok(Box::new(ToldUpload {
+        Ok(Box::new(RecordingUpload {
             inner: upload,
-            arrived: Arc::clone(&self.arrived),
+            log: Arc::clone(&self.log),
         }))
     }
 
@@ -97,7 +97,7 @@ impl UnderFileSystem for Told {
         upload: &UploadId,
         options: AbortOptions,
     ) -> Result<()> {
-        self.note("abort_upload", options.deadline);
+        self.record("abort_upload", options.deadline);
         self.inner.abort_upload(key, upload, options).await
     }
 
@@ -106,7 +106,7 @@ impl UnderFileSystem for Told {
     }
 
     async fn delete(&self, key: &UfsKey, options: UfsDeleteOptions) -> Result<Deleted> {
-        self.note("delete", options.deadline);
+        self.record("delete", options.deadline);
         self.inner.delete(key, options).await
     }
 
@@ -124,7 +124,7 @@ impl UnderFileSystem for Told {
         target: &UfsKey,
         options: UfsCopyOptions,
     ) -> Result<Written> {
-        self.note("copy", options.deadline);
+        self.record("copy", options.deadline);
         self.inner.copy(source, target, options).await
     }
 
@@ -134,132 +134,140 @@ impl UnderFileSystem for Told {
         target: &UfsKey,
         options: UfsRenameOptions,
     ) -> Result<Written> {
-        self.note("rename", options.deadline);
+        self.record("rename", options.deadline);
         self.inner.rename(source, target, options).await
     }
 }
 
 #[derive(Debug)]
-struct ToldUpload {
+struct RecordingUpload {
     inner: Box<dyn Upload>,
-    arrived: Arrived,
+    log: MutationLog,
 }
 
 #[async_trait]
-impl Upload for ToldUpload {
+impl Upload for RecordingUpload {
     fn id(&self) -> &UploadId {
         self.inner.id()
     }
 
     async fn put_part(&self, number: u32, payload: Payload, deadline: Duration) -> Result<()> {
-        self.arrived.lock().push(("put_part", deadline));
+        self.log.lock().push(("put_part", deadline));
         self.inner.put_part(number, payload, deadline).await
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
-        self.arrived.lock().push(("complete", options.deadline));
+        self.log.lock().push(("complete", options.deadline));
         self.inner.complete(options).await
     }
 
     async fn abort(&self, options: AbortOptions) -> Result<()> {
-        self.arrived.lock().push(("abort", options.deadline));
+        self.log.lock().push(("abort", options.deadline));
         self.inner.abort(options).await
     }
 }
 
-/// One mutation of each kind. `hold` makes the layer hold the next one back.
-async fn every_mutation(
+/// Runs one mutation of each kind and returns the results. Calls `delay_next` before each one to
+/// make the layer delay it.
+async fn run_all_mutations(
     ufs: &Arc<dyn UnderFileSystem>,
     deadline: Duration,
-    hold: impl AsyncFn(),
+    delay_next: impl AsyncFn(),
 ) -> Vec<Result<()>> {
     let (key, other) = (UfsKey::new("a"), UfsKey::new("b"));
     let write_id = WriteId::new(1);
-    let gone = ObjectVersion::new("gone");
-    let mut ended = Vec::new();
-    hold().await;
+    let stale_version = ObjectVersion::new("gone");
+    let mut results = Vec::new();
+    delay_next().await;
     let options = UfsWriteOptions::new(WriteMode::Replace, write_id, deadline);
-    ended.push(ufs.write(&key, "x".into(), options).await.map(drop));
-    hold().await;
-    ended.push(
+    results.push(ufs.write(&key, "x".into(), options).await.map(drop));
+    delay_next().await;
+    results.push(
         ufs.delete(&key, UfsDeleteOptions::new(None, deadline))
             .await
             .map(drop),
     );
-    hold().await;
+    delay_next().await;
     let copy = UfsCopyOptions {
-        source_version: gone.clone(),
+        source_version: stale_version.clone(),
         mode: WriteMode::Replace,
         write_id,
         deadline,
-        guard: ConditionCheck::Careful,
+        condition_check: ConditionCheck::WithFallback,
     };
-    ended.push(ufs.copy(&key, &other, copy).await.map(drop));
-    hold().await;
+    results.push(ufs.copy(&key, &other, copy).await.map(drop));
+    delay_next().await;
     let rename = UfsRenameOptions {
-        source_version: gone,
+        source_version: stale_version,
         mode: WriteMode::Replace,
         write_id,
         deadline,
     };
-    ended.push(ufs.rename(&key, &other, rename).await.map(drop));
-    hold().await;
+    results.push(ufs.rename(&key, &other, rename).await.map(drop));
+    delay_next().await;
     let abort = AbortOptions { deadline };
-    let none = UploadId::new("none");
-    ended.push(ufs.abort_upload(&key, &none, abort.clone()).await);
-    hold().await;
+    let unknown_upload = UploadId::new("none");
+    results.push(ufs.abort_upload(&key, &unknown_upload, abort.clone()).await);
+    delay_next().await;
     let begin = UploadOptions::new(write_id, deadline);
-    ended.push(ufs.begin_upload(&key, begin).await.map(drop));
-    let begin = UploadOptions::new(write_id, 10 * HELD);
+    results.push(ufs.begin_upload(&key, begin).await.map(drop));
+    let begin = UploadOptions::new(write_id, 10 * DELAY);
     let upload = ufs.begin_upload(&key, begin).await.unwrap();
-    hold().await;
-    ended.push(upload.put_part(1, "x".into(), deadline).await);
-    hold().await;
+    delay_next().await;
+    results.push(upload.put_part(1, "x".into(), deadline).await);
+    delay_next().await;
     let complete = CompleteOptions::new(WriteMode::Replace, deadline);
-    ended.push(upload.complete(complete).await.map(drop));
-    hold().await;
-    ended.push(upload.abort(abort).await);
-    ended
+    results.push(upload.complete(complete).await.map(drop));
+    delay_next().await;
+    results.push(upload.abort(abort).await);
+    results
 }
 
-async fn counts_from_the_call(
+async fn assert_deadline_starts_at_the_call(
     layer: impl Fn(Arc<dyn UnderFileSystem>) -> Arc<dyn UnderFileSystem>,
-    hold: impl AsyncFn(&Arc<dyn UnderFileSystem>),
+    delay_next: impl AsyncFn(&Arc<dyn UnderFileSystem>),
 ) {
-    let (told, arrived) = Told::open();
-    let ufs = layer(told);
-    let long = 3 * HELD;
-    let ended = every_mutation(&ufs, long, async || hold(&ufs).await).await;
-    let began = arrived.lock().clone();
-    // One of the uploads is only there for what follows on it.
-    assert_eq!(began.len(), ended.len() + 1, "{began:?}");
-    for (what, deadline) in began.iter().filter(|(_, deadline)| *deadline <= long) {
-        assert!(*deadline <= long - HELD, "{what} was given {deadline:?}");
+    let (recorder, log) = RecordingUfs::open();
+    let ufs = layer(recorder);
+    let long_deadline = 3 * DELAY;
+    let results = run_all_mutations(&ufs, long_deadline, async || delay_next(&ufs).await).await;
+    let recorded = log.lock().clone();
+    // The extra entry is the upload that was started only for the part, complete and abort calls.
+    assert_eq!(recorded.len(), results.len() + 1, "{recorded:?}");
+    for (operation, deadline) in recorded
+        .iter()
+        .filter(|(_, deadline)| *deadline <= long_deadline)
+    {
+        assert!(
+            *deadline <= long_deadline - DELAY,
+            "{operation} was given {deadline:?}"
+        );
     }
-    arrived.lock().clear();
-    let ended = every_mutation(&ufs, HELD / 2, async || hold(&ufs).await).await;
-    for end in ended {
-        let error = end.unwrap_err();
+    log.lock().clear();
+    let results = run_all_mutations(&ufs, DELAY / 2, async || delay_next(&ufs).await).await;
+    for result in results {
+        let error = result.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
-        assert!(!error.unanswered(), "it was never sent: {error}");
+        assert!(!error.in_doubt(), "it was never sent: {error}");
     }
-    let late = arrived.lock().clone();
+    let late = log.lock().clone();
     assert!(late.len() <= 1, "acts after its deadline: {late:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn p5_a_deadline_counts_the_wait_for_a_permit() {
-    let one = LimitConfig {
-        fewest: 1,
-        start: 1,
-        most: 1,
+async fn p5_deadline_includes_the_wait_for_a_permit() {
+    let single_permit = LimitConfig {
+        min_concurrency: 1,
+        initial_concurrency: 1,
+        max_concurrency: 1,
     };
-    let limit = |ufs| Arc::new(ManagedUfs::new(ufs, one, 1, None)) as Arc<dyn UnderFileSystem>;
-    let hold = async |ufs: &Arc<dyn UnderFileSystem>| {
+    let limit =
+        |ufs| Arc::new(ManagedUfs::new(ufs, single_permit, 1, None)) as Arc<dyn UnderFileSystem>;
+    let delay_next = async |ufs: &Arc<dyn UnderFileSystem>| {
         let ufs = Arc::clone(ufs);
         tokio::spawn(async move { ufs.head(&UfsKey::new("slow")).await });
-        // So that the look has the permit.
+        // Let the spawned `head` acquire the only permit.
         tokio::task::yield_now().await;
     };
-    counts_from_the_call(limit, hold).await;
+    assert_deadline_starts_at_the_call(limit, delay_next).await;
 }

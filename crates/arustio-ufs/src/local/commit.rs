@@ -1,8 +1,8 @@
-//! Temporary files, and how they become objects.
+//! Staging files, and their atomic commit as objects.
 //!
-//! What is being written lies in a folder of its own below `.arustio-tmp/`: the file
-//! `for`, with the write id and the key, and the file `data`. Making it visible is one
-//! rename. Everything here blocks.
+//! Each write in progress has its own directory under `.arustio-tmp/`. It contains the manifest
+//! `for`, with the write ID and the key, and the file `data`. A single rename makes the data
+//! visible. All functions in this module block.
 
 use std::fs::File;
 use std::io;
@@ -16,60 +16,63 @@ use parking_lot::MutexGuard;
 use rustix::fs::{AtFlags, FileType, FlockOperation, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
-use super::tree::{Name, Tree, directory_flags};
+use super::tree::{LocalPath, Tree, directory_flags};
+use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::key::file_key;
 use crate::ufs::{UploadEntry, WriteMode, Written};
-use crate::until::Until;
 use crate::upload::UploadId;
 
-/// The folder at the root that no listing shows.
-pub(super) const TEMPORARY: &str = ".arustio-tmp";
-/// Names the key and the write id.
-const FOR: &str = "for";
-/// Holds the bytes.
-const DATA: &str = "data";
-/// Taken from a comparison to the change that follows it, by every process.
-const LOCK: &str = "lock";
-/// Longest content of `for` that is read.
-const LONGEST_FOR: usize = 16 << 10;
+/// The directory in the store's root that holds the staging directories. Listings hide it.
+pub(super) const STAGING_ROOT: &str = ".arustio-tmp";
+/// The file in a staging directory that records the write ID and the target key.
+const MANIFEST_FILE: &str = "for";
+/// The file in a staging directory that holds the object's data.
+const DATA_FILE: &str = "data";
+/// The lock file that every Arustio process holds from a precondition check until the change that
+/// depends on it.
+const LOCK_FILE: &str = "lock";
+/// Maximum number of bytes read from a manifest file.
+const MAX_MANIFEST_BYTES: usize = 16 << 10;
 
-/// An object that is being written.
+/// An object that is being written in a staging directory. Dropping it removes the directory.
 #[derive(Debug)]
-pub(super) struct Staged {
+pub(super) struct StagedObject {
     tree: Arc<Tree>,
     key: UfsKey,
     path: String,
     id: UploadId,
-    folder: OwnedFd,
+    dir: OwnedFd,
     write_id: WriteId,
-    /// The folder is still there and has to go.
-    open: AtomicBool,
+    /// `true` until removal of the staging directory has been attempted.
+    needs_cleanup: AtomicBool,
 }
 
-impl Staged {
-    /// Begins a temporary file for a key.
+impl StagedObject {
+    /// Creates the staging directory and manifest for a write to `key`. Fails if `key` is not a
+    /// valid file path.
     pub(super) fn begin(tree: &Arc<Tree>, key: &UfsKey, write_id: WriteId) -> Result<Self> {
-        let Name::File(path) = tree.name(key)? else {
+        let LocalPath::File(path) = tree.resolve_key(key)? else {
             let what = "a directory cannot hold bytes".to_owned();
-            let at = tree.place(key);
+            let at = tree.location(key);
             return Err(UfsError::InvalidArgument { at, what });
         };
-        let here = |error: io::Error| tree.failed(key, error);
-        let top = temporary(tree).map_err(|error| here(error.into()))?;
-        let (id, folder) = new_folder(&top, write_id).map_err(|error| here(error.into()))?;
+        let to_error = |error: io::Error| tree.io_error(key, error);
+        let staging_root = open_staging_root(tree).map_err(|error| to_error(error.into()))?;
+        let (id, dir) =
+            create_staging_dir(&staging_root, write_id).map_err(|error| to_error(error.into()))?;
         let staged = Self {
             tree: Arc::clone(tree),
             key: key.clone(),
             path,
             id,
-            folder,
+            dir,
             write_id,
-            open: AtomicBool::new(true),
+            needs_cleanup: AtomicBool::new(true),
         };
         let text = format!("{write_id}\n{key}");
-        let file = staged.create(FOR)?;
-        io::Write::write_all(&mut &file, text.as_bytes()).map_err(here)?;
+        let file = staged.create(MANIFEST_FILE)?;
+        io::Write::write_all(&mut &file, text.as_bytes()).map_err(to_error)?;
         Ok(staged)
     }
 
@@ -81,143 +84,154 @@ impl Staged {
         &self.key
     }
 
-    pub(super) fn failed(&self, error: io::Error) -> UfsError {
-        self.tree.failed(&self.key, error)
+    pub(super) fn io_error(&self, error: io::Error) -> UfsError {
+        self.tree.io_error(&self.key, error)
     }
 
-    /// Gives another file of the folder the place of the bytes.
+    /// Replaces the data file with the file `name` from the same staging directory.
     pub(super) fn replace_data(&self, name: &str) -> Result<()> {
-        let renamed = rustix::fs::renameat(&self.folder, name, &self.folder, DATA);
-        renamed.map_err(|error| self.failed(error.into()))
+        let renamed = rustix::fs::renameat(&self.dir, name, &self.dir, DATA_FILE);
+        renamed.map_err(|error| self.io_error(error.into()))
     }
 
-    /// The file that the bytes go into.
+    /// Opens the file that holds the object's data, creating it if needed.
     pub(super) fn data(&self) -> Result<File> {
-        self.create(DATA)
+        self.create(DATA_FILE)
     }
 
-    /// One more file beside it.
+    /// Opens the file `name` in the staging directory, creating it if needed.
     pub(super) fn create(&self, name: &str) -> Result<File> {
         let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mode = Mode::from_raw_mode(0o666);
-        let made = rustix::fs::openat(&self.folder, name, flags, mode);
-        let made = made.map_err(|error| self.tree.failed(&self.key, error.into()))?;
-        Ok(File::from(made))
+        let created = rustix::fs::openat(&self.dir, name, flags, mode);
+        let created = created.map_err(|error| self.tree.io_error(&self.key, error.into()))?;
+        Ok(File::from(created))
     }
 
-    /// Makes `data`, which is the file [`DATA`], the object.
-    pub(super) fn commit(&self, data: &File, mode: &WriteMode, until: Until) -> Result<Written> {
-        let here = |error: io::Error| self.tree.failed(&self.key, error);
+    /// Syncs `data`, which must be the open [`DATA_FILE`], and renames it to the object's path.
+    /// Fails if the precondition `mode` does not hold or the deadline has passed.
+    pub(super) fn commit(
+        &self,
+        data: &File,
+        mode: &WriteMode,
+        deadline_timer: DeadlineTimer,
+    ) -> Result<Written> {
+        let to_error = |error: io::Error| self.tree.io_error(&self.key, error);
         self.tree.set_write_id(&self.key, data, self.write_id)?;
-        data.sync_data().map_err(here)?;
-        let (folder, name) = self
+        data.sync_data().map_err(to_error)?;
+        let (dir, name) = self
             .tree
-            .parent(&self.path, true)
-            .map_err(|error| here(error.into()))?;
-        let alone = exclusively(&self.tree, &self.key)?;
-        until.check(self.tree.place(&self.key))?;
-        keep_permissions(&folder, name, data);
-        self.take_name(&folder, name, mode)?;
-        drop(alone);
-        rustix::fs::fsync(&folder).map_err(|error| here(error.into()))?;
+            .open_parent(&self.path, true)
+            .map_err(|error| to_error(error.into()))?;
+        let commit_lock = lock_commits(&self.tree, &self.key)?;
+        deadline_timer.check(self.tree.location(&self.key))?;
+        keep_permissions(&dir, name, data);
+        self.rename_into_place(&dir, name, mode)?;
+        drop(commit_lock);
+        rustix::fs::fsync(&dir).map_err(|error| to_error(error.into()))?;
         self.remove();
         let version = self.tree.version_of_file(&self.key, data)?;
-        Ok(Written::answered(version))
+        Ok(Written::acknowledged(version))
     }
 
-    fn take_name(&self, folder: &OwnedFd, name: &str, mode: &WriteMode) -> Result<()> {
-        let at = || self.tree.place(&self.key);
-        let here = |error: Errno| self.tree.failed(&self.key, error.into());
+    fn rename_into_place(&self, dir: &OwnedFd, name: &str, mode: &WriteMode) -> Result<()> {
+        let at = || self.tree.location(&self.key);
+        let to_error = |error: Errno| self.tree.io_error(&self.key, error.into());
         match mode {
             WriteMode::CreateOnly => {
-                return rename_to_free(&self.folder, DATA, folder, name).map_err(here);
+                return rename_noreplace(&self.dir, DATA_FILE, dir, name).map_err(to_error);
             }
             WriteMode::Replace => {}
             WriteMode::ReplaceIf(version) => {
-                if self.tree.current(&self.key, folder, name)?.as_ref() != Some(version) {
+                if self.tree.current_version(&self.key, dir, name)?.as_ref() != Some(version) {
                     return Err(UfsError::Conflict { at: at() });
                 }
             }
         }
-        rustix::fs::renameat(&self.folder, DATA, folder, name).map_err(here)
+        rustix::fs::renameat(&self.dir, DATA_FILE, dir, name).map_err(to_error)
     }
 
-    /// Removes the folder, as far as that goes.
+    /// Removes the staging directory. A failure is only logged.
     pub(super) fn remove(&self) {
-        if !self.open.swap(false, Ordering::SeqCst) {
+        if !self.needs_cleanup.swap(false, Ordering::SeqCst) {
             return;
         }
-        if let Err(error) = remove_folder(&self.tree, self.id.as_str()) {
+        if let Err(error) = remove_staging_dir(&self.tree, self.id.as_str()) {
             let error = io::Error::from(error);
             tracing::warn!(%error, id = %self.id, "a temporary folder could not be removed");
         }
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedObject {
     fn drop(&mut self) {
         self.remove();
     }
 }
 
-/// Gives a file a name that nobody has.
-pub(super) fn rename_to_free(
-    old_folder: &OwnedFd,
+/// Renames a file, failing with `EEXIST` if the new name already exists.
+pub(super) fn rename_noreplace(
+    old_dir: &OwnedFd,
     old: &str,
-    new_folder: &OwnedFd,
+    new_dir: &OwnedFd,
     new: &str,
 ) -> Result<(), Errno> {
-    match rustix::fs::renameat_with(old_folder, old, new_folder, new, RenameFlags::NOREPLACE) {
-        // Not on every file system.
+    match rustix::fs::renameat_with(old_dir, old, new_dir, new, RenameFlags::NOREPLACE) {
+        // Not every file system supports `RENAME_NOREPLACE`, so fall back to link and unlink.
         Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-            rustix::fs::linkat(old_folder, old, new_folder, new, AtFlags::empty())?;
-            rustix::fs::unlinkat(old_folder, old, AtFlags::empty())
+            rustix::fs::linkat(old_dir, old, new_dir, new, AtFlags::empty())?;
+            rustix::fs::unlinkat(old_dir, old, AtFlags::empty())
         }
         done => done,
     }
 }
 
-/// Held from a comparison to the change that follows it.
-pub(super) struct Alone<'a> {
-    _here: MutexGuard<'a, ()>,
-    _everywhere: OwnedFd,
+/// A lock guard that is held from a precondition check until the change that depends on it.
+pub(super) struct CommitLock<'a> {
+    _process_lock: MutexGuard<'a, ()>,
+    _file_lock: OwnedFd,
 }
 
-/// Keeps every other Arustio process of this host from changing anything meanwhile.
-pub(super) fn exclusively<'a>(tree: &'a Tree, key: &UfsKey) -> Result<Alone<'a>> {
-    let here = tree.commits.lock();
+/// Acquires the commit lock, which keeps other threads and other Arustio processes on this host
+/// from changing the store.
+pub(super) fn lock_commits<'a>(tree: &'a Tree, key: &UfsKey) -> Result<CommitLock<'a>> {
+    let process_lock = tree.commit_lock.lock();
     let lock = || {
-        let top = temporary(tree)?;
+        let staging_root = open_staging_root(tree)?;
         let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = rustix::fs::openat(&top, LOCK, flags, Mode::from_raw_mode(0o666))?;
+        let file = rustix::fs::openat(&staging_root, LOCK_FILE, flags, Mode::from_raw_mode(0o666))?;
         rustix::fs::flock(&file, FlockOperation::LockExclusive)?;
         Ok(file)
     };
-    let everywhere = lock().map_err(|error: Errno| tree.failed(key, error.into()))?;
-    Ok(Alone {
-        _here: here,
-        _everywhere: everywhere,
+    let file_lock = lock().map_err(|error: Errno| tree.io_error(key, error.into()))?;
+    Ok(CommitLock {
+        _process_lock: process_lock,
+        _file_lock: file_lock,
     })
 }
 
-/// The folder of temporary files, made where it is missing.
-fn temporary(tree: &Tree) -> Result<OwnedFd, Errno> {
-    match rustix::fs::mkdirat(&tree.root, TEMPORARY, Mode::from_raw_mode(0o777)) {
+/// Opens `.arustio-tmp/`, creating it if needed.
+fn open_staging_root(tree: &Tree) -> Result<OwnedFd, Errno> {
+    match rustix::fs::mkdirat(&tree.root, STAGING_ROOT, Mode::from_raw_mode(0o777)) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(error) => return Err(error),
     }
-    rustix::fs::openat(&tree.root, TEMPORARY, directory_flags(), Mode::empty())
+    rustix::fs::openat(&tree.root, STAGING_ROOT, directory_flags(), Mode::empty())
 }
 
-/// A folder named after the write id; a second attempt of the same one gets a number.
-fn new_folder(top: &OwnedFd, write_id: WriteId) -> Result<(UploadId, OwnedFd), Errno> {
+/// Creates a staging directory named `<write ID>-<n>`, where `n` distinguishes attempts with the
+/// same write ID. Returns its name and descriptor.
+fn create_staging_dir(
+    staging_root: &OwnedFd,
+    write_id: WriteId,
+) -> Result<(UploadId, OwnedFd), Errno> {
     for attempt in 0..1000u32 {
         let name = format!("{write_id}-{attempt}");
-        match rustix::fs::mkdirat(top, name.as_str(), Mode::from_raw_mode(0o777)) {
+        match rustix::fs::mkdirat(staging_root, name.as_str(), Mode::from_raw_mode(0o777)) {
             Ok(()) => {
                 let flags = directory_flags();
-                let folder = rustix::fs::openat(top, name.as_str(), flags, Mode::empty())?;
-                return Ok((UploadId::new(&name), folder));
+                let dir = rustix::fs::openat(staging_root, name.as_str(), flags, Mode::empty())?;
+                return Ok((UploadId::new(&name), dir));
             }
             Err(Errno::EXIST) => {}
             Err(error) => return Err(error),
@@ -226,38 +240,39 @@ fn new_folder(top: &OwnedFd, write_id: WriteId) -> Result<(UploadId, OwnedFd), E
     Err(Errno::EXIST)
 }
 
-/// Whether a name is that of a temporary folder, so that nothing else is removed.
-fn is_folder_name(name: &str) -> bool {
+/// Returns whether `name` has the format of a staging directory name. This check prevents removing
+/// anything else.
+fn is_staging_dir_name(name: &str) -> bool {
     let Some((id, attempt)) = name.split_once('-') else {
         return false;
     };
     id.parse::<WriteId>().is_ok() && attempt.parse::<u32>().is_ok()
 }
 
-fn remove_folder(tree: &Tree, name: &str) -> Result<(), Errno> {
-    let top = temporary(tree)?;
-    let folder = match rustix::fs::openat(&top, name, directory_flags(), Mode::empty()) {
+fn remove_staging_dir(tree: &Tree, name: &str) -> Result<(), Errno> {
+    let staging_root = open_staging_root(tree)?;
+    let dir = match rustix::fs::openat(&staging_root, name, directory_flags(), Mode::empty()) {
         Err(Errno::NOENT) => return Ok(()),
         opened => opened?,
     };
-    // What says whose it is goes last, so that a half-removed one is found again.
-    let mut names = names_in(&folder)?;
-    names.sort_by_key(|name| name == FOR);
+    // Delete the manifest last, so that a partially removed directory is still listed as an upload.
+    let mut names = names_in(&dir)?;
+    names.sort_by_key(|name| name == MANIFEST_FILE);
     for entry in names {
-        match rustix::fs::unlinkat(&folder, entry.as_str(), AtFlags::empty()) {
+        match rustix::fs::unlinkat(&dir, entry.as_str(), AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(error) => return Err(error),
         }
     }
-    match rustix::fs::unlinkat(&top, name, AtFlags::REMOVEDIR) {
+    match rustix::fs::unlinkat(&staging_root, name, AtFlags::REMOVEDIR) {
         Ok(()) | Err(Errno::NOENT) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-fn names_in(folder: &OwnedFd) -> Result<Vec<String>, Errno> {
+fn names_in(dir: &OwnedFd) -> Result<Vec<String>, Errno> {
     let mut names = Vec::new();
-    for entry in rustix::fs::Dir::read_from(folder)? {
+    for entry in rustix::fs::Dir::read_from(dir)? {
         let entry = entry?;
         if let Ok(name) = entry.file_name().to_str()
             && !matches!(name, "." | "..")
@@ -268,51 +283,52 @@ fn names_in(folder: &OwnedFd) -> Result<Vec<String>, Errno> {
     Ok(names)
 }
 
-/// What writers began and did not finish.
+/// Lists the unfinished writes whose key starts with `prefix`.
 pub(super) fn uploads(tree: &Tree, prefix: &UfsKey) -> Result<Vec<UploadEntry>> {
-    let here = |error: Errno| tree.failed(prefix, error.into());
-    let top = match rustix::fs::openat(&tree.root, TEMPORARY, directory_flags(), Mode::empty()) {
-        Err(Errno::NOENT) => return Ok(Vec::new()),
-        opened => opened.map_err(here)?,
-    };
-    let names = names_in(&top).map_err(here)?;
-    let folders = names.iter().filter(|name| is_folder_name(name));
-    let found = folders.filter_map(|name| describe(tree, &top, name));
+    let to_error = |error: Errno| tree.io_error(prefix, error.into());
+    let staging_root =
+        match rustix::fs::openat(&tree.root, STAGING_ROOT, directory_flags(), Mode::empty()) {
+            Err(Errno::NOENT) => return Ok(Vec::new()),
+            opened => opened.map_err(to_error)?,
+        };
+    let names = names_in(&staging_root).map_err(to_error)?;
+    let staging_dirs = names.iter().filter(|name| is_staging_dir_name(name));
+    let found = staging_dirs.filter_map(|name| read_upload_entry(tree, &staging_root, name));
     Ok(found
         .filter(|upload| upload.key.as_str().starts_with(prefix.as_str()))
         .collect())
 }
 
-fn describe(tree: &Tree, top: &OwnedFd, name: &str) -> Option<UploadEntry> {
-    let folder = rustix::fs::openat(top, name, directory_flags(), Mode::empty()).ok()?;
+fn read_upload_entry(tree: &Tree, staging_root: &OwnedFd, name: &str) -> Option<UploadEntry> {
+    let dir = rustix::fs::openat(staging_root, name, directory_flags(), Mode::empty()).ok()?;
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = rustix::fs::openat(&folder, FOR, flags, Mode::empty()).ok()?;
+    let file = rustix::fs::openat(&dir, MANIFEST_FILE, flags, Mode::empty()).ok()?;
     let stat = rustix::fs::fstat(&file).ok()?;
-    let mut text = vec![0; LONGEST_FOR];
+    let mut text = vec![0; MAX_MANIFEST_BYTES];
     let length = rustix::io::read(&file, &mut text).ok()?;
     let text = std::str::from_utf8(text.get(..length)?).ok()?;
     let (write_id, key) = text.split_once('\n')?;
-    let begun = Timestamp::from_millis((stat.st_mtime as i64).saturating_mul(1000));
+    let started = Timestamp::from_millis((stat.st_mtime as i64).saturating_mul(1000));
     Some(UploadEntry {
         key: file_key(key),
         id: UploadId::new(name),
-        age: tree.age(begun),
+        age: tree.age(started),
         write_id: write_id.parse().ok(),
     })
 }
 
-/// Ends what a writer began; an absent one is success.
+/// Aborts an unfinished write by removing its staging directory. Succeeds if it does not exist.
 pub(super) fn abort(tree: &Tree, key: &UfsKey, id: &UploadId) -> Result<()> {
-    if !is_folder_name(id.as_str()) {
+    if !is_staging_dir_name(id.as_str()) {
         return Ok(());
     }
-    remove_folder(tree, id.as_str()).map_err(|error| tree.failed(key, error.into()))
+    remove_staging_dir(tree, id.as_str()).map_err(|error| tree.io_error(key, error.into()))
 }
 
 /// Gives `data` the owner and permission bits of the regular file that it replaces, if there is one.
 /// Failures are ignored, because not every file system has owners or modes.
-fn keep_permissions(folder: &OwnedFd, name: &str, data: &File) {
-    let old = rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW).ok();
+fn keep_permissions(dir: &OwnedFd, name: &str, data: &File) {
+    let old = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok();
     let Some(old) = old.filter(|old| FileType::from_raw_mode(old.st_mode).is_file()) else {
         return;
     };

@@ -1,4 +1,4 @@
-//! The directory store against the suite, and what only it can get wrong.
+//! Runs the conformance suite on the local directory store, and tests behavior specific to it.
 
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::os::unix::process::CommandExt as _;
@@ -15,10 +15,10 @@ use crate::upload::CompleteOptions;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-fn folder() -> (tempfile::TempDir, LocalUfs) {
-    let folder = tempfile::tempdir().unwrap();
-    let ufs = LocalUfs::open(folder.path().to_owned(), Arc::new(SystemClock)).unwrap();
-    (folder, ufs)
+fn temp_store() -> (tempfile::TempDir, LocalUfs) {
+    let dir = tempfile::tempdir().unwrap();
+    let ufs = LocalUfs::open(dir.path().to_owned(), Arc::new(SystemClock)).unwrap();
+    (dir, ufs)
 }
 
 fn options(mode: WriteMode) -> UfsWriteOptions {
@@ -38,8 +38,8 @@ async fn put(ufs: &LocalUfs, key: &str) -> ObjectVersion {
 
 #[tokio::test]
 async fn a_replaced_file_keeps_its_mode() {
-    let (folder, ufs) = folder();
-    let path = folder.path().join("script");
+    let (dir, ufs) = temp_store();
+    let path = dir.path().join("script");
     put(&ufs, "script").await;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).unwrap();
     put(&ufs, "script").await;
@@ -50,7 +50,7 @@ async fn a_replaced_file_keeps_its_mode() {
 async fn t5_a_listing_at_the_maximum_depth_holds_few_descriptors() {
     // The deepest key has 4,095 bytes.
     const DEPTH: usize = 2_047;
-    let (folder, ufs) = folder();
+    let (dir, ufs) = temp_store();
     let mut expected: Vec<_> = (1..=DEPTH).map(|depth| "a/".repeat(depth)).collect();
     // The listing returns to these levels after it has been at the bottom.
     expected.extend([DEPTH, 1_000, 1, 0].map(|depth| "a/".repeat(depth) + "f"));
@@ -61,7 +61,7 @@ async fn t5_a_listing_at_the_maximum_depth_holds_few_descriptors() {
     let open_directories = || {
         let fds = std::fs::read_dir("/proc/self/fd").unwrap();
         let paths = fds.filter_map(|fd| std::fs::read_link(fd.ok()?.path()).ok());
-        paths.filter(|path| path.starts_with(folder.path())).count()
+        paths.filter(|path| path.starts_with(dir.path())).count()
     };
     let mut pages = ufs.list(UfsListOptions::default());
     let mut keys = Vec::new();
@@ -72,37 +72,37 @@ async fn t5_a_listing_at_the_maximum_depth_holds_few_descriptors() {
     assert!(keys == expected, "{} keys", keys.len());
     // `remove_dir_all` needs one descriptor per level.
     let mut rm = std::process::Command::new("rm");
-    assert!(rm.arg("-r").arg(folder.path()).status().unwrap().success());
+    assert!(rm.arg("-r").arg(dir.path()).status().unwrap().success());
 }
 
 #[tokio::test]
-async fn a_directory_conforms() {
-    let (_folder, ufs) = folder();
+async fn local_store_passes_conformance() {
+    let (_dir, ufs) = temp_store();
     conformance::all(&StoreUnderTest::new(Arc::new(ufs.clone()), "")).await;
-    let left: Vec<_> = ufs
+    let remaining: Vec<_> = ufs
         .list_uploads(&UfsKey::default())
         .try_collect()
         .await
         .unwrap();
-    assert!(left.is_empty(), "{left:?}");
+    assert!(remaining.is_empty(), "{remaining:?}");
 }
 
 #[tokio::test]
-async fn a_directory_without_attributes_conforms() {
-    let (_folder, ufs) = folder();
-    let ufs = ufs.without_attributes();
+async fn local_store_without_xattrs_passes_conformance() {
+    let (_dir, ufs) = temp_store();
+    let ufs = ufs.without_xattrs();
     assert!(!ufs.capabilities().write_id);
     conformance::all(&StoreUnderTest::new(Arc::new(ufs), "")).await;
 }
 
 #[tokio::test]
-async fn a_file_of_somebody_else_is_an_object_and_links_are_not() {
-    let (folder, ufs) = folder();
-    std::fs::create_dir_all(folder.path().join("a/b")).unwrap();
-    std::fs::write(folder.path().join("a/b/c.txt"), "theirs").unwrap();
-    std::fs::write(folder.path().join("a.txt"), "theirs").unwrap();
-    symlink("/etc", folder.path().join("out")).unwrap();
-    symlink("a.txt", folder.path().join("in")).unwrap();
+async fn external_files_are_objects_and_symlinks_are_skipped() {
+    let (dir, ufs) = temp_store();
+    std::fs::create_dir_all(dir.path().join("a/b")).unwrap();
+    std::fs::write(dir.path().join("a/b/c.txt"), "theirs").unwrap();
+    std::fs::write(dir.path().join("a.txt"), "theirs").unwrap();
+    symlink("/etc", dir.path().join("out")).unwrap();
+    symlink("a.txt", dir.path().join("in")).unwrap();
     let pages: Vec<_> = ufs
         .list(UfsListOptions::all(""))
         .try_collect()
@@ -129,20 +129,20 @@ async fn a_file_of_somebody_else_is_an_object_and_links_are_not() {
 }
 
 #[tokio::test]
-async fn u8_a_fresh_identity_is_young() {
-    let (folder, ufs) = folder();
+async fn u8_a_new_file_is_marked_as_recently_modified() {
+    let (dir, ufs) = temp_store();
     put(&ufs, "k").await;
     let key = UfsKey::new("k");
-    assert!(ufs.head(&key).await.unwrap().unwrap().young);
-    let later = ManualClock::new(Timestamp::from_millis(i64::MAX / 2));
-    let ufs = LocalUfs::open(folder.path().to_owned(), Arc::new(later)).unwrap();
-    assert!(!ufs.head(&key).await.unwrap().unwrap().young);
+    assert!(ufs.head(&key).await.unwrap().unwrap().recently_modified);
+    let future_clock = ManualClock::new(Timestamp::from_millis(i64::MAX / 2));
+    let ufs = LocalUfs::open(dir.path().to_owned(), Arc::new(future_clock)).unwrap();
+    assert!(!ufs.head(&key).await.unwrap().unwrap().recently_modified);
 }
 
 #[tokio::test]
-async fn r1_a_file_that_is_changed_in_place_while_it_is_read_is_stale() {
-    let (folder, ufs) = folder();
-    let path = folder.path().join("k");
+async fn r1_modifying_a_file_in_place_makes_a_running_read_stale() {
+    let (dir, ufs) = temp_store();
+    let path = dir.path().join("k");
     std::fs::write(&path, vec![b'a'; 3 << 20]).unwrap();
     let read = ufs
         .read(&UfsKey::new("k"), UfsReadOptions::default())
@@ -157,30 +157,30 @@ async fn r1_a_file_that_is_changed_in_place_while_it_is_read_is_stale() {
 }
 
 #[tokio::test]
-async fn w3_what_a_dead_writer_left_is_found_by_its_key_and_removed() {
-    let (folder, ufs) = folder();
+async fn w3_a_crashed_writers_upload_is_listed_by_key_and_aborted() {
+    let (dir, ufs) = temp_store();
     let begin = UploadOptions::new(WriteId::new(0xdead), DEADLINE);
     let upload = ufs.begin_upload(&UfsKey::new("d/k"), begin).await.unwrap();
     upload.put_part(1, "half".into(), DEADLINE).await.unwrap();
     std::mem::forget(upload);
-    let again = LocalUfs::open(folder.path().to_owned(), Arc::new(SystemClock)).unwrap();
+    let reopened = LocalUfs::open(dir.path().to_owned(), Arc::new(SystemClock)).unwrap();
     let key = UfsKey::new("d/k");
-    let found: Vec<_> = again.list_uploads(&key).try_collect().await.unwrap();
+    let found: Vec<_> = reopened.list_uploads(&key).try_collect().await.unwrap();
     assert_eq!(found.len(), 1);
     assert_eq!(found[0].write_id, Some(WriteId::new(0xdead)));
     let options = AbortOptions { deadline: DEADLINE };
-    again
+    reopened
         .abort_upload(&key, &found[0].id, options)
         .await
         .unwrap();
-    let left: Vec<_> = again.list_uploads(&key).try_collect().await.unwrap();
-    assert!(left.is_empty());
-    assert!(again.head(&key).await.unwrap().is_none());
+    let remaining: Vec<_> = reopened.list_uploads(&key).try_collect().await.unwrap();
+    assert!(remaining.is_empty());
+    assert!(reopened.head(&key).await.unwrap().is_none());
 }
 
 #[tokio::test]
 async fn parts_of_any_sizes_and_order_become_one_object() {
-    let (_folder, ufs) = folder();
+    let (_dir, ufs) = temp_store();
     for lengths in [
         vec![4, 4, 4, 2],
         vec![3, 5, 1],
@@ -210,54 +210,54 @@ async fn parts_of_any_sizes_and_order_become_one_object() {
 }
 
 #[tokio::test]
-async fn an_upload_that_could_not_be_completed_at_once_can_be_completed_again() {
-    let (folder, ufs) = folder();
+async fn completing_an_upload_can_be_retried_after_a_failed_precondition() {
+    let (dir, ufs) = temp_store();
     let key = UfsKey::new("k");
     let begin = UploadOptions::new(WriteId::new(1), DEADLINE);
     let upload = ufs.begin_upload(&key, begin).await.unwrap();
-    // The last one comes first, so that all have to be put together.
+    // Send the short last part first, which forces the parts to be reassembled on completion.
     for (number, bytes) in [(3, "c"), (2, "bbbb"), (1, "aaaa")] {
         upload
             .put_part(number, bytes.into(), DEADLINE)
             .await
             .unwrap();
     }
-    std::fs::write(folder.path().join("k"), "in the way").unwrap();
+    std::fs::write(dir.path().join("k"), "in the way").unwrap();
     let complete = || upload.complete(CompleteOptions::new(WriteMode::CreateOnly, DEADLINE));
-    let taken = complete().await.unwrap_err();
-    assert_eq!(taken.kind(), ErrorKind::AlreadyExists);
-    std::fs::remove_file(folder.path().join("k")).unwrap();
+    let error = complete().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::AlreadyExists);
+    std::fs::remove_file(dir.path().join("k")).unwrap();
     complete().await.unwrap();
-    let read = std::fs::read_to_string(folder.path().join("k")).unwrap();
+    let read = std::fs::read_to_string(dir.path().join("k")).unwrap();
     assert_eq!(read, "aaaabbbbc");
 }
 
 #[tokio::test]
 async fn p5_nothing_becomes_visible_after_the_deadline() {
-    let (_folder, ufs) = folder();
+    let (_dir, ufs) = temp_store();
     let late = UfsWriteOptions::new(WriteMode::CreateOnly, WriteId::new(1), Duration::ZERO);
     let error = ufs
         .write(&UfsKey::new("k"), "x".into(), late)
         .await
         .unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Timeout);
-    assert!(!error.unanswered(), "it was given up, not lost");
+    assert!(!error.in_doubt(), "it was given up, not lost");
     assert!(ufs.head(&UfsKey::new("k")).await.unwrap().is_none());
 }
 
 #[tokio::test]
-async fn u3_names_that_are_not_utf8_are_told() {
+async fn u3_non_utf8_names_are_reported_as_skipped() {
     use std::os::unix::ffi::OsStrExt;
-    let (folder, ufs) = folder();
+    let (dir, ufs) = temp_store();
     let name = std::ffi::OsStr::from_bytes(b"bad\xff");
-    std::fs::write(folder.path().join(name), "x").unwrap();
+    std::fs::write(dir.path().join(name), "x").unwrap();
     let page = ufs.list_level(&UfsKey::default()).await.unwrap();
     assert!(page.entries.is_empty());
     assert_eq!(page.skipped[0].reason, "the name is not UTF-8");
 }
 
 #[tokio::test]
-async fn a_missing_directory_is_said_at_once() {
+async fn opening_a_missing_root_directory_fails() {
     let missing = LocalUfs::open(PathBuf::from("/nowhere/at/all"), Arc::new(SystemClock));
     let error = missing.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
@@ -268,8 +268,8 @@ async fn a_missing_directory_is_said_at_once() {
 }
 
 #[tokio::test]
-async fn a_long_recursive_listing_comes_in_pages_and_in_order() {
-    let (_folder, ufs) = folder();
+async fn paginated_recursive_listing_is_complete_and_sorted() {
+    let (_dir, ufs) = temp_store();
     for number in 0..30 {
         put(&ufs, &format!("d{}/s{}/f{number}", number % 3, number % 2)).await;
     }
@@ -304,19 +304,22 @@ async fn a_long_recursive_listing_comes_in_pages_and_in_order() {
     );
 }
 
-/// Runs itself once more where this is root, who may read everything: as nobody.
+/// Root can read any directory, so when run as root this test reruns itself as an unprivileged
+/// user.
 #[tokio::test]
-async fn u3_a_directory_that_may_not_be_read_breaks_none_of_its_neighbours() {
+async fn u3_an_unreadable_directory_does_not_break_the_listing() {
     if rustix::process::geteuid().is_root() {
-        return as_nobody("u3_a_directory_that_may_not_be_read_breaks_none_of_its_neighbours");
+        return rerun_unprivileged(
+            "u3_a_directory_that_may_not_be_read_breaks_none_of_its_neighbours",
+        );
     }
-    let (folder, ufs) = folder();
+    let (dir, ufs) = temp_store();
     for key in ["a/f", "a/locked/f", "lost+found/f", "z/f"] {
         put(&ufs, key).await;
     }
     let mode = |name: &str, mode: u32| {
         let mode = std::fs::Permissions::from_mode(mode);
-        std::fs::set_permissions(folder.path().join(name), mode).unwrap();
+        std::fs::set_permissions(dir.path().join(name), mode).unwrap();
     };
     let locked = ["a/locked", "lost+found"];
     locked.iter().for_each(|name| mode(name, 0));
@@ -333,21 +336,21 @@ async fn u3_a_directory_that_may_not_be_read_breaks_none_of_its_neighbours() {
     assert_eq!(skipped, locked);
     let level = ufs.list_level(&UfsKey::default()).await.unwrap();
     assert_eq!(level.common_prefixes, ["a/", "z/"].map(UfsKey::new));
-    // Who asks for that very directory is told why it is not listed.
-    let asked = ufs.list_level(&UfsKey::new("lost+found/")).await;
-    assert_eq!(asked.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    // Listing the unreadable directory itself returns the permission error.
+    let listing = ufs.list_level(&UfsKey::new("lost+found/")).await;
+    assert_eq!(listing.unwrap_err().kind(), ErrorKind::PermissionDenied);
     locked.iter().for_each(|name| mode(name, 0o700));
 }
 
 #[tokio::test]
-async fn u4_a_file_that_may_not_be_written_is_moved_all_the_same() {
+async fn u4_a_read_only_file_can_be_renamed() {
     if rustix::process::geteuid().is_root() {
-        return as_nobody("u4_a_file_that_may_not_be_written_is_moved_all_the_same");
+        return rerun_unprivileged("u4_a_file_that_may_not_be_written_is_moved_all_the_same");
     }
-    let (folder, ufs) = folder();
-    std::fs::write(folder.path().join("a"), "for reading").unwrap();
+    let (dir, ufs) = temp_store();
+    std::fs::write(dir.path().join("a"), "for reading").unwrap();
     let readonly = std::fs::Permissions::from_mode(0o444);
-    std::fs::set_permissions(folder.path().join("a"), readonly).unwrap();
+    std::fs::set_permissions(dir.path().join("a"), readonly).unwrap();
     let (from, to) = (UfsKey::new("a"), UfsKey::new("d/b"));
     let source = ufs.head(&from).await.unwrap().unwrap();
     let options = UfsRenameOptions {
@@ -357,31 +360,34 @@ async fn u4_a_file_that_may_not_be_written_is_moved_all_the_same() {
         deadline: DEADLINE,
     };
     let moved = ufs.rename(&from, &to, options).await.unwrap();
-    let there = ufs.head(&to).await.unwrap().unwrap();
-    assert_eq!((there.version, there.size), (moved.version, 11));
+    let target_entry = ufs.head(&to).await.unwrap().unwrap();
+    assert_eq!(
+        (target_entry.version, target_entry.size),
+        (moved.version, 11)
+    );
     assert!(ufs.head(&from).await.unwrap().is_none());
 }
 
-fn as_nobody(test: &str) {
-    const NOBODY: u32 = 65534;
-    // Where anybody may read, write and run something.
-    let folder = tempfile::tempdir().unwrap();
-    let open = std::fs::Permissions::from_mode(0o777);
-    std::fs::set_permissions(folder.path(), open).unwrap();
-    let program = folder.path().join("tests");
-    std::fs::copy(std::env::current_exe().unwrap(), &program).unwrap();
+fn rerun_unprivileged(test: &str) {
+    const UNPRIVILEGED_ID: u32 = 65534;
+    // Copy the test binary to a directory where any user can read, write and execute.
+    let dir = tempfile::tempdir().unwrap();
+    let world_writable = std::fs::Permissions::from_mode(0o777);
+    std::fs::set_permissions(dir.path(), world_writable).unwrap();
+    let test_binary = dir.path().join("tests");
+    std::fs::copy(std::env::current_exe().unwrap(), &test_binary).unwrap();
     let (_, module) = module_path!().split_once("::").unwrap();
-    let run = std::process::Command::new(&program)
+    let run = std::process::Command::new(&test_binary)
         .args(["--exact", &format!("{module}::{test}")])
-        .env("TMPDIR", folder.path())
-        .current_dir(folder.path())
-        .uid(NOBODY)
-        .gid(NOBODY)
+        .env("TMPDIR", dir.path())
+        .current_dir(dir.path())
+        .uid(UNPRIVILEGED_ID)
+        .gid(UNPRIVILEGED_ID)
         .output();
     match run {
         Ok(run) => {
-            let said = String::from_utf8_lossy(&run.stdout);
-            assert!(said.contains("1 passed"), "{said}");
+            let stdout = String::from_utf8_lossy(&run.stdout);
+            assert!(stdout.contains("1 passed"), "{stdout}");
         }
         Err(error) => eprintln!("{test}: skipped, nobody cannot run a program here: {error}"),
     }

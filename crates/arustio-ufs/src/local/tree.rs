@@ -1,7 +1,7 @@
-//! Names, files and identities below one directory.
+//! Path resolution, file metadata and versions under the root of a local store.
 //!
-//! Every step down is an `openat` that follows no link, so that nothing outside the root
-//! can be reached, whoever changes links meanwhile. Everything here blocks.
+//! Paths are resolved with `openat` without following symbolic links, so nothing outside the root
+//! is reachable even if links change concurrently. All functions in this module block.
 
 use std::fmt;
 use std::io;
@@ -15,71 +15,77 @@ use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags, Stat, XattrFlags, openat2};
 use rustix::io::Errno;
 
-use super::commit::TEMPORARY;
+use super::commit::STAGING_ROOT;
+use crate::deadline::DeadlineTimer;
 use crate::error::{KeyLocation, Result, UfsError};
-use crate::key::{Meaning, meaning};
+use crate::key::{KeyTarget, classify_key};
 use crate::ufs::{Deleted, EntryKind, ObjectEntry, UfsWriteOptions, WriteMode, Written};
-use crate::until::Until;
 
-/// The attribute that holds the write id (W2).
-const WRITE_ID: &str = "user.arustio.write-id";
-/// The attribute that a symbolic link has.
-const LINK: &str = "user.arustio.link";
-/// Identities younger than this may hide a change (U8).
-const YOUNG: Duration = Duration::from_secs(2);
+/// The extended attribute that holds an object's write ID (W2).
+const WRITE_ID_XATTR: &str = "user.arustio.write-id";
+/// The extended attribute that marks a file's content as the target of a symbolic link.
+const LINK_XATTR: &str = "user.arustio.link";
+/// A file modified within this time may change again without getting a new version, so it is not
+/// cached (U8).
+const RECENT_MODIFICATION_WINDOW: Duration = Duration::from_secs(2);
 /// Shallower directories are opened level by level, which is cheap and works on every kernel.
 const MIN_OPENAT2_DEPTH: usize = 16;
 
-/// How directories on the way are opened.
+/// Returns the flags for opening a directory without following symbolic links.
 pub(super) fn directory_flags() -> OFlags {
     OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC
 }
 
-/// What a key means here: a relative path without slashes at its ends.
+/// The file or directory that a key refers to, as a relative path without leading or trailing
+/// slashes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Name {
+pub(super) enum LocalPath {
     File(String),
     Directory(String),
 }
 
-/// The directory that everything lies in.
+/// The open root directory of a local store.
 pub(super) struct Tree {
     pub(super) root: OwnedFd,
-    text: Arc<str>,
+    root_uri: Arc<str>,
     clock: Arc<dyn WallClock>,
-    attributes: bool,
-    /// Held from a comparison to the rename or unlink that follows it, by this process.
-    pub(super) commits: Mutex<()>,
+    supports_xattrs: bool,
+    /// Held within this process from a precondition check until the rename or unlink that depends
+    /// on it.
+    pub(super) commit_lock: Mutex<()>,
 }
 
 impl fmt::Debug for Tree {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Tree({})", self.text)
+        write!(f, "Tree({})", self.root_uri)
     }
 }
 
 impl Tree {
-    pub(super) fn open(root: &Path, text: Arc<str>, clock: Arc<dyn WallClock>) -> Result<Self> {
+    pub(super) fn open(root: &Path, root_uri: Arc<str>, clock: Arc<dyn WallClock>) -> Result<Self> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let opened = rustix::fs::open(root, flags, Mode::empty());
-        let at = || KeyLocation::new(&text, &UfsKey::default());
+        let at = || KeyLocation::new(&root_uri, &UfsKey::default());
         let root = match opened {
             Ok(root) => root,
             Err(Errno::NOENT | Errno::NOTDIR) => {
                 let what = format!("the directory {}", root.display());
-                return Err(UfsError::RootMissing { ufs: text, what });
+                return Err(UfsError::RootMissing {
+                    ufs: root_uri,
+                    what,
+                });
             }
-            Err(error) => return Err(failed(at(), error.into())),
+            Err(error) => return Err(io_error(at(), error.into())),
         };
-        // Asking for an attribute that is not there tells whether there are any.
-        let mut none = [0u8; 0];
-        let asked = rustix::fs::fgetxattr(&root, WRITE_ID, &mut none);
+        // Query an attribute to detect whether the file system supports extended attributes.
+        let mut empty_buffer = [0u8; 0];
+        let xattr_result = rustix::fs::fgetxattr(&root, WRITE_ID_XATTR, &mut empty_buffer);
         Ok(Self {
             root,
-            text,
+            root_uri,
             clock,
-            attributes: !matches!(asked, Err(Errno::NOTSUP)),
-            commits: Mutex::new(()),
+            supports_xattrs: !matches!(xattr_result, Err(Errno::NOTSUP)),
+            commit_lock: Mutex::new(()),
         })
     }
 
@@ -88,128 +94,133 @@ impl Tree {
     pub(super) fn check_root(&self) -> Result<()> {
         match self.stat(&UfsKey::default(), &self.root)?.st_nlink {
             0 => Err(UfsError::RootMissing {
-                ufs: Arc::clone(&self.text),
+                ufs: Arc::clone(&self.root_uri),
                 what: "the root directory".to_owned(),
             }),
             _ => Ok(()),
         }
     }
 
-    /// How long ago something happened.
+    /// Returns the time elapsed since `time`.
     pub(super) fn age(&self, time: Timestamp) -> Duration {
         self.clock.now().since(time)
     }
 
-    /// As on a file system that has no attributes.
+    /// Makes the tree behave as if its file system had no extended attributes.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn without_attributes(mut self) -> Self {
-        self.attributes = false;
+    pub(super) fn without_xattrs(mut self) -> Self {
+        self.supports_xattrs = false;
         self
     }
 
-    pub(super) fn has_attributes(&self) -> bool {
-        self.attributes
+    pub(super) fn supports_xattrs(&self) -> bool {
+        self.supports_xattrs
     }
 
-    pub(super) fn place(&self, key: &UfsKey) -> KeyLocation {
-        KeyLocation::new(&self.text, key)
+    pub(super) fn location(&self, key: &UfsKey) -> KeyLocation {
+        KeyLocation::new(&self.root_uri, key)
     }
 
-    pub(super) fn failed(&self, key: &UfsKey, error: io::Error) -> UfsError {
-        failed(self.place(key), error)
+    pub(super) fn io_error(&self, key: &UfsKey, error: io::Error) -> UfsError {
+        io_error(self.location(key), error)
     }
 
-    /// What a key means, or why it cannot stand in a directory.
-    pub(super) fn name(&self, key: &UfsKey) -> Result<Name> {
-        let refuse = |what: String| {
+    /// Converts `key` to a relative path. Fails with `InvalidArgument` if it is not a valid path or
+    /// is inside the staging directory.
+    pub(super) fn resolve_key(&self, key: &UfsKey) -> Result<LocalPath> {
+        let reject = |what: String| {
             Err(UfsError::InvalidArgument {
-                at: self.place(key),
+                at: self.location(key),
                 what,
             })
         };
-        let name = match meaning(key, 0) {
-            Ok(Meaning::File(path)) => Name::File(path.to_owned()),
-            Ok(Meaning::Directory(path)) => Name::Directory(path.to_owned()),
-            Err(fault) => return refuse(fault.to_string()),
+        let name = match classify_key(key, 0) {
+            Ok(KeyTarget::File(path)) => LocalPath::File(path.to_owned()),
+            Ok(KeyTarget::Directory(path)) => LocalPath::Directory(path.to_owned()),
+            Err(fault) => return reject(fault.to_string()),
         };
-        let (Name::File(path) | Name::Directory(path)) = &name;
-        if path.split('/').next() == Some(TEMPORARY) {
-            return refuse("this name is kept for temporary files".to_owned());
+        let (LocalPath::File(path) | LocalPath::Directory(path)) = &name;
+        if path.split('/').next() == Some(STAGING_ROOT) {
+            return reject("this name is kept for temporary files".to_owned());
         }
         Ok(name)
     }
 
-    /// Opens the directory that holds the last component, and gives both.
-    pub(super) fn parent<'a>(
+    /// Opens the parent directory of `path` and returns it with the last path component. Creates
+    /// missing directories if `create` is set.
+    pub(super) fn open_parent<'a>(
         &self,
         path: &'a str,
         create: bool,
     ) -> Result<(OwnedFd, &'a str), Errno> {
-        let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
-        Ok((self.directory(folder, create)?, name))
+        let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+        Ok((self.open_directory(dir, create)?, name))
     }
 
-    /// Opens a directory below the root; `""` is the root.
-    pub(super) fn directory(&self, path: &str, create: bool) -> Result<OwnedFd, Errno> {
+    /// Opens the directory at the root-relative `path`, where `""` is the root. Creates missing
+    /// directories if `create` is set.
+    pub(super) fn open_directory(&self, path: &str, create: bool) -> Result<OwnedFd, Errno> {
         // One `openat2` replaces two system calls per level, but needs Linux 5.6 and may be filtered.
         let resolve = ResolveFlags::NO_SYMLINKS | ResolveFlags::BENEATH;
         if path.matches('/').count() >= MIN_OPENAT2_DEPTH
-            && let Ok(folder) = openat2(&self.root, path, directory_flags(), Mode::empty(), resolve)
+            && let Ok(dir) = openat2(&self.root, path, directory_flags(), Mode::empty(), resolve)
         {
-            return Ok(folder);
+            return Ok(dir);
         }
         let root = rustix::fs::openat(&self.root, ".", directory_flags(), Mode::empty())?;
         let mut parts = path.split('/').filter(|part| !part.is_empty());
-        parts.try_fold(root, |folder, part| step_down(&folder, part, create))
+        parts.try_fold(root, |dir, part| open_subdirectory(&dir, part, create))
     }
 
-    /// What stands under a key.
+    /// Returns the metadata of the object `key`, or `None` if it does not exist.
     pub(super) fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
         Ok(self.open_object(key)?.map(|(_, entry)| entry))
     }
 
-    /// Opens what stands under a key; a directory is opened as a marker without file.
+    /// Opens the object `key` and returns its descriptor and metadata, or `None` if it does not
+    /// exist. A directory is returned as a marker without a descriptor.
     pub(super) fn open_object(
         &self,
         key: &UfsKey,
     ) -> Result<Option<(Option<OwnedFd>, ObjectEntry)>> {
-        let name = match self.name(key) {
+        let name = match self.resolve_key(key) {
             Ok(name) => name,
-            // What cannot be here is not here.
+            // A key that is not a valid path cannot exist in this store.
             Err(_) => return Ok(None),
         };
         let opened = match &name {
-            Name::Directory(path) => self.directory(path, false),
-            Name::File(path) => self.open_file(path),
+            LocalPath::Directory(path) => self.open_directory(path, false),
+            LocalPath::File(path) => self.open_file(path),
         };
         let file = match opened {
             Ok(file) => file,
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::ISDIR | Errno::NXIO) => {
                 return Ok(None);
             }
-            Err(error) => return Err(self.failed(key, error.into())),
+            Err(error) => return Err(self.io_error(key, error.into())),
         };
         let stat = self.stat(key, &file)?;
         let kind = FileType::from_raw_mode(stat.st_mode);
         let mut entry = self.entry(key, &stat);
-        entry.write_id = self.attributes.then(|| read_write_id(&file)).flatten();
-        entry.link = self.attributes && rustix::fs::fgetxattr(&file, LINK, &mut [0u8; 1]).is_ok();
+        entry.write_id = self.supports_xattrs.then(|| read_write_id(&file)).flatten();
+        entry.link =
+            self.supports_xattrs && rustix::fs::fgetxattr(&file, LINK_XATTR, &mut [0u8; 1]).is_ok();
         Ok(match (&name, kind) {
-            (Name::Directory(_), FileType::Directory) => Some((None, entry)),
-            (Name::File(_), FileType::RegularFile) => Some((Some(file), entry)),
+            (LocalPath::Directory(_), FileType::Directory) => Some((None, entry)),
+            (LocalPath::File(_), FileType::RegularFile) => Some((Some(file), entry)),
             _ => None,
         })
     }
 
     fn open_file(&self, path: &str) -> Result<OwnedFd, Errno> {
-        let (folder, name) = self.parent(path, false)?;
-        // A pipe must not make us wait for its other end.
+        let (dir, name) = self.open_parent(path, false)?;
+        // `O_NONBLOCK` keeps the open from blocking if the file is a FIFO.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK;
-        rustix::fs::openat(&folder, name, flags, Mode::empty())
+        rustix::fs::openat(&dir, name, flags, Mode::empty())
     }
 
     fn stat(&self, key: &UfsKey, file: impl AsFd) -> Result<Stat> {
-        rustix::fs::fstat(file).map_err(|error| self.failed(key, error.into()))
+        rustix::fs::fstat(file).map_err(|error| self.io_error(key, error.into()))
     }
 
     pub(super) fn version_of_file(&self, key: &UfsKey, file: impl AsFd) -> Result<ObjectVersion> {
@@ -234,44 +245,45 @@ impl Tree {
             version: version(stat),
             write_id: None,
             link: false,
-            // A change in the future is as good as one just now.
-            young: !directory && self.age(newest) < YOUNG,
+            // A timestamp in the future also counts as recent.
+            recently_modified: !directory && self.age(newest) < RECENT_MODIFICATION_WINDOW,
         }
     }
 
-    /// The version that stands under a path now.
-    pub(super) fn current(
+    /// Returns the current version of the entry `name` in `dir`, or `None` if it does not exist.
+    pub(super) fn current_version(
         &self,
         key: &UfsKey,
-        folder: &OwnedFd,
+        dir: &OwnedFd,
         name: &str,
     ) -> Result<Option<ObjectVersion>> {
-        match rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW) {
+        match rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) => Ok(Some(version(&stat))),
             Err(Errno::NOENT) => Ok(None),
-            Err(error) => Err(self.failed(key, error.into())),
+            Err(error) => Err(self.io_error(key, error.into())),
         }
     }
 
-    /// Makes the directory that a marker stands for.
-    pub(super) fn make_directory(
+    /// Handles a write of the directory marker `key` by creating the directory `path`, subject to
+    /// the write's precondition. `bytes` is the payload size and must be zero.
+    pub(super) fn create_directory(
         &self,
         key: &UfsKey,
         path: &str,
         bytes: u64,
         options: &UfsWriteOptions,
-        until: Until,
+        deadline_timer: DeadlineTimer,
     ) -> Result<Written> {
-        let at = self.place(key);
+        let at = self.location(key);
         if bytes > 0 || path.is_empty() {
             let what = "a directory cannot hold bytes, and the root is there already".to_owned();
             return Err(UfsError::InvalidArgument { at, what });
         }
-        let here = |error: Errno| self.failed(key, error.into());
-        let (folder, name) = self.parent(path, true).map_err(here)?;
-        let alone = self.commits.lock();
-        until.check(at.clone())?;
-        let current = self.current(key, &folder, name)?;
+        let to_error = |error: Errno| self.io_error(key, error.into());
+        let (dir, name) = self.open_parent(path, true).map_err(to_error)?;
+        let lock_guard = self.commit_lock.lock();
+        deadline_timer.check(at.clone())?;
+        let current = self.current_version(key, &dir, name)?;
         match (&options.mode, current) {
             (WriteMode::CreateOnly, Some(_)) => return Err(UfsError::AlreadyExists { at }),
             (WriteMode::ReplaceIf(version), current) if current.as_ref() != Some(version) => {
@@ -279,40 +291,40 @@ impl Tree {
             }
             (WriteMode::CreateOnly | WriteMode::Replace | WriteMode::ReplaceIf(_), _) => {}
         }
-        let made = rustix::fs::mkdirat(&folder, name, Mode::from_raw_mode(0o777));
-        let exists = matches!(made, Err(Errno::EXIST));
-        match made {
+        let created = rustix::fs::mkdirat(&dir, name, Mode::from_raw_mode(0o777));
+        let exists = matches!(created, Err(Errno::EXIST));
+        match created {
             Err(Errno::EXIST) if options.mode == WriteMode::CreateOnly => {
                 return Err(UfsError::AlreadyExists { at });
             }
-            Err(error) if !exists => return Err(here(error)),
+            Err(error) if !exists => return Err(to_error(error)),
             _ => {}
         }
-        let made = rustix::fs::openat(&folder, name, directory_flags(), Mode::empty());
-        let made = made.map_err(here)?;
-        self.set_write_id(key, &made, options.write_id)?;
-        drop(alone);
-        rustix::fs::fsync(&folder).map_err(here)?;
-        Ok(Written::answered(self.version_of_file(key, &made)?))
+        let created = rustix::fs::openat(&dir, name, directory_flags(), Mode::empty());
+        let created = created.map_err(to_error)?;
+        self.set_write_id(key, &created, options.write_id)?;
+        drop(lock_guard);
+        rustix::fs::fsync(&dir).map_err(to_error)?;
+        Ok(Written::acknowledged(self.version_of_file(key, &created)?))
     }
 
     pub(super) fn set_write_id(&self, key: &UfsKey, file: impl AsFd, id: WriteId) -> Result<()> {
-        self.set_attribute(key, file, WRITE_ID, &id.to_string())
+        self.set_xattr(key, file, WRITE_ID_XATTR, &id.to_string())
     }
 
-    /// Says that the bytes of a file are the target of a symbolic link.
+    /// Marks the content of `file` as the target of a symbolic link.
     pub(super) fn set_link(&self, key: &UfsKey, file: impl AsFd) -> Result<()> {
-        self.set_attribute(key, file, LINK, "1")
+        self.set_xattr(key, file, LINK_XATTR, "1")
     }
 
-    fn set_attribute(&self, key: &UfsKey, file: impl AsFd, name: &str, text: &str) -> Result<()> {
-        if !self.attributes {
+    fn set_xattr(&self, key: &UfsKey, file: impl AsFd, name: &str, text: &str) -> Result<()> {
+        if !self.supports_xattrs {
             return Ok(());
         }
         let set = rustix::fs::fsetxattr(file, name, text.as_bytes(), XattrFlags::empty());
         match set {
             Ok(()) | Err(Errno::NOTSUP) => Ok(()),
-            Err(error) => Err(self.failed(key, error.into())),
+            Err(error) => Err(self.io_error(key, error.into())),
         }
     }
 
@@ -320,47 +332,47 @@ impl Tree {
         &self,
         key: &UfsKey,
         required: Option<&ObjectVersion>,
-        until: Until,
+        deadline_timer: DeadlineTimer,
     ) -> Result<Deleted> {
-        let Ok(name) = self.name(key) else {
+        let Ok(name) = self.resolve_key(key) else {
             return Ok(Deleted::default());
         };
         let (path, flags) = match &name {
-            Name::File(path) => (path, AtFlags::empty()),
-            Name::Directory(path) => (path, AtFlags::REMOVEDIR),
+            LocalPath::File(path) => (path, AtFlags::empty()),
+            LocalPath::Directory(path) => (path, AtFlags::REMOVEDIR),
         };
-        let (folder, last) = match self.parent(path, false) {
+        let (dir, last) = match self.open_parent(path, false) {
             Ok(found) => found,
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(Deleted::default()),
-            Err(error) => return Err(self.failed(key, error.into())),
+            Err(error) => return Err(self.io_error(key, error.into())),
         };
-        let alone = super::commit::exclusively(self, key)?;
-        until.check(self.place(key))?;
-        let Some(current) = self.current(key, &folder, last)? else {
+        let lock_guard = super::commit::lock_commits(self, key)?;
+        deadline_timer.check(self.location(key))?;
+        let Some(current) = self.current_version(key, &dir, last)? else {
             return Ok(Deleted::default());
         };
         if required.is_some_and(|version| *version != current) {
             return Err(UfsError::Conflict {
-                at: self.place(key),
+                at: self.location(key),
             });
         }
-        match rustix::fs::unlinkat(&folder, last, flags) {
-            // A directory with content stays, as a prefix does; a file of the same name
-            // is no directory, and a directory no file.
+        match rustix::fs::unlinkat(&dir, last, flags) {
+            // A non-empty directory remains, as a prefix would in an object store. An entry of the
+            // wrong type (file or directory) is a different key, so there is nothing to delete.
             Ok(()) | Err(Errno::NOENT | Errno::NOTEMPTY | Errno::NOTDIR | Errno::ISDIR) => {}
-            Err(error) => return Err(self.failed(key, error.into())),
+            Err(error) => return Err(self.io_error(key, error.into())),
         }
-        drop(alone);
-        rustix::fs::fsync(&folder).map_err(|error| self.failed(key, error.into()))?;
+        drop(lock_guard);
+        rustix::fs::fsync(&dir).map_err(|error| self.io_error(key, error.into()))?;
         Ok(Deleted::default())
     }
 }
 
-fn step_down(folder: &OwnedFd, part: &str, create: bool) -> Result<OwnedFd, Errno> {
-    let open = || rustix::fs::openat(folder, part, directory_flags(), Mode::empty());
+fn open_subdirectory(dir: &OwnedFd, part: &str, create: bool) -> Result<OwnedFd, Errno> {
+    let open = || rustix::fs::openat(dir, part, directory_flags(), Mode::empty());
     match open() {
         Err(Errno::NOENT) if create => {
-            match rustix::fs::mkdirat(folder, part, Mode::from_raw_mode(0o777)) {
+            match rustix::fs::mkdirat(dir, part, Mode::from_raw_mode(0o777)) {
                 Ok(()) | Err(Errno::EXIST) => open(),
                 Err(error) => Err(error),
             }
@@ -371,12 +383,12 @@ fn step_down(folder: &OwnedFd, part: &str, create: bool) -> Result<OwnedFd, Errn
 
 fn read_write_id(file: impl AsFd) -> Option<WriteId> {
     let mut text = [0u8; 32];
-    let length = rustix::fs::fgetxattr(file, WRITE_ID, &mut text).ok()?;
+    let length = rustix::fs::fgetxattr(file, WRITE_ID_XATTR, &mut text).ok()?;
     std::str::from_utf8(text.get(..length)?).ok()?.parse().ok()
 }
 
-/// The identity of what `fstat` describes. A directory's times change with its entries,
-/// so that it is told by its inode alone.
+/// Derives an object version from `stat`. A directory's version uses only its device and inode,
+/// because its timestamps change with its entries.
 pub(super) fn version(stat: &Stat) -> ObjectVersion {
     if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
         return ObjectVersion::new(&format!("dir-{:x}-{:x}", stat.st_dev, stat.st_ino));
@@ -401,8 +413,8 @@ fn millis(seconds: i64, nanos: i64) -> Timestamp {
     )
 }
 
-/// What the kernel's words mean for a caller.
-fn failed(at: KeyLocation, error: io::Error) -> UfsError {
+/// Converts an OS error to the corresponding [`UfsError`].
+fn io_error(at: KeyLocation, error: io::Error) -> UfsError {
     let detail = error.to_string();
     match Errno::from_io_error(&error) {
         Some(Errno::NOENT) => UfsError::NotFound { at },

@@ -1,10 +1,10 @@
-//! Parts that become one file.
+//! Multipart uploads to a local directory.
 //!
-//! A part is written where it will stay, and synced before it counts as taken, so that
-//! completing is a rename however large the object is. Where it will stay is known when all
-//! parts before it have come, and else as long as parts have one size. A part that has no
-//! place yet, or whose place turned out to be another one, costs a second copy of the whole
-//! when the upload is completed: that is for small ones that come in a strange order.
+//! Each part is written at its final offset in the data file and synced before it is acknowledged,
+//! so completing an upload of any size is just a rename. The offset is known once all earlier parts
+//! have arrived, and is otherwise predicted by assuming equal part sizes. If a part gets no offset
+//! or the prediction is wrong, completion has to copy the whole object once. This fallback is meant
+//! for small uploads whose parts arrive in an unusual order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -17,98 +17,109 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 
 use super::blocking;
-use super::commit::Staged;
+use super::commit::StagedObject;
 use super::tree::Tree;
+use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::ufs::{Payload, Written};
-use crate::until::Until;
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
-/// Holds an object that had to be put together.
-const WHOLE: &str = "whole";
+/// The file in the staging directory into which misplaced parts are copied in order.
+const ASSEMBLED_FILE: &str = "whole";
 
-/// An upload into a directory.
+/// A multipart upload to a local store.
 #[derive(Debug)]
 pub(super) struct LocalUpload {
     tree: Arc<Tree>,
-    staged: Arc<Staged>,
-    parts: Arc<Mutex<Parts>>,
+    staged: Arc<StagedObject>,
+    parts: Arc<Mutex<PartLayout>>,
 }
 
-/// Where the parts are.
+/// Tracks where each part of an upload is stored.
 #[derive(Debug, Default)]
-struct Parts {
-    /// The size that all parts but the last seem to have: that of the first to come.
-    unit: Option<u64>,
+struct PartLayout {
+    /// The assumed size of every part except the last, in bytes: the size of the first part to
+    /// arrive.
+    part_size: Option<u64>,
     placed: BTreeMap<u32, Part>,
-    /// What is taken of the file: beginnings and ends.
-    taken: BTreeMap<u64, u64>,
-    /// How many parts have come without a gap, and the bytes in them.
-    run: (u32, u64),
-    /// Those whose bytes are there.
+    /// The byte ranges of the data file that are assigned to parts, as a map from start to end
+    /// offset.
+    reserved_ranges: BTreeMap<u64, u64>,
+    /// The number of consecutive parts received, starting from part 1, and their total size in
+    /// bytes.
+    contiguous_prefix: (u32, u64),
+    /// The numbers of the parts that have been written and synced.
     written: BTreeSet<u32>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Part {
     length: u64,
-    /// In the file that becomes the object; otherwise it has a file of its own.
+    /// The part's offset in the data file, or `None` if it is stored in a separate file.
     offset: Option<u64>,
 }
 
-impl Parts {
-    /// Finds the place of a part, and keeps it.
-    fn place(&mut self, number: u32, length: u64) -> Part {
+impl PartLayout {
+    /// Chooses and reserves an offset in the data file for a part. The offset is `None` if the part
+    /// does not fit at its predicted position.
+    fn assign_offset(&mut self, number: u32, length: u64) -> Part {
         match self.placed.get(&number) {
             Some(part) if part.length == length => return *part,
-            Some(_) => self.forget(number),
+            Some(_) => self.remove_part(number),
             None => {}
         }
-        let (count, end) = self.run;
-        let unit = *self.unit.get_or_insert(length);
+        let (count, end) = self.contiguous_prefix;
+        let part_size = *self.part_size.get_or_insert(length);
         let offset = match number == count + 1 {
             true => end,
-            false => unit.saturating_mul(u64::from(number.saturating_sub(1))),
+            false => part_size.saturating_mul(u64::from(number.saturating_sub(1))),
         };
-        let fits = (number == count + 1 || length <= unit) && self.free(offset, length);
+        let fits =
+            (number == count + 1 || length <= part_size) && self.is_range_free(offset, length);
         let part = Part {
             length,
             offset: fits.then_some(offset),
         };
         if let Some(offset) = part.offset.filter(|_| length > 0) {
-            self.taken.insert(offset, offset.saturating_add(length));
+            self.reserved_ranges
+                .insert(offset, offset.saturating_add(length));
         }
         self.placed.insert(number, part);
-        self.run_on();
+        self.extend_contiguous_prefix();
         part
     }
 
-    /// Whether nobody has any of these bytes.
-    fn free(&self, offset: u64, length: u64) -> bool {
+    /// Returns whether the byte range overlaps no reserved range.
+    fn is_range_free(&self, offset: u64, length: u64) -> bool {
         let before = self
-            .taken
+            .reserved_ranges
             .range(..offset.saturating_add(length))
             .next_back();
         before.is_none_or(|(_, end)| *end <= offset)
     }
 
-    /// A part that comes again with another length moves everything behind it.
-    fn forget(&mut self, number: u32) {
+    /// Removes a part that is being resent with a different length, which shifts the correct
+    /// offsets of all later parts.
+    fn remove_part(&mut self, number: u32) {
         if let Some(offset) = self.placed.remove(&number).and_then(|part| part.offset) {
-            self.taken.remove(&offset);
+            self.reserved_ranges.remove(&offset);
         }
-        self.run = (0, 0);
-        self.run_on();
+        self.contiguous_prefix = (0, 0);
+        self.extend_contiguous_prefix();
     }
 
-    fn run_on(&mut self) {
-        while let Some(part) = self.placed.get(&(self.run.0 + 1)) {
-            self.run = (self.run.0 + 1, self.run.1.saturating_add(part.length));
+    fn extend_contiguous_prefix(&mut self) {
+        while let Some(part) = self.placed.get(&(self.contiguous_prefix.0 + 1)) {
+            self.contiguous_prefix = (
+                self.contiguous_prefix.0 + 1,
+                self.contiguous_prefix.1.saturating_add(part.length),
+            );
         }
     }
 
-    /// The length of the object, if every part already stands where it belongs.
-    fn ready(&self) -> Option<u64> {
+    /// Returns the object's size if every part is already at its final offset, or `None` if the
+    /// parts have to be reassembled.
+    fn length_if_in_place(&self) -> Option<u64> {
         let mut end = 0;
         for part in self.placed.values() {
             if part.length > 0 && part.offset != Some(end) {
@@ -119,22 +130,23 @@ impl Parts {
         Some(end)
     }
 
-    /// Every part stands where it belongs now.
-    fn put_together(&mut self) {
+    /// Records that all parts are now at their final offsets, after reassembly.
+    fn mark_assembled(&mut self) {
         let mut end = 0;
         for part in self.placed.values_mut() {
             part.offset = Some(end);
             end += part.length;
         }
-        let whole = self.placed.values();
-        let bytes = whole.filter(|part| part.length > 0);
-        let taken = bytes.filter_map(|part| Some((part.offset?, part.offset? + part.length)));
-        self.taken = taken.collect();
+        let parts = self.placed.values();
+        let bytes = parts.filter(|part| part.length > 0);
+        let reserved_ranges =
+            bytes.filter_map(|part| Some((part.offset?, part.offset? + part.length)));
+        self.reserved_ranges = reserved_ranges.collect();
     }
 }
 
 impl LocalUpload {
-    pub(super) fn new(tree: Arc<Tree>, staged: Staged) -> Self {
+    pub(super) fn new(tree: Arc<Tree>, staged: StagedObject) -> Self {
         Self {
             tree,
             staged: Arc::new(staged),
@@ -143,15 +155,15 @@ impl LocalUpload {
     }
 }
 
-fn own_file(number: u32) -> String {
+fn part_file_name(number: u32) -> String {
     format!("part-{number}")
 }
 
-/// Writes a payload into a file from `position` on.
+/// Writes `payload` to `file`, starting at the offset `position`.
 pub(super) fn write_at(file: &File, payload: &Payload, mut position: u64) -> io::Result<()> {
-    for piece in payload.pieces() {
-        file.write_all_at(piece, position)?;
-        position += piece.len() as u64;
+    for chunk in payload.chunks() {
+        file.write_all_at(chunk, position)?;
+        position += chunk.len() as u64;
     }
     Ok(())
 }
@@ -165,15 +177,15 @@ impl Upload for LocalUpload {
     async fn put_part(&self, number: u32, payload: Payload, _deadline: Duration) -> Result<()> {
         let (staged, parts) = (Arc::clone(&self.staged), Arc::clone(&self.parts));
         blocking(&self.tree, move |_| {
-            let part = parts.lock().place(number, payload.len());
+            let part = parts.lock().assign_offset(number, payload.len());
             let (file, position) = match part.offset {
                 Some(offset) => (staged.data()?, offset),
-                None => (staged.create(&own_file(number))?, 0),
+                None => (staged.create(&part_file_name(number))?, 0),
             };
             let written = write_at(&file, &payload, position);
-            // What is synced now need not be when the object is completed within its deadline.
+            // Sync now, so that completion has little to flush within its deadline.
             let synced = written.and_then(|()| file.sync_data());
-            synced.map_err(|error| staged.failed(error))?;
+            synced.map_err(|error| staged.io_error(error))?;
             parts.lock().written.insert(number);
             Ok(())
         })
@@ -181,26 +193,26 @@ impl Upload for LocalUpload {
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
-        let until = Until::new(options.deadline);
+        let deadline_timer = DeadlineTimer::new(options.deadline);
         let (staged, parts) = (Arc::clone(&self.staged), Arc::clone(&self.parts));
         blocking(&self.tree, move |tree| {
             let mut parts = parts.lock();
             let count = u32::try_from(parts.placed.len()).unwrap_or(u32::MAX);
             if parts.written.iter().copied().ne(1..=count) {
                 let what = "a part is missing".to_owned();
-                let at = tree.place(staged.key());
+                let at = tree.location(staged.key());
                 return Err(UfsError::InvalidArgument { at, what });
             }
-            let here = |error: io::Error| staged.failed(error);
+            let to_error = |error: io::Error| staged.io_error(error);
             let mut data = staged.data()?;
-            match parts.ready() {
-                Some(length) => data.set_len(length).map_err(here)?,
+            match parts.length_if_in_place() {
+                Some(length) => data.set_len(length).map_err(to_error)?,
                 None => {
-                    data = put_together(&staged, &parts, &data)?;
-                    parts.put_together();
+                    data = assemble_parts(&staged, &parts, &data)?;
+                    parts.mark_assembled();
                 }
             }
-            staged.commit(&data, &options.mode, until)
+            staged.commit(&data, &options.mode, deadline_timer)
         })
         .await
     }
@@ -215,70 +227,74 @@ impl Upload for LocalUpload {
     }
 }
 
-/// Writes the parts in order into a file that takes the place of the first.
-fn put_together(staged: &Staged, parts: &Parts, data: &File) -> Result<File> {
-    let here = |error: io::Error| staged.failed(error);
-    let mut whole = staged.create(WHOLE)?;
-    whole.set_len(0).map_err(here)?;
+/// Copies all parts in order into a new file, which replaces the data file, and returns it.
+fn assemble_parts(staged: &StagedObject, parts: &PartLayout, data: &File) -> Result<File> {
+    let to_error = |error: io::Error| staged.io_error(error);
+    let mut assembled = staged.create(ASSEMBLED_FILE)?;
+    assembled.set_len(0).map_err(to_error)?;
     for (number, part) in &parts.placed {
         let (mut source, offset) = match part.offset {
-            Some(offset) => (data.try_clone().map_err(here)?, offset),
-            None => (staged.create(&own_file(*number))?, 0),
+            Some(offset) => (data.try_clone().map_err(to_error)?, offset),
+            None => (staged.create(&part_file_name(*number))?, 0),
         };
-        source.seek(SeekFrom::Start(offset)).map_err(here)?;
-        let copied = io::copy(&mut source.take(part.length), &mut whole).map_err(here)?;
+        source.seek(SeekFrom::Start(offset)).map_err(to_error)?;
+        let copied = io::copy(&mut source.take(part.length), &mut assembled).map_err(to_error)?;
         if copied != part.length {
-            let short = format!(
+            let message = format!(
                 "part {number} has {copied} bytes instead of {}",
                 part.length
             );
-            return Err(here(io::Error::new(io::ErrorKind::UnexpectedEof, short)));
+            return Err(to_error(io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                message,
+            )));
         }
     }
-    staged.replace_data(WHOLE)?;
-    Ok(whole)
+    staged.replace_data(ASSEMBLED_FILE)?;
+    Ok(assembled)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Where the parts of these numbers and lengths go, in the order in which they come.
-    fn places(come: &[(u32, u64)]) -> (Vec<Option<u64>>, Option<u64>) {
-        let mut parts = Parts::default();
-        let placed = come
+    /// Assigns offsets to `(number, length)` parts in arrival order. Returns the offsets, and the
+    /// object's size if no reassembly is needed.
+    fn assigned_offsets(arrivals: &[(u32, u64)]) -> (Vec<Option<u64>>, Option<u64>) {
+        let mut parts = PartLayout::default();
+        let placed = arrivals
             .iter()
-            .map(|(number, length)| parts.place(*number, *length).offset);
+            .map(|(number, length)| parts.assign_offset(*number, *length).offset);
         let placed = placed.collect();
-        (placed, parts.ready())
+        (placed, parts.length_if_in_place())
     }
 
     #[test]
-    fn parts_stand_where_they_belong_whatever_their_sizes_as_long_as_they_come_in_order() {
-        let (placed, ready) = places(&[(1, 4), (2, 4), (3, 8), (4, 8), (5, 3)]);
+    fn in_order_parts_of_any_size_are_written_in_place() {
+        let (placed, ready) = assigned_offsets(&[(1, 4), (2, 4), (3, 8), (4, 8), (5, 3)]);
         assert_eq!(placed, [Some(0), Some(4), Some(8), Some(16), Some(24)]);
         assert_eq!(ready, Some(27));
     }
 
     #[test]
-    fn parts_of_one_size_stand_where_they_belong_in_any_order() {
-        let (placed, ready) = places(&[(3, 4), (1, 4), (5, 2), (4, 4), (2, 4)]);
+    fn equal_sized_parts_are_written_in_place_in_any_order() {
+        let (placed, ready) = assigned_offsets(&[(3, 4), (1, 4), (5, 2), (4, 4), (2, 4)]);
         assert_eq!(placed, [Some(8), Some(0), Some(16), Some(12), Some(4)]);
         assert_eq!(ready, Some(18));
     }
 
     #[test]
-    fn a_part_never_takes_the_bytes_of_another_one() {
-        // The third came to where it would be if all had its size.
-        let (placed, ready) = places(&[(3, 4), (1, 4), (2, 8)]);
+    fn a_part_never_overlaps_another_part() {
+        // Part 3 was placed assuming equal sizes, so the larger part 2 does not fit.
+        let (placed, ready) = assigned_offsets(&[(3, 4), (1, 4), (2, 8)]);
         assert_eq!((placed[2], ready), (None, None));
-        // The last one came first, and is shorter.
-        let (placed, ready) = places(&[(2, 1), (1, 4)]);
+        // The last part arrived first and is shorter than the others.
+        let (placed, ready) = assigned_offsets(&[(2, 1), (1, 4)]);
         assert_eq!((placed[1], ready), (None, None));
-        // One that comes again may have another length.
-        let (placed, ready) = places(&[(1, 4), (2, 4), (3, 4), (2, 3)]);
+        // A resent part may have a different length.
+        let (placed, ready) = assigned_offsets(&[(1, 4), (2, 4), (3, 4), (2, 3)]);
         assert_eq!((placed[3], ready), (Some(4), None));
-        let (placed, ready) = places(&[(1, 4), (2, 4), (2, 5)]);
+        let (placed, ready) = assigned_offsets(&[(1, 4), (2, 4), (2, 5)]);
         assert_eq!((placed[2], ready), (Some(4), Some(9)));
     }
 }

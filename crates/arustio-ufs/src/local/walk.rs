@@ -1,11 +1,11 @@
-//! Listing a tree of directories in the byte order of keys.
+//! Lists a directory tree in the byte order of object keys.
 //!
-//! A directory sorts as its name with a `/` behind it, which puts its contents exactly
-//! where their keys belong: `a.txt` before `a/b`. A directory is read and sorted, some names at a time
-//! where it has very many ([`Least`]); files are looked at only when their page is made.
+//! A directory sorts as its name followed by `/`, which puts its contents where their keys belong:
+//! `a.txt` comes before `a/b`. Each directory is read and sorted, in batches if it is very large
+//! ([`SmallestItems`]). A file is only `stat`ed when its page is built.
 //!
-//! A directory that may not be read is told as skipped, as a link is: its neighbours are
-//! listed all the same (U3).
+//! An unreadable directory is reported as skipped, like a symbolic link, and does not affect the
+//! rest of the listing (U3).
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -17,29 +17,29 @@ use rustix::fs::{Access, AtFlags, FileType};
 use rustix::io::Errno;
 
 use super::blocking;
-use super::commit::TEMPORARY;
+use super::commit::STAGING_ROOT;
 use super::tree::Tree;
 use crate::error::Result;
-use crate::least::Least;
+use crate::smallest::SmallestItems;
 use crate::ufs::{ListPage, Skipped, UfsListOptions};
 
-/// Names on one page.
-const PAGE: usize = 1000;
-/// Deeper trees than paths can state are not followed.
-const DEEPEST: usize = 4096;
+/// Maximum number of entries and common prefixes per listing page.
+const PAGE_SIZE: usize = 1000;
+/// Maximum directory depth of a listing. No valid path is deeper than this.
+const MAX_DEPTH: usize = 4096;
 /// Directories that a listing keeps open. A path can have 2,048 levels, and the usual limit is 1,024
 /// descriptors per process.
 const MAX_OPEN_DIRECTORIES: usize = 16;
 
-/// The pages of a listing.
+/// Returns a stream of the pages of the listing described by `options`.
 pub(super) fn pages(
     tree: Arc<Tree>,
     options: UfsListOptions,
 ) -> BoxStream<'static, Result<ListPage>> {
-    let left = options.limit.map_or(usize::MAX, |limit| limit.max(1));
+    let remaining = options.limit.map_or(usize::MAX, |limit| limit.max(1));
     let walk = Walk {
         options,
-        left,
+        remaining,
         stack: None,
     };
     try_unfold(Some((tree, walk)), |state| async {
@@ -48,64 +48,65 @@ pub(super) fn pages(
         };
         let listed = blocking(&tree, move |tree| Ok((walk.page(tree)?, walk)));
         let (page, walk) = listed.await?;
-        let on = page.next.is_some() && walk.left > 0;
-        Ok(Some((page, on.then_some((tree, walk)))))
+        let has_more = page.next.is_some() && walk.remaining > 0;
+        Ok(Some((page, has_more.then_some((tree, walk)))))
     })
     .boxed()
 }
 
-/// Where a listing stands.
+/// The state of a depth-first listing between pages.
 struct Walk {
     options: UfsListOptions,
-    left: usize,
-    /// Directories that are being listed, the innermost last; `None` before the first.
+    remaining: usize,
+    /// The directories being listed, innermost last. `None` before the first page.
     stack: Option<Vec<Level>>,
 }
 
 /// A directory that is being listed.
 struct Level {
-    /// The key prefix of its entries: empty, or ending in `/`.
+    /// The key prefix of the directory's entries: empty, or ending in `/`.
     prefix: String,
-    /// `None` while the listing is far below it.
-    folder: Option<OwnedFd>,
-    /// Its next names, in reverse order.
-    names: Vec<Found>,
-    /// The last of them, where others come behind it.
-    behind: Option<Box<[u8]>>,
+    /// The open directory, or `None` if it was closed to save descriptors while the listing is much
+    /// deeper.
+    dir: Option<OwnedFd>,
+    /// The next batch of entries, in descending order so that `pop` yields the smallest.
+    names: Vec<DirEntry>,
+    /// The sort key after which the next batch starts, or `None` if the current batch is the last.
+    resume_after: Option<Box<[u8]>>,
 }
 
-/// A name in a directory.
+/// An entry read from a directory, ordered as its object key is.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Found {
-    /// With a `/` behind it for a directory.
-    sort: Box<[u8]>,
-    kind: Kind,
+struct DirEntry {
+    /// The entry's name, followed by `/` if it is a directory.
+    sort_key: Box<[u8]>,
+    kind: FileKind,
 }
 
-/// What has a name.
+/// The file type of a directory entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum FileKind {
     File,
     Directory,
     Link,
     Other,
 }
 
-impl Found {
+impl DirEntry {
     fn name(&self) -> &[u8] {
-        self.sort.strip_suffix(b"/").unwrap_or(&self.sort)
+        self.sort_key.strip_suffix(b"/").unwrap_or(&self.sort_key)
     }
 
-    /// Why it is left out.
-    fn fault(&self, folder: &OwnedFd) -> Option<&'static str> {
+    /// Returns why this entry of `dir` is omitted from the listing, or `None` if it is listed.
+    fn skip_reason(&self, dir: &OwnedFd) -> Option<&'static str> {
         match self.kind {
-            _ if std::str::from_utf8(&self.sort).is_err() => Some("the name is not UTF-8"),
-            Kind::Directory if is_closed(folder, self.name()) => {
+            _ if std::str::from_utf8(&self.sort_key).is_err() => Some("the name is not UTF-8"),
+            FileKind::Directory if is_unreadable(dir, self.name()) => {
                 Some("a directory that may not be read")
             }
-            Kind::File | Kind::Directory => None,
-            Kind::Link => Some("a symbolic link, which is not followed"),
-            Kind::Other => Some("neither a file nor a directory"),
+            FileKind::File | FileKind::Directory => None,
+            FileKind::Link => Some("a symbolic link, which is not followed"),
+            FileKind::Other => Some("neither a file nor a directory"),
         }
     }
 }
@@ -113,169 +114,183 @@ impl Found {
 impl Walk {
     fn page(&mut self, tree: &Tree) -> Result<ListPage> {
         let mut page = ListPage::default();
-        let most = self.left.min(PAGE);
+        let max_count = self.remaining.min(PAGE_SIZE);
         let mut stack = match self.stack.take() {
             Some(stack) => stack,
             None => self.start(tree, &mut page)?,
         };
         while let Some(level) = stack.last_mut() {
-            let has_more = !level.names.is_empty() || level.behind.is_some();
-            if has_more && level.folder.is_none() {
-                level.folder = open(tree, &level.prefix)?;
+            let has_more = !level.names.is_empty() || level.resume_after.is_some();
+            if has_more && level.dir.is_none() {
+                level.dir = open(tree, &level.prefix)?;
             }
-            let Some(folder) = level.folder.as_ref().filter(|_| has_more) else {
+            let Some(dir) = level.dir.as_ref().filter(|_| has_more) else {
                 stack.pop();
                 continue;
             };
-            let Some(found) = level.names.pop() else {
-                let behind = level.behind.take();
-                self.read(tree, &mut stack, behind.as_deref())?;
+            let Some(dir_entry) = level.names.pop() else {
+                let resume_after = level.resume_after.take();
+                self.read_next_names(tree, &mut stack, resume_after.as_deref())?;
                 continue;
             };
-            if page.names() == most {
-                level.names.push(found);
-                page.next = page.last_name();
+            if page.key_count() == max_count {
+                level.names.push(dir_entry);
+                page.next = page.last_key();
                 break;
             }
-            let key = format!("{}{}", level.prefix, String::from_utf8_lossy(&found.sort));
-            if let Some(reason) = found.fault(folder) {
+            let key = format!(
+                "{}{}",
+                level.prefix,
+                String::from_utf8_lossy(&dir_entry.sort_key)
+            );
+            if let Some(reason) = dir_entry.skip_reason(dir) {
                 let name = key.strip_suffix('/').unwrap_or(&key).to_owned();
-                if self.is_behind(&name) {
+                if self.is_after_start(&name) {
                     page.skipped.push(Skipped { name, reason });
                 }
                 continue;
             }
-            let directory = found.kind == Kind::Directory;
+            let directory = dir_entry.kind == FileKind::Directory;
             let key = UfsKey::new(&key);
-            if directory && self.options.fold(&key).is_some() {
+            if directory && self.options.common_prefix(&key).is_some() {
                 page.common_prefixes.push(key);
                 continue;
             }
-            self.push_entry(tree, &mut page, folder, &found, &key)?;
-            if directory && stack.len() < DEEPEST {
+            self.push_entry(tree, &mut page, dir, &dir_entry, &key)?;
+            if directory && stack.len() < MAX_DEPTH {
                 self.enter(tree, key.as_str(), &mut stack)?;
             }
         }
-        self.left -= page.names().min(self.left);
+        self.remaining -= page.key_count().min(self.remaining);
         self.stack = Some(stack);
         Ok(page)
     }
 
-    /// The directory that holds everything with the prefix, and its own marker.
+    /// Opens the deepest directory that contains all keys with the listing's prefix, and returns
+    /// the initial stack. Adds that directory's marker to `page` if it is part of the listing.
     fn start(&self, tree: &Tree, page: &mut ListPage) -> Result<Vec<Level>> {
         tree.check_root()?;
         let prefix = self.options.prefix.as_str();
-        let folder = match prefix.rfind('/') {
+        let dir_prefix = match prefix.rfind('/') {
             Some(slash) => &prefix[..=slash],
             None => "",
         };
-        if !folder.is_empty()
-            && folder == prefix
-            && self.is_behind(folder)
-            && let Some(marker) = tree.head(&UfsKey::new(folder))?
+        if !dir_prefix.is_empty()
+            && dir_prefix == prefix
+            && self.is_after_start(dir_prefix)
+            && let Some(marker) = tree.head(&UfsKey::new(dir_prefix))?
         {
             page.entries.push(marker);
         }
         let mut stack = Vec::new();
-        self.enter(tree, folder, &mut stack)?;
+        self.enter(tree, dir_prefix, &mut stack)?;
         Ok(stack)
     }
 
-    fn is_behind(&self, key: &str) -> bool {
+    fn is_after_start(&self, key: &str) -> bool {
         self.options
             .start_after
             .as_ref()
             .is_none_or(|after| key > after.as_str())
     }
 
-    /// Whether a name, or something below it, belongs into the listing.
-    fn wanted(&self, key: &str) -> bool {
+    /// Returns whether `key`, or any key under it, belongs in the listing.
+    fn is_in_listing(&self, key: &str) -> bool {
         let prefix = self.options.prefix.as_str();
         if !key.starts_with(prefix) {
             return false;
         }
-        let holds_start = self.options.start_after.as_ref();
-        let holds_start = holds_start.is_some_and(|after| after.as_str().starts_with(key));
+        let contains_start = self.options.start_after.as_ref();
+        let contains_start = contains_start.is_some_and(|after| after.as_str().starts_with(key));
         let descends = key.ends_with('/') && !self.options.delimiter;
-        self.is_behind(key) || (descends && holds_start)
+        self.is_after_start(key) || (descends && contains_start)
     }
 
     fn push_entry(
         &self,
         tree: &Tree,
         page: &mut ListPage,
-        folder: &OwnedFd,
-        found: &Found,
+        dir: &OwnedFd,
+        dir_entry: &DirEntry,
         key: &UfsKey,
     ) -> Result<()> {
-        if !self.is_behind(key.as_str()) {
+        if !self.is_after_start(key.as_str()) {
             return Ok(());
         }
         let flags = AtFlags::SYMLINK_NOFOLLOW;
-        match rustix::fs::statat(folder, found.name(), flags) {
+        match rustix::fs::statat(dir, dir_entry.name(), flags) {
             Ok(stat) => page.entries.push(tree.entry(key, &stat)),
-            // Gone since the directory was read.
+            // The entry was deleted after the directory was read.
             Err(Errno::NOENT) => {}
-            Err(error) => return Err(tree.failed(key, error.into())),
+            Err(error) => return Err(tree.io_error(key, error.into())),
         }
         Ok(())
     }
 
-    /// Goes into a directory, unless it is not there.
+    /// Pushes the directory `prefix` onto `stack` and reads its first batch of entries. Does
+    /// nothing if it does not exist.
     fn enter(&self, tree: &Tree, prefix: &str, stack: &mut Vec<Level>) -> Result<()> {
         let key = UfsKey::new(prefix);
         if key.as_str().split('/').any(|part| part == "..") {
             return Ok(());
         }
-        let Some(folder) = open(tree, prefix)? else {
+        let Some(dir) = open(tree, prefix)? else {
             return Ok(());
         };
-        if let Some(outer) = stack.iter_mut().nth_back(MAX_OPEN_DIRECTORIES - 1) {
-            outer.folder = None;
+        if let Some(ancestor) = stack.iter_mut().nth_back(MAX_OPEN_DIRECTORIES - 1) {
+            ancestor.dir = None;
         }
         stack.push(Level {
             prefix: prefix.to_owned(),
-            folder: Some(folder),
+            dir: Some(dir),
             names: Vec::new(),
-            behind: None,
+            resume_after: None,
         });
-        self.read(tree, stack, None)
+        self.read_next_names(tree, stack, None)
     }
 
-    /// Reads the next names of the innermost directory.
-    fn read(&self, tree: &Tree, stack: &mut [Level], behind: Option<&[u8]>) -> Result<()> {
-        let held = stack.iter().map(|level| level.names.len()).sum();
+    /// Reads the next batch of entries of the innermost directory, starting after `resume_after`.
+    fn read_next_names(
+        &self,
+        tree: &Tree,
+        stack: &mut [Level],
+        resume_after: Option<&[u8]>,
+    ) -> Result<()> {
+        let buffered_names = stack.iter().map(|level| level.names.len()).sum();
         let Some(level) = stack.last_mut() else {
             return Ok(());
         };
-        let Some(folder) = &level.folder else {
+        let Some(dir) = &level.dir else {
             return Ok(());
         };
-        let here = |error: Errno| tree.failed(&UfsKey::new(&level.prefix), error.into());
-        let mut least = Least::beside(held);
+        let to_error = |error: Errno| tree.io_error(&UfsKey::new(&level.prefix), error.into());
+        let mut smallest = SmallestItems::for_nested_directory(buffered_names);
         let mut key = level.prefix.clone().into_bytes();
-        for entry in rustix::fs::Dir::read_from(folder).map_err(here)? {
-            let entry = entry.map_err(here)?;
+        for entry in rustix::fs::Dir::read_from(dir).map_err(to_error)? {
+            let entry = entry.map_err(to_error)?;
             let raw = entry.file_name().to_bytes();
-            let is_ours = level.prefix.is_empty() && raw == TEMPORARY.as_bytes();
-            if raw == b"." || raw == b".." || is_ours {
+            let is_staging_root = level.prefix.is_empty() && raw == STAGING_ROOT.as_bytes();
+            if raw == b"." || raw == b".." || is_staging_root {
                 continue;
             }
-            let kind = kind(folder, entry.file_name(), entry.file_type());
+            let kind = kind(dir, entry.file_name(), entry.file_type());
             key.truncate(level.prefix.len());
             key.extend_from_slice(raw);
-            if kind == Kind::Directory {
+            if kind == FileKind::Directory {
                 key.push(b'/');
             }
-            let sort = &key[level.prefix.len()..];
-            let is_next = behind.is_none_or(|behind| sort > behind);
-            if is_next && self.wanted(&String::from_utf8_lossy(&key)) {
-                let sort = sort.into();
-                least.push(Found { sort, kind });
+            let sort_key = &key[level.prefix.len()..];
+            let is_next = resume_after.is_none_or(|resume_after| sort_key > resume_after);
+            if is_next && self.is_in_listing(&String::from_utf8_lossy(&key)) {
+                let sort_key = sort_key.into();
+                smallest.push(DirEntry { sort_key, kind });
             }
         }
-        let (names, all) = least.into_stack();
-        level.behind = names.first().filter(|_| !all).map(|last| last.sort.clone());
+        let (names, is_complete) = smallest.into_stack();
+        level.resume_after = names
+            .first()
+            .filter(|_| !is_complete)
+            .map(|last| last.sort_key.clone());
         level.names = names;
         Ok(())
     }
@@ -283,17 +298,17 @@ impl Walk {
 
 /// Opens the directory with this prefix, or returns `None` if there is none.
 fn open(tree: &Tree, prefix: &str) -> Result<Option<OwnedFd>> {
-    match tree.directory(prefix, false) {
-        Ok(folder) => Ok(Some(folder)),
+    match tree.open_directory(prefix, false) {
+        Ok(dir) => Ok(Some(dir)),
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(None),
-        Err(error) => Err(tree.failed(&UfsKey::new(prefix), error.into())),
+        Err(error) => Err(tree.io_error(&UfsKey::new(prefix), error.into())),
     }
 }
 
-fn kind(folder: &OwnedFd, name: &std::ffi::CStr, listed: FileType) -> Kind {
+fn kind(dir: &OwnedFd, name: &std::ffi::CStr, listed: FileType) -> FileKind {
     let listed = match listed {
         FileType::Unknown => {
-            let stat = rustix::fs::statat(folder, name, AtFlags::SYMLINK_NOFOLLOW);
+            let stat = rustix::fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW);
             stat.map_or(FileType::Unknown, |stat| {
                 FileType::from_raw_mode(stat.st_mode)
             })
@@ -301,16 +316,17 @@ fn kind(folder: &OwnedFd, name: &std::ffi::CStr, listed: FileType) -> Kind {
         known => known,
     };
     match listed {
-        FileType::RegularFile => Kind::File,
-        FileType::Directory => Kind::Directory,
-        FileType::Symlink => Kind::Link,
-        _ => Kind::Other,
+        FileType::RegularFile => FileKind::File,
+        FileType::Directory => FileKind::Directory,
+        FileType::Symlink => FileKind::Link,
+        _ => FileKind::Other,
     }
 }
 
-/// Whether we may not list a directory, or not look at what is in it.
-fn is_closed(folder: &OwnedFd, name: &[u8]) -> bool {
+/// Returns whether this process lacks read or search permission on the subdirectory `name` of
+/// `dir`.
+fn is_unreadable(dir: &OwnedFd, name: &[u8]) -> bool {
     let needed = Access::READ_OK | Access::EXEC_OK;
-    let asked = rustix::fs::accessat(folder, name, needed, AtFlags::empty());
-    asked == Err(Errno::ACCESS)
+    let access = rustix::fs::accessat(dir, name, needed, AtFlags::empty());
+    access == Err(Errno::ACCESS)
 }

@@ -1,4 +1,4 @@
-//! The memory store against the suite, and what only it promises.
+//! Runs the conformance suite on the in-memory store, and tests behavior specific to it.
 
 use std::sync::Arc;
 
@@ -14,14 +14,14 @@ fn store() -> Arc<MemoryStore> {
 }
 
 #[tokio::test]
-async fn the_memory_store_conforms() {
-    let bench = StoreUnderTest::new(Arc::new(MemoryUfs::new("t", store())), "");
-    conformance::all(&bench).await;
-    conformance::hostile_keys_break_nobody(&bench).await;
+async fn memory_store_passes_conformance() {
+    let fixture = StoreUnderTest::new(Arc::new(MemoryUfs::new("t", store())), "");
+    conformance::all(&fixture).await;
+    conformance::unusual_keys_do_not_affect_other_keys(&fixture).await;
 }
 
 #[tokio::test]
-async fn a_long_listing_comes_in_pages_that_say_where_they_end() {
+async fn each_page_of_a_long_listing_reports_its_last_key() {
     let ufs = MemoryUfs::new("t", store());
     for number in 0..2_500 {
         let key = UfsKey::new(&format!("{number:05}"));
@@ -38,21 +38,21 @@ async fn a_long_listing_comes_in_pages_that_say_where_they_end() {
         ends,
         [Some(UfsKey::new("00999")), Some(UfsKey::new("01999")), None]
     );
-    assert_eq!(pages.iter().map(ListPage::names).sum::<usize>(), 2_500);
+    assert_eq!(pages.iter().map(ListPage::key_count).sum::<usize>(), 2_500);
 }
 
 #[tokio::test]
-async fn a_dropped_upload_leaves_nothing() {
+async fn dropping_an_upload_aborts_it() {
     let store = store();
     let ufs = MemoryUfs::new("t", Arc::clone(&store));
     let options = UploadOptions::new(WriteId::new(1), Duration::ZERO);
     let upload = ufs.begin_upload(&UfsKey::new("k"), options).await.unwrap();
     drop(upload);
-    let left: Vec<_> = ufs
+    let remaining: Vec<_> = ufs
         .list_uploads(&UfsKey::default())
         .try_collect()
         .await
         .unwrap();
-    assert!(left.is_empty());
+    assert!(remaining.is_empty());
     assert!(store.is_empty());
 }

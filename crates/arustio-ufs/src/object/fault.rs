@@ -1,7 +1,8 @@
-//! What went wrong with a request, before it is known what the request was for.
+//! Classification of failed HTTP requests.
 //!
-//! A [`Fault`] is found in whatever error carries it; [`Context`] says what was asked,
-//! and the two together are a [`UfsError`].
+//! A [`Fault`] describes a failure independently of the request and is extracted from an error's
+//! source chain. A [`RequestContext`] describes the request. Together they determine the
+//! [`UfsError`].
 
 use std::error::Error;
 use std::io;
@@ -10,106 +11,107 @@ use std::time::Duration;
 
 use object_store::client::{HttpError, HttpErrorKind};
 
-use super::transfer::silent;
+use super::transfer::stall_duration;
 use crate::error::{KeyLocation, UfsError};
 
-/// Longest text that is taken from a store into a message.
-const LONGEST_TEXT: usize = 300;
+/// Maximum number of characters of a store's text that are included in an error message.
+const MAX_MESSAGE_CHARS: usize = 300;
 
-/// A store's refusal: a status with whatever it said.
+/// An error response from a store: the HTTP status and the details reported with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 #[error("{status} {code} {message}")]
-pub(super) struct Refusal {
-    /// The HTTP status.
+pub(super) struct ErrorResponse {
+    /// The HTTP status code.
     pub(super) status: u16,
-    /// The store's code, such as `NoSuchKey`; empty when it gave none.
+    /// The store's error code, such as `NoSuchKey`. Empty if the response has none.
     pub(super) code: String,
-    /// The store's words.
+    /// The store's error message.
     pub(super) message: String,
-    /// The length of the object, where a range was refused.
+    /// The object's size in bytes, as reported when a range is not satisfiable.
     pub(super) size: Option<u64>,
-    /// The region where the bucket is, where it said so.
+    /// The bucket's actual region, if the response reports it.
     pub(super) region: Option<String>,
-    /// The right that the request needs.
-    pub(super) right: &'static str,
+    /// The permission that the failed request requires, such as `s3:GetObject`.
+    pub(super) permission: &'static str,
 }
 
-/// What went wrong with a request.
+/// The way in which an HTTP request to a store failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Fault {
-    /// The store answered no.
-    Refused(Refusal),
-    /// There was no connection; nothing was sent.
+    /// The store returned an error response.
+    Rejected(ErrorResponse),
+    /// No connection could be established, so nothing was sent.
     Unreachable(String),
-    /// The connection broke off; the request may have arrived.
-    Broken(String),
-    /// No answer within this time.
+    /// The connection was interrupted. The store may have received the request.
+    Interrupted(String),
+    /// The store did not respond within this time.
     TimedOut(Duration),
-    /// There are no credentials to sign with.
+    /// No credentials are available to sign the request.
     NoCredentials(String),
-    /// There are some, and who lends them does not answer; nothing was sent.
-    CredentialsAway(String),
-    /// The answer makes no sense.
-    BadAnswer(String),
+    /// The credential provider exists but failed to return credentials, so nothing was sent.
+    CredentialsUnavailable(String),
+    /// The response is malformed or inconsistent.
+    InvalidResponse(String),
 }
 
 impl Fault {
-    /// Finds the fault in an error of `object_store` or of the HTTP client.
-    pub(super) fn of(error: &(dyn Error + 'static)) -> Self {
+    /// Classifies an error from `object_store` or the HTTP client by inspecting its source chain.
+    pub(super) fn from_error(error: &(dyn Error + 'static)) -> Self {
         let mut next = Some(error);
-        while let Some(link) = next {
-            if let Some(refusal) = link.downcast_ref::<Refusal>() {
-                return Self::Refused(refusal.clone());
+        while let Some(current) = next {
+            if let Some(response_error) = current.downcast_ref::<ErrorResponse>() {
+                return Self::Rejected(response_error.clone());
             }
-            if let Some(after) = silent(link) {
+            if let Some(after) = stall_duration(current) {
                 return Self::TimedOut(after);
             }
-            next = link.source();
+            next = current.source();
         }
         let mut next = Some(error);
-        while let Some(link) = next {
-            if let Some(http) = link.downcast_ref::<HttpError>() {
-                return Self::of_http(http);
+        while let Some(current) = next {
+            if let Some(http) = current.downcast_ref::<HttpError>() {
+                return Self::from_http_error(http);
             }
-            next = link.source();
+            next = current.source();
         }
-        Self::BadAnswer(shorten(&error.to_string()))
+        Self::InvalidResponse(sanitize_message(&error.to_string()))
     }
 
-    /// What went wrong, in a few words.
-    pub(super) fn words(&self) -> String {
+    /// Returns a short description of the failure for error messages.
+    pub(super) fn describe(&self) -> String {
         match self {
-            Self::Refused(refusal) => words(refusal),
+            Self::Rejected(response_error) => describe_error_response(response_error),
             Self::TimedOut(after) => format!("no answer within {after:?}"),
             Self::Unreachable(what)
-            | Self::Broken(what)
+            | Self::Interrupted(what)
             | Self::NoCredentials(what)
-            | Self::CredentialsAway(what)
-            | Self::BadAnswer(what) => what.clone(),
+            | Self::CredentialsUnavailable(what)
+            | Self::InvalidResponse(what) => what.clone(),
         }
     }
 
-    fn of_http(error: &HttpError) -> Self {
+    fn from_http_error(error: &HttpError) -> Self {
         match error.kind() {
-            HttpErrorKind::Connect => Self::Unreachable(unreachable_words(error)),
-            HttpErrorKind::Decode => Self::BadAnswer(root_cause(error)),
-            _ => Self::Broken(root_cause(error)),
+            HttpErrorKind::Connect => Self::Unreachable(describe_connect_error(error)),
+            HttpErrorKind::Decode => Self::InvalidResponse(root_cause(error)),
+            _ => Self::Interrupted(root_cause(error)),
         }
     }
 }
 
-/// What an endpoint did instead of taking a connection.
-fn unreachable_words(error: &HttpError) -> String {
+/// Describes a connection failure as a phrase that follows the endpoint's name, such as `refused
+/// the connection`.
+fn describe_connect_error(error: &HttpError) -> String {
     let mut next: Option<&(dyn Error + 'static)> = Some(error);
-    while let Some(link) = next {
-        if let Some(io) = link.downcast_ref::<io::Error>() {
+    while let Some(current) = next {
+        if let Some(io) = current.downcast_ref::<io::Error>() {
             match io.kind() {
                 io::ErrorKind::ConnectionRefused => return "refused the connection".to_owned(),
                 io::ErrorKind::TimedOut => return "did not take the connection in time".to_owned(),
                 _ => {}
             }
         }
-        next = link.source();
+        next = current.source();
     }
     let cause = root_cause(error);
     if cause.contains("dns") || cause.contains("lookup") {
@@ -121,115 +123,116 @@ fn unreachable_words(error: &HttpError) -> String {
     format!("cannot be reached: {cause}")
 }
 
-/// The innermost cause, which says most in fewest words.
+/// Returns the message of the innermost error in the source chain, which is the most specific one.
 fn root_cause(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
-    while let Some(link) = next {
-        text = link.to_string();
-        next = link.source();
+    while let Some(current) = next {
+        text = current.to_string();
+        next = current.source();
     }
-    shorten(&text)
+    sanitize_message(&text)
 }
 
-/// Bounds what a store can put into a message.
-pub(super) fn shorten(text: &str) -> String {
+/// Removes control characters from a store's text and truncates it to [`MAX_MESSAGE_CHARS`].
+pub(super) fn sanitize_message(text: &str) -> String {
     let clean: String = text
         .chars()
         .filter(|c| !c.is_control())
-        .take(LONGEST_TEXT)
+        .take(MAX_MESSAGE_CHARS)
         .collect();
     clean.trim().to_owned()
 }
 
-/// What a precondition that does not hold means for a request.
+/// The error to report when a request's precondition fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lost {
-    /// The version that was to be read is gone.
+pub(super) enum PreconditionFailure {
+    /// The version to be read no longer exists.
     Stale,
-    /// The name is taken.
+    /// The key of a create-only write already exists.
     Exists,
-    /// Another version is there.
+    /// The object does not have the required version.
     Conflict,
 }
 
-/// Where all requests to a bucket go, for messages.
+/// The destination of all requests to a bucket, for use in error messages.
 #[derive(Debug)]
-pub(super) struct Route {
-    /// Scheme, host and port of the store.
+pub(super) struct BucketRoute {
+    /// The store's scheme, host and port.
     pub(super) endpoint: String,
-    /// The bucket.
+    /// The bucket's name.
     pub(super) bucket: String,
     /// The region that requests are signed for.
     pub(super) region: String,
-    /// The proxy before the store, and the variable that names it.
+    /// The HTTP proxy's host and port and the environment variable that sets it, if a proxy is
+    /// used.
     pub(super) proxy: Option<(String, &'static str)>,
 }
 
-/// What a request was for.
+/// The details of a request that are needed to convert a [`Fault`] to a [`UfsError`].
 #[derive(Debug, Clone)]
-pub(super) struct Context {
-    /// What was asked for.
+pub(super) struct RequestContext {
+    /// The object or prefix that the request targets.
     pub(super) at: KeyLocation,
-    /// Where it went.
-    pub(super) route: Arc<Route>,
-    /// The request changes something.
+    /// The endpoint, bucket and proxy that the request was sent to.
+    pub(super) route: Arc<BucketRoute>,
+    /// Whether the request modifies the store. If so, a lost response leaves it in doubt.
     pub(super) mutates: bool,
-    /// What a failed precondition means.
-    pub(super) lost: Lost,
-    /// The range that was asked for.
+    /// The error to report if the request's precondition fails.
+    pub(super) on_precondition_failure: PreconditionFailure,
+    /// The requested byte range as `(start, end)`, if the request is a range read.
     pub(super) range: Option<(u64, u64)>,
 }
 
-impl Context {
-    /// The error that a caller of the trait sees.
-    pub(super) fn explain(self, fault: Fault) -> UfsError {
+impl RequestContext {
+    /// Converts `fault` to the error returned to the store's caller.
+    pub(super) fn into_error(self, fault: Fault) -> UfsError {
         let at = self.at.clone();
         match fault {
-            Fault::Refused(refusal) => self.explain_refusal(refusal),
+            Fault::Rejected(response_error) => self.map_error_response(response_error),
             Fault::Unreachable(what) => self.route.unreachable(at, what),
-            Fault::Broken(cause) => UfsError::Unavailable {
+            Fault::Interrupted(cause) => UfsError::Unavailable {
                 at,
                 cause: format!("the connection broke off before the answer: {cause}"),
-                unanswered: self.mutates,
+                in_doubt: self.mutates,
             },
             Fault::TimedOut(after) => UfsError::Timeout {
                 at,
                 after,
-                unanswered: self.mutates,
+                in_doubt: self.mutates,
             },
             Fault::NoCredentials(detail) => UfsError::Unauthenticated { at, detail },
-            Fault::CredentialsAway(cause) => UfsError::Unavailable {
+            Fault::CredentialsUnavailable(cause) => UfsError::Unavailable {
                 at,
                 cause: format!("the credentials could not be renewed: {cause}"),
-                unanswered: false,
+                in_doubt: false,
             },
-            Fault::BadAnswer(what) => UfsError::BadAnswer {
+            Fault::InvalidResponse(what) => UfsError::InvalidResponse {
                 at,
                 what,
-                unanswered: self.mutates,
+                in_doubt: self.mutates,
             },
         }
     }
 
-    fn lost_condition(self) -> UfsError {
-        match self.lost {
-            Lost::Stale => UfsError::Stale { at: self.at },
-            Lost::Exists => UfsError::AlreadyExists { at: self.at },
-            Lost::Conflict => UfsError::Conflict { at: self.at },
+    fn precondition_error(self) -> UfsError {
+        match self.on_precondition_failure {
+            PreconditionFailure::Stale => UfsError::Stale { at: self.at },
+            PreconditionFailure::Exists => UfsError::AlreadyExists { at: self.at },
+            PreconditionFailure::Conflict => UfsError::Conflict { at: self.at },
         }
     }
 
-    fn explain_refusal(self, refusal: Refusal) -> UfsError {
+    fn map_error_response(self, response_error: ErrorResponse) -> UfsError {
         let at = self.at.clone();
-        let detail = words(&refusal);
-        match (refusal.code.as_str(), refusal.status) {
+        let detail = describe_error_response(&response_error);
+        match (response_error.code.as_str(), response_error.status) {
             ("NoSuchBucket", _) => UfsError::RootMissing {
                 ufs: at.ufs,
                 what: format!("the bucket {:?}", self.route.bucket),
             },
             ("NoSuchUpload", _) => UfsError::NotFound { at },
-            ("PreconditionFailed", _) | (_, 412 | 304) => self.lost_condition(),
+            ("PreconditionFailed", _) | (_, 412 | 304) => self.precondition_error(),
             (_, 404) => UfsError::NotFound { at },
             (
                 "InvalidAccessKeyId"
@@ -244,7 +247,7 @@ impl Context {
             | (_, 401) => UfsError::Unauthenticated { at, detail },
             (_, 403) => UfsError::PermissionDenied {
                 at,
-                right: refusal.right,
+                right: response_error.permission,
                 detail,
             },
             (_, 416) => {
@@ -253,7 +256,7 @@ impl Context {
                     at,
                     start,
                     end,
-                    size: refusal.size.unwrap_or_default(),
+                    size: response_error.size.unwrap_or_default(),
                 }
             }
             ("XMinioStorageFull" | "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded", _)
@@ -264,13 +267,13 @@ impl Context {
             ("ConditionalRequestConflict" | "OperationAborted", _) => UfsError::Unavailable {
                 at,
                 cause: "another request on this object is under way".to_owned(),
-                unanswered: false,
+                in_doubt: false,
             },
             (_, 409) => UfsError::Conflict { at },
             ("RequestTimeout", _) => UfsError::Unavailable {
                 at,
                 cause: "the store did not receive the request in time".to_owned(),
-                unanswered: false,
+                in_doubt: false,
             },
             ("EntityTooLarge", _) => UfsError::InvalidArgument {
                 at,
@@ -278,12 +281,17 @@ impl Context {
             },
             (_, 301 | 302 | 307 | 308) => UfsError::InvalidArgument {
                 at,
-                what: self.route.elsewhere(refusal.region.as_deref()),
+                what: self
+                    .route
+                    .wrong_location_message(response_error.region.as_deref()),
             },
-            // The signature names the region, and so it is the signature that is wrong.
-            (_, 400) if self.route.is_of_another_region(&refusal) => UfsError::InvalidArgument {
+            // The signature includes the region, so a wrong region is reported as a malformed
+            // request.
+            (_, 400) if self.route.is_wrong_region(&response_error) => UfsError::InvalidArgument {
                 at,
-                what: self.route.elsewhere(refusal.region.as_deref()),
+                what: self
+                    .route
+                    .wrong_location_message(response_error.region.as_deref()),
             },
             (_, 405 | 501) => UfsError::Unsupported {
                 at,
@@ -294,17 +302,18 @@ impl Context {
                 at,
                 what: format!("the store refuses the request: {detail}"),
             },
-            // A gateway or a crashed store: nobody knows whether the request got through.
+            // After a gateway error or a crash of the store, the request may or may not have been
+            // applied.
             _ => UfsError::Unavailable {
                 at,
                 cause: format!("the store failed: {detail}"),
-                unanswered: self.mutates,
+                in_doubt: self.mutates,
             },
         }
     }
 }
 
-impl Route {
+impl BucketRoute {
     fn unreachable(&self, at: KeyLocation, what: String) -> UfsError {
         let endpoint = self.endpoint.clone();
         match self.proxy.clone() {
@@ -319,13 +328,14 @@ impl Route {
         }
     }
 
-    fn is_of_another_region(&self, refusal: &Refusal) -> bool {
-        let region = refusal.region.as_deref();
+    fn is_wrong_region(&self, response_error: &ErrorResponse) -> bool {
+        let region = response_error.region.as_deref();
         region.is_some_and(|region| region != self.region)
     }
 
-    /// Where the bucket is instead, in the words of whoever mounts it.
-    fn elsewhere(&self, region: Option<&str>) -> String {
+    /// Returns an error message for a bucket that is in another region or at another endpoint, with
+    /// the mount option that fixes it.
+    fn wrong_location_message(&self, region: Option<&str>) -> String {
         let Self {
             bucket, endpoint, ..
         } = self;
@@ -346,11 +356,14 @@ impl Route {
     }
 }
 
-fn words(refusal: &Refusal) -> String {
-    match (refusal.code.is_empty(), refusal.message.is_empty()) {
-        (true, true) => format!("status {}", refusal.status),
-        (true, false) => refusal.message.clone(),
-        (false, true) => refusal.code.clone(),
-        (false, false) => format!("{} ({})", refusal.message, refusal.code),
+fn describe_error_response(response_error: &ErrorResponse) -> String {
+    match (
+        response_error.code.is_empty(),
+        response_error.message.is_empty(),
+    ) {
+        (true, true) => format!("status {}", response_error.status),
+        (true, false) => response_error.message.clone(),
+        (false, true) => response_error.code.clone(),
+        (false, false) => format!("{} ({})", response_error.message, response_error.code),
     }
 }

@@ -1,7 +1,7 @@
-//! One HTTP client for `object_store` and for our own requests.
+//! The HTTP client shared by `object_store` and this crate's own requests.
 //!
-//! Every answer of the store that is no success becomes a typed [`Refusal`], before
-//! `object_store` turns it into text. What it says is bounded before it is read.
+//! Every unsuccessful response from the store is converted to a typed [`ErrorResponse`] before
+//! `object_store` can reduce it to a string. Response bodies that are buffered have a size limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,66 +17,70 @@ use object_store::client::{
 };
 use rustls::ClientConfig;
 
-use super::fault::{Fault, Refusal, shorten};
-use super::s3_answers::ErrorAnswer;
-use super::s3_rights::right;
-use super::transfer::{Answered, Patience, Sent, failed};
-use super::trust::LazyVerifier;
+use super::fault::{ErrorResponse, Fault, sanitize_message};
+use super::s3_permissions::required_permission;
+use super::s3_xml::ErrorBody;
+use super::tls_verifier::LazyVerifier;
+use super::transfer::{IdleTimeoutBody, TrackedRequestBody, TransferTimeouts, map_reqwest_error};
 
-/// Longest answer that is read as a whole.
-const LONGEST_ANSWER: usize = 16 << 20;
-/// Longest refusal that is read.
-const LONGEST_REFUSAL: usize = 64 << 10;
-/// For a connection to be made.
-const CONNECT: Duration = Duration::from_secs(5);
-/// For the next bytes to be taken or to come. How long a request may live is not said here:
-/// on a slow line that is long.
-const PATIENCE: Patience = Patience {
-    silence: Duration::from_secs(30),
-    answer: Duration::from_secs(60),
+/// Maximum size of a response body that is buffered in memory, in bytes.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// Maximum size of an error response body that is read, in bytes.
+const MAX_ERROR_RESPONSE_BYTES: usize = 64 << 10;
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeouts for a transfer that makes no progress. They do not limit a request's total duration,
+/// which can be long on a slow link.
+const TRANSFER_TIMEOUTS: TransferTimeouts = TransferTimeouts {
+    idle: Duration::from_secs(30),
+    response: Duration::from_secs(60),
 };
-/// For the peer to acknowledge what was sent (P5).
-const UNACKNOWLEDGED: Duration = Duration::from_secs(20);
-/// Idle connections kept for each host: as many as requests are in flight at most.
-const IDLE: usize = 256;
+/// How long sent data may remain unacknowledged before TCP closes the connection (P5).
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of idle connections pooled per host. It equals the maximum request concurrency.
+const MAX_IDLE_CONNECTIONS_PER_HOST: usize = 256;
 
-/// Why there is no client.
+/// An error from building the HTTP client.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NoClient {
+pub(super) enum ClientBuildError {
     #[error("TLS cannot be set up: {0}")]
     Tls(#[from] rustls::Error),
     #[error(transparent)]
     Http(#[from] reqwest::Error),
 }
 
-/// A client that turns what `authority` refuses into a [`Refusal`].
-pub(super) fn client(authority: &str) -> Result<HttpClient, NoClient> {
-    client_with(authority, PATIENCE)
+/// Builds an HTTP client that converts error responses from `authority`, the store's host and port,
+/// to [`ErrorResponse`].
+pub(super) fn client(authority: &str) -> Result<HttpClient, ClientBuildError> {
+    client_with_timeouts(authority, TRANSFER_TIMEOUTS)
 }
 
-fn client_with(authority: &str, patience: Patience) -> Result<HttpClient, NoClient> {
+fn client_with_timeouts(
+    authority: &str,
+    timeouts: TransferTimeouts,
+) -> Result<HttpClient, ClientBuildError> {
     let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls()?)
+        .tls_backend_preconfigured(tls_config()?)
         .http1_only()
-        .connect_timeout(CONNECT)
-        .tcp_user_timeout(UNACKNOWLEDGED)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .tcp_user_timeout(TCP_USER_TIMEOUT)
         .tcp_keepalive(Duration::from_secs(15))
-        .pool_max_idle_per_host(IDLE)
+        .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS_PER_HOST)
         .pool_idle_timeout(Duration::from_secs(20))
         .redirect(reqwest::redirect::Policy::none())
         .user_agent(concat!("arustio/", env!("CARGO_PKG_VERSION")))
         .build()?;
-    Ok(HttpClient::new(Strict {
+    Ok(HttpClient::new(StoreHttpService {
         inner: client,
-        patience,
+        timeouts,
         authority: authority.to_owned(),
     }))
 }
 
-/// What `reqwest` sets up by itself, but with a library that compiles in seconds: certificates
-/// are those that the machine trusts, or `SSL_CERT_FILE` where that is set. Nothing is installed
-/// for the process, which may have a provider of its own.
-fn tls() -> Result<ClientConfig, rustls::Error> {
+/// Builds a TLS configuration like the default of `reqwest`, but with `ring`, which compiles in
+/// seconds. It trusts the system's root certificates, or those in `SSL_CERT_FILE` if that is set.
+/// No process-wide crypto provider is installed, because the application may have its own.
+fn tls_config() -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut tls = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()?
@@ -87,7 +91,7 @@ fn tls() -> Result<ClientConfig, rustls::Error> {
     Ok(tls)
 }
 
-/// Gives `object_store` our client instead of one of its own.
+/// Makes `object_store` use the given HTTP client instead of creating its own.
 #[derive(Debug)]
 pub(super) struct Connector(pub(super) HttpClient);
 
@@ -98,94 +102,99 @@ impl HttpConnector for Connector {
 }
 
 #[derive(Debug)]
-struct Strict {
+struct StoreHttpService {
     inner: reqwest::Client,
-    patience: Patience,
+    timeouts: TransferTimeouts,
     authority: String,
 }
 
-impl Strict {
-    /// Sends a request as long as its bytes are taken.
+impl StoreHttpService {
+    /// Sends `request` and returns the response. Fails with a timeout if sending the request body
+    /// stalls or no response follows it.
     async fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (parts, body) = request.into_parts();
         let url = parts.uri.to_string().parse();
         let url = url.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
         let mut request = reqwest::Request::new(parts.method, url);
         *request.headers_mut() = parts.headers;
-        let answer = if body.content_length() == 0 {
+        let response = if body.content_length() == 0 {
             *request.body_mut() = Some(Bytes::new().into());
             self.inner.execute(request).await
         } else {
-            let (body, taken) = Sent::new(body);
+            let (body, progress) = TrackedRequestBody::new(body);
             *request.body_mut() = Some(reqwest::Body::wrap(body));
             tokio::select! {
                 biased;
-                answer = self.inner.execute(request) => answer,
-                error = taken.stands_still(self.patience) => return Err(error),
+                response = self.inner.execute(request) => response,
+                error = progress.wait_for_stall(self.timeouts) => return Err(error),
             }
         };
-        let answer: http::Response<reqwest::Body> = answer.map_err(failed)?.into();
-        let silence = self.patience.silence;
-        Ok(answer.map(|body| HttpResponseBody::new(Answered::new(body, silence))))
+        let response: http::Response<reqwest::Body> = response.map_err(map_reqwest_error)?.into();
+        let idle_timeout = self.timeouts.idle;
+        Ok(response.map(|body| HttpResponseBody::new(IdleTimeoutBody::new(body, idle_timeout))))
     }
 }
 
 #[async_trait]
-impl HttpService for Strict {
+impl HttpService for StoreHttpService {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let authority = request
             .uri()
             .authority()
             .map(|authority| authority.as_str());
-        // Credential services are asked through the same client; their refusals are read as they
-        // are, and only their failures are ours to tell apart.
-        let ours = authority == Some(self.authority.as_str());
-        let right = right(&request);
-        let answer = self.send(request).await?;
-        if answer.status().is_success() || !(ours || answer.status().is_server_error()) {
-            return Ok(answer);
+        // Credential providers use this client too. Their error responses are passed through
+        // unchanged, except for server errors, which this crate has to classify.
+        let is_store_request = authority == Some(self.authority.as_str());
+        let permission = required_permission(&request);
+        let response = self.send(request).await?;
+        if response.status().is_success()
+            || !(is_store_request || response.status().is_server_error())
+        {
+            return Ok(response);
         }
-        let (parts, body) = answer.into_parts();
-        let text = collect(body, LONGEST_REFUSAL).await.unwrap_or_default();
-        let refusal = Refusal {
-            right,
-            ..refusal(parts.status.as_u16(), &parts.headers, &text)
+        let (parts, body) = response.into_parts();
+        let text = collect(body, MAX_ERROR_RESPONSE_BYTES)
+            .await
+            .unwrap_or_default();
+        let response_error = ErrorResponse {
+            permission,
+            ..parse_error_response(parts.status.as_u16(), &parts.headers, &text)
         };
-        Err(HttpError::new(HttpErrorKind::Unknown, refusal))
+        Err(HttpError::new(HttpErrorKind::Unknown, response_error))
     }
 }
 
-fn refusal(status: u16, headers: &HeaderMap, body: &[u8]) -> Refusal {
-    let said = ErrorAnswer::parse(body).unwrap_or_default();
+fn parse_error_response(status: u16, headers: &HeaderMap, body: &[u8]) -> ErrorResponse {
+    let error_body = ErrorBody::parse(body).unwrap_or_default();
     let header = |name: &str| headers.get(name)?.to_str().ok();
     let size = header("content-range").and_then(|range| range.rsplit('/').next()?.parse().ok());
-    let region = header("x-amz-bucket-region").unwrap_or(&said.region);
-    Refusal {
+    let region = header("x-amz-bucket-region").unwrap_or(&error_body.region);
+    ErrorResponse {
         status,
-        code: shorten(&said.code),
-        message: shorten(&said.message),
+        code: sanitize_message(&error_body.code),
+        message: sanitize_message(&error_body.message),
         size,
-        region: Some(shorten(region)).filter(|region| !region.is_empty()),
-        right: "",
+        region: Some(sanitize_message(region)).filter(|region| !region.is_empty()),
+        permission: "",
     }
 }
 
-/// Reads an answer that has to be small.
-pub(super) async fn answer(body: HttpResponseBody) -> Result<Vec<u8>, Fault> {
-    collect(body, LONGEST_ANSWER).await
+/// Reads a whole response body into memory. Fails if it exceeds [`MAX_RESPONSE_BYTES`].
+pub(super) async fn read_body(body: HttpResponseBody) -> Result<Vec<u8>, Fault> {
+    collect(body, MAX_RESPONSE_BYTES).await
 }
 
-async fn collect(body: HttpResponseBody, at_most: usize) -> Result<Vec<u8>, Fault> {
+async fn collect(body: HttpResponseBody, max_bytes: usize) -> Result<Vec<u8>, Fault> {
     let mut bytes = Vec::new();
-    let mut pieces = body.bytes_stream();
-    while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(|error| Fault::of(&error))?;
-        if bytes.len() + piece.len() > at_most {
-            return Err(Fault::BadAnswer(format!(
-                "it is longer than {at_most} bytes"
+    let mut chunks = body.bytes_stream();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| Fault::from_error(&error))?;
+        if bytes.len() + chunk.len() > max_bytes {
+            return Err(Fault::InvalidResponse(format!(
+                "it is longer than {max_bytes} bytes"
             )));
         }
-        bytes.extend_from_slice(&piece);
+        bytes.extend_from_slice(&chunk);
     }
     Ok(bytes)
 }
@@ -207,13 +216,13 @@ mod tests {
     use crate::registry::{Environment, OpenRequest};
     use crate::ufs::UnderFileSystem as _;
 
-    const STORE: &[u8] = include_bytes!("../../testdata/tls/localhost.pem");
-    const AUTHORITY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/tls/authority.pem");
+    const SERVER_PEM: &[u8] = include_bytes!("../../testdata/tls/localhost.pem");
+    const CA_CERT_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/tls/authority.pem");
 
-    /// A store behind TLS that has nothing; gives its endpoint.
+    /// Starts a TLS server that responds to every request with 404, and returns its endpoint.
     async fn empty_store() -> String {
-        let certificate = CertificateDer::from_pem_slice(STORE).unwrap();
-        let key = PrivateKeyDer::from_pem_slice(STORE).unwrap();
+        let certificate = CertificateDer::from_pem_slice(SERVER_PEM).unwrap();
+        let key = PrivateKeyDer::from_pem_slice(SERVER_PEM).unwrap();
         let provider = rustls::crypto::ring::default_provider();
         let config = ServerConfig::builder_with_provider(provider.into())
             .with_safe_default_protocol_versions()
@@ -226,20 +235,21 @@ mod tests {
         let endpoint = format!("https://{}", listener.local_addr().unwrap());
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                // A client that does not trust us goes away in the middle.
+                // A client that does not trust the certificate aborts the handshake.
                 let Ok(mut stream) = acceptor.accept(stream).await else {
                     continue;
                 };
                 let _ = stream.read(&mut [0; 4096]).await;
-                let answer = b"HTTP/1.1 404 Not Found\r\nconnection: close\r\n\r\n";
-                let _ = stream.write_all(answer).await;
+                let response = b"HTTP/1.1 404 Not Found\r\nconnection: close\r\n\r\n";
+                let _ = stream.write_all(response).await;
                 let _ = stream.shutdown().await;
             }
         });
         endpoint
     }
 
-    /// Runs itself a second time: whom we trust stands in the environment of the process.
+    /// Trusted certificates are configured by an environment variable, so this test reruns itself
+    /// in a child process with `SSL_CERT_FILE` set.
     #[tokio::test]
     async fn a_store_behind_tls_needs_a_certificate_that_is_trusted() {
         let endpoint = empty_store().await;
@@ -251,56 +261,57 @@ mod tests {
         let request = OpenRequest::parse("s3://bucket", options, Environment::default());
         let store = S3Ufs::open(&request.unwrap()).unwrap();
         let found = store.head(&UfsKey::new("a")).await;
-        if std::env::var_os("SSL_CERT_FILE").is_some_and(|file| file == AUTHORITY) {
+        if std::env::var_os("SSL_CERT_FILE").is_some_and(|file| file == CA_CERT_PATH) {
             assert_eq!(found.unwrap(), None);
             return;
         }
-        let refusal = found.unwrap_err().to_string();
-        assert!(refusal.contains("invalid peer certificate"), "{refusal}");
+        let message = found.unwrap_err().to_string();
+        assert!(message.contains("invalid peer certificate"), "{message}");
         let (_, module) = module_path!().split_once("::").unwrap();
         let name = format!("{module}::a_store_behind_tls_needs_a_certificate_that_is_trusted");
         let trusting = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", &name])
-            .env("SSL_CERT_FILE", AUTHORITY)
+            .env("SSL_CERT_FILE", CA_CERT_PATH)
             .output()
             .unwrap();
-        let said = String::from_utf8_lossy(&trusting.stdout);
-        assert!(said.contains("1 passed"), "{said}");
+        let stdout = String::from_utf8_lossy(&trusting.stdout);
+        assert!(stdout.contains("1 passed"), "{stdout}");
     }
 
-    /// Answers one request when it is told to, and says half of what it announced.
-    async fn hesitant_store() -> (String, tokio::sync::oneshot::Sender<()>) {
+    /// Starts a server that waits for a signal before responding to one request, and then sends
+    /// only half of the body. Returns its address and the signal's sender.
+    async fn stalling_store() -> (String, tokio::sync::oneshot::Sender<()>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (go_on, told) = tokio::sync::oneshot::channel::<()>();
+        let (release_tx, release_rx) = tokio::sync::oneshot::channel::<()>();
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
-            told.await.unwrap();
-            let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 8\r\n\r\nhalf";
-            stream.write_all(answer).await.unwrap();
-            // Until the other side has had enough.
+            release_rx.await.unwrap();
+            let response = b"HTTP/1.1 200 OK\r\ncontent-length: 8\r\n\r\nhalf";
+            stream.write_all(response).await.unwrap();
+            // Keep the connection open until the client closes it.
             let _ = stream.read(&mut [0; 1]).await;
         });
-        (address, go_on)
+        (address, release_tx)
     }
 
     #[tokio::test]
-    async fn u6_an_answer_may_begin_late_and_must_not_stop() {
-        let silence = Duration::from_millis(200);
-        let patience = Patience {
-            silence,
-            answer: silence,
+    async fn u6_a_response_may_start_late_but_times_out_if_its_body_stalls() {
+        let idle_timeout = Duration::from_millis(200);
+        let timeouts = TransferTimeouts {
+            idle: idle_timeout,
+            response: idle_timeout,
         };
-        let (address, go_on) = hesitant_store().await;
-        let client = client_with(&address, patience).unwrap();
+        let (address, release_tx) = stalling_store().await;
+        let client = client_with_timeouts(&address, timeouts).unwrap();
         let request = http::Request::get(format!("http://{address}/"));
         let request = request.body(Bytes::new().into()).unwrap();
-        let asked = tokio::spawn(async move { client.execute(request).await });
-        tokio::time::sleep(3 * silence).await;
-        go_on.send(()).unwrap();
-        let body = asked.await.unwrap().unwrap().into_body();
-        let fault = answer(body).await.unwrap_err();
-        assert_eq!(fault, Fault::TimedOut(silence));
+        let request_task = tokio::spawn(async move { client.execute(request).await });
+        tokio::time::sleep(3 * idle_timeout).await;
+        release_tx.send(()).unwrap();
+        let body = request_task.await.unwrap().unwrap().into_body();
+        let fault = read_body(body).await.unwrap_err();
+        assert_eq!(fault, Fault::TimedOut(idle_timeout));
     }
 }

@@ -1,12 +1,12 @@
-//! Amazon S3, and what speaks its protocol.
+//! The backend for Amazon S3 and S3-compatible stores.
 //!
-//! An identity is the strong ETag without its quotes. ETags hash the content, so equal
-//! bytes may look like one version; the capabilities say so.
+//! An object's version is its strong ETag without the quotes. ETags hash the content, so two writes
+//! of the same bytes may appear as one version; the capabilities report this.
 //!
-//! Conditions are sent as long as the store does not refuse to hear of them. Where it is not
-//! known to obey one, that is compared by a `HEAD` immediately before as well, unless the
-//! caller wants to see what the store itself does ([`ConditionCheck::StoreOnly`]). The `HEAD` counts:
-//! what follows it has what is left of the deadline (P5).
+//! Precondition headers are sent unless the store has rejected them as unsupported. If the store is
+//! not known to enforce a precondition, it is also checked with a `HEAD` immediately before the
+//! request, unless the caller is probing the store ([`ConditionCheck::StoreOnly`]). The time taken
+//! by the `HEAD` counts against the request's deadline (P5).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -22,44 +22,46 @@ use http::{HeaderMap, Method};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::{BackoffConfig, RetryConfig};
 
-use super::fault::{Context, Fault, Lost, Route};
+use super::fault::{BucketRoute, Fault, PreconditionFailure, RequestContext};
 use super::http::{Connector, client};
-use super::proxy::proxy_before;
-use super::s3_answers::header_time;
-use super::s3_conditions::Unheard;
-use super::s3_digests::{self, DigestSet, Digests};
+use super::proxy::find_proxy;
+use super::s3_credentials::CredentialChain;
+use super::s3_digests::{self, DigestPolicy, DigestSet};
+use super::s3_features::UnsupportedFeatures;
 use super::s3_headers::{HeaderCache, ObjectHeaders};
-use super::s3_keys::Keyring;
-use super::s3_requests::{Ask, Requests, within};
+use super::s3_requests::{BucketClient, S3Request, with_timeout};
 use super::s3_settings::S3Settings;
 use super::s3_upload::S3Upload;
+use super::s3_xml::parse_http_date;
 use super::{s3_copy, s3_delete, s3_list, s3_write};
 use crate::capability::{Capabilities, IdentityKind, Support};
+use crate::deadline::DeadlineTimer;
 use crate::error::{ConfigError, KeyLocation, Result, UfsError};
 use crate::provider::{OpenRequest, UfsProvider};
 use crate::ufs::{
-    ConditionCheck, DeleteRequest, Deleted, Description, EntryKind, ListPage, ObjectEntry, Payload,
-    ReadBody, UfsCopyOptions, UfsDeleteOptions, UfsListOptions, UfsReadOptions, UfsRenameOptions,
-    UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written, resolve_range,
+    ConditionCheck, DeleteRequest, Deleted, EntryKind, ListPage, ObjectEntry, Payload, ReadBody,
+    UfsCopyOptions, UfsDeleteOptions, UfsDescription, UfsListOptions, UfsReadOptions,
+    UfsRenameOptions, UfsWriteOptions, UnderFileSystem, UploadEntry, WriteMode, Written,
+    resolve_range,
 };
-use crate::until::Until;
 use crate::upload::{AbortOptions, Upload, UploadId, UploadOptions};
 
-/// The metadata that holds the write id (W2).
+/// The user metadata header that holds an object's write ID (W2).
 pub(super) const WRITE_ID_HEADER: &str = "x-amz-meta-arustio-write-id";
-/// The metadata by which s3fs knows a symbolic link: type and permissions as `stat` gives them, in
-/// decimal digits. So each of us sees the links of the other.
+/// The user metadata header in which s3fs stores a file's `st_mode`, in decimal. Using the same
+/// header lets Arustio and s3fs recognize each other's symbolic links.
 pub(super) const MODE_HEADER: &str = "x-amz-meta-mode";
-/// The mode of a symbolic link, 0o120777.
+/// The `st_mode` of a symbolic link (0o120777), in decimal.
 pub(super) const LINK_MODE: &str = "41471";
-/// For a request that changes nothing to be answered; the body comes after that.
+/// Timeout for the response headers of a read-only request. It does not cover streaming an object's
+/// body.
 pub(super) const READ_DEADLINE: Duration = Duration::from_secs(30);
-/// Largest object of one PUT.
-const MAX_WRITE: u64 = 5 << 30;
-/// Smallest part but the last.
-const MIN_PART: u64 = 5 << 20;
+/// Maximum size of a single PUT, in bytes.
+const MAX_PUT_BYTES: u64 = 5 << 30;
+/// Minimum size of every part of a multipart upload except the last, in bytes.
+const MIN_PART_BYTES: u64 = 5 << 20;
 
-/// Opens `s3://` and `s3a://`.
+/// The provider for `s3://` and `s3a://` URIs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct S3Provider;
 
@@ -83,60 +85,63 @@ impl UfsProvider for S3Provider {
     }
 }
 
-/// A bucket.
+/// A store backed by an S3 bucket.
 #[derive(Debug, Clone)]
 pub struct S3Ufs {
     pub(super) shared: Arc<Shared>,
 }
 
-/// What all requests to a bucket share.
+/// The state shared by all requests to one bucket.
 #[derive(Debug)]
 pub(super) struct Shared {
-    pub(super) requests: Requests,
-    /// What is known of the store, but for what it has refused to hear of since.
-    known: Capabilities,
-    pub(super) unheard: Unheard,
-    pub(super) digests: Digests,
+    pub(super) client: BucketClient,
+    /// The capabilities when the store was opened, before removing features that it has since
+    /// rejected as unsupported.
+    base_capabilities: Capabilities,
+    pub(super) unsupported: UnsupportedFeatures,
+    pub(super) digests: DigestPolicy,
     pub(super) header_cache: HeaderCache,
-    pub(super) description: Description,
-    route: Arc<Route>,
+    pub(super) description: UfsDescription,
+    route: Arc<BucketRoute>,
 }
 
 impl S3Ufs {
-    /// Opens a bucket; makes no request.
+    /// Creates a client for the bucket without sending any request. Fails if the options are
+    /// invalid or the HTTP client cannot be built.
     pub fn open(request: &OpenRequest) -> Result<Self> {
         let settings = S3Settings::new(request)?;
-        let failed = |what: String| ConfigError::InvalidOption {
+        let config_error = |what: String| ConfigError::InvalidOption {
             key: "endpoint",
             reason: what,
         };
         let http = client(&settings.authority());
-        let http = http.map_err(|error| failed(format!("no HTTP client: {error}")))?;
-        let (service, named) = lender(&settings, request);
+        let http = http.map_err(|error| config_error(format!("no HTTP client: {error}")))?;
+        let (service, is_configured) = credential_provider_builder(&settings, request);
         let service = service.with_http_connector(Connector(http.clone())).build();
-        let service = service.map_err(|error| failed(error.to_string()))?;
-        let keyring = Keyring::new(request, Arc::clone(service.credentials()), named);
-        let proxy = proxy_before(&settings.bucket_url(), &request.environment);
-        let mut capabilities = assumed(&settings);
+        let service = service.map_err(|error| config_error(error.to_string()))?;
+        let keyring =
+            CredentialChain::new(request, Arc::clone(service.credentials()), is_configured);
+        let proxy = find_proxy(&settings.bucket_url(), &request.environment);
+        let mut capabilities = assumed_capabilities(&settings);
         if let Some(measured) = &request.measured {
             capabilities = capabilities.with_mount(measured);
         }
-        let unheard = match settings.conditional_put {
-            true => Unheard::default(),
-            false => Unheard::conditions_of_writes(),
+        let unsupported = match settings.conditional_put {
+            true => UnsupportedFeatures::default(),
+            false => UnsupportedFeatures::write_preconditions(),
         };
         let shared = Shared {
-            requests: Requests::new(http, keyring, &settings),
-            known: capabilities,
-            unheard,
-            digests: Digests::new(&settings.endpoint, proxy.is_some()),
+            client: BucketClient::new(http, keyring, &settings),
+            base_capabilities: capabilities,
+            unsupported,
+            digests: DigestPolicy::new(&settings.endpoint, proxy.is_some()),
             header_cache: HeaderCache::default(),
-            description: Description {
+            description: UfsDescription {
                 scheme: "s3",
                 root: Arc::from(format!("s3://{}", settings.bucket)),
-                endpoint: settings.foreign.then(|| settings.endpoint.clone()),
+                endpoint: settings.is_third_party.then(|| settings.endpoint.clone()),
             },
-            route: Arc::new(Route {
+            route: Arc::new(BucketRoute {
                 proxy,
                 endpoint: settings.endpoint,
                 bucket: settings.bucket,
@@ -149,35 +154,36 @@ impl S3Ufs {
     }
 }
 
-/// What is known of such stores as long as they are not measured (U7): Amazon's keeps conditions,
-/// others may not.
-fn assumed(settings: &S3Settings) -> Capabilities {
-    let kept = match settings.foreign {
+/// Returns the capabilities assumed for a store that has not been probed (U7). Amazon S3 is trusted
+/// to enforce write preconditions; other stores are not.
+fn assumed_capabilities(settings: &S3Settings) -> Capabilities {
+    let support = match settings.is_third_party {
         true => Support::Checked,
         false => Support::Atomic,
     };
     Capabilities {
-        create_only: kept,
-        replace_if: kept,
-        complete_if: kept,
+        create_only: support,
+        replace_if: support,
+        complete_if: support,
         read_if: Support::Atomic,
-        copy_source_if: kept,
+        copy_source_if: support,
         copy_target_if: Support::Checked,
         delete_if: Support::Checked,
         atomic_rename: false,
         identity: IdentityKind::Content,
         write_id: true,
-        list_uploads_by_prefix: !settings.foreign,
+        list_uploads_by_prefix: !settings.is_third_party,
         lists_trees: true,
-        max_write: MAX_WRITE,
-        min_part: MIN_PART,
-        max_part: MAX_WRITE,
+        max_write: MAX_PUT_BYTES,
+        min_part: MIN_PART_BYTES,
+        max_part: MAX_PUT_BYTES,
         max_parts: 10_000,
         measured: false,
     }
 }
 
-/// One layer repeats, and it is not `object_store`.
+/// Returns a configuration that disables retries in `object_store`, because `ManagedUfs` is the
+/// only layer that retries.
 fn no_retries() -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig::default(),
@@ -186,16 +192,22 @@ fn no_retries() -> RetryConfig {
     }
 }
 
-/// Who lends credentials when none are given (C2), and whether anybody has named him: the
-/// metadata service of an instance is only guessed. Nothing of this is the mount's to say: it is
-/// the caller's identity, and files of his are read for it.
-fn lender(settings: &S3Settings, request: &OpenRequest) -> (AmazonS3Builder, bool) {
+/// Configures the credential provider used when no static credentials are set (C2). The flag is
+/// `true` if the environment selects a provider explicitly; otherwise the instance metadata service
+/// is tried as a guess.
+///
+/// Only the client's environment is consulted, never the mount's options, because these settings
+/// select the client's identity and cause its local files to be read.
+fn credential_provider_builder(
+    settings: &S3Settings,
+    request: &OpenRequest,
+) -> (AmazonS3Builder, bool) {
     use AmazonS3ConfigKey as Key;
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(&settings.bucket)
         .with_region(&settings.region)
         .with_retry(no_retries());
-    let mut named = false;
+    let mut is_configured = false;
     let variables = [
         (Key::WebIdentityTokenFile, "AWS_WEB_IDENTITY_TOKEN_FILE"),
         (Key::RoleArn, "AWS_ROLE_ARN"),
@@ -218,7 +230,7 @@ fn lender(settings: &S3Settings, request: &OpenRequest) -> (AmazonS3Builder, boo
     for (key, variable) in variables {
         if let Some(value) = request.environment.get(variable) {
             builder = builder.with_config(key, value);
-            named |= matches!(
+            is_configured |= matches!(
                 key,
                 Key::WebIdentityTokenFile
                     | Key::ContainerCredentialsRelativeUri
@@ -227,45 +239,55 @@ fn lender(settings: &S3Settings, request: &OpenRequest) -> (AmazonS3Builder, boo
             );
         }
     }
-    (builder, named)
+    (builder, is_configured)
 }
 
 impl Shared {
-    /// What the store can do, as far as it is known now.
+    /// Returns the store's capabilities, excluding features that it has rejected as unsupported so
+    /// far.
     pub(super) fn capabilities(&self) -> Capabilities {
-        self.unheard.limit(self.known)
+        self.unsupported.restrict(self.base_capabilities)
     }
 
-    pub(super) fn place(&self, key: &UfsKey) -> KeyLocation {
-        self.description.place(key)
+    pub(super) fn location(&self, key: &UfsKey) -> KeyLocation {
+        self.description.location(key)
     }
 
-    pub(super) fn context(&self, key: &UfsKey, mutates: bool, lost: Lost) -> Context {
-        Context {
-            at: self.place(key),
+    pub(super) fn context(
+        &self,
+        key: &UfsKey,
+        mutates: bool,
+        on_precondition_failure: PreconditionFailure,
+    ) -> RequestContext {
+        RequestContext {
+            at: self.location(key),
             route: Arc::clone(&self.route),
             mutates,
-            lost,
+            on_precondition_failure,
             range: None,
         }
     }
 
-    /// What stands under a key, and everything that the store says of it.
+    /// Sends a `HEAD` for `key` and returns the object's metadata and the response headers, or
+    /// `None` if it does not exist.
     pub(super) async fn head_with_headers(
         &self,
         key: &UfsKey,
     ) -> Result<Option<(ObjectEntry, HeaderMap)>> {
-        let ask = Ask {
+        let request = S3Request {
             method: Method::HEAD,
             key: Some(key),
-            ..Ask::default()
+            ..S3Request::default()
         };
-        match within(READ_DEADLINE, self.requests.send(ask)).await {
-            Ok(answer) => {
-                let entry = self.entry_of(key, answer.headers())?;
-                Ok(Some((entry, answer.headers().clone())))
+        match with_timeout(READ_DEADLINE, self.client.send(request)).await {
+            Ok(response) => {
+                let entry = self.entry_from_headers(key, response.headers())?;
+                Ok(Some((entry, response.headers().clone())))
             }
-            Err(fault) => match self.context(key, false, Lost::Stale).explain(fault) {
+            Err(fault) => match self
+                .context(key, false, PreconditionFailure::Stale)
+                .into_error(fault)
+            {
                 UfsError::NotFound { .. } => Ok(None),
                 error => Err(error),
             },
@@ -277,49 +299,51 @@ impl Shared {
         Ok(found.map(|(entry, _)| entry))
     }
 
-    pub(super) fn bad_answer(&self, key: &UfsKey, what: &str) -> UfsError {
-        UfsError::BadAnswer {
-            at: self.place(key),
+    pub(super) fn invalid_response(&self, key: &UfsKey, what: &str) -> UfsError {
+        UfsError::InvalidResponse {
+            at: self.location(key),
             what: what.to_owned(),
-            unanswered: false,
+            in_doubt: false,
         }
     }
 
-    fn entry_of(&self, key: &UfsKey, headers: &HeaderMap) -> Result<ObjectEntry> {
+    fn entry_from_headers(&self, key: &UfsKey, headers: &HeaderMap) -> Result<ObjectEntry> {
         self.header_cache.validate(key, headers);
         let text = |name: &str| headers.get(name)?.to_str().ok();
-        let size = total(headers).ok_or_else(|| self.bad_answer(key, "it has no length"))?;
-        let tag = text("etag").ok_or_else(|| self.bad_answer(key, "it has no ETag"))?;
+        let size =
+            total_size(headers).ok_or_else(|| self.invalid_response(key, "it has no length"))?;
+        let etag = text("etag").ok_or_else(|| self.invalid_response(key, "it has no ETag"))?;
         Ok(ObjectEntry {
             key: key.clone(),
             kind: EntryKind::of(key, size),
             size,
             modified: text("last-modified")
-                .and_then(header_time)
+                .and_then(parse_http_date)
                 .unwrap_or_default(),
-            version: version_of(tag, text("x-amz-version-id")),
+            version: version_from_etag(etag, text("x-amz-version-id")),
             write_id: text(WRITE_ID_HEADER).and_then(|id| id.parse().ok()),
             link: text(MODE_HEADER).is_some_and(is_link),
-            young: false,
+            recently_modified: false,
         })
     }
 
-    /// Compares the condition with what is there, where the store may not.
-    pub(super) async fn look_before(
+    /// Checks the precondition `mode` with a `HEAD`, for a store that may not enforce it. Does
+    /// nothing if `support` is atomic or the check is `StoreOnly`.
+    pub(super) async fn check_precondition(
         &self,
         key: &UfsKey,
         mode: &WriteMode,
         support: Support,
-        guard: ConditionCheck,
+        condition_check: ConditionCheck,
     ) -> Result<()> {
         if support == Support::Atomic
-            || guard == ConditionCheck::StoreOnly
+            || condition_check == ConditionCheck::StoreOnly
             || *mode == WriteMode::Replace
         {
             return Ok(());
         }
         let found = self.head(key).await?;
-        let at = self.place(key);
+        let at = self.location(key);
         match (mode, found) {
             (WriteMode::CreateOnly, Some(_)) => Err(UfsError::AlreadyExists { at }),
             (WriteMode::ReplaceIf(version), found)
@@ -331,105 +355,110 @@ impl Shared {
         }
     }
 
-    /// The same for a whole object.
-    pub(super) async fn look_before_write(
+    /// Checks the precondition of a single-request write with a `HEAD` if the store may not enforce
+    /// it.
+    pub(super) async fn check_write_precondition(
         &self,
         key: &UfsKey,
         mode: &WriteMode,
-        guard: ConditionCheck,
+        condition_check: ConditionCheck,
     ) -> Result<()> {
         let support = match mode {
             WriteMode::CreateOnly => self.capabilities().create_only,
             WriteMode::Replace | WriteMode::ReplaceIf(_) => self.capabilities().replace_if,
         };
-        self.look_before(key, mode, support, guard).await
+        self.check_precondition(key, mode, support, condition_check)
+            .await
     }
 
-    /// A PUT of a whole object, or of a part, with the digests that the store wants. Gives the tag.
+    /// Sends a PUT of an object or a part and returns the resulting version. Resends the request
+    /// with a body digest if the store turns out to require one.
     pub(super) async fn put(
         &self,
-        ask: Ask<'_>,
+        request: S3Request<'_>,
         deadline: Duration,
     ) -> Result<ObjectVersion, Fault> {
-        within(deadline, async {
+        with_timeout(deadline, async {
             loop {
-                let wanted = self.digests.wanted();
-                let mut ask = Ask {
+                let required_digests = self.digests.required();
+                let mut request = S3Request {
                     method: Method::PUT,
-                    unsigned_body: !wanted.sha256 && !ask.body.is_empty(),
-                    ..ask.clone()
+                    unsigned_body: !required_digests.sha256 && !request.body.is_empty(),
+                    ..request.clone()
                 };
-                // Also of an empty body, which stores refuse without it.
-                ask.headers
-                    .push(("content-length", ask.body.len().to_string()));
-                ask.headers
-                    .extend(wanted.md5.then(|| s3_digests::md5(&ask.body)));
+                // Stores reject a PUT without `Content-Length`, even if the body is empty.
+                request
+                    .headers
+                    .push(("content-length", request.body.len().to_string()));
+                request
+                    .headers
+                    .extend(required_digests.md5.then(|| s3_digests::md5(&request.body)));
                 let sent = DigestSet {
-                    sha256: !ask.unsigned_body,
-                    ..wanted
+                    sha256: !request.unsigned_body,
+                    ..required_digests
                 };
-                match self.requests.send(ask).await {
-                    Err(fault) if self.digests.learns(sent, &fault) => {}
-                    answer => return version_in(answer?.headers()),
+                match self.client.send(request).await {
+                    Err(fault) if self.digests.record_if_required(sent, &fault) => {}
+                    response => return version_from_headers(response?.headers()),
                 }
             }
         })
         .await
     }
 
-    /// Reads an object, and returns the headers of the answer as well.
+    /// Starts reading an object or a range of it, and also returns the response headers.
     pub(super) async fn read(
         &self,
         key: &UfsKey,
         options: &UfsReadOptions,
     ) -> Result<(ReadBody, HeaderMap)> {
-        let mut context = self.context(key, false, Lost::Stale);
-        let tag = options.required.as_ref().map(quoted);
+        let mut context = self.context(key, false, PreconditionFailure::Stale);
+        let etag = options.required.as_ref().map(quoted_etag);
         let range = options.range.as_ref().map(|range| match range.end {
             u64::MAX => format!("bytes={}-", range.start),
             end => format!("bytes={}-{}", range.start, end - 1),
         });
         context.range = options.range.as_ref().map(|range| (range.start, range.end));
-        let tag = tag.map(|tag| ("if-match", tag));
+        let etag = etag.map(|etag| ("if-match", etag));
         let range = range.map(|range| ("range", range));
-        let ask = Ask {
+        let request = S3Request {
             method: Method::GET,
             key: Some(key),
-            headers: tag.into_iter().chain(range).collect(),
-            ..Ask::default()
+            headers: etag.into_iter().chain(range).collect(),
+            ..S3Request::default()
         };
-        let answer = within(READ_DEADLINE, self.requests.send(ask)).await;
-        let answer = answer.map_err(|fault| context.clone().explain(fault))?;
-        let (found, body) = answer.into_parts();
-        let entry = self.entry_of(key, &found.headers)?;
-        let range = resolve_range(self.place(key), options.range.clone(), entry.size)?;
-        let is_wanted = match found.headers.get("content-range") {
-            Some(given) => {
-                let wanted = format!(
+        let response = with_timeout(READ_DEADLINE, self.client.send(request)).await;
+        let response = response.map_err(|fault| context.clone().into_error(fault))?;
+        let (parts, body) = response.into_parts();
+        let entry = self.entry_from_headers(key, &parts.headers)?;
+        let range = resolve_range(self.location(key), options.range.clone(), entry.size)?;
+        let is_requested_range = match parts.headers.get("content-range") {
+            Some(provided) => {
+                let expected = format!(
                     "bytes {}-{}/{}",
                     range.start,
                     range.end.saturating_sub(1),
                     entry.size
                 );
-                given.as_bytes() == wanted.as_bytes()
+                provided.as_bytes() == expected.as_bytes()
             }
             None => range == (0..entry.size),
         };
-        if !is_wanted {
-            return Err(self.bad_answer(key, "it has another range"));
+        if !is_requested_range {
+            return Err(self.invalid_response(key, "it has another range"));
         }
-        let body = body
-            .bytes_stream()
-            .map(move |piece| piece.map_err(|error| context.clone().explain(Fault::of(&error))));
+        let body = body.bytes_stream().map(move |chunk| {
+            chunk.map_err(|error| context.clone().into_error(Fault::from_error(&error)))
+        });
         let body = body.boxed();
-        Ok((ReadBody { entry, range, body }, found.headers))
+        Ok((ReadBody { entry, range, body }, parts.headers))
     }
 }
 
 #[async_trait]
 #[deny(clippy::missing_trait_methods)]
 impl UnderFileSystem for S3Ufs {
-    fn describe(&self) -> &Description {
+    fn describe(&self) -> &UfsDescription {
         &self.shared.description
     }
 
@@ -445,29 +474,29 @@ impl UnderFileSystem for S3Ufs {
         let shared = &self.shared;
         if let Some(range) = options.range.clone().filter(Range::is_empty) {
             return Err(UfsError::InvalidRange {
-                at: shared.place(key),
+                at: shared.location(key),
                 start: range.start,
                 end: range.end,
                 size: 0,
             });
         }
         let (mut read, _) = match shared.read(key, &options).await {
-            // The version that was asked for is gone with the object.
+            // The object was deleted, so the required version no longer exists.
             Err(UfsError::NotFound { at }) if options.required.is_some() => {
                 return Err(UfsError::Stale { at });
             }
             other => other?,
         };
-        // The store may have ignored the condition (R1).
+        // Verify the version, because the store may have ignored `If-Match` (R1).
         if options
             .required
             .is_some_and(|version| version != read.entry.version)
         {
             return Err(UfsError::Stale {
-                at: shared.place(key),
+                at: shared.location(key),
             });
         }
-        read.body = exactly(shared.place(key), read.range.clone(), read.body);
+        read.body = enforce_body_length(shared.location(key), read.range.clone(), read.body);
         Ok(read)
     }
 
@@ -477,7 +506,7 @@ impl UnderFileSystem for S3Ufs {
         payload: Payload,
         options: UfsWriteOptions,
     ) -> Result<Written> {
-        let (shared, until) = (&self.shared, Until::new(options.deadline));
+        let (shared, deadline_timer) = (&self.shared, DeadlineTimer::new(options.deadline));
         let keep_from = match &options.mode {
             WriteMode::ReplaceIf(version) if options.keep_headers => Some(version),
             _ => None,
@@ -487,19 +516,19 @@ impl UnderFileSystem for S3Ufs {
             false => ObjectHeaders::for_write(shared, key, keep_from).await?,
         };
         let options = UfsWriteOptions {
-            deadline: until.check(shared.place(key))?,
+            deadline: deadline_timer.check(shared.location(key))?,
             ..options
         };
         s3_write::write(shared, key, payload, &options, &headers).await
     }
 
     async fn begin_upload(&self, key: &UfsKey, options: UploadOptions) -> Result<Box<dyn Upload>> {
-        let (shared, until) = (&self.shared, Until::new(options.deadline));
+        let (shared, deadline_timer) = (&self.shared, DeadlineTimer::new(options.deadline));
         let keep_from = options.keep_headers_of.as_ref();
         let headers = ObjectHeaders::for_write(shared, key, keep_from).await?;
-        let deadline = until.check(shared.place(key))?;
-        let begun = S3Upload::begin(shared, key, options.write_id, headers, deadline);
-        Ok(Box::new(begun.await?))
+        let deadline = deadline_timer.check(shared.location(key))?;
+        let started = S3Upload::begin(shared, key, options.write_id, headers, deadline);
+        Ok(Box::new(started.await?))
     }
 
     fn list_uploads(&self, prefix: &UfsKey) -> BoxStream<'static, Result<UploadEntry>> {
@@ -525,10 +554,10 @@ impl UnderFileSystem for S3Ufs {
 
     async fn delete_batch(
         &self,
-        requests: &[DeleteRequest],
+        client: &[DeleteRequest],
         deadline: Duration,
     ) -> Result<Vec<Result<Deleted>>> {
-        s3_delete::batch(&self.shared, requests, deadline).await
+        s3_delete::delete_batch(&self.shared, client, deadline).await
     }
 
     async fn copy(
@@ -547,27 +576,28 @@ impl UnderFileSystem for S3Ufs {
         _options: UfsRenameOptions,
     ) -> Result<Written> {
         Err(UfsError::Unsupported {
-            at: self.shared.place(source),
+            at: self.shared.location(source),
             what: "a rename in one step",
             instead: "copy it and delete the source",
         })
     }
 }
 
-/// The version in the headers of an answer.
-pub(super) fn version_in(headers: &HeaderMap) -> Result<ObjectVersion, Fault> {
+/// Extracts the object version from response headers. Fails if there is no ETag.
+pub(super) fn version_from_headers(headers: &HeaderMap) -> Result<ObjectVersion, Fault> {
     let text = |name: &str| headers.get(name)?.to_str().ok();
     match text("etag") {
-        Some(tag) => Ok(version_of(tag, text("x-amz-version-id"))),
-        None => Err(Fault::BadAnswer("it has no ETag".to_owned())),
+        Some(etag) => Ok(version_from_etag(etag, text("x-amz-version-id"))),
+        None => Err(Fault::InvalidResponse("it has no ETag".to_owned())),
     }
 }
 
-/// An identity is the ETag without quotes; a weak one stays as it is.
-pub(super) fn version_of(tag: &str, version_id: Option<&str>) -> ObjectVersion {
-    let identity = match tag.starts_with("W/") {
-        true => tag,
-        false => tag.trim_matches('"'),
+/// Builds an object version from an ETag. A strong ETag loses its quotes; a weak one (`W/...`) is
+/// kept verbatim.
+pub(super) fn version_from_etag(etag: &str, version_id: Option<&str>) -> ObjectVersion {
+    let identity = match etag.starts_with("W/") {
+        true => etag,
+        false => etag.trim_matches('"'),
     };
     ObjectVersion {
         version_id: version_id.map(str::to_owned),
@@ -575,49 +605,52 @@ pub(super) fn version_of(tag: &str, version_id: Option<&str>) -> ObjectVersion {
     }
 }
 
-/// Whether a mode, as s3fs writes it, is that of a symbolic link.
+/// Returns whether `mode`, a decimal `st_mode` as s3fs stores it, denotes a symbolic link.
 pub(super) fn is_link(mode: &str) -> bool {
     const TYPE: u32 = 0o170_000;
     const LINK: u32 = 0o120_000;
     mode.parse::<u32>().is_ok_and(|mode| mode & TYPE == LINK)
 }
 
-/// The ETag of an identity.
-pub(super) fn quoted(version: &ObjectVersion) -> String {
+/// Returns the ETag of `version` in the quoted form used in HTTP headers.
+pub(super) fn quoted_etag(version: &ObjectVersion) -> String {
     match version.identity.as_str() {
         weak if weak.starts_with("W/") => weak.to_owned(),
         strong => format!("\"{strong}\""),
     }
 }
 
-/// The length of the whole object, also where a range of it is answered.
-fn total(headers: &HeaderMap) -> Option<u64> {
+/// Returns the whole object's size in bytes from response headers, even for a range response.
+fn total_size(headers: &HeaderMap) -> Option<u64> {
     let range = headers.get("content-range");
     let length = range.or_else(|| headers.get("content-length"))?;
     length.to_str().ok()?.rsplit('/').next()?.parse().ok()
 }
 
-/// A body of exactly the bytes of a range, or an error.
-fn exactly(
+/// Wraps `body` so that it fails if it is shorter or longer than `range`.
+fn enforce_body_length(
     at: KeyLocation,
     range: Range<u64>,
     body: BoxStream<'static, Result<Bytes>>,
 ) -> BoxStream<'static, Result<Bytes>> {
-    let left = range.end - range.start;
-    let wrong = |at, what: &str| UfsError::Unavailable {
+    let remaining = range.end - range.start;
+    let length_error = |at, what: &str| UfsError::Unavailable {
         at,
         cause: what.to_owned(),
-        unanswered: false,
+        in_doubt: false,
     };
-    try_unfold((body, left, at), move |(mut body, left, at)| async move {
-        match body.try_next().await? {
-            Some(piece) => match left.checked_sub(piece.len() as u64) {
-                Some(left) => Ok(Some((piece, (body, left, at)))),
-                None => Err(wrong(at, "the body is longer than it should be")),
-            },
-            None if left > 0 => Err(wrong(at, "the body ended early")),
-            None => Ok(None),
-        }
-    })
+    try_unfold(
+        (body, remaining, at),
+        move |(mut body, remaining, at)| async move {
+            match body.try_next().await? {
+                Some(chunk) => match remaining.checked_sub(chunk.len() as u64) {
+                    Some(remaining) => Ok(Some((chunk, (body, remaining, at)))),
+                    None => Err(length_error(at, "the body is longer than it should be")),
+                },
+                None if remaining > 0 => Err(length_error(at, "the body ended early")),
+                None => Ok(None),
+            }
+        },
+    )
     .boxed()
 }

@@ -1,13 +1,13 @@
-//! Copying inside a bucket under two conditions (U4).
+//! Copies an object within a bucket, with preconditions on both source and target (U4).
 //!
-//! Where the store obeys both conditions of `CopyObject`, that is one request. Where it
-//! ignores the one on the target, as MinIO does, a small object is read and written anew,
-//! which is two requests; the copy of a larger one is an upload whose parts are copied and
-//! whose completion is conditional. Where parts cannot be copied either, as in Google's
-//! store, it is `CopyObject` after a look.
+//! If the store enforces both preconditions of `CopyObject`, a copy is one request. If it ignores
+//! the one on the target, as MinIO does, a small object is read and rewritten in two requests, and
+//! a larger one is copied as a multipart upload with a conditional completion. If the store cannot
+//! copy parts either, as with Google Cloud Storage, the fallback is a `HEAD` followed by
+//! `CopyObject`.
 //!
-//! Headers of the source that people see (type, encoding, their own metadata) and its tags
-//! go along; the write id never does.
+//! The copy keeps the source's user-visible headers (content type, encoding, user metadata) and
+//! tags, but never its write ID.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,34 +18,38 @@ use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Method};
 
 use super::fault::Fault;
-use super::s3::{Shared, WRITE_ID_HEADER, quoted, version_of};
-use super::s3_answers::{TagAnswer, parse};
-use super::s3_conditions::Habit;
+use super::s3::{Shared, WRITE_ID_HEADER, quoted_etag, version_from_etag};
+use super::s3_features::Feature;
 use super::s3_headers::{ObjectHeaders, add_tags, kept_by_copy, tag_count};
-use super::s3_requests::{Ask, Header, within};
+use super::s3_requests::{Header, S3Request, with_timeout};
 use super::s3_upload::S3Upload;
-use super::s3_write::{condition, condition_on_absent, delete, lost, write};
+use super::s3_write::{
+    delete, map_not_found_to_conflict, precondition_failure, precondition_header, write,
+};
+use super::s3_xml::{ETagResponse, parse};
 use crate::capability::Support;
+use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::ufs::{
     ConditionCheck, Payload, UfsCopyOptions, UfsDeleteOptions, UfsReadOptions, UfsWriteOptions,
     Written,
 };
-use crate::until::Until;
 use crate::upload::{AbortOptions, CompleteOptions, Upload};
 
-/// Bytes of one copied part; the store moves them, so that a big part costs us nothing.
-const PART: u64 = 512 << 20;
-/// Largest object of one `CopyObject`.
-const LARGEST_AT_ONCE: u64 = 5 << 30;
-/// Copied parts in flight.
-const PARTS_IN_FLIGHT: usize = 4;
-/// What is read and written anew takes less time than two more answers of the store, also on a slow line.
-const SMALL: u64 = 256 << 10;
-/// For giving up an upload after its copy failed.
+/// Size of each part of a multipart copy, in bytes. The copy is server-side, so large parts cost
+/// the client nothing.
+const COPY_PART_BYTES: u64 = 512 << 20;
+/// Maximum object size for a single `CopyObject`, in bytes.
+const MAX_COPY_OBJECT_BYTES: u64 = 5 << 30;
+/// Maximum number of concurrent `UploadPartCopy` requests per copy.
+const PART_COPY_CONCURRENCY: usize = 4;
+/// Maximum size of an object that is copied by reading and rewriting it, in bytes. Even on a slow
+/// link, this is faster than the two extra round trips of a multipart copy.
+const MAX_REWRITE_BYTES: u64 = 256 << 10;
+/// Deadline for the cleanup request after a failed copy.
 const ABORT_DEADLINE: Duration = Duration::from_secs(5);
 
-/// The object that is copied.
+/// The key, size and headers of the object being copied.
 struct Source<'a> {
     key: &'a UfsKey,
     size: u64,
@@ -53,63 +57,68 @@ struct Source<'a> {
     has_tags: bool,
 }
 
-/// Copies `source` to `target` as `options` say.
+/// Copies `source` to `target`, choosing a method that enforces the preconditions in `options`.
 pub(super) async fn copy(
     shared: &Arc<Shared>,
     source: &UfsKey,
     target: &UfsKey,
     options: UfsCopyOptions,
 ) -> Result<Written> {
-    let until = Until::new(options.deadline);
-    // Whoever wants to know what the store does with a wrong version gets no help from us.
-    let careful = options.guard == ConditionCheck::Careful;
+    let deadline_timer = DeadlineTimer::new(options.deadline);
+    // A probe tests how the store itself handles a wrong version, so it skips the client-side
+    // checks.
+    let use_fallback = options.condition_check == ConditionCheck::WithFallback;
     let capabilities = shared.capabilities();
-    let obeys = capabilities.copy_source_if == Support::Atomic
+    let enforces_both = capabilities.copy_source_if == Support::Atomic
         && capabilities.copy_target_if == Support::Atomic;
-    let wanted = &options.source_version;
-    let (found, content) = match careful && !obeys {
-        true => fetch(shared, source, wanted).await?,
-        false => (look(shared, source, careful.then_some(wanted)).await?, None),
+    let required = &options.source_version;
+    let (found, content) = match use_fallback && !enforces_both {
+        true => fetch_source(shared, source, required).await?,
+        false => (
+            stat_source(shared, source, use_fallback.then_some(required)).await?,
+            None,
+        ),
     };
-    let job = Copy {
+    let job = CopyJob {
         shared,
         source: found,
         target,
         options,
-        until,
+        until: deadline_timer,
     };
-    let small = job.source.size <= LARGEST_AT_ONCE;
-    if !careful || (obeys && small) {
-        return job.at_once(true).await;
+    let fits_copy_object = job.source.size <= MAX_COPY_OBJECT_BYTES;
+    if !use_fallback || (enforces_both && fits_copy_object) {
+        return job.copy_object(true).await;
     }
     if let Some(content) = content {
-        return job.anew(content).await;
+        return job.rewrite(content).await;
     }
-    if small && shared.unheard.has(Habit::PartCopy) {
-        return job.after_a_look().await;
+    if fits_copy_object && shared.unsupported.contains(Feature::PartCopy) {
+        return job.copy_object_with_checks().await;
     }
-    match job.in_parts().await {
-        Err(UfsError::Unsupported { .. }) if small => {
-            let copied = job.after_a_look().await?;
-            shared.unheard.note(Habit::PartCopy);
+    match job.multipart_copy().await {
+        Err(UfsError::Unsupported { .. }) if fits_copy_object => {
+            let copied = job.copy_object_with_checks().await?;
+            shared.unsupported.insert(Feature::PartCopy);
             Ok(copied)
         }
         done => done,
     }
 }
 
-/// The source, if it is the version that is wanted.
-async fn look<'a>(
+/// Fetches the source's metadata with a `HEAD`. Fails with `Stale` if the object is missing or does
+/// not have the `required` version.
+async fn stat_source<'a>(
     shared: &Shared,
     key: &'a UfsKey,
-    wanted: Option<&ObjectVersion>,
+    required: Option<&ObjectVersion>,
 ) -> Result<Source<'a>> {
     let stale = || UfsError::Stale {
-        at: shared.place(key),
+        at: shared.location(key),
     };
     let found = shared.head_with_headers(key).await?;
     let (entry, headers) = found.ok_or_else(stale)?;
-    if wanted.is_some_and(|wanted| *wanted != entry.version) {
+    if required.is_some_and(|required| *required != entry.version) {
         return Err(stale());
     }
     Ok(Source {
@@ -120,31 +129,33 @@ async fn look<'a>(
     })
 }
 
-/// The source, if it is the version that is wanted, and its content if it is small.
-async fn fetch<'a>(
+/// Fetches the source's metadata with a `GET`, along with its content if it is at most
+/// [`MAX_REWRITE_BYTES`] long. Fails with `Stale` if it does not have the `required` version.
+async fn fetch_source<'a>(
     shared: &Shared,
     key: &'a UfsKey,
-    wanted: &ObjectVersion,
+    required: &ObjectVersion,
 ) -> Result<(Source<'a>, Option<Payload>)> {
     let options = UfsReadOptions {
-        range: Some(0..SMALL),
-        required: Some(wanted.clone()),
+        range: Some(0..MAX_REWRITE_BYTES),
+        required: Some(required.clone()),
     };
     let (read, headers) = match shared.read(key, &options).await {
         Ok(read) => read,
-        // An empty object has no range. Some stores say so before they compare the version.
+        // No range is valid for an empty object, and some stores report that before checking the
+        // version.
         Err(UfsError::InvalidRange { .. }) => {
-            let found = look(shared, key, Some(wanted)).await?;
+            let found = stat_source(shared, key, Some(required)).await?;
             let empty = (found.size == 0).then(Payload::default);
             return Ok((found, empty));
         }
         Err(UfsError::NotFound { at }) => return Err(UfsError::Stale { at }),
         Err(error) => return Err(error),
     };
-    // The store may have ignored the condition.
-    if read.entry.version != *wanted {
+    // Verify the version, because the store may have ignored `If-Match`.
+    if read.entry.version != *required {
         return Err(UfsError::Stale {
-            at: shared.place(key),
+            at: shared.location(key),
         });
     }
     let source = Source {
@@ -153,26 +164,26 @@ async fn fetch<'a>(
         headers: kept_by_copy(&headers),
         has_tags: tag_count(&headers) > 0,
     };
-    let pieces: Vec<Bytes> = read.body.try_collect().await?;
-    let content = Payload::from(pieces);
+    let chunks: Vec<Bytes> = read.body.try_collect().await?;
+    let content = Payload::from(chunks);
     if content.len() != read.range.end {
-        return Err(shared.bad_answer(key, "it ends too early"));
+        return Err(shared.invalid_response(key, "it ends too early"));
     }
-    let whole = content.len() == source.size;
-    Ok((source, whole.then_some(content)))
+    let is_complete = content.len() == source.size;
+    Ok((source, is_complete.then_some(content)))
 }
 
-struct Copy<'a> {
+struct CopyJob<'a> {
     shared: &'a Arc<Shared>,
     source: Source<'a>,
     target: &'a UfsKey,
     options: UfsCopyOptions,
-    until: Until,
+    until: DeadlineTimer,
 }
 
-impl Copy<'_> {
-    fn left(&self) -> Result<Duration> {
-        self.until.check(self.shared.place(self.target))
+impl CopyJob<'_> {
+    fn remaining_time(&self) -> Result<Duration> {
+        self.until.check(self.shared.location(self.target))
     }
 
     /// Returns the source's headers and tags. `CopyObject` does not need this: it copies tags itself.
@@ -184,24 +195,30 @@ impl Copy<'_> {
         Ok(ObjectHeaders::new(headers))
     }
 
-    /// Whether the source is still what is to be copied.
-    async fn look_again(&self) -> Result<()> {
-        let wanted = Some(&self.options.source_version);
-        look(self.shared, self.source.key, wanted).await.map(drop)
+    /// Fails with `Stale` if the source no longer has the version to be copied.
+    async fn verify_source(&self) -> Result<()> {
+        let required = Some(&self.options.source_version);
+        stat_source(self.shared, self.source.key, required)
+            .await
+            .map(drop)
     }
 
-    /// One `CopyObject`, where the store does not keep both conditions: the target is looked at
-    /// before, and where need be the source after it.
-    async fn after_a_look(&self) -> Result<Written> {
-        let (shared, mode, guard) = (self.shared, &self.options.mode, self.options.guard);
+    /// Copies with one `CopyObject` on a store that does not enforce both preconditions. Checks the
+    /// target beforehand and, if necessary, the source afterward.
+    async fn copy_object_with_checks(&self) -> Result<Written> {
+        let (shared, mode, condition_check) = (
+            self.shared,
+            &self.options.mode,
+            self.options.condition_check,
+        );
         shared
-            .look_before(self.target, mode, Support::Checked, guard)
+            .check_precondition(self.target, mode, Support::Checked, condition_check)
             .await?;
-        let copied = self.at_once(false).await?;
+        let copied = self.copy_object(false).await?;
         if shared.capabilities().copy_source_if != Support::Atomic
-            && let Err(changed) = self.look_again().await
+            && let Err(changed) = self.verify_source().await
         {
-            // Nobody knows what was copied.
+            // The target may hold another version of the source, so delete it.
             let options = UfsDeleteOptions::new(Some(copied.version), ABORT_DEADLINE);
             delete(shared, self.target, &options).await?;
             return Err(changed);
@@ -210,62 +227,74 @@ impl Copy<'_> {
     }
 
     fn copy_source(&self) -> Header {
-        let source = self.shared.requests.copy_source(self.source.key);
+        let source = self.shared.client.copy_source(self.source.key);
         ("x-amz-copy-source", source)
     }
 
     fn source_condition(&self) -> Header {
-        let tag = quoted(&self.options.source_version);
-        ("x-amz-copy-source-if-match", tag)
+        let etag = quoted_etag(&self.options.source_version);
+        ("x-amz-copy-source-if-match", etag)
     }
 
-    /// One `CopyObject`; the condition on the source is always stated, the one on the target
-    /// only where the store is to keep it.
-    async fn at_once(&self, states_target: bool) -> Result<Written> {
+    /// Sends one `CopyObject`. The precondition on the source is always included, and the one on
+    /// the target only if `send_target_condition` is set.
+    async fn copy_object(&self, send_target_condition: bool) -> Result<Written> {
         let mut headers = vec![
             self.copy_source(),
             self.source_condition(),
             ("x-amz-metadata-directive", "REPLACE".to_owned()),
             (WRITE_ID_HEADER, self.options.write_id.to_string()),
         ];
-        headers.extend(condition(&self.options.mode).filter(|_| states_target));
-        let ask = Ask {
+        headers.extend(precondition_header(&self.options.mode).filter(|_| send_target_condition));
+        let request = S3Request {
             method: Method::PUT,
             key: Some(self.target),
             headers,
-            carried: self.source.headers.clone(),
-            encrypts: true,
-            ..Ask::default()
+            object_headers: self.source.headers.clone(),
+            apply_encryption: true,
+            ..S3Request::default()
         };
-        let done = within(self.left()?, async {
-            parse::<TagAnswer>(&self.shared.requests.ask(ask).await?)
+        let done = with_timeout(self.remaining_time()?, async {
+            parse::<ETagResponse>(&self.shared.client.request(request).await?)
         });
         match done.await {
-            Ok(done) => Ok(Written::answered(version_of(&done.e_tag, None))),
-            Err(fault) => Err(self.refused(fault).await),
+            Ok(done) => Ok(Written::acknowledged(version_from_etag(&done.e_tag, None))),
+            Err(fault) => Err(self.map_copy_error(fault).await),
         }
     }
 
-    /// Which of the two conditions was lost.
-    async fn refused(&self, fault: Fault) -> UfsError {
+    /// Converts a failed `CopyObject` to an error. After a 412, it rechecks the source to determine
+    /// which of the two preconditions failed.
+    async fn map_copy_error(&self, fault: Fault) -> UfsError {
         let mode = &self.options.mode;
-        let precondition = matches!(&fault, Fault::Refused(no) if no.status == 412);
-        if precondition && let Err(error) = self.look_again().await {
+        let precondition =
+            matches!(&fault, Fault::Rejected(response_error) if response_error.status == 412);
+        if precondition && let Err(error) = self.verify_source().await {
             return error;
         }
-        let context = self.shared.context(self.target, true, lost(mode));
-        condition_on_absent(context.explain(fault), mode)
+        let context = self
+            .shared
+            .context(self.target, true, precondition_failure(mode));
+        map_not_found_to_conflict(context.into_error(fault), mode)
     }
 
-    /// An upload of copied parts, completed under the condition on the target.
-    async fn in_parts(&self) -> Result<Written> {
+    /// Copies with a multipart upload of server-side copied parts, enforcing the target's
+    /// precondition on completion.
+    async fn multipart_copy(&self) -> Result<Written> {
         let (target, write_id) = (self.target, self.options.write_id);
         let headers = self.headers_with_tags().await?;
-        let upload = S3Upload::begin(self.shared, target, write_id, headers, self.left()?).await?;
-        let done = self.fill_and_complete(&upload).await;
+        let upload = S3Upload::begin(
+            self.shared,
+            target,
+            write_id,
+            headers,
+            self.remaining_time()?,
+        )
+        .await?;
+        let done = self.copy_parts_and_complete(&upload).await;
         if done.is_err() {
-            // Also when the completion got no answer: if it is still to come it finds no
-            // upload then, and if it came there is none to abort.
+            // Abort even if the completion is in doubt. If it is still in flight, it will find no
+            // upload; if it was applied, there is nothing to abort.
             let options = AbortOptions {
                 deadline: ABORT_DEADLINE,
             };
@@ -276,8 +305,8 @@ impl Copy<'_> {
         done
     }
 
-    async fn fill_and_complete(&self, upload: &S3Upload) -> Result<Written> {
-        let ranges = ranges(self.source.size);
+    async fn copy_parts_and_complete(&self, upload: &S3Upload) -> Result<Written> {
+        let ranges = part_ranges(self.source.size);
         let single = ranges.len() == 1;
         futures::stream::iter(ranges)
             .map(|(number, first, last)| {
@@ -285,33 +314,34 @@ impl Copy<'_> {
                 let source = (self.source.key, &self.options.source_version);
                 upload.copy_part(number, source, range, &self.until)
             })
-            .buffer_unordered(PARTS_IN_FLIGHT)
+            .buffer_unordered(PART_COPY_CONCURRENCY)
             .try_collect::<()>()
             .await?;
         if self.shared.capabilities().copy_source_if != Support::Atomic
-            || self.shared.unheard.has(Habit::PartSource)
+            || self.shared.unsupported.contains(Feature::PartSource)
         {
-            self.look_again().await?;
+            self.verify_source().await?;
         }
-        let mut options = CompleteOptions::new(self.options.mode.clone(), self.left()?);
-        options.guard = self.options.guard;
+        let mut options = CompleteOptions::new(self.options.mode.clone(), self.remaining_time()?);
+        options.condition_check = self.options.condition_check;
         upload.complete(options).await
     }
 
-    /// A new object, under the condition on the target alone: the source was read as the version
-    /// that is meant.
-    async fn anew(&self, content: Payload) -> Result<Written> {
-        let (shared, carried) = (self.shared, &self.headers_with_tags().await?);
+    /// Writes `content` to the target. Only the target's precondition is needed, because `content`
+    /// was read from the required version of the source.
+    async fn rewrite(&self, content: Payload) -> Result<Written> {
+        let (shared, object_headers) = (self.shared, &self.headers_with_tags().await?);
         let mode = self.options.mode.clone();
-        let options = UfsWriteOptions::new(mode, self.options.write_id, self.left()?);
-        write(shared, self.target, content, &options, carried).await
+        let options = UfsWriteOptions::new(mode, self.options.write_id, self.remaining_time()?);
+        write(shared, self.target, content, &options, object_headers).await
     }
 }
 
-/// Number, first and last byte of each part.
-fn ranges(size: u64) -> Vec<(u32, u64, u64)> {
-    // At most 10,000 parts, whatever the size.
-    let part = PART.max(size.div_ceil(10_000));
+/// Splits an object of `size` bytes into `(part number, first byte, last byte)` ranges, with
+/// inclusive bounds.
+fn part_ranges(size: u64) -> Vec<(u32, u64, u64)> {
+    // S3 allows at most 10,000 parts, so very large objects need larger ones.
+    let part = COPY_PART_BYTES.max(size.div_ceil(10_000));
     let starts = (0..size).step_by(usize::try_from(part).unwrap_or(usize::MAX));
     let numbered = (1..).zip(starts);
     numbered
@@ -325,9 +355,15 @@ mod tests {
 
     #[test]
     fn parts_cover_every_byte_once() {
-        assert_eq!(ranges(1), [(1, 0, 0)]);
-        assert_eq!(ranges(PART), [(1, 0, PART - 1)]);
-        assert_eq!(ranges(PART + 1), [(1, 0, PART - 1), (2, PART, PART)]);
-        assert!(ranges(5 << 40).len() <= 10_000);
+        assert_eq!(part_ranges(1), [(1, 0, 0)]);
+        assert_eq!(part_ranges(COPY_PART_BYTES), [(1, 0, COPY_PART_BYTES - 1)]);
+        assert_eq!(
+            part_ranges(COPY_PART_BYTES + 1),
+            [
+                (1, 0, COPY_PART_BYTES - 1),
+                (2, COPY_PART_BYTES, COPY_PART_BYTES)
+            ]
+        );
+        assert!(part_ranges(5 << 40).len() <= 10_000);
     }
 }

@@ -1,8 +1,8 @@
-//! Deleting several objects by few requests (P3, U7).
+//! Batch deletion with `DeleteObjects` (P3, U7).
 //!
-//! Each object is named with the version that is meant. Not every store compares it, so a listing of the
-//! range directly before tells which versions are there; that is one request for a thousand objects, where
-//! a look at each costs one each.
+//! Each key is sent with its required version. Not every store checks it, so the key range is
+//! listed immediately beforehand to find the current versions. That takes one request per 1,000
+//! objects instead of one `HEAD` each.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,125 +14,142 @@ use futures::TryStreamExt as _;
 use futures::future::join_all;
 use http::Method;
 
-use super::fault::Lost;
-use super::s3::{Shared, quoted};
-use super::s3_answers::{DeletedAnswer, delete_document, parse};
-use super::s3_conditions::Habit;
+use super::fault::PreconditionFailure;
+use super::s3::{Shared, quoted_etag};
 use super::s3_digests;
-use super::s3_list::{self, PAGE};
-use super::s3_requests::{Ask, within};
+use super::s3_features::Feature;
+use super::s3_list::{self, PAGE_SIZE};
+use super::s3_requests::{S3Request, with_timeout};
+use super::s3_xml::{DeleteObjectsResponse, delete_document, parse};
+use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
-use crate::ufs::{DeleteRequest, Deleted, UfsListOptions, no_batches};
-use crate::until::Until;
+use crate::ufs::{DeleteRequest, Deleted, UfsListOptions, batch_delete_unsupported};
 
-/// Objects of one request. MinIO deletes them one after the other, and is a fifth faster with four
-/// requests side by side than with one.
-const PART: usize = 256;
-/// Pages of the listing beyond those that the objects themselves fill.
-const MORE_PAGES: usize = 2;
+/// Maximum number of objects per `DeleteObjects` request. MinIO deletes a request's objects
+/// sequentially, and is 20% faster with four concurrent requests than with one.
+const MAX_OBJECTS_PER_REQUEST: usize = 256;
+/// Number of listing pages allowed in addition to those that the batch's own keys would fill.
+const MAX_EXTRA_LIST_PAGES: usize = 2;
 
-pub(super) async fn batch(
+pub(super) async fn delete_batch(
     shared: &Arc<Shared>,
     requests: &[DeleteRequest],
     deadline: Duration,
 ) -> Result<Vec<Result<Deleted>>> {
-    let until = Until::new(deadline);
-    let can_be_named = |request: &DeleteRequest| !request.key.as_str().contains(char::is_control);
-    let stated = shared.unheard.stated(Some(Habit::DeleteBatch));
-    if stated.is_none() || requests.len() < 2 || !requests.iter().all(can_be_named) {
-        return no_batches(&shared.description, requests);
+    let deadline_timer = DeadlineTimer::new(deadline);
+    let is_xml_safe = |request: &DeleteRequest| !request.key.as_str().contains(char::is_control);
+    let sent_feature = shared.unsupported.if_supported(Some(Feature::DeleteBatch));
+    if sent_feature.is_none() || requests.len() < 2 || !requests.iter().all(is_xml_safe) {
+        return batch_delete_unsupported(&shared.description, requests);
     }
-    let Some(there) = versions(shared, requests).await? else {
-        return no_batches(&shared.description, requests);
+    let Some(current_versions) = list_current_versions(shared, requests).await? else {
+        return batch_delete_unsupported(&shared.description, requests);
     };
     let conflict = |key: &UfsKey| UfsError::Conflict {
-        at: shared.place(key),
+        at: shared.location(key),
     };
-    let is_meant = |request: &DeleteRequest| match there.get(&request.key) {
-        // One that is not there is deleted.
+    let should_delete = |request: &DeleteRequest| match current_versions.get(&request.key) {
+        // An object that does not exist counts as deleted.
         None => Ok(false),
         Some(found)
             if request
                 .required
                 .as_ref()
-                .is_some_and(|meant| meant != found) =>
+                .is_some_and(|required| required != found) =>
         {
             Err(conflict(&request.key))
         }
         Some(_) => Ok(true),
     };
     let mut results: Vec<Result<Deleted>> = Vec::with_capacity(requests.len());
-    let mut meant = Vec::new();
-    for (at, request) in requests.iter().enumerate() {
-        let is_meant = is_meant(request);
-        if matches!(is_meant, Ok(true)) {
-            meant.push((at, request));
+    let mut to_delete = Vec::new();
+    for (index, request) in requests.iter().enumerate() {
+        let should_delete = should_delete(request);
+        if matches!(should_delete, Ok(true)) {
+            to_delete.push((index, request));
         }
-        results.push(is_meant.map(|_| Deleted::default()));
+        results.push(should_delete.map(|_| Deleted::default()));
     }
-    // Each is seen to its end, whatever becomes of the others (P5).
-    let parts = meant.chunks(PART).map(|part| delete(shared, part, &until));
+    // Wait for every request to finish, even if another one fails (P5).
+    let deletes = to_delete
+        .chunks(MAX_OBJECTS_PER_REQUEST)
+        .map(|sub_batch| delete_objects(shared, sub_batch, &deadline_timer));
     let mut failures = Vec::new();
-    for answer in join_all(parts).await {
-        match answer {
-            Ok(refused) => refused
+    for response in join_all(deletes).await {
+        match response {
+            Ok(rejected) => rejected
                 .into_iter()
-                .for_each(|(at, error)| results[at] = Err(error)),
+                .for_each(|(index, error)| results[index] = Err(error)),
             Err(error) => failures.push(error),
         }
     }
-    // Above all the caller has to hear of one that may still be carried out.
-    match failures.into_iter().max_by_key(UfsError::unanswered) {
+    // Prefer an in-doubt error, because the caller must know that a delete may still take effect.
+    match failures.into_iter().max_by_key(UfsError::in_doubt) {
         Some(error) => Err(error),
         None => Ok(results),
     }
 }
 
-/// One request, for objects with their places in the batch. Returns what the store has refused.
-async fn delete(
+/// Sends one `DeleteObjects` request for objects paired with their index in the batch. Returns the
+/// index and error of each object that the store failed to delete.
+async fn delete_objects(
     shared: &Shared,
-    part: &[(usize, &DeleteRequest)],
-    until: &Until,
+    sub_batch: &[(usize, &DeleteRequest)],
+    deadline_timer: &DeadlineTimer,
 ) -> Result<Vec<(usize, UfsError)>> {
-    let Some((_, first)) = part.first() else {
+    let Some((_, first)) = sub_batch.first() else {
         return Ok(Vec::new());
     };
-    let objects = part
+    let objects = sub_batch
         .iter()
-        .map(|(_, request)| (&request.key, request.required.as_ref().map(quoted)));
+        .map(|(_, request)| (&request.key, request.required.as_ref().map(quoted_etag)));
     let document = Bytes::from(delete_document(objects)).into();
     let digest = s3_digests::md5(&document);
-    let ask = Ask {
+    let request = S3Request {
         method: Method::POST,
         query: &[("delete", "")],
         headers: vec![digest, ("content-type", "application/xml".to_owned())],
         body: document,
-        ..Ask::default()
+        ..S3Request::default()
     };
-    let explain = |key, fault| shared.context(key, true, Lost::Conflict).explain(fault);
-    let left = until.check(shared.place(&first.key))?;
-    let answer = match within(left, shared.requests.ask(ask)).await {
-        Err(fault) if shared.unheard.learns(Some(Habit::DeleteBatch), &fault) => {
-            return no_batches(&shared.description, std::slice::from_ref(first));
+    let to_error = |key, fault| {
+        shared
+            .context(key, true, PreconditionFailure::Conflict)
+            .into_error(fault)
+    };
+    let remaining = deadline_timer.check(shared.location(&first.key))?;
+    let response = match with_timeout(remaining, shared.client.request(request)).await {
+        Err(fault)
+            if shared
+                .unsupported
+                .record_if_unsupported(Some(Feature::DeleteBatch), &fault) =>
+        {
+            return batch_delete_unsupported(&shared.description, std::slice::from_ref(first));
         }
-        answer => answer.and_then(|answer| parse::<DeletedAnswer>(&answer)),
+        response => response.and_then(|response| parse::<DeleteObjectsResponse>(&response)),
     };
-    let mut refused = Vec::new();
-    for error in answer.map_err(|fault| explain(&first.key, fault))?.errors {
-        let named = part.iter().find(|(_, it)| it.key.as_str() == error.key);
-        let Some((at, request)) = named else {
-            return Err(shared.bad_answer(&first.key, "it refuses a key that was not named"));
+    let mut rejected = Vec::new();
+    for error in response
+        .map_err(|fault| to_error(&first.key, fault))?
+        .errors
+    {
+        let matching_request = sub_batch
+            .iter()
+            .find(|(_, it)| it.key.as_str() == error.key);
+        let Some((index, request)) = matching_request else {
+            return Err(shared.invalid_response(&first.key, "it refuses a key that was not named"));
         };
-        match explain(&request.key, error.into_fault()) {
+        match to_error(&request.key, error.into_fault()) {
             UfsError::NotFound { .. } => {}
-            error => refused.push((*at, error)),
+            error => rejected.push((*index, error)),
         }
     }
-    Ok(refused)
+    Ok(rejected)
 }
 
-/// What stands under the keys now. `None` where too much else lies between them.
-async fn versions(
+/// Lists the key range of `requests` and returns the current version of each object in it. Returns
+/// `None` if the range contains too many other objects to list cheaply.
+async fn list_current_versions(
     shared: &Arc<Shared>,
     requests: &[DeleteRequest],
 ) -> Result<Option<HashMap<UfsKey, ObjectVersion>>> {
@@ -149,16 +166,16 @@ async fn versions(
             ..UfsListOptions::default()
         },
     );
-    let mut there = HashMap::new();
-    for _ in 0..keys.len().div_ceil(PAGE) + MORE_PAGES {
+    let mut current_versions = HashMap::new();
+    for _ in 0..keys.len().div_ceil(PAGE_SIZE) + MAX_EXTRA_LIST_PAGES {
         let Some(page) = pages.try_next().await? else {
-            return Ok(Some(there));
+            return Ok(Some(current_versions));
         };
-        let is_over = page.next.as_ref().is_none_or(|next| next >= *last);
+        let is_done = page.next.as_ref().is_none_or(|next| next >= *last);
         let found = page.entries.into_iter();
-        there.extend(found.map(|entry| (entry.key, entry.version)));
-        if is_over {
-            return Ok(Some(there));
+        current_versions.extend(found.map(|entry| (entry.key, entry.version)));
+        if is_done {
+            return Ok(Some(current_versions));
         }
     }
     Ok(None)
@@ -173,7 +190,8 @@ fn common_prefix<'a>(one: &'a str, other: &str) -> &'a str {
     &one[..end]
 }
 
-/// A text that sorts before a key, with as few keys as possible between the two.
+/// Returns a `start-after` value that sorts before `key`, with as few keys as possible between the
+/// two.
 fn just_before(key: &str) -> Option<UfsKey> {
     let last = key.chars().next_back()?;
     let rest = &key[..key.len() - last.len_utf8()];
@@ -186,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_range_of_a_batch_begins_directly_before_its_first_key() {
+    fn batch_listing_starts_directly_before_the_first_key() {
         for (above, key) in [("a/", "a/b"), ("a/", "a/0"), ("", "ü"), ("a", "a/")] {
             let before = just_before(key).unwrap();
             assert!(before.as_str() < key && before.as_str() > above, "{key}");

@@ -1,9 +1,9 @@
-//! Which digests of its bytes an upload carries (ADR 0038).
+//! Selects the body digests sent with an upload (ADR 0038).
 //!
-//! The signature may cover a SHA-256 of the body, which costs client and store most of a second for
-//! each GiB. It guards the bytes on their way, so it is left out where TLS does that, or where they do
-//! not leave this machine. Buckets whose objects are locked for a while insist on MD5, which costs two
-//! seconds. Each is sent once a store has refused an upload without it.
+//! The request signature can cover a SHA-256 of the body, which costs the client and the store
+//! almost a second per GiB. It protects the data in transit, so it is omitted over TLS and on
+//! loopback connections. Buckets with Object Lock retention require MD5, which costs two seconds
+//! per GiB. Either digest is enabled once the store has rejected an upload without it.
 
 use std::net::IpAddr;
 
@@ -18,78 +18,84 @@ use super::fault::Fault;
 use super::s3_requests::Header;
 use crate::ufs::Payload;
 
-/// The digests of one upload.
+/// The digests to send with one upload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct DigestSet {
     pub(super) sha256: bool,
     pub(super) md5: bool,
 }
 
-/// What uploads to one store carry.
+/// The digests that uploads to one store currently require.
 #[derive(Debug)]
-pub(super) struct Digests(Mutex<DigestSet>);
+pub(super) struct DigestPolicy(Mutex<DigestSet>);
 
-impl Digests {
-    pub(super) fn new(endpoint: &str, by_proxy: bool) -> Self {
-        let is_guarded = endpoint.starts_with("https://") || (!by_proxy && is_here(endpoint));
+impl DigestPolicy {
+    pub(super) fn new(endpoint: &str, uses_proxy: bool) -> Self {
+        let is_protected =
+            endpoint.starts_with("https://") || (!uses_proxy && is_loopback(endpoint));
         Self(Mutex::new(DigestSet {
-            sha256: !is_guarded,
+            sha256: !is_protected,
             md5: false,
         }))
     }
 
-    pub(super) fn wanted(&self) -> DigestSet {
+    pub(super) fn required(&self) -> DigestSet {
         *self.0.lock()
     }
 
-    /// Whether an upload may have failed for want of a digest, so that it is to be repeated with it.
-    pub(super) fn learns(&self, sent: DigestSet, fault: &Fault) -> bool {
-        let Fault::Refused(refusal) = fault else {
+    /// Enables a digest that is missing from `sent` if `fault` suggests that the store requires it.
+    /// Returns `true` in that case, and the caller should retry the upload.
+    pub(super) fn record_if_required(&self, sent: DigestSet, fault: &Fault) -> bool {
+        let Fault::Rejected(response_error) = fault else {
             return false;
         };
-        let said = format!("{} {}", refusal.code, refusal.message).to_ascii_lowercase();
-        let names = |words: &[&str]| words.iter().any(|word| said.contains(word));
-        let is_malformed = matches!(refusal.status, 400 | 501);
+        let message =
+            format!("{} {}", response_error.code, response_error.message).to_ascii_lowercase();
+        let mentions = |words: &[&str]| words.iter().any(|word| message.contains(word));
+        let is_malformed = matches!(response_error.status, 400 | 501);
         let md5 =
-            !sent.md5 && is_malformed && names(&["contentmd5", "content-md5", "x-amz-checksum"]);
-        // The policy of a bucket can insist on it, and does not say what it misses.
-        let is_denied = refusal.code == "AccessDenied" || refusal.code == "SignatureDoesNotMatch";
-        let sha256 = !sent.sha256 && (is_denied || is_malformed && names(&["sha256", "unsigned"]));
-        let mut wanted = self.0.lock();
-        wanted.md5 |= md5;
-        wanted.sha256 |= sha256;
+            !sent.md5 && is_malformed && mentions(&["contentmd5", "content-md5", "x-amz-checksum"]);
+        // A bucket policy can require a signed payload, and its error does not name what is
+        // missing.
+        let is_denied =
+            response_error.code == "AccessDenied" || response_error.code == "SignatureDoesNotMatch";
+        let sha256 =
+            !sent.sha256 && (is_denied || is_malformed && mentions(&["sha256", "unsigned"]));
+        let mut required = self.0.lock();
+        required.md5 |= md5;
+        required.sha256 |= sha256;
         md5 || sha256
     }
 }
 
-fn is_here(endpoint: &str) -> bool {
+fn is_loopback(endpoint: &str) -> bool {
     let uri = endpoint.parse::<Uri>().unwrap_or_default();
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
-/// The header that every store understands.
+/// Returns the `Content-MD5` header for `body`. Every store supports this checksum.
 pub(super) fn md5(body: &Payload) -> Header {
     let mut digest = Md5::new();
-    body.pieces().iter().for_each(|piece| digest.update(piece));
+    body.chunks().iter().for_each(|chunk| digest.update(chunk));
     ("content-md5", STANDARD.encode(digest.finalize()))
 }
 
-/// What a signature covers of a body.
+/// Returns the SHA-256 of `body`, for the request signature.
 pub(super) fn sha256(body: &Payload) -> Digest {
     let mut digest = Context::new(&SHA256);
-    body.pieces().iter().for_each(|piece| digest.update(piece));
+    body.chunks().iter().for_each(|chunk| digest.update(chunk));
     digest.finish()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::fault::Refusal;
+    use super::super::fault::ErrorResponse;
     use super::*;
 
     #[test]
-    fn bytes_that_cross_a_network_in_clear_are_signed() {
-        for (endpoint, by_proxy, signed) in [
+    fn payloads_sent_over_an_unencrypted_network_are_signed() {
+        for (endpoint, uses_proxy, signed) in [
             ("http://minio:9000", false, true),
             ("http://10.0.0.1:9000", false, true),
             ("http://localhost.example.org", false, true),
@@ -99,13 +105,13 @@ mod tests {
             ("http://localhost:9000", false, false),
             ("https://minio:9000", true, false),
         ] {
-            let wanted = Digests::new(endpoint, by_proxy).wanted();
-            assert_eq!(wanted.sha256, signed, "{endpoint}");
+            let required = DigestPolicy::new(endpoint, uses_proxy).required();
+            assert_eq!(required.sha256, signed, "{endpoint}");
         }
     }
 
     #[test]
-    fn a_digest_is_sent_once_a_store_has_asked_for_it() {
+    fn a_digest_is_sent_after_the_store_requires_it() {
         let locked = "Content-MD5 OR x-amz-checksum- HTTP header is required";
         for (status, code, message, sha256, md5) in [
             (400, "KeyTooLongError", "The key is too long", false, false),
@@ -115,24 +121,25 @@ mod tests {
             (400, "XAmzContentSHA256Mismatch", "", true, false),
             (403, "AccessDenied", "Access Denied", true, false),
         ] {
-            let fault = Fault::Refused(Refusal {
+            let fault = Fault::Rejected(ErrorResponse {
                 status,
                 code: code.to_owned(),
                 message: message.to_owned(),
-                ..Refusal::default()
+                ..ErrorResponse::default()
             });
-            let digests = Digests::new("https://store", false);
-            // The second one was sent before that was known.
+            let digests = DigestPolicy::new("https://store", false);
+            // The second iteration is a request that was already in flight when the first one
+            // failed.
             for _ in 0..2 {
                 assert_eq!(
-                    digests.learns(DigestSet::default(), &fault),
+                    digests.record_if_required(DigestSet::default(), &fault),
                     sha256 || md5,
                     "{code}"
                 );
             }
-            assert_eq!(digests.wanted(), DigestSet { sha256, md5 }, "{code}");
+            assert_eq!(digests.required(), DigestSet { sha256, md5 }, "{code}");
             assert!(
-                !digests.learns(digests.wanted(), &fault),
+                !digests.record_if_required(digests.required(), &fault),
                 "it does not help"
             );
         }

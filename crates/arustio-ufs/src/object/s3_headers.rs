@@ -17,10 +17,10 @@ use parking_lot::Mutex;
 use percent_encoding::utf8_percent_encode;
 use tokio::time::Instant;
 
-use super::fault::Lost;
+use super::fault::PreconditionFailure;
 use super::s3::{MODE_HEADER, READ_DEADLINE, Shared, WRITE_ID_HEADER, is_link};
-use super::s3_answers::{TaggingAnswer, parse};
-use super::s3_requests::{Ask, QUERY, within};
+use super::s3_requests::{QUERY_ENCODE_SET, S3Request, with_timeout};
+use super::s3_xml::{TaggingResponse, parse};
 use crate::error::{Result, UfsError};
 
 /// Headers that are kept, in addition to user metadata.
@@ -38,9 +38,11 @@ const CONTENT_METADATA: [&str; 2] = ["x-amz-meta-md5chksum", "x-amz-meta-mtime"]
 const TAGS_HEADER: &str = "x-amz-tagging";
 const TAG_COUNT_HEADER: &str = "x-amz-tagging-count";
 
-/// With [`MAX_ENTRY_BYTES`], this bounds the cache at about 8 MiB per bucket.
+/// Maximum number of objects in the header cache. With [`MAX_ENTRY_BYTES`], this bounds the cache
+/// at about 8 MiB per bucket.
 const MAX_CACHED_OBJECTS: usize = 1024;
-/// S3 limits the headers of a PUT to this size.
+/// Maximum size of one object's cached headers, in bytes. S3 limits the headers of a PUT to this
+/// size.
 const MAX_ENTRY_BYTES: usize = 8 << 10;
 /// Headers and tags can change while the ETag stays the same, so a cached entry has to expire. This
 /// is the default `sync.interval`.
@@ -50,7 +52,7 @@ const MAX_CACHE_AGE: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone)]
 pub(super) struct ObjectHeaders {
     pub(super) headers: HeaderMap,
-    /// When they were read from the store or chosen for a new object.
+    /// When the headers were read from the store or chosen for a new object.
     known_since: Instant,
 }
 
@@ -80,7 +82,7 @@ impl ObjectHeaders {
             return Ok(cached);
         }
         let conflict = || UfsError::Conflict {
-            at: shared.place(key),
+            at: shared.location(key),
         };
         let found = shared.head_with_headers(key).await?;
         let found = found.filter(|(entry, _)| entry.version == *version);
@@ -136,30 +138,30 @@ pub(super) fn tag_count(response: &HeaderMap) -> usize {
 
 /// Reads the tags of `key` and adds them to `headers`. Fails with `Stale` if the object is gone.
 pub(super) async fn add_tags(shared: &Shared, key: &UfsKey, headers: &mut HeaderMap) -> Result<()> {
-    let ask = Ask {
+    let request = S3Request {
         method: Method::GET,
         key: Some(key),
         query: &[("tagging", "")],
-        ..Ask::default()
+        ..S3Request::default()
     };
-    let response = within(READ_DEADLINE, async {
-        parse::<TaggingAnswer>(&shared.requests.ask(ask).await?)
+    let response = with_timeout(READ_DEADLINE, async {
+        parse::<TaggingResponse>(&shared.client.request(request).await?)
     });
-    let context = shared.context(key, false, Lost::Stale);
+    let context = shared.context(key, false, PreconditionFailure::Stale);
     let response = response
         .await
-        .map_err(|fault| match context.explain(fault) {
+        .map_err(|fault| match context.into_error(fault) {
             UfsError::NotFound { at } => UfsError::Stale { at },
             error => error,
         })?;
-    let encode = |text| utf8_percent_encode(text, QUERY);
+    let encode = |text| utf8_percent_encode(text, QUERY_ENCODE_SET);
     let tags = response.tag_set.tag.iter();
     let tags: Vec<_> = tags
         .map(|tag| format!("{}={}", encode(&tag.key), encode(&tag.value)))
         .collect();
     if !tags.is_empty() {
         let value = HeaderValue::try_from(tags.join("&"));
-        let value = value.map_err(|_| shared.bad_answer(key, "its tags are invalid"))?;
+        let value = value.map_err(|_| shared.invalid_response(key, "its tags are invalid"))?;
         headers.insert(TAGS_HEADER, value);
     }
     Ok(())

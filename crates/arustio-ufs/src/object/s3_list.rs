@@ -1,8 +1,8 @@
-//! Listing objects and uploads.
+//! Lists the objects and multipart uploads of a bucket.
 //!
-//! A page is checked before it is believed: names in strictly rising byte order, below
-//! the prefix, behind the page before. Merges rely on it (L1), and a store that lists in
-//! another order (S3 Express) must not look like one whose objects were deleted.
+//! Every page is validated: its keys must be in strictly ascending byte order, under the prefix,
+//! and after the previous page. Merges rely on this (L1). Otherwise a store that lists in a
+//! different order (S3 Express) would appear to have had objects deleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,30 +12,33 @@ use futures::stream::{BoxStream, try_unfold};
 use futures::{StreamExt, TryStreamExt};
 use http::Method;
 
-use super::fault::{Fault, Lost};
-use super::http::answer;
-use super::s3::{Shared, version_of};
-use super::s3_answers::{ListAnswer, UploadsAnswer, header_time, listed_key, listed_time, parse};
-use super::s3_requests::{Ask, within};
+use super::fault::{Fault, PreconditionFailure};
+use super::http::read_body;
+use super::s3::{Shared, version_from_etag};
+use super::s3_requests::{S3Request, with_timeout};
+use super::s3_xml::{
+    ListObjectsResponse, ListUploadsResponse, decode_listed_key, parse, parse_http_date,
+    parse_listing_time,
+};
 use crate::error::{Result, UfsError};
 use crate::ufs::{EntryKind, ListPage, ObjectEntry, UfsListOptions, UploadEntry};
 use crate::upload::UploadId;
 
-/// Names on one page; the most that stores give.
-pub(super) const PAGE: usize = 1000;
-/// For one page.
-const DEADLINE: Duration = Duration::from_secs(60);
+/// Number of keys requested per page, which is the maximum that stores return.
+pub(super) const PAGE_SIZE: usize = 1000;
+/// Timeout for fetching one page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where a listing stands.
+/// The pagination state of a `ListObjectsV2` listing.
 struct Listing {
     shared: Arc<Shared>,
     options: UfsListOptions,
     after: Option<UfsKey>,
     token: Option<String>,
-    left: usize,
+    remaining: usize,
 }
 
-/// The pages of a listing.
+/// Returns a stream of the pages of the listing described by `options`.
 pub(super) fn pages(
     shared: Arc<Shared>,
     options: UfsListOptions,
@@ -44,7 +47,7 @@ pub(super) fn pages(
         shared,
         after: options.start_after.clone(),
         token: None,
-        left: options.limit.map_or(usize::MAX, |limit| limit.max(1)),
+        remaining: options.limit.map_or(usize::MAX, |limit| limit.max(1)),
         options,
     };
     try_unfold(Some(listing), |listing| async {
@@ -52,8 +55,8 @@ pub(super) fn pages(
             return Ok(None);
         };
         let page = listing.next().await?;
-        let on = page.next.is_some() && listing.left > 0;
-        Ok(Some((page, on.then_some(listing))))
+        let has_more = page.next.is_some() && listing.remaining > 0;
+        Ok(Some((page, has_more.then_some(listing))))
     })
     .boxed()
 }
@@ -61,13 +64,13 @@ pub(super) fn pages(
 impl Listing {
     async fn next(&mut self) -> Result<ListPage> {
         loop {
-            let context = self
-                .shared
-                .context(&self.options.prefix, false, Lost::Stale);
-            let before = self.token.clone();
-            let asked = self.ask().await;
+            let context =
+                self.shared
+                    .context(&self.options.prefix, false, PreconditionFailure::Stale);
+            let previous_token = self.token.clone();
+            let result = self.fetch_page().await;
             let (page, truncated) =
-                asked.map_err(|fault| match context.clone().explain(fault) {
+                result.map_err(|fault| match context.clone().into_error(fault) {
                     // An empty prefix is listed with status 200, so any 404 is about the bucket.
                     UfsError::NotFound { at } => UfsError::RootMissing {
                         ufs: at.ufs,
@@ -75,111 +78,119 @@ impl Listing {
                     },
                     error => error,
                 })?;
-            // Everything on it was behind the start: nothing is said about the rest yet.
-            if page.names() == 0 && truncated {
-                if before.is_some() && before == self.token {
-                    let stuck = "an empty page goes on with itself".to_owned();
-                    return Err(context.explain(Fault::BadAnswer(stuck)));
+            // A truncated page with no keys after the start position is not the end, so fetch the
+            // next one.
+            if page.key_count() == 0 && truncated {
+                if previous_token.is_some() && previous_token == self.token {
+                    let message = "an empty page goes on with itself".to_owned();
+                    return Err(context.into_error(Fault::InvalidResponse(message)));
                 }
                 continue;
             }
-            self.left -= page.names().min(self.left);
+            self.remaining -= page.key_count().min(self.remaining);
             self.after.clone_from(&page.next);
             return Ok(page);
         }
     }
 
-    async fn ask(&mut self) -> Result<(ListPage, bool), Fault> {
-        let most = self.left.min(PAGE).to_string();
+    async fn fetch_page(&mut self) -> Result<(ListPage, bool), Fault> {
+        let max_keys = self.remaining.min(PAGE_SIZE).to_string();
         let prefix = self.options.prefix.as_str();
         let mut query = vec![
             ("list-type", "2"),
             ("encoding-type", "url"),
-            ("max-keys", most.as_str()),
+            ("max-keys", max_keys.as_str()),
             ("prefix", prefix),
         ];
         if self.options.delimiter {
             query.push(("delimiter", "/"));
         }
-        let start = self.after.as_ref().map(|after| self.start_behind(after));
+        let start = self
+            .after
+            .as_ref()
+            .map(|after| self.start_after_param(after));
         match (&self.token, &start) {
             (Some(token), _) => query.push(("continuation-token", token)),
             (None, Some(start)) => query.push(("start-after", start)),
             (None, None) => {}
         }
-        let ask = Ask {
+        let request = S3Request {
             method: Method::GET,
             query: &query,
-            ..Ask::default()
+            ..S3Request::default()
         };
-        let body = within(DEADLINE, self.shared.requests.ask(ask)).await?;
-        let answer: ListAnswer = parse(&body)?;
-        self.token.clone_from(&answer.next_continuation_token);
-        let truncated = answer.is_truncated;
+        let body = with_timeout(PAGE_TIMEOUT, self.shared.client.request(request)).await?;
+        let response: ListObjectsResponse = parse(&body)?;
+        self.token.clone_from(&response.next_continuation_token);
+        let truncated = response.is_truncated;
         if truncated && self.token.is_none() {
-            return Err(Fault::BadAnswer("a page has no continuation".to_owned()));
+            return Err(Fault::InvalidResponse(
+                "a page has no continuation".to_owned(),
+            ));
         }
-        Ok((self.page(answer)?, truncated))
+        Ok((self.page(response)?, truncated))
     }
 
-    /// Behind a common prefix means behind everything that it folds.
-    fn start_behind(&self, after: &UfsKey) -> String {
+    /// Returns the `start-after` parameter for resuming after `after`. For a common prefix, it also
+    /// skips all keys under that prefix.
+    fn start_after_param(&self, after: &UfsKey) -> String {
         match self.options.delimiter && after.as_str().ends_with('/') {
             true => format!("{after}{}", char::MAX),
             false => after.to_string(),
         }
     }
 
-    fn page(&self, answer: ListAnswer) -> Result<ListPage, Fault> {
-        let encoding = answer.encoding_type.as_deref();
+    fn page(&self, response: ListObjectsResponse) -> Result<ListPage, Fault> {
+        let encoding = response.encoding_type.as_deref();
         let mut page = ListPage::default();
-        for item in &answer.contents {
-            let key = listed_key(&item.key, encoding)?;
+        for item in &response.contents {
+            let key = decode_listed_key(&item.key, encoding)?;
             page.entries.push(ObjectEntry {
                 kind: EntryKind::of(&key, item.size),
                 size: item.size,
-                modified: listed_time(&item.last_modified)?,
-                version: version_of(item.e_tag.as_deref().unwrap_or_default(), None),
+                modified: parse_listing_time(&item.last_modified)?,
+                version: version_from_etag(item.e_tag.as_deref().unwrap_or_default(), None),
                 write_id: None,
                 link: false,
-                young: false,
+                recently_modified: false,
                 key,
             });
         }
-        for item in &answer.common_prefixes {
+        for item in &response.common_prefixes {
             page.common_prefixes
-                .push(listed_key(&item.prefix, encoding)?);
+                .push(decode_listed_key(&item.prefix, encoding)?);
         }
-        let last = page.last_name();
-        page.entries.retain(|entry| self.is_behind(&entry.key));
-        page.common_prefixes.retain(|common| self.is_behind(common));
-        self.check(&page)?;
-        page.next = last.filter(|_| answer.is_truncated);
+        let last = page.last_key();
+        page.entries.retain(|entry| self.is_after_start(&entry.key));
+        page.common_prefixes
+            .retain(|common| self.is_after_start(common));
+        self.validate_page(&page)?;
+        page.next = last.filter(|_| response.is_truncated);
         Ok(page)
     }
 
-    fn is_behind(&self, name: &UfsKey) -> bool {
+    fn is_after_start(&self, name: &UfsKey) -> bool {
         self.after.as_ref().is_none_or(|after| name > after)
     }
 
-    fn check(&self, page: &ListPage) -> Result<(), Fault> {
+    fn validate_page(&self, page: &ListPage) -> Result<(), Fault> {
         let prefix = self.options.prefix.as_str();
-        let rising = page.entries.is_sorted_by(|a, b| a.key < b.key)
+        let is_sorted = page.entries.is_sorted_by(|a, b| a.key < b.key)
             && page.common_prefixes.is_sorted_by(|a, b| a < b);
         let keys = page.entries.iter().map(|entry| &entry.key);
-        let below = keys
+        let is_under_prefix = keys
             .chain(&page.common_prefixes)
             .all(|key| key.as_str().starts_with(prefix));
-        match rising && below {
+        match is_sorted && is_under_prefix {
             true => Ok(()),
-            false => Err(Fault::BadAnswer(
+            false => Err(Fault::InvalidResponse(
                 "names are not listed in byte order".to_owned(),
             )),
         }
     }
 }
 
-/// Uploads of keys that start with `prefix`.
+/// Lists the incomplete multipart uploads whose key starts with `prefix`.
 pub(super) fn uploads(
     shared: Arc<Shared>,
     prefix: UfsKey,
@@ -189,12 +200,12 @@ pub(super) fn uploads(
         let Some((shared, prefix, marker)) = state else {
             return Ok(None);
         };
-        let context = shared.context(&prefix, false, Lost::Stale);
+        let context = shared.context(&prefix, false, PreconditionFailure::Stale);
         let page = uploads_page(&shared, &prefix, marker).await;
-        let (found, marker) = page.map_err(|fault| context.explain(fault))?;
-        let on = marker.map(|marker| (shared, prefix, Some(marker)));
+        let (found, marker) = page.map_err(|fault| context.into_error(fault))?;
+        let next_state = marker.map(|marker| (shared, prefix, Some(marker)));
         let found = futures::stream::iter(found.into_iter().map(Ok));
-        Ok::<_, UfsError>(Some((found, on)))
+        Ok::<_, UfsError>(Some((found, next_state)))
     })
     .try_flatten()
     .boxed()
@@ -202,11 +213,11 @@ pub(super) fn uploads(
 
 type Marker = (String, String);
 
-/// How old an upload is. One of which that cannot be told is taken for an old one, which is
-/// somebody else's.
+/// Returns an upload's age by the store's clock. If the age is unknown, returns `Duration::MAX`, so
+/// the upload is treated as an old one from another client.
 fn age(now: Option<Timestamp>, initiated: &str) -> Duration {
-    match (now, listed_time(initiated)) {
-        (Some(now), Ok(begun)) => now.since(begun),
+    match (now, parse_listing_time(initiated)) {
+        (Some(now), Ok(started)) => now.since(started),
         _ => Duration::MAX,
     }
 }
@@ -225,24 +236,24 @@ async fn uploads_page(
         query.push(("key-marker", key));
         query.push(("upload-id-marker", id));
     }
-    let ask = Ask {
+    let request = S3Request {
         method: Method::GET,
         query: &query,
-        ..Ask::default()
+        ..S3Request::default()
     };
-    let (date, body) = within(DEADLINE, async {
-        let sent = shared.requests.send(ask).await?;
-        let date = sent.headers().get("date").cloned();
-        Ok((date, answer(sent.into_body()).await?))
+    let (date, body) = with_timeout(PAGE_TIMEOUT, async {
+        let response = shared.client.send(request).await?;
+        let date = response.headers().get("date").cloned();
+        Ok((date, read_body(response.into_body()).await?))
     })
     .await?;
-    let now = date.and_then(|date| header_time(date.to_str().ok()?));
-    let uploads: UploadsAnswer = parse(&body)?;
+    let now = date.and_then(|date| parse_http_date(date.to_str().ok()?));
+    let uploads: ListUploadsResponse = parse(&body)?;
     let encoding = uploads.encoding_type.as_deref();
     let mut found = Vec::new();
     for item in &uploads.upload {
-        let key = listed_key(&item.key, encoding)?;
-        // Some stores take the prefix as a hint.
+        let key = decode_listed_key(&item.key, encoding)?;
+        // Some stores do not filter strictly by prefix.
         if !key.as_str().starts_with(prefix.as_str()) {
             continue;
         }
@@ -255,9 +266,13 @@ async fn uploads_page(
     }
     let next = match (uploads.is_truncated, uploads.next_key_marker) {
         (false, _) => None,
-        (true, None) => return Err(Fault::BadAnswer("a page has no continuation".to_owned())),
+        (true, None) => {
+            return Err(Fault::InvalidResponse(
+                "a page has no continuation".to_owned(),
+            ));
+        }
         (true, Some(key)) => {
-            let key = listed_key(&key, encoding)?.to_string();
+            let key = decode_listed_key(&key, encoding)?.to_string();
             let id = uploads.next_upload_id_marker.unwrap_or_default();
             Some((key, id)).filter(|next| marker.as_ref() != Some(next))
         }

@@ -1,13 +1,12 @@
-//! Signed requests to a bucket.
+//! Builds, signs and sends requests to an S3 bucket.
 //!
-//! `object_store` finds the credentials and signs ([`AwsAuthorizer`]); the requests are ours, since
-//! its own cannot state every key and every condition.
-//! This file knows how a request is put together; what the requests are for stands in
-//! the files beside it.
+//! `object_store` resolves the credentials and signs ([`AwsAuthorizer`]). The requests are built
+//! here, because its own cannot express every key and precondition. The individual S3 operations
+//! are in the sibling modules.
 //!
-//! A key with a `.` or `..` component cannot be sent: HTTP clients fold it away, and the
-//! request would name another object. Such keys are refused here, and listed all the
-//! same (U3).
+//! A key with a `.` or `..` component cannot be sent, because HTTP clients normalize the path and
+//! the request would target a different object. Requests for such keys are rejected here, but the
+//! keys still appear in listings (U3).
 
 use std::time::Duration;
 
@@ -18,30 +17,31 @@ use object_store::aws::AwsAuthorizer;
 use object_store::client::{HttpClient, HttpRequest, HttpRequestBody, HttpResponse};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::fault::{Fault, Refusal};
-use super::http::answer;
+use super::fault::{ErrorResponse, Fault};
+use super::http::read_body;
+use super::s3_credentials::CredentialChain;
 use super::s3_digests;
-use super::s3_keys::Keyring;
 use super::s3_settings::S3Settings;
 use crate::ufs::Payload;
 
-/// What stays as it is in a query.
-pub(super) const QUERY: &AsciiSet = &NON_ALPHANUMERIC
+/// The characters to percent-encode in a query string: all except the unreserved characters of RFC
+/// 3986.
+pub(super) const QUERY_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
-/// What stays as it is in a path.
-const PATH: &AsciiSet = &QUERY.remove(b'/');
+/// The characters to percent-encode in a URL path: as in a query string, except for `/`.
+const PATH_ENCODE_SET: &AsciiSet = &QUERY_ENCODE_SET.remove(b'/');
 
-/// Name and value.
+/// An HTTP header as a pair of name and value.
 pub(super) type Header = (&'static str, String);
 
 /// Sends signed requests to one bucket.
 #[derive(Debug)]
-pub(super) struct Requests {
+pub(super) struct BucketClient {
     http: HttpClient,
-    keyring: Keyring,
+    credential_chain: CredentialChain,
     bucket: String,
     bucket_url: String,
     region: String,
@@ -49,28 +49,34 @@ pub(super) struct Requests {
     encryption: HeaderMap,
 }
 
-/// One request, before it is signed.
+/// The description of an S3 request before it is built and signed.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Ask<'a> {
+pub(super) struct S3Request<'a> {
     pub(super) method: Method,
     pub(super) key: Option<&'a UfsKey>,
     pub(super) query: &'a [(&'a str, &'a str)],
     pub(super) headers: Vec<Header>,
-    /// Headers of another object that are carried over.
-    pub(super) carried: HeaderMap,
-    /// The request makes an object, which is encrypted as the mount says.
-    pub(super) encrypts: bool,
+    /// Headers to store with the object being written, such as its content type, user metadata and
+    /// tags.
+    pub(super) object_headers: HeaderMap,
+    /// Whether to add the mount's server-side encryption headers. Set for requests that create an
+    /// object.
+    pub(super) apply_encryption: bool,
     pub(super) body: Payload,
-    /// The signature does not cover the body.
+    /// Whether to exclude the body from the signature (`UNSIGNED-PAYLOAD`).
     pub(super) unsigned_body: bool,
 }
 
-impl Requests {
-    /// Requests to the bucket of `settings`.
-    pub(super) fn new(http: HttpClient, keyring: Keyring, settings: &S3Settings) -> Self {
+impl BucketClient {
+    /// Creates a client for the bucket described by `settings`.
+    pub(super) fn new(
+        http: HttpClient,
+        credential_chain: CredentialChain,
+        settings: &S3Settings,
+    ) -> Self {
         Self {
             http,
-            keyring,
+            credential_chain,
             bucket: settings.bucket.clone(),
             bucket_url: settings.bucket_url(),
             region: settings.region.clone(),
@@ -79,47 +85,48 @@ impl Requests {
         }
     }
 
-    /// Sends a request and gives the beginning of its answer.
-    pub(super) async fn send(&self, ask: Ask<'_>) -> Result<HttpResponse, Fault> {
-        let digest = (!ask.unsigned_body).then(|| s3_digests::sha256(&ask.body));
-        let mut request = self.build(ask)?;
+    /// Signs and sends a request. Returns as soon as the response headers have arrived.
+    pub(super) async fn send(&self, s3_request: S3Request<'_>) -> Result<HttpResponse, Fault> {
+        let digest = (!s3_request.unsigned_body).then(|| s3_digests::sha256(&s3_request.body));
+        let mut request = self.build(s3_request)?;
         self.sign(&mut request, digest.as_ref().map(AsRef::as_ref))
             .await?;
         let sent = self.http.execute(request).await;
-        sent.map_err(|error| Fault::of(&error))
+        sent.map_err(|error| Fault::from_error(&error))
     }
 
-    /// Sends a request and reads its answer as a whole.
-    pub(super) async fn ask(&self, ask: Ask<'_>) -> Result<Vec<u8>, Fault> {
-        let response = self.send(ask).await?;
-        answer(response.into_body()).await
+    /// Signs and sends a request, and returns the whole response body.
+    pub(super) async fn request(&self, request: S3Request<'_>) -> Result<Vec<u8>, Fault> {
+        let response = self.send(request).await?;
+        read_body(response.into_body()).await
     }
 
-    /// The value of `x-amz-copy-source`, without a slash in front: not every store takes one.
+    /// Returns the `x-amz-copy-source` header value for `key`. It has no leading slash, which some
+    /// stores reject.
     pub(super) fn copy_source(&self, key: &UfsKey) -> String {
         format!(
             "{}/{}",
             self.bucket,
-            utf8_percent_encode(key.as_str(), PATH)
+            utf8_percent_encode(key.as_str(), PATH_ENCODE_SET)
         )
     }
 
-    fn build(&self, ask: Ask<'_>) -> Result<HttpRequest, Fault> {
-        let pieces: PutPayload = ask.body.pieces().iter().cloned().collect();
-        let mut request = HttpRequest::new(HttpRequestBody::from(pieces));
-        *request.method_mut() = ask.method;
-        *request.headers_mut() = ask.carried;
-        let url = self.url(ask.key, ask.query)?;
+    fn build(&self, s3_request: S3Request<'_>) -> Result<HttpRequest, Fault> {
+        let payload: PutPayload = s3_request.body.chunks().iter().cloned().collect();
+        let mut request = HttpRequest::new(HttpRequestBody::from(payload));
+        *request.method_mut() = s3_request.method;
+        *request.headers_mut() = s3_request.object_headers;
+        let url = self.url(s3_request.key, s3_request.query)?;
         let url = url
             .parse()
-            .map_err(|_| refused_key("it is too long for a request"))?;
+            .map_err(|_| invalid_key("it is too long for a request"))?;
         *request.uri_mut() = url;
-        if ask.encrypts {
+        if s3_request.apply_encryption {
             request.headers_mut().extend(self.encryption.clone());
         }
-        for (name, value) in ask.headers {
+        for (name, value) in s3_request.headers {
             let value = HeaderValue::try_from(value);
-            let value = value.map_err(|_| refused_key("it cannot stand in a header"))?;
+            let value = value.map_err(|_| invalid_key("it cannot stand in a header"))?;
             request
                 .headers_mut()
                 .insert(HeaderName::from_static(name), value);
@@ -128,12 +135,14 @@ impl Requests {
     }
 
     async fn sign(&self, request: &mut HttpRequest, body: Option<&[u8]>) -> Result<(), Fault> {
-        let credential = self.keyring.keys().await?;
+        let credential = self.credential_chain.credentials().await?;
         let authorizer = AwsAuthorizer::new(&credential, "s3", &self.region)
             .with_sign_payload(body.is_some())
             .with_request_payer(self.request_payer);
         let signed = authorizer.try_authorize(request, body);
-        signed.map_err(|error| Fault::BadAnswer(format!("the request cannot be signed: {error}")))
+        signed.map_err(|error| {
+            Fault::InvalidResponse(format!("the request cannot be signed: {error}"))
+        })
     }
 
     fn url(&self, key: Option<&UfsKey>, query: &[(&str, &str)]) -> Result<String, Fault> {
@@ -144,25 +153,26 @@ impl Requests {
                 .split('/')
                 .any(|part| part == "." || part == "..")
             {
-                return Err(refused_key(
+                return Err(invalid_key(
                     "a component '.' or '..' cannot be sent over HTTP",
                 ));
             }
             url.push('/');
-            url.extend(utf8_percent_encode(key.as_str(), PATH));
+            url.extend(utf8_percent_encode(key.as_str(), PATH_ENCODE_SET));
         }
         for (index, (name, value)) in query.iter().enumerate() {
             url.push(if index == 0 { '?' } else { '&' });
             url.push_str(name);
             url.push('=');
-            url.extend(utf8_percent_encode(value, QUERY));
+            url.extend(utf8_percent_encode(value, QUERY_ENCODE_SET));
         }
         Ok(url)
     }
 }
 
-/// Ends a request that takes longer than it may; dropping it closes its connection.
-pub(super) async fn within<T>(
+/// Awaits `request`, failing with a timeout after `deadline`. The request is then dropped, which
+/// closes its connection.
+pub(super) async fn with_timeout<T>(
     deadline: Duration,
     request: impl Future<Output = Result<T, Fault>>,
 ) -> Result<T, Fault> {
@@ -172,10 +182,10 @@ pub(super) async fn within<T>(
     }
 }
 
-fn refused_key(why: &str) -> Fault {
-    Fault::Refused(Refusal {
+fn invalid_key(reason: &str) -> Fault {
+    Fault::Rejected(ErrorResponse {
         status: 400,
-        message: format!("the key cannot be used: {why}"),
-        ..Refusal::default()
+        message: format!("the key cannot be used: {reason}"),
+        ..ErrorResponse::default()
     })
 }

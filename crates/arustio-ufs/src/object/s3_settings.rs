@@ -1,4 +1,4 @@
-//! What an S3 mount is configured to be: options, then environment, then defaults.
+//! Resolves the settings of an S3 mount from its options, then the environment, then defaults.
 
 use std::path::{Path, PathBuf};
 
@@ -7,22 +7,22 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use object_store::aws::AwsCredential;
 
 use crate::config::UfsOptions;
+use crate::endpoint::{checked_endpoint, checked_region};
 use crate::error::ConfigError;
-use crate::places::{checked_endpoint, checked_region};
 use crate::provider::{Environment, OpenRequest};
 
-/// Where a bucket is when nobody says so.
+/// The region used if none is configured.
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// A checked configuration. Shows no secret.
+/// The validated settings of an S3 mount. They contain no credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct S3Settings {
     pub(super) bucket: String,
     pub(super) region: String,
-    /// Scheme, host and port, without the bucket.
+    /// The endpoint's scheme, host and port, without the bucket.
     pub(super) endpoint: String,
-    /// The endpoint is not Amazon's.
-    pub(super) foreign: bool,
+    /// Whether the endpoint is an S3-compatible store other than Amazon S3.
+    pub(super) is_third_party: bool,
     pub(super) path_style: bool,
     pub(super) allow_http: bool,
     pub(super) request_payer: bool,
@@ -31,33 +31,33 @@ pub(super) struct S3Settings {
     pub(super) sse_kms_key_id: Option<String>,
 }
 
-/// A key pair. Shows nothing.
+/// An AWS access key pair with an optional session token. The `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Keys {
+pub(super) struct StaticCredentials {
     pub(super) access_key_id: String,
     pub(super) secret_access_key: String,
     pub(super) session_token: Option<String>,
 }
 
-impl std::fmt::Debug for Keys {
+impl std::fmt::Debug for StaticCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Keys(set)")
     }
 }
 
 impl S3Settings {
-    /// Checks what a mount asks for.
+    /// Resolves and validates the settings for `request`. Fails if an option is invalid.
     pub(super) fn new(request: &OpenRequest) -> Result<Self, ConfigError> {
         let (options, environment) = (&request.options, &request.environment);
-        Keys::given(&options.secret)?;
+        StaticCredentials::from_mount(&options.secret)?;
         let bucket = request.uri.authority().to_owned();
         let profile = Profile::read(environment);
-        let given = options.get("endpoint");
+        let provided = options.get("endpoint");
         let from_environment = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"];
         let from_environment = from_environment
             .iter()
             .find_map(|name| environment.get(name));
-        let endpoint = given.or(from_environment);
+        let endpoint = provided.or(from_environment);
         let region = options.get("region");
         let region = region.or_else(|| environment.get("AWS_REGION"));
         let region = region.or_else(|| environment.get("AWS_DEFAULT_REGION"));
@@ -65,7 +65,7 @@ impl S3Settings {
             .or(profile.region.as_deref())
             .unwrap_or(DEFAULT_REGION);
         let region = checked_region(region)?;
-        let foreign = endpoint.is_some_and(|endpoint| !endpoint.contains(".amazonaws.com"));
+        let is_third_party = endpoint.is_some_and(|endpoint| !endpoint.contains(".amazonaws.com"));
         let endpoint = match endpoint {
             Some(endpoint) => checked_endpoint(endpoint)?,
             None => format!("https://s3.{region}.amazonaws.com"),
@@ -73,7 +73,7 @@ impl S3Settings {
         let settings = Self {
             path_style: options
                 .flag("path_style")?
-                .unwrap_or(foreign || bucket.contains('.')),
+                .unwrap_or(is_third_party || bucket.contains('.')),
             allow_http: options.flag("allow_http")?.unwrap_or(true),
             request_payer: options.flag("request_payer")?.unwrap_or(false),
             conditional_put: conditional_put(options)?,
@@ -82,7 +82,7 @@ impl S3Settings {
             bucket,
             region,
             endpoint,
-            foreign,
+            is_third_party,
         };
         if settings.endpoint.starts_with("http://") && !settings.allow_http {
             return Err(ConfigError::InvalidOption {
@@ -93,7 +93,8 @@ impl S3Settings {
         Ok(settings)
     }
 
-    /// The URL that a key is appended to.
+    /// Returns the bucket's base URL, in path style or virtual-hosted style, without a trailing
+    /// slash.
     pub(super) fn bucket_url(&self) -> String {
         if self.path_style {
             return format!("{}/{}", self.endpoint, self.bucket);
@@ -102,14 +103,14 @@ impl S3Settings {
             .replacen("://", &format!("://{}.", self.bucket), 1)
     }
 
-    /// Host and port that requests go to.
+    /// Returns the host and port that requests are sent to.
     pub(super) fn authority(&self) -> String {
         let url = self.bucket_url();
         let rest = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
         rest.split('/').next().unwrap_or_default().to_owned()
     }
 
-    /// Headers of every request that makes an object.
+    /// Returns the server-side encryption headers for requests that create an object.
     pub(super) fn encryption_headers(&self) -> HeaderMap {
         let key_id = self.sse_kms_key_id.as_deref();
         let sse = self.sse.as_deref().or(key_id.map(|_| "aws:kms"));
@@ -135,21 +136,23 @@ fn conditional_put(options: &UfsOptions) -> Result<bool, ConfigError> {
     }
 }
 
-impl Keys {
-    /// Those that a mount holds.
-    pub(super) fn given(secrets: &SecretOptions) -> Result<Option<Self>, ConfigError> {
+impl StaticCredentials {
+    /// Returns the credentials in a mount's secret options, or `None` if it has none. Fails if only
+    /// one half of the key pair is set.
+    pub(super) fn from_mount(secrets: &SecretOptions) -> Result<Option<Self>, ConfigError> {
         let secret = |key: &str| secrets.reveal().get(key).map(String::as_str);
         match (secret("access_key_id"), secret("secret_access_key")) {
             (Some(id), Some(key)) => Ok(Some(Self::new(id, key, secret("session_token")))),
             (None, None) => Ok(None),
-            (Some(_), None) => Err(half("secret_access_key")),
-            (None, Some(_)) => Err(half("access_key_id")),
+            (Some(_), None) => Err(incomplete_key_pair("secret_access_key")),
+            (None, Some(_)) => Err(incomplete_key_pair("access_key_id")),
         }
     }
 
-    /// Those that a process has in its environment, or in a file of the AWS command line.
-    /// A role that is assumed with a web identity comes between the two, as in the AWS tools.
-    pub(super) fn of_process(environment: &Environment) -> Option<Self> {
+    /// Returns the process's credentials from environment variables, or else from the AWS CLI's
+    /// files. As in the AWS tools, a web identity role takes precedence over the files, so this
+    /// returns `None` if one is configured.
+    pub(super) fn from_environment(environment: &Environment) -> Option<Self> {
         let id = environment.get("AWS_ACCESS_KEY_ID");
         let key = environment.get("AWS_SECRET_ACCESS_KEY");
         if let (Some(id), Some(key)) = (id, key) {
@@ -171,8 +174,8 @@ impl Keys {
     }
 }
 
-impl From<Keys> for AwsCredential {
-    fn from(keys: Keys) -> Self {
+impl From<StaticCredentials> for AwsCredential {
+    fn from(keys: StaticCredentials) -> Self {
         Self {
             key_id: keys.access_key_id,
             secret_key: keys.secret_access_key,
@@ -181,17 +184,18 @@ impl From<Keys> for AwsCredential {
     }
 }
 
-fn half(key: &'static str) -> ConfigError {
+fn incomplete_key_pair(key: &'static str) -> ConfigError {
     ConfigError::InvalidOption {
         key,
         reason: "a key pair needs both halves".to_owned(),
     }
 }
 
-/// What the files of the AWS command line say.
+/// The credentials and region of the selected profile in the AWS CLI's `config` and `credentials`
+/// files.
 #[derive(Debug, Default)]
 struct Profile {
-    keys: Option<Keys>,
+    keys: Option<StaticCredentials>,
     region: Option<String>,
 }
 
@@ -200,8 +204,8 @@ impl Profile {
         let name = environment.get("AWS_PROFILE").unwrap_or("default");
         let home = environment.get("HOME").map(PathBuf::from);
         let file = |variable: &str, default: &str| {
-            let given = environment.get(variable).map(PathBuf::from);
-            given.or_else(|| Some(home.as_ref()?.join(default)))
+            let provided = environment.get(variable).map(PathBuf::from);
+            provided.or_else(|| Some(home.as_ref()?.join(default)))
         };
         let credentials = file("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials");
         let config = file("AWS_CONFIG_FILE", ".aws/config");
@@ -212,7 +216,7 @@ impl Profile {
             format!("profile {name}")
         };
         for (path, section) in [(config, section.as_str()), (credentials, name)] {
-            let Some(text) = path.as_deref().and_then(small_file) else {
+            let Some(text) = path.as_deref().and_then(read_small_file) else {
                 continue;
             };
             profile.merge(&text, section);
@@ -227,28 +231,28 @@ impl Profile {
         }
         if let (Some(id), Some(key)) = (value("aws_access_key_id"), value("aws_secret_access_key"))
         {
-            self.keys = Some(Keys::new(id, key, value("aws_session_token")));
+            self.keys = Some(StaticCredentials::new(id, key, value("aws_session_token")));
         }
     }
 }
 
-fn small_file(path: &Path) -> Option<String> {
-    const LARGEST: u64 = 1 << 20;
+fn read_small_file(path: &Path) -> Option<String> {
+    const MAX_FILE_BYTES: u64 = 1 << 20;
     let size = std::fs::metadata(path).ok()?.len();
-    (size <= LARGEST).then(|| std::fs::read_to_string(path).ok())?
+    (size <= MAX_FILE_BYTES).then(|| std::fs::read_to_string(path).ok())?
 }
 
-/// The value of a key in a section of an INI file.
+/// Returns the value of `key` in `section` of the INI document `text`.
 fn ini_value<'a>(text: &'a str, section: &str, key: &str) -> Option<&'a str> {
-    let mut inside = false;
+    let mut in_section = false;
     for line in text.lines().map(str::trim) {
         if let Some(name) = line
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'))
         {
-            inside = name.trim() == section;
+            in_section = name.trim() == section;
         } else if let Some((name, value)) = line.split_once('=')
-            && inside
+            && in_section
             && name.trim() == key
         {
             return Some(value.trim());
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_means_path_style_and_may_be_http() {
+    fn a_custom_endpoint_defaults_to_path_style_and_allows_http() {
         let found = settings(&[("endpoint", "http://minio:9000/")], &[]).unwrap();
         assert_eq!(found.bucket_url(), "http://minio:9000/bucket");
         assert_eq!(found.authority(), "minio:9000");
@@ -291,24 +295,24 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_a_mount_are_whole_and_shown_to_nobody() {
+    fn mount_credentials_must_be_complete_and_are_redacted() {
         let keys = |pairs: &[(&str, &str)]| {
             let pairs = pairs.iter().copied();
             let options = UfsOptions::parse(crate::uri::Scheme::S3, pairs).unwrap();
-            Keys::given(&options.secret)
+            StaticCredentials::from_mount(&options.secret)
         };
         assert_eq!(keys(&[]), Ok(None));
-        let given = [("access_key_id", "given"), ("secret_access_key", "hush")];
-        let found = keys(&given).unwrap().unwrap();
+        let provided = [("access_key_id", "given"), ("secret_access_key", "hush")];
+        let found = keys(&provided).unwrap().unwrap();
         assert_eq!(found.access_key_id, "given");
         assert!(!format!("{found:?}").contains("hush"));
-        assert!(keys(&given[..1]).is_err());
+        assert!(keys(&provided[..1]).is_err());
     }
 
     #[test]
-    fn a_process_has_keys_in_its_environment_or_in_the_files_of_the_command_line() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("credentials");
+    fn process_credentials_come_from_the_environment_or_aws_cli_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("credentials");
         let text = "[default]\naws_access_key_id = no\n[dev]\naws_access_key_id = AK\n\
                     aws_secret_access_key=SK\nregion = eu-central-1\n";
         std::fs::write(&file, text).unwrap();
@@ -319,9 +323,10 @@ mod tests {
         ];
         let owned = |(name, value): (&str, &str)| (name.to_owned(), value.to_owned());
         let process = Environment::from_vars(vars.map(owned));
-        let keys = |own: &[(&str, &str)]| {
-            let own = own.iter().copied().map(owned).collect();
-            Keys::of_process(&process.with(&own)).map(|keys| keys.access_key_id)
+        let keys = |overrides: &[(&str, &str)]| {
+            let overrides = overrides.iter().copied().map(owned).collect();
+            StaticCredentials::from_environment(&process.with_overrides(&overrides))
+                .map(|keys| keys.access_key_id)
         };
         assert_eq!(keys(&[]).as_deref(), Some("env"));
         assert_eq!(keys(&[("AWS_PROFILE", "dev")]).as_deref(), Some("AK"));
@@ -336,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_make_no_sense_are_refused() {
+    fn invalid_settings_are_rejected() {
         let error = |options: &[(&str, &str)]| settings(options, &[]).unwrap_err().to_string();
         assert!(error(&[("endpoint", "http://h:1/bucket")]).contains("host and port only"));
         assert!(error(&[("endpoint", "ftp://h")]).contains("http://"));
@@ -345,14 +350,14 @@ mod tests {
         let both = [("endpoint", "http://h"), ("allow_http", "false")];
         assert!(error(&both).contains("endpoint is http://"));
         assert!(error(&[("region", "evil.example/")]).contains("letters, digits"));
-        for inside in [
+        for endpoint in [
             "http://169.254.169.254",
             "[fe80::1]:80",
             "[::ffff:169.254.1.1]",
         ] {
             assert!(
-                error(&[("endpoint", inside)]).contains("link-local"),
-                "{inside}"
+                error(&[("endpoint", endpoint)]).contains("link-local"),
+                "{endpoint}"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! Multipart uploads: begun with a write id, completed under a condition.
+//! S3 multipart uploads. The write ID is set when an upload starts, and the precondition is checked
+//! when it completes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,119 +13,125 @@ use bytes::Bytes;
 use http::Method;
 use parking_lot::Mutex;
 
-use super::fault::{Fault, Lost};
-use super::http::answer;
-use super::s3::{Shared, WRITE_ID_HEADER, quoted, version_of};
-use super::s3_answers::{BegunAnswer, TagAnswer, complete_document, parse};
-use super::s3_conditions::Habit;
+use super::fault::{Fault, PreconditionFailure};
+use super::http::read_body;
+use super::s3::{Shared, WRITE_ID_HEADER, quoted_etag, version_from_etag};
+use super::s3_features::Feature;
 use super::s3_headers::ObjectHeaders;
-use super::s3_requests::{Ask, Header, within};
-use super::s3_write::{condition, condition_on_absent, lost};
+use super::s3_requests::{Header, S3Request, with_timeout};
+use super::s3_write::{map_not_found_to_conflict, precondition_failure, precondition_header};
+use super::s3_xml::{CreateUploadResponse, ETagResponse, complete_document, parse};
 use crate::capability::Support;
+use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::ufs::{ConditionCheck, Payload, Written};
-use crate::until::Until;
 use crate::upload::{AbortOptions, CompleteOptions, Upload, UploadId};
 
-/// For the abort of an upload that was dropped.
+/// Deadline for the background abort of a dropped upload.
 const ABORT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// An upload that was begun.
+/// An S3 multipart upload in progress.
 #[derive(Debug)]
 pub(super) struct S3Upload {
     shared: Arc<Shared>,
     key: UfsKey,
     id: UploadId,
     headers: ObjectHeaders,
-    /// Tags of the parts that were taken.
-    tags: Mutex<BTreeMap<u32, String>>,
-    /// Dropping it must abort it.
-    open: AtomicBool,
+    /// The ETags of the uploaded parts, by part number.
+    part_etags: Mutex<BTreeMap<u32, String>>,
+    /// Whether dropping this handle should abort the upload.
+    abort_on_drop: AtomicBool,
 }
 
 impl S3Upload {
-    /// Begins an upload; `carried` are headers of the object to be.
+    /// Starts a multipart upload. The completed object will have `write_id` and `object_headers`.
     pub(super) async fn begin(
         shared: &Arc<Shared>,
         key: &UfsKey,
         write_id: WriteId,
-        carried: ObjectHeaders,
+        object_headers: ObjectHeaders,
         deadline: Duration,
     ) -> Result<Self> {
-        let ask = Ask {
+        let request = S3Request {
             method: Method::POST,
             key: Some(key),
             query: &[("uploads", "")],
             headers: vec![(WRITE_ID_HEADER, write_id.to_string())],
-            carried: carried.headers.clone(),
-            encrypts: true,
-            ..Ask::default()
+            object_headers: object_headers.headers.clone(),
+            apply_encryption: true,
+            ..S3Request::default()
         };
-        let begun = within(deadline, async {
-            parse::<BegunAnswer>(&shared.requests.ask(ask).await?)
+        let started = with_timeout(deadline, async {
+            parse::<CreateUploadResponse>(&shared.client.request(request).await?)
         });
-        let context = shared.context(key, true, Lost::Conflict);
-        let begun = begun.await.map_err(|fault| context.explain(fault))?;
+        let context = shared.context(key, true, PreconditionFailure::Conflict);
+        let started = started.await.map_err(|fault| context.into_error(fault))?;
         Ok(Self {
             shared: Arc::clone(shared),
             key: key.clone(),
-            id: UploadId::new(&begun.upload_id),
-            headers: carried,
-            tags: Mutex::default(),
-            open: AtomicBool::new(true),
+            id: UploadId::new(&started.upload_id),
+            headers: object_headers,
+            part_etags: Mutex::default(),
+            abort_on_drop: AtomicBool::new(true),
         })
     }
 
-    /// Notes the tag of a part that the store took.
-    fn took(&self, number: u32, tag: String) {
-        self.tags.lock().insert(number, tag);
+    /// Records the ETag of a part that the store has accepted.
+    fn record_part(&self, number: u32, etag: String) {
+        self.part_etags.lock().insert(number, etag);
     }
 
-    /// Has the store copy a part from a version of an object: a range of it, or all.
+    /// Copies `range` of the given source version into part `number` on the server side. A `range`
+    /// of `None` copies the whole object.
     pub(super) async fn copy_part(
         &self,
         number: u32,
         (source, version): (&UfsKey, &ObjectVersion),
         range: Option<Range<u64>>,
-        until: &Until,
+        deadline_timer: &DeadlineTimer,
     ) -> Result<()> {
         let (shared, text) = (&self.shared, number.to_string());
         let range =
             range.map(|range| format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
         let copied = loop {
-            let stated = shared.unheard.stated(Some(Habit::PartSource));
-            let mut headers = vec![("x-amz-copy-source", shared.requests.copy_source(source))];
-            headers.extend(stated.map(|_| ("x-amz-copy-source-if-match", quoted(version))));
+            let sent_feature = shared.unsupported.if_supported(Some(Feature::PartSource));
+            let mut headers = vec![("x-amz-copy-source", shared.client.copy_source(source))];
+            headers
+                .extend(sent_feature.map(|_| ("x-amz-copy-source-if-match", quoted_etag(version))));
             headers.extend(
                 range
                     .clone()
                     .map(|range| ("x-amz-copy-source-range", range)),
             );
-            let ask = Ask {
+            let request = S3Request {
                 method: Method::PUT,
                 key: Some(&self.key),
                 query: &[("partNumber", &text), ("uploadId", self.id.as_str())],
                 headers,
-                ..Ask::default()
+                ..S3Request::default()
             };
-            let sent = within(until.check(shared.place(&self.key))?, async {
-                parse::<TagAnswer>(&shared.requests.ask(ask).await?)
+            let sent = with_timeout(deadline_timer.check(shared.location(&self.key))?, async {
+                parse::<ETagResponse>(&shared.client.request(request).await?)
             });
             match sent.await {
-                Err(fault) if shared.unheard.learns(stated, &fault) => {}
+                Err(fault)
+                    if shared
+                        .unsupported
+                        .record_if_unsupported(sent_feature, &fault) => {}
                 copied => break copied,
             }
         };
-        if matches!(&copied, Err(Fault::Refused(no)) if no.code == "NoSuchUpload") {
-            let at = shared.place(&self.key);
+        if matches!(&copied, Err(Fault::Rejected(response_error)) if response_error.code == "NoSuchUpload")
+        {
+            let at = shared.location(&self.key);
             return Err(UfsError::UploadGone { at });
         }
-        // A part is part of nothing yet: only the source can be refused.
-        let context = shared.context(source, true, Lost::Stale);
-        let copied = copied.map_err(|fault| match context.explain(fault) {
+        // A part has no precondition of its own, so a failed precondition is about the source.
+        let context = shared.context(source, true, PreconditionFailure::Stale);
+        let copied = copied.map_err(|fault| match context.into_error(fault) {
             UfsError::NotFound { at } => UfsError::Stale { at },
-            // Stores that do not copy parts say so in many ways.
-            UfsError::InvalidArgument { at, .. } | UfsError::BadAnswer { at, .. } => {
+            // Stores without `UploadPartCopy` report it with a variety of errors.
+            UfsError::InvalidArgument { at, .. } | UfsError::InvalidResponse { at, .. } => {
                 UfsError::Unsupported {
                     at,
                     what: "copying a part",
@@ -133,44 +140,49 @@ impl S3Upload {
             }
             error => error,
         })?;
-        self.took(number, copied.e_tag);
+        self.record_part(number, copied.e_tag);
         Ok(())
     }
 
-    fn document(&self) -> Result<String> {
-        let tags = self.tags.lock();
-        let count = u32::try_from(tags.len()).unwrap_or(u32::MAX);
-        if tags.keys().copied().ne(1..=count) {
+    fn completion_document(&self) -> Result<String> {
+        let part_etags = self.part_etags.lock();
+        let count = u32::try_from(part_etags.len()).unwrap_or(u32::MAX);
+        if part_etags.keys().copied().ne(1..=count) {
             let what = "a part is missing".to_owned();
-            let at = self.shared.place(&self.key);
+            let at = self.shared.location(&self.key);
             return Err(UfsError::InvalidArgument { at, what });
         }
         Ok(complete_document(
-            tags.iter().map(|(number, tag)| (*number, tag.as_str())),
+            part_etags
+                .iter()
+                .map(|(number, etag)| (*number, etag.as_str())),
         ))
     }
 
-    async fn finish(
+    async fn send_completion(
         &self,
         document: String,
         condition: Option<Header>,
         deadline: Duration,
     ) -> Result<Written, Fault> {
-        let ask = Ask {
+        let request = S3Request {
             method: Method::POST,
             key: Some(&self.key),
             query: &[("uploadId", self.id.as_str())],
             headers: condition.into_iter().collect(),
             body: Bytes::from(document).into(),
-            ..Ask::default()
+            ..S3Request::default()
         };
-        within(deadline, async {
-            let response = self.shared.requests.send(ask).await?;
+        with_timeout(deadline, async {
+            let response = self.shared.client.send(request).await?;
             let version_id = response.headers().get("x-amz-version-id").cloned();
             let version_id = version_id.as_ref().and_then(|id| id.to_str().ok());
-            let body = answer(response.into_body()).await?;
-            let done: TagAnswer = parse(&body)?;
-            Ok(Written::answered(version_of(&done.e_tag, version_id)))
+            let body = read_body(response.into_body()).await?;
+            let done: ETagResponse = parse(&body)?;
+            Ok(Written::acknowledged(version_from_etag(
+                &done.e_tag,
+                version_id,
+            )))
         })
         .await
     }
@@ -184,65 +196,74 @@ impl Upload for S3Upload {
 
     async fn put_part(&self, number: u32, payload: Payload, deadline: Duration) -> Result<()> {
         let text = number.to_string();
-        let ask = Ask {
+        let request = S3Request {
             key: Some(&self.key),
             query: &[("partNumber", &text), ("uploadId", self.id.as_str())],
             body: payload,
-            ..Ask::default()
+            ..S3Request::default()
         };
-        let sent = self.shared.put(ask, deadline).await;
-        let context = self.shared.context(&self.key, true, Lost::Conflict);
-        self.took(
+        let sent = self.shared.put(request, deadline).await;
+        let context = self
+            .shared
+            .context(&self.key, true, PreconditionFailure::Conflict);
+        self.record_part(
             number,
-            quoted(&sent.map_err(|fault| context.explain(fault))?),
+            quoted_etag(&sent.map_err(|fault| context.into_error(fault))?),
         );
         Ok(())
     }
 
-    async fn keep_part(
+    async fn reuse_part(
         &self,
         number: u32,
         version: &ObjectVersion,
         range: Range<u64>,
         deadline: Duration,
     ) -> Result<bool> {
-        // Without the condition on the source nobody knows whose bytes were copied.
-        let is_guarded = || {
+        // Unless the store enforces the precondition on the source, the part could come from
+        // another version.
+        let enforces_source_version = || {
             self.shared.capabilities().copy_source_if == Support::Atomic
-                && !self.shared.unheard.has(Habit::PartSource)
+                && !self.shared.unsupported.contains(Feature::PartSource)
         };
-        if !is_guarded() {
+        if !enforces_source_version() {
             return Ok(false);
         }
-        let until = Until::new(deadline);
+        let deadline_timer = DeadlineTimer::new(deadline);
         match self
-            .copy_part(number, (&self.key, version), Some(range), &until)
+            .copy_part(number, (&self.key, version), Some(range), &deadline_timer)
             .await
         {
             Err(UfsError::Unsupported { .. } | UfsError::PermissionDenied { .. }) => Ok(false),
-            copied => copied.map(|()| is_guarded()),
+            copied => copied.map(|()| enforces_source_version()),
         }
     }
 
     async fn complete(&self, options: CompleteOptions) -> Result<Written> {
-        let until = Until::new(options.deadline);
+        let deadline_timer = DeadlineTimer::new(options.deadline);
         let (shared, mode) = (&self.shared, &options.mode);
-        if self.tags.lock().is_empty() {
+        if self.part_etags.lock().is_empty() {
             self.put_part(1, Payload::default(), options.deadline)
                 .await?;
         }
-        let document = self.document()?;
+        let document = self.completion_document()?;
         loop {
             let support = shared.capabilities().complete_if;
             shared
-                .look_before(&self.key, mode, support, options.guard)
+                .check_precondition(&self.key, mode, support, options.condition_check)
                 .await?;
-            let stated = shared.unheard.stated(Habit::of_completion(mode));
-            let condition = condition(mode).filter(|_| stated.is_some());
-            let left = until.check(shared.place(&self.key))?;
-            // Until the answer is there nobody may abort what may just become an object.
-            self.open.store(false, Ordering::SeqCst);
-            let fault = match self.finish(document.clone(), condition, left).await {
+            let sent_feature = shared
+                .unsupported
+                .if_supported(Feature::for_completion(mode));
+            let condition = precondition_header(mode).filter(|_| sent_feature.is_some());
+            let remaining = deadline_timer.check(shared.location(&self.key))?;
+            // Do not abort on drop while the completion is in flight, because it may be creating
+            // the object.
+            self.abort_on_drop.store(false, Ordering::SeqCst);
+            let fault = match self
+                .send_completion(document.clone(), condition, remaining)
+                .await
+            {
                 Ok(written) => {
                     let cache = &shared.header_cache;
                     cache.insert(&self.key, &written.version, &self.headers);
@@ -250,33 +271,39 @@ impl Upload for S3Upload {
                 }
                 Err(fault) => fault,
             };
-            if options.guard == ConditionCheck::Careful && shared.unheard.learns(stated, &fault) {
-                self.open.store(true, Ordering::SeqCst);
+            if options.condition_check == ConditionCheck::WithFallback
+                && shared
+                    .unsupported
+                    .record_if_unsupported(sent_feature, &fault)
+            {
+                self.abort_on_drop.store(true, Ordering::SeqCst);
                 continue;
             }
-            let no_upload = matches!(&fault, Fault::Refused(no) if no.code == "NoSuchUpload");
-            let context = shared.context(&self.key, true, lost(mode));
-            let error = match context.explain(fault) {
+            let no_upload = matches!(&fault, Fault::Rejected(response_error) if response_error.code == "NoSuchUpload");
+            let context = shared.context(&self.key, true, precondition_failure(mode));
+            let error = match context.into_error(fault) {
                 error if no_upload => error,
-                error => condition_on_absent(error, mode),
+                error => map_not_found_to_conflict(error, mode),
             };
-            self.open.store(!error.unanswered(), Ordering::SeqCst);
+            self.abort_on_drop
+                .store(!error.in_doubt(), Ordering::SeqCst);
             return Err(error);
         }
     }
 
     async fn abort(&self, options: AbortOptions) -> Result<()> {
-        self.open.store(false, Ordering::SeqCst);
+        self.abort_on_drop.store(false, Ordering::SeqCst);
         abort(&self.shared, &self.key, &self.id, options.deadline).await
     }
 }
 
 impl Drop for S3Upload {
     fn drop(&mut self) {
-        if !self.open.swap(false, Ordering::SeqCst) {
+        if !self.abort_on_drop.swap(false, Ordering::SeqCst) {
             return;
         }
-        // Bounded by its deadline, and nothing waits for it: whoever must be sure aborts.
+        // The abort runs detached and is bounded by its deadline. A caller that needs the result
+        // calls `abort` itself.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
@@ -289,22 +316,25 @@ impl Drop for S3Upload {
     }
 }
 
-/// Aborts an upload; an absent one is success.
+/// Aborts a multipart upload. Succeeds if the upload does not exist.
 pub(super) async fn abort(
     shared: &Shared,
     key: &UfsKey,
     id: &UploadId,
     deadline: Duration,
 ) -> Result<()> {
-    let ask = Ask {
+    let request = S3Request {
         method: Method::DELETE,
         key: Some(key),
         query: &[("uploadId", id.as_str())],
-        ..Ask::default()
+        ..S3Request::default()
     };
-    match within(deadline, shared.requests.send(ask)).await {
+    match with_timeout(deadline, shared.client.send(request)).await {
         Ok(_) => Ok(()),
-        Err(fault) => match shared.context(key, true, Lost::Conflict).explain(fault) {
+        Err(fault) => match shared
+            .context(key, true, PreconditionFailure::Conflict)
+            .into_error(fault)
+        {
             UfsError::NotFound { .. } => Ok(()),
             error => Err(error),
         },

@@ -1,105 +1,123 @@
-//! Writing and deleting single objects, each under a condition (W2, U7).
+//! Conditional writes and deletes of single objects (W2, U7).
 //!
-//! A condition is stated as long as the store does not refuse to hear of it, and compared
-//! immediately before where the store is not known to obey it.
+//! The precondition header is sent unless the store has rejected it as unsupported. If the store is
+//! not known to enforce it, it is also checked with a `HEAD` immediately before the request.
 
 use arustio_types::UfsKey;
 use http::Method;
 
-use super::fault::Lost;
-use super::s3::{LINK_MODE, MODE_HEADER, Shared, WRITE_ID_HEADER, quoted};
-use super::s3_conditions::Habit;
+use super::fault::PreconditionFailure;
+use super::s3::{LINK_MODE, MODE_HEADER, Shared, WRITE_ID_HEADER, quoted_etag};
+use super::s3_features::Feature;
 use super::s3_headers::ObjectHeaders;
-use super::s3_requests::{Ask, Header, within};
+use super::s3_requests::{Header, S3Request, with_timeout};
 use crate::capability::Support;
+use crate::deadline::DeadlineTimer;
 use crate::error::{Result, UfsError};
 use crate::ufs::{
     ConditionCheck, Deleted, Payload, UfsDeleteOptions, UfsWriteOptions, WriteMode, Written,
 };
-use crate::until::Until;
 
-/// Writes a whole object, with headers of another one that are carried over.
+/// Writes a whole object with one PUT, storing `object_headers` with it.
 pub(super) async fn write(
     shared: &Shared,
     key: &UfsKey,
     payload: Payload,
     options: &UfsWriteOptions,
-    carried: &ObjectHeaders,
+    object_headers: &ObjectHeaders,
 ) -> Result<Written> {
-    let until = Until::new(options.deadline);
+    let deadline_timer = DeadlineTimer::new(options.deadline);
     let mode = &options.mode;
     loop {
-        shared.look_before_write(key, mode, options.guard).await?;
-        let stated = shared.unheard.stated(Habit::of_write(mode));
+        shared
+            .check_write_precondition(key, mode, options.condition_check)
+            .await?;
+        let sent_feature = shared.unsupported.if_supported(Feature::for_write(mode));
         let mut headers = vec![(WRITE_ID_HEADER, options.write_id.to_string())];
-        headers.extend(condition(mode).filter(|_| stated.is_some()));
+        headers.extend(precondition_header(mode).filter(|_| sent_feature.is_some()));
         headers.extend(options.link.then(|| (MODE_HEADER, LINK_MODE.to_owned())));
-        let ask = Ask {
+        let request = S3Request {
             key: Some(key),
             headers,
-            carried: carried.headers.clone(),
-            encrypts: true,
+            object_headers: object_headers.headers.clone(),
+            apply_encryption: true,
             body: payload.clone(),
-            ..Ask::default()
+            ..S3Request::default()
         };
-        let fault = match shared.put(ask, until.check(shared.place(key))?).await {
+        let fault = match shared
+            .put(request, deadline_timer.check(shared.location(key))?)
+            .await
+        {
             Ok(version) => {
-                shared.header_cache.insert(key, &version, carried);
-                return Ok(Written::answered(version));
+                shared.header_cache.insert(key, &version, object_headers);
+                return Ok(Written::acknowledged(version));
             }
             Err(fault) => fault,
         };
-        if options.guard == ConditionCheck::StoreOnly || !shared.unheard.learns(stated, &fault) {
-            let context = shared.context(key, true, lost(mode));
-            return Err(condition_on_absent(context.explain(fault), mode));
+        if options.condition_check == ConditionCheck::StoreOnly
+            || !shared
+                .unsupported
+                .record_if_unsupported(sent_feature, &fault)
+        {
+            let context = shared.context(key, true, precondition_failure(mode));
+            return Err(map_not_found_to_conflict(context.into_error(fault), mode));
         }
     }
 }
 
-/// Deletes an object, or only one version of it.
+/// Deletes an object. If `options` requires a version and the object has another one, fails with
+/// `Conflict`.
 pub(super) async fn delete(
     shared: &Shared,
     key: &UfsKey,
     options: &UfsDeleteOptions,
 ) -> Result<Deleted> {
-    let until = Until::new(options.deadline);
-    let careful = options.guard == ConditionCheck::Careful;
+    let deadline_timer = DeadlineTimer::new(options.deadline);
+    let use_fallback = options.condition_check == ConditionCheck::WithFallback;
     loop {
         if let Some(version) = &options.required
-            && careful
+            && use_fallback
             && shared.capabilities().delete_if != Support::Atomic
         {
             match shared.head(key).await? {
                 None => return Ok(Deleted::default()),
                 Some(entry) if entry.version != *version => {
                     return Err(UfsError::Conflict {
-                        at: shared.place(key),
+                        at: shared.location(key),
                     });
                 }
                 Some(_) => {}
             }
         }
-        let stated = options.required.as_ref().map(|_| Habit::Delete);
-        let stated = shared.unheard.stated(stated);
-        let condition = options.required.as_ref().filter(|_| stated.is_some());
-        let condition = condition.map(|version| ("if-match", quoted(version)));
-        let ask = Ask {
+        let sent_feature = options.required.as_ref().map(|_| Feature::Delete);
+        let sent_feature = shared.unsupported.if_supported(sent_feature);
+        let condition = options.required.as_ref().filter(|_| sent_feature.is_some());
+        let condition = condition.map(|version| ("if-match", quoted_etag(version)));
+        let request = S3Request {
             method: Method::DELETE,
             key: Some(key),
             headers: condition.into_iter().collect(),
-            ..Ask::default()
+            ..S3Request::default()
         };
-        let left = until.check(shared.place(key))?;
-        let fault = match within(left, shared.requests.send(ask)).await {
+        let remaining = deadline_timer.check(shared.location(key))?;
+        let fault = match with_timeout(remaining, shared.client.send(request)).await {
             Ok(_) => return Ok(Deleted::default()),
             Err(fault) => fault,
         };
-        if careful && shared.unheard.learns(stated, &fault) {
+        if use_fallback
+            && shared
+                .unsupported
+                .record_if_unsupported(sent_feature, &fault)
+        {
             continue;
         }
-        return match shared.context(key, true, Lost::Conflict).explain(fault) {
+        return match shared
+            .context(key, true, PreconditionFailure::Conflict)
+            .into_error(fault)
+        {
             UfsError::NotFound { .. } => Ok(Deleted::default()),
-            // A condition on what is absent is refused by some stores.
+            // Some stores fail the precondition if the object does not exist, which counts as
+            // success here.
             UfsError::Conflict { at } => match shared.head(key).await? {
                 None => Ok(Deleted::default()),
                 Some(_) => Err(UfsError::Conflict { at }),
@@ -109,25 +127,26 @@ pub(super) async fn delete(
     }
 }
 
-/// The header that states a mode.
-pub(super) fn condition(mode: &WriteMode) -> Option<Header> {
+/// Returns the precondition header for `mode`, or `None` for an unconditional write.
+pub(super) fn precondition_header(mode: &WriteMode) -> Option<Header> {
     match mode {
         WriteMode::CreateOnly => Some(("if-none-match", "*".to_owned())),
         WriteMode::Replace => None,
-        WriteMode::ReplaceIf(version) => Some(("if-match", quoted(version))),
+        WriteMode::ReplaceIf(version) => Some(("if-match", quoted_etag(version))),
     }
 }
 
-/// What a lost condition means for a write of this mode.
-pub(super) fn lost(mode: &WriteMode) -> Lost {
+/// Returns the kind of error to report if the precondition of a write with `mode` fails.
+pub(super) fn precondition_failure(mode: &WriteMode) -> PreconditionFailure {
     match mode {
-        WriteMode::CreateOnly => Lost::Exists,
-        WriteMode::Replace | WriteMode::ReplaceIf(_) => Lost::Conflict,
+        WriteMode::CreateOnly => PreconditionFailure::Exists,
+        WriteMode::Replace | WriteMode::ReplaceIf(_) => PreconditionFailure::Conflict,
     }
 }
 
-/// `If-Match` on an absent object is answered with 404 by some stores.
-pub(super) fn condition_on_absent(error: UfsError, mode: &WriteMode) -> UfsError {
+/// Maps `NotFound` to `Conflict` for a conditional replace. Some stores respond with 404 to
+/// `If-Match` on a missing object.
+pub(super) fn map_not_found_to_conflict(error: UfsError, mode: &WriteMode) -> UfsError {
     match (error, mode) {
         (UfsError::NotFound { at }, WriteMode::ReplaceIf(_)) => UfsError::Conflict { at },
         (error, _) => error,

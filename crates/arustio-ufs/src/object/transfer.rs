@@ -1,8 +1,7 @@
-//! Bodies on their way, and how long they may stand still.
+//! Idle timeouts for HTTP request and response bodies.
 //!
-//! A slow line is no fault: a request may take as long as somebody takes its bytes, and an
-//! answer as long as bytes come. What ends both is silence. How long a request may live in
-//! all is its sender's to say.
+//! A slow link is not an error: a transfer may take any time while it makes progress, and fails
+//! only if it stalls. The caller sets any limit on a request's total duration.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -16,83 +15,85 @@ use object_store::client::{HttpError, HttpErrorKind, HttpRequestBody};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
-/// What is handed to a connection at once: so much shows that it goes on.
-const PIECE: usize = 128 << 10;
+/// Maximum number of bytes passed to the connection at a time. Each chunk that it accepts counts as
+/// progress.
+const SEND_CHUNK_SIZE: usize = 128 << 10;
 
-/// How long nothing may happen.
+/// The timeouts for an HTTP transfer that makes no progress.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Patience {
-    /// Between two pieces of a request, or of an answer.
-    pub(super) silence: Duration,
-    /// Between the last piece of a request that has any and its answer.
-    pub(super) answer: Duration,
+pub(super) struct TransferTimeouts {
+    /// Maximum time between two chunks of a request or response body.
+    pub(super) idle: Duration,
+    /// Maximum time between the last chunk of a non-empty request body and the response.
+    pub(super) response: Duration,
 }
 
-/// Nothing happened for so long.
+/// The error for a transfer that made no progress for the given duration.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("nothing was heard for {0:?}")]
-pub(super) struct Silent(pub(super) Duration);
+pub(super) struct StallTimeout(pub(super) Duration);
 
-impl Silent {
-    fn failed(self) -> HttpError {
+impl StallTimeout {
+    fn into_http_error(self) -> HttpError {
         HttpError::new(HttpErrorKind::Timeout, self)
     }
 }
 
-/// How far a request has been taken.
+/// A shared handle for observing the progress of sending a request body.
 #[derive(Debug, Clone)]
-pub(super) struct Taken(Arc<Mutex<Last>>);
+pub(super) struct SendProgress(Arc<Mutex<LastProgress>>);
 
 #[derive(Debug, Clone, Copy)]
-struct Last {
+struct LastProgress {
     at: Instant,
-    /// All of it.
-    whole: bool,
+    /// Whether the connection has accepted the whole body.
+    is_complete: bool,
 }
 
-impl Taken {
-    /// Comes back when a request that has a body stands still for too long.
-    pub(super) async fn stands_still(&self, patience: Patience) -> HttpError {
+impl SendProgress {
+    /// Waits until the request body stalls or the response is overdue, and returns the timeout
+    /// error.
+    pub(super) async fn wait_for_stall(&self, timeouts: TransferTimeouts) -> HttpError {
         loop {
             let last = *self.0.lock();
-            let most = match last.whole {
-                true => patience.answer,
-                false => patience.silence,
+            let timeout = match last.is_complete {
+                true => timeouts.response,
+                false => timeouts.idle,
             };
-            if last.at.elapsed() >= most {
-                return Silent(most).failed();
+            if last.at.elapsed() >= timeout {
+                return StallTimeout(timeout).into_http_error();
             }
-            sleep_until(last.at + most).await;
+            sleep_until(last.at + timeout).await;
         }
     }
 }
 
-/// The body of a request, in pieces that show how far it has been taken.
+/// A request body that is sent in chunks and records when the connection accepts each one.
 #[derive(Debug)]
-pub(super) struct Sent {
+pub(super) struct TrackedRequestBody {
     inner: HttpRequestBody,
-    piece: Bytes,
-    left: u64,
-    taken: Taken,
+    chunk: Bytes,
+    remaining: u64,
+    progress: SendProgress,
 }
 
-impl Sent {
-    pub(super) fn new(inner: HttpRequestBody) -> (Self, Taken) {
-        let taken = Taken(Arc::new(Mutex::new(Last {
+impl TrackedRequestBody {
+    pub(super) fn new(inner: HttpRequestBody) -> (Self, SendProgress) {
+        let progress = SendProgress(Arc::new(Mutex::new(LastProgress {
             at: Instant::now(),
-            whole: false,
+            is_complete: false,
         })));
         let body = Self {
-            left: inner.content_length() as u64,
+            remaining: inner.content_length() as u64,
             inner,
-            piece: Bytes::new(),
-            taken: taken.clone(),
+            chunk: Bytes::new(),
+            progress: progress.clone(),
         };
-        (body, taken)
+        (body, progress)
     }
 }
 
-impl Body for Sent {
+impl Body for TrackedRequestBody {
     type Data = Bytes;
     type Error = HttpError;
 
@@ -100,49 +101,49 @@ impl Body for Sent {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
-        while self.piece.is_empty() {
+        while self.chunk.is_empty() {
             let Some(frame) = ready!(Pin::new(&mut self.inner).poll_frame(cx)?) else {
                 return Poll::Ready(None);
             };
-            self.piece = frame.into_data().unwrap_or_default();
+            self.chunk = frame.into_data().unwrap_or_default();
         }
-        let length = self.piece.len().min(PIECE);
-        let piece = self.piece.split_to(length);
-        self.left = self.left.saturating_sub(length as u64);
-        *self.taken.0.lock() = Last {
+        let length = self.chunk.len().min(SEND_CHUNK_SIZE);
+        let chunk = self.chunk.split_to(length);
+        self.remaining = self.remaining.saturating_sub(length as u64);
+        *self.progress.0.lock() = LastProgress {
             at: Instant::now(),
-            whole: self.left == 0,
+            is_complete: self.remaining == 0,
         };
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0
+        self.remaining == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining)
     }
 }
 
-/// The body of an answer, which ends with an error when nothing comes.
-pub(super) struct Answered {
+/// A response body that fails if no data arrives within the idle timeout.
+pub(super) struct IdleTimeoutBody {
     inner: reqwest::Body,
-    silence: Duration,
-    waiting: Option<Pin<Box<Sleep>>>,
+    idle: Duration,
+    idle_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Answered {
-    pub(super) fn new(inner: reqwest::Body, silence: Duration) -> Self {
+impl IdleTimeoutBody {
+    pub(super) fn new(inner: reqwest::Body, idle: Duration) -> Self {
         Self {
             inner,
-            silence,
-            waiting: None,
+            idle,
+            idle_timer: None,
         }
     }
 }
 
-impl Body for Answered {
+impl Body for IdleTimeoutBody {
     type Data = Bytes;
     type Error = HttpError;
 
@@ -151,14 +152,14 @@ impl Body for Answered {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, HttpError>>> {
         if let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(cx) {
-            self.waiting = None;
-            return Poll::Ready(frame.map(|frame| frame.map_err(failed)));
+            self.idle_timer = None;
+            return Poll::Ready(frame.map(|frame| frame.map_err(map_reqwest_error)));
         }
-        let silence = self.silence;
-        let waiting = self.waiting.get_or_insert_with(|| Box::pin(sleep(silence)));
-        ready!(waiting.as_mut().poll(cx));
-        self.waiting = None;
-        Poll::Ready(Some(Err(Silent(silence).failed())))
+        let idle = self.idle;
+        let idle_timer = self.idle_timer.get_or_insert_with(|| Box::pin(sleep(idle)));
+        ready!(idle_timer.as_mut().poll(cx));
+        self.idle_timer = None;
+        Poll::Ready(Some(Err(StallTimeout(idle).into_http_error())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -170,9 +171,9 @@ impl Body for Answered {
     }
 }
 
-/// An error of the HTTP client, without the URL.
-pub(super) fn failed(error: reqwest::Error) -> HttpError {
-    // A connection that was not made in time was not made.
+/// Converts a `reqwest` error to an [`HttpError`], removing the URL from its message.
+pub(super) fn map_reqwest_error(error: reqwest::Error) -> HttpError {
+    // A connect timeout is classified as a connection failure, because nothing was sent.
     let kind = match (error.is_connect(), error.is_timeout(), error.is_decode()) {
         (true, _, _) => HttpErrorKind::Connect,
         (_, true, _) => HttpErrorKind::Timeout,
@@ -182,9 +183,9 @@ pub(super) fn failed(error: reqwest::Error) -> HttpError {
     HttpError::new(kind, error.without_url())
 }
 
-/// How long nothing was heard, where that is what an error is about.
-pub(super) fn silent(error: &(dyn Error + 'static)) -> Option<Duration> {
-    error.downcast_ref::<Silent>().map(|silent| silent.0)
+/// Returns how long the transfer was stalled if `error` is a [`StallTimeout`].
+pub(super) fn stall_duration(error: &(dyn Error + 'static)) -> Option<Duration> {
+    error.downcast_ref::<StallTimeout>().map(|stall| stall.0)
 }
 
 #[cfg(test)]
@@ -193,46 +194,47 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Patience = Patience {
-        silence: Duration::from_secs(30),
-        answer: Duration::from_secs(60),
+    const TIMEOUTS: TransferTimeouts = TransferTimeouts {
+        idle: Duration::from_secs(30),
+        response: Duration::from_secs(60),
     };
 
-    async fn take(body: &mut Sent) -> usize {
+    async fn next_chunk_len(body: &mut TrackedRequestBody) -> usize {
         let frame = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await;
-        let piece = frame.map(|frame| frame.unwrap().into_data().unwrap());
-        piece.map_or(0, |piece| piece.len())
+        let chunk = frame.map(|frame| frame.unwrap().into_data().unwrap());
+        chunk.map_or(0, |chunk| chunk.len())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn u6_a_request_may_take_as_long_as_its_bytes_are_taken() {
-        let pieces = 20;
-        let bytes = Bytes::from(vec![7; pieces * PIECE]);
-        let (mut body, taken) = Sent::new(bytes.into());
-        let began = Instant::now();
-        let slowly = async {
-            for _ in 0..pieces {
-                sleep(PATIENCE.silence * 9 / 10).await;
-                assert_eq!(take(&mut body).await, PIECE);
+    async fn u6_a_slow_request_does_not_time_out_while_it_makes_progress() {
+        let chunk_count = 20;
+        let bytes = Bytes::from(vec![7; chunk_count * SEND_CHUNK_SIZE]);
+        let (mut body, progress) = TrackedRequestBody::new(bytes.into());
+        let start = Instant::now();
+        let slow_transfer = async {
+            for _ in 0..chunk_count {
+                sleep(TIMEOUTS.idle * 9 / 10).await;
+                assert_eq!(next_chunk_len(&mut body).await, SEND_CHUNK_SIZE);
             }
-            // And the store takes its time with the answer.
-            sleep(PATIENCE.answer * 9 / 10).await;
+            // The store is also slow to respond.
+            sleep(TIMEOUTS.response * 9 / 10).await;
         };
         tokio::select! {
-            () = slowly => {}
-            error = taken.stands_still(PATIENCE) => panic!("{error} after {:?}", began.elapsed()),
+            () = slow_transfer => {}
+            error = progress.wait_for_stall(TIMEOUTS) => panic!("{error} after {:?}", start.elapsed()),
         }
-        assert_eq!(take(&mut body).await, 0);
-        taken.stands_still(PATIENCE).await;
+        assert_eq!(next_chunk_len(&mut body).await, 0);
+        progress.wait_for_stall(TIMEOUTS).await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn u6_a_request_that_nobody_takes_ends() {
-        let (mut body, taken) = Sent::new(Bytes::from(vec![7; 2 * PIECE]).into());
-        take(&mut body).await;
-        let began = Instant::now();
-        let error = taken.stands_still(PATIENCE).await;
-        assert_eq!(began.elapsed(), PATIENCE.silence);
+    async fn u6_a_stalled_request_times_out() {
+        let (mut body, progress) =
+            TrackedRequestBody::new(Bytes::from(vec![7; 2 * SEND_CHUNK_SIZE]).into());
+        next_chunk_len(&mut body).await;
+        let start = Instant::now();
+        let error = progress.wait_for_stall(TIMEOUTS).await;
+        assert_eq!(start.elapsed(), TIMEOUTS.idle);
         assert_eq!(error.kind(), HttpErrorKind::Timeout);
     }
 }

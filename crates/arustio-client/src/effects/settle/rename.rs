@@ -87,9 +87,9 @@ impl Settler {
             let deadline = self.deadline(LARGE_REQUEST).await?;
             let sent = Sent::now(deadline);
             let (unanswered, error) = match self.copy(step, deadline).await {
-                Ok(written) if !written.unanswered => return self.copied(written.version).await,
+                Ok(written) if !written.in_doubt => return self.copied(written.version).await,
                 Ok(_) => (true, None),
-                Err(error) => (error.unanswered(), Some(error)),
+                Err(error) => (error.in_doubt(), Some(error)),
             };
             if unanswered {
                 self.wait_for_lease_expiry(sent, step.to).await?;
@@ -186,7 +186,7 @@ impl Settler {
             mode,
             write_id: step.write_id,
             deadline,
-            guard: ConditionCheck::Careful,
+            condition_check: ConditionCheck::WithFallback,
         };
         ufs.copy(step.from, step.to, options).await
     }

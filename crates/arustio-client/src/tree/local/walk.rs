@@ -1,7 +1,7 @@
 //! Everything below a local directory, in the order that both sides of a copy have.
 //!
 //! Links are kept, or followed; then one that leads back is an error. What cannot be seen is named, and the walk
-//! goes on behind it. Of a directory some names are held at a time ([`Least`]), so that neither the width
+//! goes on behind it. Of a directory some names are held at a time ([`SmallestItems`]), so that neither the width
 //! of a tree nor its depth is a matter of memory.
 
 use std::ffi::OsStr;
@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use arustio_types::ErrorKind;
-use arustio_ufs::least::Least;
+use arustio_ufs::smallest::SmallestItems;
 use rustix::fs::{AtFlags, CWD};
 
 use super::root::mount_id;
@@ -29,7 +29,7 @@ pub(super) struct LocalWalk {
     /// Directories that are being walked, the innermost last.
     open: Vec<OpenFolder>,
     /// Names of all of them that are held.
-    least: fn(usize) -> Least<Box<OsStr>>,
+    least: fn(usize) -> SmallestItems<Box<OsStr>>,
 }
 
 /// A directory that is being walked.
@@ -63,7 +63,7 @@ impl LocalWalk {
             top,
             scope,
             filter: Filter::default(),
-            least: Least::beside,
+            least: SmallestItems::for_nested_directory,
         }
     }
 
@@ -182,7 +182,7 @@ impl OpenFolder {
     fn read(
         &self,
         behind: Option<&OsStr>,
-        mut least: Least<Box<OsStr>>,
+        mut least: SmallestItems<Box<OsStr>>,
     ) -> io::Result<(Vec<Box<OsStr>>, Rest)> {
         for entry in read_dir(&self.path)? {
             let name = entry?.file_name();
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(whole.len(), 67);
         assert!(whole.is_sorted());
         let mut some = LocalWalk::new(folder.path().to_owned(), Scope::All);
-        some.least = |_| Least::of(2);
+        some.least = |_| SmallestItems::with_capacity(2);
         assert_eq!(paths(some), whole);
     }
 }

@@ -1,27 +1,27 @@
-//! The XML that S3 answers with, and the documents that we send.
+//! The XML bodies of S3 requests and responses.
 //!
-//! Everything is parsed into plain structs; nothing here decides. Keys of listings come
-//! percent-encoded where we asked for it and the store says that it did so, because XML
-//! cannot state every character that a key may hold.
+//! This module only parses and serializes; it contains no policy. XML cannot represent every
+//! character that a key may contain, so listings are requested with URL encoding. Keys are decoded
+//! only if the response confirms that encoding.
 
 use arustio_types::{Timestamp, UfsKey};
 use chrono::DateTime;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 
-use super::fault::{Fault, Refusal, shorten};
+use super::fault::{ErrorResponse, Fault, sanitize_message};
 
-/// `<Error>`, as refusals and some answers of status 200 hold it.
+/// The `<Error>` document in the body of an error response, and of some responses with status 200.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub(super) struct ErrorAnswer {
+pub(super) struct ErrorBody {
     pub(super) code: String,
     pub(super) message: String,
-    /// Where the bucket is, when the request was signed for another region.
+    /// The bucket's actual region, set if the request was signed for a different one.
     pub(super) region: String,
 }
 
-impl ErrorAnswer {
+impl ErrorBody {
     pub(super) fn parse(body: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(body).ok()?;
         if !text.contains("<Error") {
@@ -31,10 +31,10 @@ impl ErrorAnswer {
     }
 }
 
-/// A page of `ListObjectsV2`.
+/// One page of the response to `ListObjectsV2`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct ListAnswer {
+pub(super) struct ListObjectsResponse {
     #[serde(default)]
     pub(super) contents: Vec<Contents>,
     #[serde(default)]
@@ -63,10 +63,10 @@ pub(super) struct CommonPrefix {
     pub(super) prefix: String,
 }
 
-/// A page of `ListMultipartUploads`.
+/// One page of the response to `ListMultipartUploads`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct UploadsAnswer {
+pub(super) struct ListUploadsResponse {
     #[serde(default)]
     pub(super) upload: Vec<UploadItem>,
     #[serde(default)]
@@ -90,7 +90,7 @@ pub(super) struct UploadItem {
 /// The response to `GetObjectTagging`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct TaggingAnswer {
+pub(super) struct TaggingResponse {
     pub(super) tag_set: TagSet,
 }
 
@@ -109,24 +109,24 @@ pub(super) struct ObjectTag {
     pub(super) value: String,
 }
 
-/// The answer to `CreateMultipartUpload`.
+/// The response to `CreateMultipartUpload`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct BegunAnswer {
+pub(super) struct CreateUploadResponse {
     pub(super) upload_id: String,
 }
 
-/// The answer to `CompleteMultipartUpload`, `CopyObject` and `UploadPartCopy`.
+/// The response to `CompleteMultipartUpload`, `CopyObject` or `UploadPartCopy`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct TagAnswer {
+pub(super) struct ETagResponse {
     #[serde(rename = "ETag")]
     pub(super) e_tag: String,
 }
 
-/// The answer to `DeleteObjects`: what was not deleted.
+/// The response to `DeleteObjects`, which lists the objects that could not be deleted.
 #[derive(Debug, Deserialize)]
-pub(super) struct DeletedAnswer {
+pub(super) struct DeleteObjectsResponse {
     #[serde(rename = "Error", default)]
     pub(super) errors: Vec<DeleteError>,
 }
@@ -141,33 +141,38 @@ pub(super) struct DeleteError {
 
 impl DeleteError {
     pub(super) fn into_fault(self) -> Fault {
-        Fault::Refused(Refusal {
-            status: status_of(&self.code),
-            code: shorten(&self.code),
-            message: shorten(&self.message),
-            right: "s3:DeleteObject",
-            ..Refusal::default()
+        Fault::Rejected(ErrorResponse {
+            status: status_for_code(&self.code),
+            code: sanitize_message(&self.code),
+            message: sanitize_message(&self.message),
+            permission: "s3:DeleteObject",
+            ..ErrorResponse::default()
         })
     }
 }
 
-/// Reads an answer; one that holds an `<Error>` in spite of its status is a refusal.
+/// Parses an XML response body. An `<Error>` document is returned as [`Fault::Rejected`], even
+/// though the HTTP status indicated success.
 pub(super) fn parse<'de, T: Deserialize<'de>>(body: &'de [u8]) -> Result<T, Fault> {
-    if let Some(said) = ErrorAnswer::parse(body).filter(|said| !said.code.is_empty()) {
-        return Err(Fault::Refused(Refusal {
-            status: status_of(&said.code),
-            code: shorten(&said.code),
-            message: shorten(&said.message),
-            ..Refusal::default()
+    if let Some(error_body) =
+        ErrorBody::parse(body).filter(|error_body| !error_body.code.is_empty())
+    {
+        return Err(Fault::Rejected(ErrorResponse {
+            status: status_for_code(&error_body.code),
+            code: sanitize_message(&error_body.code),
+            message: sanitize_message(&error_body.message),
+            ..ErrorResponse::default()
         }));
     }
     let text = std::str::from_utf8(body);
-    let text = text.map_err(|_| Fault::BadAnswer("it is not UTF-8".to_owned()))?;
-    quick_xml::de::from_str(text).map_err(|error| Fault::BadAnswer(shorten(&error.to_string())))
+    let text = text.map_err(|_| Fault::InvalidResponse("it is not UTF-8".to_owned()))?;
+    quick_xml::de::from_str(text)
+        .map_err(|error| Fault::InvalidResponse(sanitize_message(&error.to_string())))
 }
 
-/// The status that goes with an error inside an answer of status 200.
-fn status_of(code: &str) -> u16 {
+/// Returns the HTTP status that corresponds to an S3 error code received in a response with status
+/// 200.
+fn status_for_code(code: &str) -> u16 {
     match code {
         "PreconditionFailed" => 412,
         "NoSuchKey" | "NoSuchUpload" => 404,
@@ -177,54 +182,55 @@ fn status_of(code: &str) -> u16 {
     }
 }
 
-/// A key as the store listed it.
-pub(super) fn listed_key(text: &str, encoding: Option<&str>) -> Result<UfsKey, Fault> {
+/// Converts a key from a listing response, URL-decoding it if `encoding` is `url`.
+pub(super) fn decode_listed_key(text: &str, encoding: Option<&str>) -> Result<UfsKey, Fault> {
     if encoding != Some("url") {
         return Ok(UfsKey::new(text));
     }
     let spaced = text.replace('+', " ");
     let decoded = percent_decode_str(&spaced).decode_utf8();
-    let decoded = decoded.map_err(|_| Fault::BadAnswer("a key is not UTF-8".to_owned()))?;
+    let decoded = decoded.map_err(|_| Fault::InvalidResponse("a key is not UTF-8".to_owned()))?;
     Ok(UfsKey::new(&decoded))
 }
 
-/// A time as listings state it.
-pub(super) fn listed_time(text: &str) -> Result<Timestamp, Fault> {
+/// Parses an RFC 3339 timestamp from a listing response.
+pub(super) fn parse_listing_time(text: &str) -> Result<Timestamp, Fault> {
     let parsed = DateTime::parse_from_rfc3339(text);
-    let parsed = parsed.map_err(|_| Fault::BadAnswer("a date cannot be read".to_owned()))?;
+    let parsed = parsed.map_err(|_| Fault::InvalidResponse("a date cannot be read".to_owned()))?;
     Ok(Timestamp::from_millis(parsed.timestamp_millis()))
 }
 
-/// A time as headers state it.
-pub(super) fn header_time(text: &str) -> Option<Timestamp> {
+/// Parses the date in an HTTP header such as `Last-Modified`. Returns `None` if it is malformed.
+pub(super) fn parse_http_date(text: &str) -> Option<Timestamp> {
     let parsed = DateTime::parse_from_rfc2822(text).ok()?;
     Some(Timestamp::from_millis(parsed.timestamp_millis()))
 }
 
-/// The document that completes an upload.
+/// Builds the body of a `CompleteMultipartUpload` request from pairs of part number and ETag.
 pub(super) fn complete_document<'a>(parts: impl Iterator<Item = (u32, &'a str)>) -> String {
     let mut document = String::from("<CompleteMultipartUpload>");
-    for (number, tag) in parts {
-        let tag = quick_xml::escape::escape(tag);
+    for (number, etag) in parts {
+        let etag = quick_xml::escape::escape(etag);
         document.push_str(&format!(
-            "<Part><PartNumber>{number}</PartNumber><ETag>{tag}</ETag></Part>"
+            "<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"
         ));
     }
     document.push_str("</CompleteMultipartUpload>");
     document
 }
 
-/// The document that names several objects to delete, each with the version that is meant.
+/// Builds the body of a `DeleteObjects` request from keys, each with the ETag that it must have, if
+/// any.
 pub(super) fn delete_document<'a>(
     objects: impl Iterator<Item = (&'a UfsKey, Option<String>)>,
 ) -> String {
     let mut document = String::from("<Delete><Quiet>true</Quiet>");
-    for (key, tag) in objects {
+    for (key, etag) in objects {
         let key = quick_xml::escape::escape(key.as_str());
         document.push_str(&format!("<Object><Key>{key}</Key>"));
-        if let Some(tag) = tag {
-            let tag = quick_xml::escape::escape(&tag);
-            document.push_str(&format!("<ETag>{tag}</ETag>"));
+        if let Some(etag) = etag {
+            let etag = quick_xml::escape::escape(&etag);
+            document.push_str(&format!("<ETag>{etag}</ETag>"));
         }
         document.push_str("</Object>");
     }
@@ -237,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn u3_a_page_with_hostile_keys_is_read_whole() {
+    fn u3_a_page_with_unusual_keys_is_parsed_completely() {
         let page = "<?xml version=\"1.0\"?><ListBucketResult xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
             <EncodingType>url</EncodingType><IsTruncated>true</IsTruncated>\
             <Contents><Key>a%2F%2Fb+c%2Bd</Key><Size>3</Size>\
@@ -246,40 +252,42 @@ mod tests {
             <Contents><Key>%0A</Key><Size>0</Size>\
             <LastModified>2024-05-01T10:00:00Z</LastModified></Contents>\
             <NextContinuationToken>t</NextContinuationToken></ListBucketResult>";
-        let page: ListAnswer = parse(page.as_bytes()).unwrap();
+        let page: ListObjectsResponse = parse(page.as_bytes()).unwrap();
         let encoding = page.encoding_type.as_deref();
         let keys: Vec<_> = page
             .contents
             .iter()
-            .map(|c| listed_key(&c.key, encoding).unwrap())
+            .map(|c| decode_listed_key(&c.key, encoding).unwrap())
             .collect();
         assert_eq!(keys, [UfsKey::new("a//b c+d"), UfsKey::new("\n")]);
         assert_eq!(page.contents[0].e_tag.as_deref(), Some("\"x\""));
         assert_eq!(page.common_prefixes.len(), 1);
         assert!(page.is_truncated);
         assert_eq!(
-            listed_time("2024-05-01T10:00:00.000Z").unwrap().millis(),
+            parse_listing_time("2024-05-01T10:00:00.000Z")
+                .unwrap()
+                .millis(),
             1_714_557_600_000
         );
     }
 
     #[test]
-    fn an_error_in_an_answer_of_status_200_is_a_refusal() {
+    fn an_error_body_with_status_200_is_an_error_response() {
         let body = b"<?xml version=\"1.0\"?>\n<Error><Code>PreconditionFailed</Code></Error>";
-        let Err(Fault::Refused(refusal)) = parse::<TagAnswer>(body) else {
+        let Err(Fault::Rejected(response_error)) = parse::<ETagResponse>(body) else {
             panic!("it is refused");
         };
         assert_eq!(
-            (refusal.status, refusal.code.as_str()),
+            (response_error.status, response_error.code.as_str()),
             (412, "PreconditionFailed")
         );
         assert!(matches!(
-            parse::<TagAnswer>(b"<x"),
-            Err(Fault::BadAnswer(_))
+            parse::<ETagResponse>(b"<x"),
+            Err(Fault::InvalidResponse(_))
         ));
         assert!(matches!(
-            parse::<TagAnswer>(b"\xff"),
-            Err(Fault::BadAnswer(_))
+            parse::<ETagResponse>(b"\xff"),
+            Err(Fault::InvalidResponse(_))
         ));
     }
 }

@@ -1,7 +1,7 @@
-//! The certificates that this machine trusts, read when the first one is shown.
+//! A TLS certificate verifier that loads the system's root certificates on first use.
 //!
-//! Reading them takes longer than many a command, and a store without TLS needs none: it can be used
-//! in a container that has none, too. Every decision is that of the platform's verifier.
+//! Loading them takes longer than many CLI commands. A store without TLS does not need them, so it
+//! also works in a container that has none. All verification is delegated to the platform verifier.
 
 use std::sync::{Arc, OnceLock};
 
@@ -11,7 +11,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, Error, SignatureScheme};
 use rustls_platform_verifier::Verifier;
 
-/// The platform's verifier, set up on first use.
+/// A wrapper that initializes the platform's certificate verifier on first use.
 #[derive(Debug)]
 pub(super) struct LazyVerifier {
     provider: Arc<CryptoProvider>,
@@ -25,9 +25,9 @@ impl LazyVerifier {
     }
 
     fn get(&self) -> Result<&Verifier, Error> {
-        let read = || Verifier::new(Arc::clone(&self.provider));
+        let load = || Verifier::new(Arc::clone(&self.provider));
         self.verifier
-            .get_or_init(read)
+            .get_or_init(load)
             .as_ref()
             .map_err(Clone::clone)
     }

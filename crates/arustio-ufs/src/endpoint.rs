@@ -1,14 +1,15 @@
-//! Where requests to a store may go: values that come from a mount, which is a stranger's word.
+//! Validates a mount's endpoint and region. They are untrusted input and determine where requests
+//! are sent.
 
 use std::net::IpAddr;
 
 use crate::config::UfsOptions;
 use crate::error::ConfigError;
 
-/// It becomes a part of the hosts that are asked.
+/// Validates a region name. Its characters are restricted because it becomes part of a host name.
 pub(crate) fn checked_region(region: &str) -> Result<String, ConfigError> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-    match !region.is_empty() && region.chars().all(plain) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    match !region.is_empty() && region.chars().all(is_allowed) {
         true => Ok(region.to_owned()),
         false => Err(ConfigError::InvalidOption {
             key: "region",
@@ -17,7 +18,8 @@ pub(crate) fn checked_region(region: &str) -> Result<String, ConfigError> {
     }
 }
 
-/// What answers there lends credentials to whoever runs on this machine.
+/// Returns whether `host` is a link-local IP address. Cloud metadata services use such addresses to
+/// issue credentials to any process on the machine.
 fn is_link_local(host: &str) -> bool {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     match host.parse() {
@@ -30,15 +32,16 @@ fn is_link_local(host: &str) -> bool {
     }
 }
 
-/// Refuses values that could lead a request elsewhere than to a store. Nobody is asked.
-pub(crate) fn check_places(options: &UfsOptions) -> Result<(), ConfigError> {
+/// Rejects a `region` or `endpoint` option that could direct requests to something other than a
+/// store. Makes no network request.
+pub(crate) fn validate_endpoint_options(options: &UfsOptions) -> Result<(), ConfigError> {
     options.get("region").map(checked_region).transpose()?;
     options.get("endpoint").map(checked_endpoint).transpose()?;
     Ok(())
 }
 
 pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {
-    let refuse = |reason: &str| {
+    let reject = |reason: &str| {
         Err(ConfigError::InvalidOption {
             key: "endpoint",
             reason: reason.to_owned(),
@@ -49,22 +52,22 @@ pub(crate) fn checked_endpoint(endpoint: &str) -> Result<String, ConfigError> {
         false => format!("https://{endpoint}"),
     };
     let Ok(uri) = with_scheme.parse::<http::Uri>() else {
-        return refuse("it is not a URL such as http://minio:9000");
+        return reject("it is not a URL such as http://minio:9000");
     };
     if !matches!(uri.scheme_str(), Some("http" | "https")) {
-        return refuse("it must begin with http:// or https://");
+        return reject("it must begin with http:// or https://");
     }
     match uri.authority() {
         Some(authority) if authority.as_str().contains('@') => {
-            refuse("credentials do not belong into a URL; give them as options")
+            reject("credentials do not belong into a URL; give them as options")
         }
         Some(authority) if is_link_local(authority.host()) => {
-            refuse("no store is at a link-local address")
+            reject("no store is at a link-local address")
         }
         Some(_) if uri.path() == "/" && uri.query().is_none() => {
             Ok(with_scheme.trim_end_matches('/').to_owned())
         }
-        Some(_) => refuse("give scheme, host and port only; the bucket stands in the URI"),
-        None => refuse("the host is missing"),
+        Some(_) => reject("give scheme, host and port only; the bucket stands in the URI"),
+        None => reject("the host is missing"),
     }
 }

@@ -1,22 +1,24 @@
-//! Which right a request to S3 needs, by its name in policies.
+//! Maps an S3 request to the IAM permission that it requires.
 //!
-//! Stores say that access is denied and seldom to what; the request itself tells.
+//! Stores rarely name the missing permission when they deny access, so it is derived from the
+//! request.
 
 use http::{Method, Request};
 
-/// The right that a request needs.
-pub(super) fn right<T>(request: &Request<T>) -> &'static str {
+/// Returns the name of the IAM permission that `request` requires, such as `s3:GetObject`, for use
+/// in error messages.
+pub(super) fn required_permission<T>(request: &Request<T>) -> &'static str {
     let query = request.uri().query().unwrap_or_default();
     let names = query.split('&').filter_map(|pair| pair.split('=').next());
-    let asks = |name: &str| names.clone().any(|known| known == name);
+    let has_param = |name: &str| names.clone().any(|known| known == name);
     match *request.method() {
-        Method::GET if asks("list-type") => "s3:ListBucket",
-        Method::GET if asks("uploads") => "s3:ListBucketMultipartUploads",
-        Method::GET if asks("tagging") => "s3:GetObjectTagging",
+        Method::GET if has_param("list-type") => "s3:ListBucket",
+        Method::GET if has_param("uploads") => "s3:ListBucketMultipartUploads",
+        Method::GET if has_param("tagging") => "s3:GetObjectTagging",
         Method::GET | Method::HEAD => "s3:GetObject",
-        Method::DELETE if asks("uploadId") => "s3:AbortMultipartUpload",
+        Method::DELETE if has_param("uploadId") => "s3:AbortMultipartUpload",
         Method::DELETE => "s3:DeleteObject",
-        Method::POST if asks("delete") => "s3:DeleteObject",
+        Method::POST if has_param("delete") => "s3:DeleteObject",
         _ if request.headers().contains_key("x-amz-copy-source") => {
             "s3:PutObject, or s3:GetObject of what is copied"
         }
@@ -32,10 +34,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_tells_which_right_it_needs() {
+    fn each_request_maps_to_its_required_permission() {
         let needs = |line: &str| {
             let (method, uri) = line.split_once(' ').unwrap();
-            right(&Request::builder().method(method).uri(uri).body(()).unwrap())
+            required_permission(&Request::builder().method(method).uri(uri).body(()).unwrap())
         };
         let table = [
             ("GET /b?list-type=2&prefix=uploads", "s3:ListBucket"),
@@ -50,8 +52,8 @@ mod tests {
             ("DELETE /b/k", "s3:DeleteObject"),
             ("POST /b?delete=", "s3:DeleteObject"),
         ];
-        for (request, right) in table {
-            assert_eq!(needs(request), right, "{request}");
+        for (request, permission) in table {
+            assert_eq!(needs(request), permission, "{request}");
         }
     }
 }

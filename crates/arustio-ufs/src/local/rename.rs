@@ -1,0 +1,98 @@
+//! Atomic rename of a file, in constant time regardless of its size.
+//!
+//! No data is copied and no extra space is needed. The file is tagged with the move's write ID
+//! before it is renamed. Recovery after a crash therefore either finds the ID at the target and
+//! knows that the file is not an external writer's, or finds it at the source and knows that the
+//! move caused the ctime change. A file without write permission cannot be tagged.
+
+use std::fs::File;
+
+use arustio_types::{ObjectVersion, UfsKey};
+
+use super::commit::{lock_commits, rename_noreplace};
+use super::tree::{LocalPath, Tree};
+use crate::deadline::DeadlineTimer;
+use crate::error::{Result, UfsError};
+use crate::ufs::{UfsRenameOptions, WriteMode, Written};
+
+pub(super) fn rename(
+    tree: &Tree,
+    source: &UfsKey,
+    target: &UfsKey,
+    options: &UfsRenameOptions,
+    deadline_timer: DeadlineTimer,
+) -> Result<Written> {
+    let (LocalPath::File(from), LocalPath::File(to)) =
+        (tree.resolve_key(source)?, tree.resolve_key(target)?)
+    else {
+        return Err(UfsError::Unsupported {
+            at: tree.location(source),
+            what: "moving a directory in one step",
+            instead: "make the new one and delete the old one when it is empty",
+        });
+    };
+    let stale = || UfsError::Stale {
+        at: tree.location(source),
+    };
+    let to_error = |error: rustix::io::Errno| tree.io_error(target, error.into());
+    let commit_lock = lock_commits(tree, source)?;
+    deadline_timer.check(tree.location(source))?;
+    let (Some(file), entry) = tree.open_object(source)?.ok_or_else(stale)? else {
+        return Err(stale());
+    };
+    let has_our_write_id = entry.write_id == Some(options.write_id);
+    let is_expected_version = entry.version == options.source_version
+        || has_our_write_id && differs_only_in_ctime(&entry.version, &options.source_version);
+    if !is_expected_version {
+        return Err(stale());
+    }
+    let (old_dir, old_name) = tree.open_parent(&from, false).map_err(to_error)?;
+    let (new_dir, new_name) = tree.open_parent(&to, true).map_err(to_error)?;
+    if let WriteMode::ReplaceIf(version) = &options.mode
+        && tree.current_version(target, &new_dir, new_name)?.as_ref() != Some(version)
+    {
+        return Err(UfsError::Conflict {
+            at: tree.location(target),
+        });
+    }
+    let target_exists = options.mode == WriteMode::CreateOnly
+        && tree.current_version(target, &new_dir, new_name)?.is_some();
+    if target_exists {
+        return Err(UfsError::AlreadyExists {
+            at: tree.location(target),
+        });
+    }
+    match tree.set_write_id(source, &file, options.write_id) {
+        // Renaming needs no write permission on the file, so a failure to tag it is not an error.
+        Ok(()) | Err(UfsError::PermissionDenied { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    let renamed = match options.mode {
+        WriteMode::CreateOnly => rename_noreplace(&old_dir, old_name, &new_dir, new_name),
+        WriteMode::Replace | WriteMode::ReplaceIf(_) => {
+            rustix::fs::renameat(&old_dir, old_name, &new_dir, new_name)
+        }
+    };
+    renamed.map_err(to_error)?;
+    // Release the lock before `fsync`, so that other commits proceed and the file system can batch
+    // the syncs.
+    drop(commit_lock);
+    for dir in [&new_dir, &old_dir] {
+        rustix::fs::fsync(dir).map_err(to_error)?;
+    }
+    let version = tree.version_of_file(target, File::from(file))?;
+    Ok(Written::acknowledged(version))
+}
+
+/// Returns whether two versions are equal apart from their ctime. Setting the write ID or renaming
+/// a file changes the ctime but not the content.
+fn differs_only_in_ctime(found: &ObjectVersion, known: &ObjectVersion) -> bool {
+    let without_ctime = |version: &ObjectVersion| -> Vec<String> {
+        let parts = version.identity.as_str().split('-').enumerate();
+        parts
+            .filter(|(index, _)| *index != 2)
+            .map(|(_, part)| part.to_owned())
+            .collect()
+    };
+    without_ctime(found) == without_ctime(known)
+}

@@ -1,0 +1,236 @@
+//! Resolves the current credentials for signing S3 requests.
+//!
+//! The sources are tried in this order:
+//!
+//! 1. The mount's credentials, which may be rotated while the store is open.
+//! 2. The process's own credentials, from its environment or from the AWS CLI's files, which may be
+//!    updated externally.
+//! 3. A provider of temporary credentials (web identity, container or instance metadata).
+//!
+//! A provider outage is not treated as missing credentials. The last temporary credentials are
+//! reused while they may still be valid, and after that requests fail with a transient error.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::aws::{AwsCredential, AwsCredentialProvider};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::fault::Fault;
+use super::s3_settings::StaticCredentials;
+use crate::provider::{Environment, OpenRequest};
+use crate::secrets::Secrets;
+
+/// How long credentials read from the AWS CLI's files are cached.
+const PROFILE_RELOAD_INTERVAL: Duration = Duration::from_secs(30);
+/// How long temporary credentials are reused after a refresh first fails. Refreshing starts five
+/// minutes before they expire.
+const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
+/// Minimum delay between calls to a failing credential provider, while the last credentials are
+/// still usable.
+const PROVIDER_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Resolves the credentials for one bucket from the mount, the process or a credential provider.
+#[derive(Debug)]
+pub(super) struct CredentialChain {
+    secrets: Secrets,
+    /// If set, only the mount's credentials may be used, never those of this process.
+    mount_credentials_only: bool,
+    process: ProcessCredentials,
+    /// The provider of temporary credentials, called if neither the mount nor the process has any.
+    provider: AwsCredentialProvider,
+    /// Whether the environment selects `provider` explicitly, as opposed to it being a default
+    /// guess.
+    provider_is_configured: bool,
+    temporary: Mutex<TemporaryCredentials>,
+}
+
+/// The last credentials returned by the credential provider, and the state of any provider outage.
+#[derive(Debug, Default)]
+struct TemporaryCredentials {
+    last: Option<Arc<AwsCredential>>,
+    /// The times of the first and the latest failure of the current outage. `None` if the
+    /// provider's last call succeeded.
+    outage: Option<(Instant, Instant)>,
+}
+
+impl TemporaryCredentials {
+    /// Returns the last credentials if the provider failed too recently to be called again and they
+    /// may still be valid.
+    fn during_backoff(&self, now: Instant) -> Option<Arc<AwsCredential>> {
+        let (_, last) = self.outage?;
+        let credentials = self.last.as_ref()?;
+        (now < last + PROVIDER_RETRY_INTERVAL && self.may_be_valid(now))
+            .then(|| Arc::clone(credentials))
+    }
+
+    /// Returns whether the last credentials may still be valid at `now`.
+    fn may_be_valid(&self, now: Instant) -> bool {
+        self.outage
+            .is_none_or(|(since, _)| now < since + EXPIRY_GRACE_PERIOD)
+    }
+
+    fn record_success(&mut self, credentials: &Arc<AwsCredential>) {
+        self.last = Some(Arc::clone(credentials));
+        self.outage = None;
+    }
+
+    /// Records a failed call to the provider. Returns the last credentials if they may still be
+    /// valid.
+    fn record_failure(&mut self, now: Instant) -> Option<Arc<AwsCredential>> {
+        let since = self.outage.map_or(now, |(since, _)| since);
+        self.outage = Some((since, now));
+        self.last.clone().filter(|_| self.may_be_valid(now))
+    }
+}
+
+/// The process's own static credentials, from environment variables or the AWS CLI's files.
+#[derive(Debug)]
+struct ProcessCredentials {
+    environment: Environment,
+    cached: Mutex<Option<(Instant, Option<StaticCredentials>)>>,
+}
+
+impl ProcessCredentials {
+    fn credentials(&self) -> Option<StaticCredentials> {
+        let mut cached = self.cached.lock();
+        match &*cached {
+            Some((at, credentials)) if at.elapsed() < PROFILE_RELOAD_INTERVAL => {
+                credentials.clone()
+            }
+            _ => {
+                let credentials = StaticCredentials::from_environment(&self.environment);
+                *cached = Some((Instant::now(), credentials.clone()));
+                credentials
+            }
+        }
+    }
+}
+
+impl CredentialChain {
+    /// Creates the chain for a store. `provider` is used if neither the mount nor the process has
+    /// credentials.
+    pub(super) fn new(
+        request: &OpenRequest,
+        provider: AwsCredentialProvider,
+        provider_is_configured: bool,
+    ) -> Self {
+        let mount_credentials = || Secrets::fixed(request.options.secret.clone());
+        Self {
+            secrets: request.secrets.clone().unwrap_or_else(mount_credentials),
+            mount_credentials_only: request.mount_credentials_only,
+            process: ProcessCredentials {
+                environment: request.environment.clone(),
+                cached: Mutex::default(),
+            },
+            provider,
+            provider_is_configured,
+            temporary: Mutex::default(),
+        }
+    }
+
+    /// Returns the current credentials from the first source that has any. Fails if there are none
+    /// or the provider is unavailable.
+    pub(super) async fn credentials(&self) -> Result<Arc<AwsCredential>, Fault> {
+        let mount_credentials = StaticCredentials::from_mount(&self.secrets.current());
+        let mount_credentials =
+            mount_credentials.map_err(|error| Fault::NoCredentials(error.to_string()))?;
+        if let Some(credentials) = mount_credentials {
+            return Ok(Arc::new(credentials.into()));
+        }
+        if self.mount_credentials_only {
+            return Err(no_credentials());
+        }
+        if let Some(credentials) = self.process.credentials() {
+            return Ok(Arc::new(credentials.into()));
+        }
+        if let Some(credentials) = self.temporary.lock().during_backoff(Instant::now()) {
+            return Ok(credentials);
+        }
+        let error = match self.provider.get_credential().await {
+            Ok(credentials) => {
+                self.temporary.lock().record_success(&credentials);
+                return Ok(credentials);
+            }
+            Err(error) => error,
+        };
+        let mut temporary = self.temporary.lock();
+        if let Some(credentials) = temporary.record_failure(Instant::now()) {
+            tracing::debug!(%error, "credentials could not be renewed and are used on");
+            return Ok(credentials);
+        }
+        // A machine that is not a cloud instance, or has no role, has no provider. That means
+        // missing credentials, not an outage.
+        let fault = Fault::from_error(&error);
+        let provider_exists = self.provider_is_configured
+            || temporary.last.is_some()
+            || matches!(fault, Fault::Rejected(_));
+        Err(match provider_exists {
+            true => Fault::CredentialsUnavailable(fault.describe()),
+            false => no_credentials(),
+        })
+    }
+}
+
+fn no_credentials() -> Fault {
+    Fault::NoCredentials(
+        "there are none: give -o access_key_id and -o secret_access_key, set AWS_ACCESS_KEY_ID \
+         and AWS_SECRET_ACCESS_KEY, or use a profile"
+            .to_owned(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn credentials() -> Arc<AwsCredential> {
+        Arc::new(AwsCredential {
+            key_id: "AK".to_owned(),
+            secret_key: "SK".to_owned(),
+            token: None,
+        })
+    }
+
+    #[test]
+    fn temporary_credentials_are_reused_during_a_provider_outage() {
+        let start = Instant::now();
+        let mut temporary = TemporaryCredentials::default();
+        assert!(
+            temporary.record_failure(start).is_none(),
+            "there never were any"
+        );
+        temporary.record_success(&credentials());
+        assert!(temporary.during_backoff(start).is_none(), "it is asked");
+        assert!(temporary.record_failure(start).is_some());
+        assert!(
+            temporary
+                .during_backoff(start + PROVIDER_RETRY_INTERVAL / 2)
+                .is_some()
+        );
+        assert!(
+            temporary
+                .during_backoff(start + PROVIDER_RETRY_INTERVAL)
+                .is_none(),
+            "again"
+        );
+        assert!(
+            temporary
+                .record_failure(start + EXPIRY_GRACE_PERIOD / 2)
+                .is_some()
+        );
+        assert!(
+            temporary
+                .record_failure(start + EXPIRY_GRACE_PERIOD)
+                .is_none(),
+            "they have ended"
+        );
+        temporary.record_success(&credentials());
+        assert!(
+            temporary
+                .record_failure(start + EXPIRY_GRACE_PERIOD)
+                .is_some()
+        );
+    }
+}

@@ -1,0 +1,159 @@
+//! Checks a mount's permissions before anything is written.
+//!
+//! The requests target a key or an upload that does not exist. Stores check permissions first, so
+//! the response reveals whether the request is allowed, and nothing is left in the store.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::{Classify, ErrorKind, UfsKey, WriteId};
+use futures::StreamExt as _;
+
+use crate::error::{Result, UfsError};
+use crate::ufs::{UfsDeleteOptions, UfsListOptions, UnderFileSystem};
+use crate::upload::{AbortOptions, UploadId, UploadOptions};
+
+/// An upload ID that no store ever issues.
+const NONEXISTENT_UPLOAD_ID: &str = "arustio-probe-of-an-upload-that-is-not";
+
+/// User-facing warnings about missing permissions that a mount can work without.
+#[derive(Debug, Default)]
+pub(super) struct PermissionWarnings {
+    /// Set if the credentials cannot delete objects.
+    pub(super) delete: Option<String>,
+    /// Set if the credentials cannot list incomplete multipart uploads.
+    pub(super) uploads: Option<String>,
+}
+
+/// Checks that the store is reachable and can be listed, which every mount requires. Fails with
+/// [`UfsError::MissingPermissions`] if a named permission is missing, and otherwise with the
+/// listing's error.
+pub async fn check_list_permission(ufs: &dyn UnderFileSystem) -> Result<()> {
+    let mut pages = ufs.list(UfsListOptions {
+        limit: Some(1),
+        ..UfsListOptions::default()
+    });
+    let Some(Err(error)) = pages.next().await else {
+        return Ok(());
+    };
+    match denial_details(&error).0 {
+        "" => Err(error),
+        _ => Err(missing_permissions(
+            ufs,
+            &[error],
+            "grant that, or mount what they may list, as in s3://BUCKET/PREFIX",
+        )),
+    }
+}
+
+/// Checks the permissions of a writable mount, using `key`, which must not exist. Returns warnings
+/// for missing optional permissions, and fails if a required one is missing.
+pub(super) async fn check_write_permissions(
+    ufs: &dyn UnderFileSystem,
+    key: &UfsKey,
+    write_id: WriteId,
+    deadline: Duration,
+) -> Result<PermissionWarnings> {
+    let delete_options = UfsDeleteOptions::new(None, deadline);
+    let delete = permission_error(ufs.delete(key, delete_options).await);
+    if let Some(error) = permission_error(ufs.head(key).await) {
+        let advice = "grant that: nothing can be read without";
+        return Err(missing_permissions(ufs, &[error], advice));
+    }
+    let options = AbortOptions { deadline };
+    let nonexistent_upload = UploadId::new(NONEXISTENT_UPLOAD_ID);
+    let missing = match permission_error(ufs.abort_upload(key, &nonexistent_upload, options).await)
+    {
+        Some(abort) => Some(abort),
+        // Aborting is allowed, so the write permission can be tested by starting an upload and
+        // aborting it.
+        None => {
+            let options = UploadOptions::new(write_id, deadline);
+            match ufs.begin_upload(key, options).await {
+                Ok(upload) => permission_error(upload.abort(AbortOptions { deadline }).await),
+                started => permission_error(started),
+            }
+        }
+    };
+    if let Some(missing) = missing {
+        let all: Vec<UfsError> = [missing].into_iter().chain(delete).collect();
+        return Err(missing_write_permissions(ufs, &all));
+    }
+    let uploads = ufs.list_uploads(key).next().await;
+    let uploads = uploads.and_then(permission_error);
+    let warning = |error: &UfsError, consequence: &str| {
+        format!(
+            "the credentials lack {}: {consequence}",
+            permission_name(error)
+        )
+    };
+    Ok(PermissionWarnings {
+        delete: delete.as_ref().map(|error| {
+            warning(
+                error,
+                "nothing was written to measure the store, and what is removed or moved stays in it",
+            )
+        }),
+        uploads: uploads.as_ref().map(|error| {
+            warning(
+                error,
+                "a name whose writer died stays taken, since his uploads cannot be found",
+            )
+        }),
+    })
+}
+
+/// Returns the error if `result` is a permission error. Other errors are ignored here and left to
+/// the requests that need a result.
+fn permission_error<T>(result: Result<T>) -> Option<UfsError> {
+    let error = result.err()?;
+    (error.kind() == ErrorKind::PermissionDenied).then_some(error)
+}
+
+/// Builds the error for a writable mount from the permission errors in `errors`.
+pub(super) fn missing_write_permissions(
+    ufs: &dyn UnderFileSystem,
+    errors: &[UfsError],
+) -> UfsError {
+    let advice = "grant that, or mount with --readonly";
+    missing_permissions(ufs, errors, advice)
+}
+
+fn missing_permissions(
+    ufs: &dyn UnderFileSystem,
+    errors: &[UfsError],
+    advice: &'static str,
+) -> UfsError {
+    let permissions: Vec<_> = errors.iter().map(permission_name).collect();
+    let details = errors.iter().map(|error| denial_details(error).1);
+    UfsError::MissingPermissions {
+        ufs: Arc::clone(&ufs.describe().root),
+        rights: permissions.join(" and "),
+        detail: details
+            .max_by_key(|detail| detail.len())
+            .unwrap_or_default()
+            .to_owned(),
+        instead: advice,
+    }
+}
+
+/// Returns the name of the missing permission and the store's message. Both are empty if `error` is
+/// not a permission error.
+fn denial_details(error: &UfsError) -> (&'static str, &str) {
+    match error {
+        UfsError::PermissionDenied {
+            right: permission,
+            detail,
+            ..
+        } => (*permission, detail),
+        UfsError::Exhausted { last, .. } => denial_details(last),
+        _ => ("", ""),
+    }
+}
+
+fn permission_name(error: &UfsError) -> &'static str {
+    match denial_details(error).0 {
+        "" => "the right to write",
+        permission => permission,
+    }
+}

@@ -1,0 +1,124 @@
+//! Detects whether two store configurations refer to the same store (N7). Comparing their URIs and
+//! options is not sufficient.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_types::{Classify, ErrorKind, ObjectVersion, Timestamp, UfsKey, WriteId};
+use futures::TryStreamExt as _;
+
+use super::probe_key;
+use crate::error::Result;
+use crate::ufs::{
+    Payload, UfsDeleteOptions, UfsListOptions, UfsWriteOptions, UnderFileSystem, WriteMode,
+};
+
+/// Maximum number of objects compared per store if no probe object can be written.
+const MAX_COMPARED_OBJECTS: usize = 1000;
+
+/// Two handles that may refer to the same store, possibly at different prefixes.
+#[derive(Debug)]
+pub struct StorePair {
+    /// The handle whose root is at or under the root of `enclosing`, if both refer to the same
+    /// store.
+    pub nested: Arc<dyn UnderFileSystem>,
+    /// The handle whose root would contain that of `nested`.
+    pub enclosing: Arc<dyn UnderFileSystem>,
+    /// The root of `nested` as a key prefix in `enclosing`. It is empty or ends in `/`.
+    pub prefix: String,
+}
+
+/// Whether the two handles of a [`StorePair`] refer to the same store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StoreComparison {
+    /// The handles refer to the same store: an object written through one is visible through the
+    /// other.
+    Same,
+    /// The handles refer to unrelated stores.
+    Different,
+    /// The result cannot be determined, because both listings are empty and no probe object may be
+    /// written.
+    Unknown,
+}
+
+impl StorePair {
+    /// Determines whether both handles refer to the same store, by writing a probe object through
+    /// `nested` and checking for it through `enclosing`. Without permission to delete, it compares
+    /// their listings instead.
+    ///
+    /// `random` makes the probe's key unique. Fails if a request to `nested` fails.
+    pub async fn compare_stores(
+        &self,
+        random: u128,
+        deadline: Duration,
+    ) -> Result<StoreComparison> {
+        let key = probe_key(random, "");
+        let remove = || {
+            let options = UfsDeleteOptions::new(None, deadline);
+            self.nested.delete(&key, options)
+        };
+        if let Err(error) = remove().await {
+            return match error.kind() {
+                ErrorKind::PermissionDenied => self.compare_listings().await,
+                _ => Err(error),
+            };
+        }
+        let options = UfsWriteOptions::new(WriteMode::CreateOnly, WriteId::new(random), deadline);
+        let written = self.nested.write(&key, Payload::default(), options).await;
+        let seen = self.enclosing.head(&self.enclosing_key(&key)).await;
+        let removed = remove().await;
+        written?;
+        removed?;
+        // An error from the enclosing store proves nothing, but is reported as a different store. A
+        // caller without access gets that store's own error.
+        Ok(match seen {
+            Ok(Some(_)) => StoreComparison::Same,
+            Ok(None) | Err(_) => StoreComparison::Different,
+        })
+    }
+
+    fn enclosing_key(&self, key: &UfsKey) -> UfsKey {
+        UfsKey::new(&format!("{}{key}", self.prefix))
+    }
+
+    /// Compares the first objects listed by both handles. A copy has its own modification time, so
+    /// one object with the same key, version and time shows that the stores are the same.
+    async fn compare_listings(&self) -> Result<StoreComparison> {
+        let nested_objects = first_objects(&*self.nested, "").await?;
+        let Ok(enclosing_objects) = first_objects(&*self.enclosing, &self.prefix).await else {
+            return Ok(StoreComparison::Different);
+        };
+        Ok(
+            match nested_objects
+                .iter()
+                .any(|object| enclosing_objects.contains(object))
+            {
+                true => StoreComparison::Same,
+                false if nested_objects.is_empty() && enclosing_objects.is_empty() => {
+                    StoreComparison::Unknown
+                }
+                false => StoreComparison::Different,
+            },
+        )
+    }
+}
+
+/// Returns the relative key, version and modification time of the first [`MAX_COMPARED_OBJECTS`]
+/// objects under `prefix`.
+async fn first_objects(
+    ufs: &dyn UnderFileSystem,
+    prefix: &str,
+) -> Result<Vec<(String, ObjectVersion, Timestamp)>> {
+    let mut pages = ufs.list(UfsListOptions {
+        limit: Some(MAX_COMPARED_OBJECTS),
+        ..UfsListOptions::all(prefix)
+    });
+    let mut found = Vec::new();
+    while let Some(page) = pages.try_next().await? {
+        found.extend(page.entries.into_iter().map(|entry| {
+            let relative_key = entry.key.as_str().strip_prefix(prefix).unwrap_or_default();
+            (relative_key.to_owned(), entry.version, entry.modified)
+        }));
+    }
+    Ok(found)
+}
