@@ -10,7 +10,7 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use arustio_block::shelf::EvictionMap;
+use arustio_block::eviction_map::EvictionMap;
 use arustio_types::{BlockKey, BlockSize, ContentId};
 use foyer_memory::{
     Cache, CacheBuilder, EvictionConfig, FifoConfig, LfuConfig, LruConfig, S3FifoConfig,
@@ -98,7 +98,7 @@ pub(crate) fn ours(capacity: u64, trace: &Trace) -> Score {
     let shelf: Mutex<EvictionMap<u32>> = Mutex::new(EvictionMap::default());
     score(trace, |block, key| {
         let mut shelf = shelf.lock();
-        if let Some(mut place) = shelf.place(key) {
+        if let Some(mut place) = shelf.entry_mut(key) {
             place.touch();
             return true;
         }

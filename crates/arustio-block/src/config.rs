@@ -1,9 +1,8 @@
-//! Settings of the block cache, as data, and the sizes that are chosen when none are
-//! given.
+//! Block cache settings and their defaults.
 //!
-//! [`BlockConfig::validate`] turns settings and a [`Machine`] into a
-//! [`CheckedBlockConfig`], the only thing the tiers can be built from. Nothing here reads
-//! the environment or a configuration file; [`Machine::probe`] asks the kernel.
+//! [`BlockConfig::validate`] turns the settings and a [`MachineResources`] into a
+//! [`CheckedBlockConfig`], which is required to build the tiers. This module reads neither the
+//! environment nor a configuration file; [`MachineResources::probe`] queries the kernel.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,44 +14,44 @@ use crate::error::BlockError;
 
 mod machine;
 
-pub use machine::{Machine, free_space};
-pub(crate) use machine::{read_number, remember_capacity};
+pub use machine::{MachineResources, free_space};
+pub(crate) use machine::{read_number, save_capacity};
 
-/// The most that the memory tier takes unless told otherwise.
+/// Upper bound on the default capacity of the memory tier.
 pub const DEFAULT_MEMORY: ByteSize = ByteSize::gib(1);
-/// The most that the disk tier takes unless told otherwise.
+/// Upper bound on the default capacity of the disk tier.
 pub const DEFAULT_DISK: ByteSize = ByteSize::gib(10);
-/// Free space that the cache leaves to everybody else.
+/// Default amount of file system space that the cache leaves free for other applications.
 pub const DEFAULT_MIN_FREE: ByteSize = ByteSize::gib(1);
-/// How long writing to disk stays off after a failure.
+/// Default time for which disk writes are suspended after a failure.
 pub const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(30);
-/// Reads of the disk at a time; enough to keep an SSD busy.
+/// Default number of concurrent disk reads, enough to keep an SSD busy.
 pub const DEFAULT_READ_THREADS: usize = 8;
-/// Writes to the disk at a time; few, so that they do not slow the reads.
+/// Default number of concurrent disk writes. It is low so that writes do not slow down reads.
 pub const DEFAULT_WRITE_THREADS: usize = 2;
-/// Bytes on their way from memory to disk at a time.
+/// Default limit on the bytes in flight from the memory tier to the disk tier.
 pub const DEFAULT_WRITE_BEHIND: ByteSize = ByteSize::mib(64);
-/// Bytes a second that are looked through on disk: 10 GiB take 20 minutes of each day, and
-/// even a slow disk hardly notices.
+/// Default scrub rate in bytes per second. At this rate, verifying 10 GiB takes 20 minutes a day
+/// and puts little load even on a slow disk.
 pub const DEFAULT_SCRUB_BANDWIDTH: ByteSize = ByteSize::mib(8);
 
-/// How long a lease of a filling client lasts without a byte: longer than a store needs for
-/// its first byte, shorter than readers wait.
-pub const DEFAULT_LEASE: Duration = Duration::from_secs(3);
-/// Leases at a time: about 250 bytes each.
-pub const DEFAULT_LEASES: usize = 16_384;
-/// Readers that wait at a time for bytes that others bring.
-pub const DEFAULT_WAITERS: usize = 4096;
+/// Default time after which a fill lease without progress expires. It is longer than a store's time
+/// to first byte, and shorter than the time that readers wait for a fill.
+pub const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(3);
+/// Default limit on concurrent fill leases. Each uses about 250 bytes of memory.
+pub const DEFAULT_MAX_LEASES: usize = 16_384;
+/// Default limit on the readers that wait for another client's fill.
+pub const DEFAULT_MAX_WAITERS: usize = 4096;
 
 /// Settings of a block node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BlockConfig {
-    /// The memory tier.
+    /// Settings of the memory tier.
     pub memory: MemoryConfig,
-    /// The disk tier.
+    /// Settings of the disk tier.
     pub disk: DiskConfig,
-    /// Leases of clients that bring what is missing.
+    /// Settings of fill leases, which let one client fetch missing data while others wait.
     pub fill: FillConfig,
 }
 
@@ -60,13 +59,12 @@ pub struct BlockConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MemoryConfig {
-    /// Bytes of memory for blocks, their headers and the index; `0` keeps no block in
-    /// memory. Unset: the smaller of 1 GiB and 10 % of the memory that the process may
-    /// use.
+    /// Memory for cached blocks, their headers and the index, in bytes. `0` disables caching in
+    /// memory. Default: the smaller of 1 GiB and 10% of the memory available to the process.
     pub capacity: Option<ByteSize>,
-    /// Whether a complete block lies in a sealed memory file, whose descriptor clients on
-    /// this host can be passed. At most half of the descriptors that the process may have
-    /// are used; more blocks, small ones and partial ones lie on the heap.
+    /// Whether to store each complete block in a sealed memfd, so that its descriptor can be passed
+    /// to clients on this host. At most half of the process's file descriptor limit is used for
+    /// this. Further blocks, small blocks and partial blocks are stored on the heap.
     pub memfd: bool,
 }
 
@@ -83,43 +81,43 @@ impl Default for MemoryConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DiskConfig {
-    /// Bytes of disk for blocks; `0` turns the disk tier off. Unset: the smaller of
-    /// 10 GiB and 10 % of the free space (what an earlier run chose counts too, so that
-    /// the cache does not shrink at each start by what it holds).
+    /// Disk space for cached blocks, in bytes. `0` disables the disk tier. Default: the smaller of
+    /// 10 GiB and 10% of the free space, but no less than the previous run's capacity (up to 10
+    /// GiB), so that the space used by the cache does not shrink it at each restart.
     pub capacity: Option<ByteSize>,
-    /// Directories with a capacity each, in place of the one in the data folder. They have
-    /// to exist; one that is missing or fails is left out and tried again after
-    /// `retry_after`, and the others serve on.
+    /// Cache directories, each with its own capacity, to use instead of the one in the data
+    /// directory. They must already exist. A directory that is missing or fails is skipped and
+    /// retried after `retry_after`, while the others keep serving.
     pub directories: Vec<DirectoryConfig>,
-    /// Free space of the file system below which the cache writes nothing and gives
-    /// blocks up to stay below what it found.
+    /// Free space to keep on the file system. Below it, the cache evicts blocks, and suspends
+    /// writes if that does not free enough.
     pub min_free: ByteSize,
-    /// Whether every block is synced before it counts as stored. Off: a block that a
-    /// power failure tore is recognised by its checksums and dropped.
+    /// Whether to `fsync` each block before it counts as stored. If off, a block that is torn by a
+    /// power failure is detected by its checksums and dropped.
     pub sync: bool,
-    /// How long writing stays off after the disk failed or was full.
+    /// How long disk writes are suspended after the disk fails or fills up.
     #[serde(with = "arustio_types::unit::duration")]
     pub retry_after: Duration,
-    /// Disk reads at a time.
+    /// Maximum number of concurrent disk reads.
     pub read_threads: usize,
-    /// Disk writes at a time.
+    /// Maximum number of concurrent disk writes.
     pub write_threads: usize,
-    /// Bytes on their way from memory to disk; above it blocks stay in memory only.
+    /// Maximum bytes in flight from memory to disk. Blocks beyond this limit stay in memory only.
     pub write_behind: ByteSize,
-    /// Bytes a second that are read and checked in the background, so that a fault of the
-    /// medium is found before a reader comes upon it; `0` checks blocks only when they are
-    /// read. All blocks are looked at once a day, or as often as this allows.
+    /// Rate, in bytes per second, at which cached blocks are verified in the background to detect
+    /// disk corruption before a reader hits it. Every block is verified once a day, or as often as
+    /// this rate allows. With `0`, blocks are verified only when they are read.
     pub scrub_bandwidth: ByteSize,
 }
 
-/// A directory for blocks.
+/// A cache directory of the disk tier.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DirectoryConfig {
-    /// Where it is: an absolute path, and a folder below a mount point rather than the mount
-    /// point itself, which is there without its disk too.
+    /// Absolute path of the directory. Use a subdirectory of a mount point, because the mount point
+    /// itself exists even when its disk is not mounted.
     pub path: PathBuf,
-    /// Bytes of disk for blocks in it.
+    /// Disk space for cached blocks in this directory, in bytes.
     pub capacity: ByteSize,
 }
 
@@ -139,54 +137,57 @@ impl Default for DiskConfig {
     }
 }
 
-/// Settings of leases: of several clients that miss the same bytes one brings them, and the
-/// others wait for it.
+/// Settings of fill leases. When several clients miss the same bytes, one gets a lease to fetch
+/// them from the store and the others wait for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FillConfig {
-    /// After so long without a byte the next reader who wants a part of it takes a lease
-    /// over.
+    /// How long a fill lease lasts without progress. After that, the next reader that needs part of
+    /// its range takes it over.
     #[serde(with = "arustio_types::unit::duration")]
     pub lease: Duration,
-    /// Leases at a time; whoever comes then reads its store without one.
+    /// Maximum number of concurrent fill leases. Further readers read from the store without a
+    /// lease.
     pub leases: usize,
-    /// Readers that wait at a time; whoever comes then reads its store.
+    /// Maximum number of readers that wait for a fill. Further readers read directly from the
+    /// store.
     pub waiters: usize,
 }
 
 impl Default for FillConfig {
     fn default() -> Self {
         Self {
-            lease: DEFAULT_LEASE,
-            leases: DEFAULT_LEASES,
-            waiters: DEFAULT_WAITERS,
+            lease: DEFAULT_LEASE_DURATION,
+            leases: DEFAULT_MAX_LEASES,
+            waiters: DEFAULT_MAX_WAITERS,
         }
     }
 }
 
-/// Longest lease: a holder that died is noticed after it.
-const LONGEST_LEASE: Duration = Duration::from_secs(60);
+/// Upper bound on the `fill.lease` setting, which determines how long it takes to detect a dead
+/// lease holder.
+const MAX_LEASE_DURATION: Duration = Duration::from_secs(60);
 
-/// Settings that were checked, with every default filled in.
+/// Validated block cache settings, with all defaults resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedBlockConfig {
-    /// The memory tier.
+    /// Settings of the memory tier.
     pub memory: CheckedMemory,
-    /// The disk tier; `None` when it is off.
+    /// Settings of the disk tier, or `None` if it is disabled.
     pub disk: Option<CheckedDisk>,
-    /// Leases.
+    /// Settings of fill leases.
     pub fill: FillConfig,
 }
 
-/// Checked settings of the memory tier.
+/// Validated settings of the memory tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedMemory {
     pub(crate) capacity: u64,
-    /// Memory files that there may be.
-    pub(crate) files: usize,
+    /// Maximum number of memfds that the tier may hold.
+    pub(crate) max_memfds: usize,
 }
 
-/// Checked settings of the disk tier.
+/// Validated settings of the disk tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedDisk {
     pub(crate) capacity: u64,
@@ -194,36 +195,39 @@ pub struct CheckedDisk {
 }
 
 impl CheckedMemory {
-    /// Bytes that the tier may use.
+    /// Returns the capacity of the memory tier.
     pub fn capacity(&self) -> ByteSize {
         ByteSize(self.capacity)
     }
 }
 
 impl CheckedDisk {
-    /// Bytes that the tier may use.
+    /// Returns the capacity of the disk tier, summed over all its directories.
     pub fn capacity(&self) -> ByteSize {
         ByteSize(self.capacity)
     }
 }
 
 impl BlockConfig {
-    /// Checks all settings and chooses the sizes that were not given.
-    pub fn validate(self, machine: &Machine) -> Result<CheckedBlockConfig, BlockError> {
+    /// Validates the settings and computes defaults for unset capacities from `machine`.
+    ///
+    /// # Errors
+    /// Returns [`BlockError::Setting`] if a setting is out of range or conflicts with another.
+    pub fn validate(self, machine: &MachineResources) -> Result<CheckedBlockConfig, BlockError> {
         let memory = self
             .memory
             .capacity
             .unwrap_or_else(|| default_memory_capacity(machine.memory));
-        let files = usize::try_from(machine.descriptors / 2).unwrap_or(MOST_FILES);
-        let files = files.min(MOST_FILES);
+        let max_memfds = usize::try_from(machine.descriptors / 2).unwrap_or(MAX_MEMFDS);
+        let max_memfds = max_memfds.min(MAX_MEMFDS);
         let disk = disk_capacity(&self.disk, machine)?;
-        if self.fill.lease.is_zero() || self.fill.lease > LONGEST_LEASE {
+        if self.fill.lease.is_zero() || self.fill.lease > MAX_LEASE_DURATION {
             let lease = format!("{:?}", self.fill.lease);
             let reason = "it has to be more than nothing and at most 60s";
-            return Err(refuse("fill.lease", lease, reason));
+            return Err(invalid_setting("fill.lease", lease, reason));
         }
-        positive("disk.read_threads", self.disk.read_threads)?;
-        positive("disk.write_threads", self.disk.write_threads)?;
+        check_thread_count("disk.read_threads", self.disk.read_threads)?;
+        check_thread_count("disk.write_threads", self.disk.write_threads)?;
         let disk = (disk.get() > 0).then(|| CheckedDisk {
             capacity: disk.get(),
             settings: self.disk,
@@ -231,7 +235,7 @@ impl BlockConfig {
         Ok(CheckedBlockConfig {
             memory: CheckedMemory {
                 capacity: memory.get(),
-                files: if self.memory.memfd { files } else { 0 },
+                max_memfds: if self.memory.memfd { max_memfds } else { 0 },
             },
             disk,
             fill: self.fill,
@@ -239,53 +243,55 @@ impl BlockConfig {
     }
 }
 
-/// All directories together, or the one in the data folder.
-fn disk_capacity(disk: &DiskConfig, machine: &Machine) -> Result<ByteSize, BlockError> {
+/// Returns the disk tier's capacity: the total of the configured directories, or else the capacity
+/// of the default directory.
+fn disk_capacity(disk: &DiskConfig, machine: &MachineResources) -> Result<ByteSize, BlockError> {
     if disk.directories.is_empty() {
-        let chosen = || default_disk_capacity(machine.disk_free, machine.disk_before);
-        return Ok(disk.capacity.unwrap_or_else(chosen));
+        let default_capacity =
+            || default_disk_capacity(machine.disk_free, machine.previous_disk_capacity);
+        return Ok(disk.capacity.unwrap_or_else(default_capacity));
     }
     if let Some(capacity) = disk.capacity {
-        return Err(refuse(
+        return Err(invalid_setting(
             "disk.capacity",
             capacity,
             "with disk.directories each of them has its own capacity",
         ));
     }
-    let mut sum = 0_u64;
-    for (at, directory) in disk.directories.iter().enumerate() {
+    let mut total = 0_u64;
+    for (position, directory) in disk.directories.iter().enumerate() {
         let path = directory.path.display();
-        let before = disk.directories.iter().take(at);
+        let earlier = disk.directories.iter().take(position);
         let reason = if !directory.path.is_absolute() {
             "it has to be an absolute path"
-        } else if before.clone().any(|other| other.path == directory.path) {
+        } else if earlier.clone().any(|other| other.path == directory.path) {
             "it is there twice"
         } else if directory.capacity.get() == 0 {
             "its capacity has to be more than 0"
         } else {
-            sum = sum.saturating_add(directory.capacity.get());
+            total = total.saturating_add(directory.capacity.get());
             continue;
         };
-        return Err(refuse("disk.directories", path, reason));
+        return Err(invalid_setting("disk.directories", path, reason));
     }
-    Ok(ByteSize(sum))
+    Ok(ByteSize(total))
 }
 
-/// Most memory files: each is mapped, and Linux lets a process map 65530 times unless told
-/// otherwise.
-const MOST_FILES: usize = 32_000;
+/// Upper bound on the number of memfds. Each one is mapped, and Linux allows 65530 mappings per
+/// process by default (`vm.max_map_count`).
+const MAX_MEMFDS: usize = 32_000;
 
-/// Most threads or fetches at a time that make sense; beyond it a number is a typo.
-const MOST: usize = 1024;
+/// Upper bound on the thread count settings. A larger value is probably a typo.
+const MAX_THREADS: usize = 1024;
 
-fn positive(name: &'static str, number: usize) -> Result<(), BlockError> {
-    if (1..=MOST).contains(&number) {
+fn check_thread_count(name: &'static str, number: usize) -> Result<(), BlockError> {
+    if (1..=MAX_THREADS).contains(&number) {
         return Ok(());
     }
-    Err(refuse(name, number, "it has to be 1 to 1024"))
+    Err(invalid_setting(name, number, "it has to be 1 to 1024"))
 }
 
-fn refuse(name: &'static str, value: impl ToString, reason: &'static str) -> BlockError {
+fn invalid_setting(name: &'static str, value: impl ToString, reason: &'static str) -> BlockError {
     BlockError::Setting {
         name,
         value: value.to_string(),
@@ -293,18 +299,18 @@ fn refuse(name: &'static str, value: impl ToString, reason: &'static str) -> Blo
     }
 }
 
-/// The memory tier's size when none is given: the smaller of 1 GiB and 10 % of the
-/// memory that the process may use.
+/// Returns the default capacity of the memory tier: the smaller of 1 GiB and 10% of the memory
+/// `available` to the process.
 pub fn default_memory_capacity(available: ByteSize) -> ByteSize {
     ByteSize(available.get() / 10).min(DEFAULT_MEMORY)
 }
 
-/// The disk tier's size when none is given: the smaller of 10 GiB and 10 % of the free
-/// space; but not less than what an earlier run chose, since the cache itself uses up
-/// free space.
-pub fn default_disk_capacity(free: ByteSize, before: Option<ByteSize>) -> ByteSize {
+/// Returns the default capacity of the disk tier: 10% of the `free` space or the previous run's
+/// capacity, whichever is larger, up to 10 GiB. The previous capacity is considered because the
+/// cache itself consumes free space.
+pub fn default_disk_capacity(free: ByteSize, previous_capacity: Option<ByteSize>) -> ByteSize {
     ByteSize(free.get() / 10)
-        .max(before.unwrap_or_default())
+        .max(previous_capacity.unwrap_or_default())
         .min(DEFAULT_DISK)
 }
 
@@ -312,17 +318,17 @@ pub fn default_disk_capacity(free: ByteSize, before: Option<ByteSize>) -> ByteSi
 mod tests {
     use super::*;
 
-    fn machine() -> Machine {
-        Machine {
+    fn machine() -> MachineResources {
+        MachineResources {
             memory: ByteSize::gib(4),
             disk_free: ByteSize::gib(1000),
-            disk_before: None,
+            previous_disk_capacity: None,
             descriptors: 1024,
         }
     }
 
     #[test]
-    fn sizes_follow_the_machine_up_to_a_limit() {
+    fn default_capacities_scale_with_the_machine_up_to_a_limit() {
         let checked = BlockConfig::default().validate(&machine()).unwrap();
         assert_eq!(checked.memory.capacity, (4 << 30) / 10);
         assert_eq!(checked.disk.unwrap().capacity(), DEFAULT_DISK);
@@ -334,23 +340,24 @@ mod tests {
     }
 
     #[test]
-    fn zero_turns_a_tier_off_and_nonsense_is_refused() {
+    fn zero_capacity_disables_a_tier_and_invalid_settings_are_rejected() {
         let off: BlockConfig = serde_json::from_str(r#"{"disk": {"capacity": "0B"}}"#).unwrap();
         assert_eq!(off.validate(&machine()).unwrap().disk, None);
-        let odd: BlockConfig = serde_json::from_str(r#"{"disk": {"read_threads": 0}}"#).unwrap();
-        let error = odd.validate(&machine()).unwrap_err().to_string();
+        let invalid: BlockConfig =
+            serde_json::from_str(r#"{"disk": {"read_threads": 0}}"#).unwrap();
+        let error = invalid.validate(&machine()).unwrap_err().to_string();
         assert!(error.contains("disk.read_threads = 0"), "{error}");
         assert!(serde_json::from_str::<BlockConfig>(r#"{"memroy": {}}"#).is_err());
     }
 
     #[test]
     fn directories_have_their_own_capacities() {
-        let with = |text: &str| -> BlockConfig { serde_json::from_str(text).unwrap() };
+        let parse = |text: &str| -> BlockConfig { serde_json::from_str(text).unwrap() };
         let two = r#"{"disk": {"directories": [
             {"path": "/a/cache", "capacity": "1GiB"}, {"path": "/b/cache", "capacity": "2GiB"}]}}"#;
-        let checked = with(two).validate(&machine()).unwrap();
+        let checked = parse(two).validate(&machine()).unwrap();
         assert_eq!(checked.disk.unwrap().capacity(), ByteSize::gib(3));
-        for (text, why) in [
+        for (text, reason) in [
             (r#"[{"path": "a", "capacity": "1GiB"}]"#, "absolute"),
             (r#"[{"path": "/a", "capacity": "0B"}]"#, "more than 0"),
             (
@@ -363,15 +370,15 @@ mod tests {
             ),
         ] {
             let text = format!(r#"{{"disk": {{"directories": {text}}}}}"#);
-            let error = with(&text).validate(&machine()).unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            let error = parse(&text).validate(&machine()).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
         }
     }
 
     #[test]
     fn settings_round_trip() {
         let text = serde_json::to_string(&BlockConfig::default()).unwrap();
-        let back: BlockConfig = serde_json::from_str(&text).unwrap();
-        assert_eq!(back, BlockConfig::default());
+        let parsed: BlockConfig = serde_json::from_str(&text).unwrap();
+        assert_eq!(parsed, BlockConfig::default());
     }
 }

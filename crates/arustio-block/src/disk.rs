@@ -1,20 +1,25 @@
-//! The disk tier: blocks as checksummed files that survive a restart.
+//! The disk tier: stores blocks as checksummed files that survive a restart.
 //!
-//! `format` says what a file looks like, `backend` what a disk is, `files` what is done
-//! to files and in which order it is checked, `index` what is known without touching the
-//! disk, `recovery` how that is learned again, `scrub` how faults are looked for, `space`
-//! when writing stops, `set` how several directories are one tier.
-//! This file is the async surface: it bounds the work, and closes in order.
+//! - `format`: the layout of a block file.
+//! - `backend`: the disk abstraction.
+//! - `files`: blocking file operations and their verification.
+//! - `index`: the in-memory index of the files.
+//! - `recovery`: rebuilds the index after a restart.
+//! - `scrub`: background verification.
+//! - `space`: suspends writes to a full or failing disk.
+//! - `set`: combines several directories into one tier.
 //!
-//! A partial block is a file with fewer chunks: adding to it writes the union to a new
-//! file and renames it over the old one. That is simple and never torn, and costs a
-//! rewrite; [`crate::TieredStore`] therefore collects partial blocks in memory and
-//! writes them once.
+//! This file is the async interface. It bounds concurrency and shuts down in order.
 //!
-//! Invariants: bytes on disk never exceed the capacity (files being written and files
-//! still held by borrowers included; unlinked files that a read has open for a moment
-//! are not); no byte leaves that did not match its checksum when it was read; one
-//! process for each directory.
+//! A partial block is a file with fewer chunks. Adding chunks writes the union to a new file and
+//! renames it over the old one. That is simple and atomic but costs a rewrite, so
+//! [`crate::TieredStore`] collects partial blocks in memory and writes them once.
+//!
+//! # Invariants
+//! - Disk usage never exceeds the capacity. It includes files that are being written or are still
+//!   shared with readers, but not unlinked files that a read has open briefly.
+//! - Bytes are returned only if they matched their checksum when they were read.
+//! - Only one process uses a directory at a time.
 
 use std::ops::Range;
 use std::path::Path;
@@ -27,12 +32,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::config::{CheckedDisk, remember_capacity};
+use crate::config::{CheckedDisk, save_capacity};
 use crate::error::BlockError;
-use crate::image::Image;
+use crate::image::BlockImage;
 use crate::metrics::{Counters, TierMetrics};
 use crate::store::{
-    BlockSummary, Borrowed, Presence, Rejection, Removed, Tier, TierUsage, WriteOutcome,
+    BlockSummary, Presence, Removed, SharedRange, Tier, TierUsage, WriteOutcome, WriteRejection,
 };
 
 mod backend;
@@ -53,32 +58,35 @@ pub use set::Disks;
 #[cfg(test)]
 pub(crate) use format::file_name;
 
-use files::Files;
+use files::BlockFiles;
 use index::Catalog;
-use pool::Pool;
-use scrub::Scrub;
-use space::Gate;
+use pool::BlockingPool;
+use scrub::Scrubber;
+use space::WriteGate;
 
-/// Blocks in one directory.
+/// The disk cache in a single directory.
 ///
-/// Dropping it without [`close`](Self::close) leaves background work running for a moment;
-/// what it does is complete in any case.
+/// If it is dropped without [`close`](Self::close), background work continues briefly. Operations
+/// that have started always run to completion.
 #[derive(Debug)]
 pub struct DiskTier {
-    files: Arc<Files>,
-    readers: Arc<Pool>,
-    writers: Pool,
-    scrubber: Arc<Pool>,
+    files: Arc<BlockFiles>,
+    readers: Arc<BlockingPool>,
+    writers: BlockingPool,
+    scrubber: Arc<BlockingPool>,
     recovered: watch::Receiver<bool>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
 impl DiskTier {
-    /// Opens a directory of a local file system; refused if another process has it.
+    /// Opens a cache directory on a local file system.
     ///
-    /// Returns before the directory was read: blocks in it are served at once, writes
-    /// are taken once [`recovered`](Self::recovered).
+    /// Returns before the directory has been scanned. Existing blocks are served immediately, and
+    /// writes are accepted once [`recovered`](Self::recovered) completes.
+    ///
+    /// # Errors
+    /// Fails if another process uses the directory, or if it cannot be created or locked.
     pub async fn open(
         dir: &Path,
         config: CheckedDisk,
@@ -89,7 +97,7 @@ impl DiskTier {
         let capacity = config.capacity;
         let disk = tokio::task::spawn_blocking(move || {
             let disk = LocalDisk::open(&dir)?;
-            remember_capacity(&dir, capacity);
+            save_capacity(&dir, capacity);
             Ok(disk)
         })
         .await
@@ -97,28 +105,29 @@ impl DiskTier {
         Ok(Self::with_name(Arc::new(disk), config, clock, name))
     }
 
-    /// `name` is for the log. Has to be called inside a runtime.
+    /// Creates a tier on `backend` and starts its background tasks. `name` identifies it in logs.
+    /// Must be called inside a Tokio runtime.
     fn with_name(
         backend: Arc<dyn DiskBackend>,
         config: CheckedDisk,
         clock: Arc<dyn WallClock>,
         name: String,
     ) -> Self {
-        let readers = Arc::new(Pool::new(config.settings.read_threads));
-        let writers = Pool::new(config.settings.write_threads);
-        let files = Arc::new(Files {
+        let readers = Arc::new(BlockingPool::new(config.settings.read_threads));
+        let writers = BlockingPool::new(config.settings.write_threads);
+        let files = Arc::new(BlockFiles {
             backend,
             catalog: Catalog::new(config.capacity),
-            gate: Gate::new(config.settings.retry_after, name),
+            gate: WriteGate::new(config.settings.retry_after, name),
             config,
             clock,
             counters: Counters::default(),
             recovering: AtomicBool::new(true),
             closed: AtomicBool::new(false),
-            lost: CancellationToken::new(),
-            loss: Mutex::default(),
+            failure_token: CancellationToken::new(),
+            failure_reason: Mutex::default(),
         });
-        let scrubber = Arc::new(Pool::new(1));
+        let scrubber = Arc::new(BlockingPool::new(1));
         let tasks = TaskTracker::new();
         let stop = CancellationToken::new();
         let (done, recovered) = watch::channel(false);
@@ -130,11 +139,11 @@ impl DiskTier {
         ));
         let bandwidth = files.config.settings.scrub_bandwidth.get();
         if bandwidth > 0 {
-            let scrub = Scrub::new(Arc::clone(&files), bandwidth, Arc::clone(&scrubber));
-            let begun = recovered.clone();
+            let scrub = Scrubber::new(Arc::clone(&files), bandwidth, Arc::clone(&scrubber));
+            let recovery_done = recovered.clone();
             let stopped = stop.clone();
             tasks.spawn(async move {
-                stopped.run_until_cancelled(scrub.run(begun)).await;
+                stopped.run_until_cancelled(scrub.run(recovery_done)).await;
             });
         }
         Self {
@@ -148,20 +157,20 @@ impl DiskTier {
         }
     }
 
-    /// Waits until everything that was on disk is known. Safe to drop.
+    /// Waits until the startup scan has indexed all blocks on disk. Cancel safe.
     pub async fn recovered(&self) {
-        // An error means that the scan ended without finishing: the tier is closing.
+        // An error means that the scan stopped early because the tier is closing.
         let _ = self.recovered.clone().wait_for(|done| *done).await;
     }
 
-    /// Bytes of memory that the index holds.
+    /// Returns the memory used by the index, in bytes.
     pub fn index_memory(&self) -> u64 {
         self.files.catalog.memory()
     }
 
-    /// The chunks that `range` touches, as far as they are there.
-    pub(crate) async fn load(&self, key: BlockKey, range: Range<u64>) -> Option<Image> {
-        // The common miss costs no thread.
+    /// Reads the cached chunks that overlap `range`. Returns `None` if the block is not cached.
+    pub(crate) async fn load(&self, key: BlockKey, range: Range<u64>) -> Option<BlockImage> {
+        // Report the common cache miss without using a blocking thread.
         if !self.files.is_recovering() && self.files.catalog.peek(key).is_none() {
             return None;
         }
@@ -172,43 +181,53 @@ impl DiskTier {
             .flatten()
     }
 
-    pub(crate) async fn put(&self, image: Image) -> WriteOutcome {
+    pub(crate) async fn put(&self, image: BlockImage) -> WriteOutcome {
         let files = Arc::clone(&self.files);
         self.writers
             .run(move || files.put(&image))
             .await
-            .unwrap_or(WriteOutcome::Rejected(Rejection::Closed))
+            .unwrap_or(WriteOutcome::Rejected(WriteRejection::Closed))
     }
 
-    /// What is known without touching the disk.
-    pub(crate) fn known(&self, key: BlockKey) -> Option<Presence> {
+    /// Returns how much of the block is cached according to the index, without disk I/O.
+    pub(crate) fn cached_presence(&self, key: BlockKey) -> Option<Presence> {
         self.files.catalog.peek(key).map(|entry| entry.presence())
     }
 
-    /// What is there of a block, from its file where it is not known yet.
+    /// Returns how much of the block is cached. Reads the file's header if the startup scan has not
+    /// indexed it yet.
     pub(crate) async fn presence(&self, key: BlockKey) -> Option<Presence> {
-        let known = self.known(key);
-        if known.is_some() || !self.files.is_recovering() {
-            return known;
+        let cached_presence = self.cached_presence(key);
+        if cached_presence.is_some() || !self.files.is_recovering() {
+            return cached_presence;
         }
         let files = Arc::clone(&self.files);
         let found = self.readers.run(move || files.presence(key)).await;
         found.flatten()
     }
 
-    /// All of `range` in a form that can be sent without copying.
-    pub(crate) async fn lend(&self, key: BlockKey, range: Range<u64>) -> Option<Borrowed> {
+    /// Returns `range` in a form that can be sent without copying, or `None` if any of it is
+    /// missing.
+    pub(crate) async fn share_range(
+        &self,
+        key: BlockKey,
+        range: Range<u64>,
+    ) -> Option<SharedRange> {
         let files = Arc::clone(&self.files);
         let len = range.end.saturating_sub(range.start);
-        let lent = self.readers.run(move || files.borrow(key, &range)).await;
-        let lent = lent.flatten();
-        let bytes = lent.as_ref().map_or(0, |_| len);
-        self.files.counters.read(lent.is_some(), bytes);
-        lent
+        let shared = self
+            .readers
+            .run(move || files.share_range(key, &range))
+            .await;
+        let shared = shared.flatten();
+        let bytes = shared.as_ref().map_or(0, |_| len);
+        self.files.counters.record_read(shared.is_some(), bytes);
+        shared
     }
 
-    /// All but a single block waits for [`recovered`](Self::recovered) first.
-    pub(crate) async fn forget(&self, selector: BlockSelector) -> Removed {
+    /// Removes the selected blocks. Waits for [`recovered`](Self::recovered) first, unless the
+    /// selector names a single block.
+    pub(crate) async fn remove_blocks(&self, selector: BlockSelector) -> Removed {
         if !matches!(selector, BlockSelector::Block(_)) {
             self.recovered().await;
         }
@@ -217,13 +236,14 @@ impl DiskTier {
         removed.unwrap_or_default()
     }
 
-    /// What an earlier process left and was not looked at yet is not known here.
-    pub(crate) fn regard(&self, key: BlockKey, regard: EvictionHint) {
-        self.files.catalog.regard(key, regard);
+    /// Applies an eviction hint to a block. Has no effect on a block that the startup scan has not
+    /// indexed yet.
+    pub(crate) fn hint(&self, key: BlockKey, hint: EvictionHint) {
+        self.files.catalog.hint(key, hint);
     }
 
     pub(crate) fn summaries(&self) -> Vec<BlockSummary> {
-        let all = self.files.catalog.all().into_iter();
+        let all = self.files.catalog.entries().into_iter();
         all.map(|(key, entry)| BlockSummary {
             key,
             mount: entry.mount,
@@ -232,14 +252,14 @@ impl DiskTier {
         .collect()
     }
 
-    /// Whether the block had to go from here not long ago.
-    pub(crate) fn remembers(&self, key: BlockKey) -> bool {
-        self.files.catalog.remembers(key)
+    /// Returns whether the block was recently evicted from this directory.
+    pub(crate) fn was_recently_evicted(&self, key: BlockKey) -> bool {
+        self.files.catalog.was_recently_evicted(key)
     }
 
     pub(crate) fn tier_usage(&self) -> TierUsage {
         let usage = self.files.catalog.usage();
-        let takes_writes = self.files.gate.is_open(self.files.clock.now());
+        let accepts_writes = self.files.gate.is_open(self.files.clock.now());
         let open = !self.files.closed.load(Ordering::Acquire) && !self.files.is_recovering();
         TierUsage {
             tier: Tier::Disk,
@@ -247,8 +267,8 @@ impl DiskTier {
             used: usage.used,
             blocks: usage.blocks,
             pinned: usage.pinned,
-            writable: open && takes_writes,
-            off: u64::from(!takes_writes),
+            writable: open && accepts_writes,
+            off: u64::from(!accepts_writes),
         }
     }
 
@@ -256,22 +276,23 @@ impl DiskTier {
         self.files.counters.snapshot(Tier::Disk)
     }
 
-    /// Whether the block may be here, as far as is known without touching the disk.
+    /// Returns whether the block is in the index, or may be on disk because the startup scan is
+    /// still running. Does no disk I/O.
     pub(crate) fn may_have(&self, key: BlockKey) -> bool {
-        self.files.is_recovering() || self.known(key).is_some()
+        self.files.is_recovering() || self.cached_presence(key).is_some()
     }
 
-    /// Cancelled once the disk as a whole has not answered as it should.
-    pub(crate) fn lost(&self) -> CancellationToken {
-        self.files.lost.clone()
+    /// Returns a token that is canceled when the whole disk fails its health check.
+    pub(crate) fn failure_token(&self) -> CancellationToken {
+        self.files.failure_token.clone()
     }
 
-    /// Why it was lost.
-    pub(crate) fn loss(&self) -> String {
-        self.files.loss.lock().clone()
+    /// Returns the error message of the failed health check, or an empty string if none failed.
+    pub(crate) fn failure_reason(&self) -> String {
+        self.files.failure_reason.lock().clone()
     }
 
-    /// Stops the scan, then waits for writes, then for reads.
+    /// Stops the startup scan and the scrub, then waits for in-flight writes and reads.
     pub async fn close(&self) {
         self.stop.cancel();
         self.tasks.close();
@@ -283,7 +304,7 @@ impl DiskTier {
     }
 }
 
-/// Ends the scan and the scrub.
+/// Stops the startup scan and the scrub.
 impl Drop for DiskTier {
     fn drop(&mut self) {
         self.stop.cancel();
@@ -291,17 +312,17 @@ impl Drop for DiskTier {
 }
 
 async fn recover(
-    files: Arc<Files>,
-    readers: Arc<Pool>,
+    files: Arc<BlockFiles>,
+    readers: Arc<BlockingPool>,
     stop: CancellationToken,
     done: watch::Sender<bool>,
 ) {
-    for folder in format::folders() {
+    for dir in format::shard_dirs() {
         if stop.is_cancelled() {
             return;
         }
         let files = Arc::clone(&files);
-        readers.run(move || files.recover_folder(&folder)).await;
+        readers.run(move || files.recover_dir(&dir)).await;
     }
     files.recovering.store(false, Ordering::Release);
     let usage = files.catalog.usage();
@@ -310,7 +331,7 @@ async fn recover(
         bytes = usage.used,
         "the cache on disk has been read"
     );
-    // Nobody may be waiting.
+    // It is not an error if no receiver is left.
     let _ = done.send(true);
 }
 

@@ -1,7 +1,7 @@
-//! What a block store can fail with.
+//! Errors of the block cache.
 //!
-//! Few things: faults of memory and disk are misses and rejections, not errors. What
-//! remains are calls that make no sense and a directory that cannot be used at start.
+//! There are few, because memory and disk faults are reported as cache misses and rejected writes.
+//! Errors are for invalid calls and for failures at startup.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,76 +11,76 @@ use arustio_types::{BlockKey, Classify, ErrorKind};
 /// An error of the block cache.
 #[derive(Debug, thiserror::Error)]
 pub enum BlockError {
-    /// The block length does not fit the key.
+    /// The block length is zero or exceeds the block size in the key.
     #[error("block {key} cannot be {block_len} bytes long: a block of this size has 1 to {} bytes", key.size.bytes())]
     BlockLength {
-        /// The block.
+        /// The block's key.
         key: BlockKey,
-        /// What was claimed.
+        /// The invalid block length, in bytes.
         block_len: u64,
     },
-    /// The payload does not lie inside the block.
+    /// The payload of a write extends past the end of the block.
     #[error("bytes {offset}..{offset}+{len} do not lie inside block {key} of {block_len} bytes")]
     OutOfBlock {
-        /// The block.
+        /// The block's key.
         key: BlockKey,
-        /// Start of the payload in the block.
+        /// Byte offset of the payload in the block.
         offset: u64,
-        /// Length of the payload.
+        /// Length of the payload in bytes.
         len: u64,
-        /// Length of the block.
+        /// Length of the block in bytes.
         block_len: u64,
     },
-    /// A range that a reader would fill is not one of whole chunks.
+    /// The range of a fill request is empty, outside the block, or not aligned to chunk boundaries.
     #[error("bytes {}..{} of block {key} are no run of whole chunks of it", range.start, range.end)]
-    Misplaced {
-        /// The block.
+    InvalidFillRange {
+        /// The block's key.
         key: BlockKey,
-        /// The range.
+        /// The requested byte range within the block.
         range: std::ops::Range<u64>,
     },
     /// Another process uses the cache directory.
-    #[error("cache directory {} is in use by another process{}: stop that process, or give this one another directory", dir.display(), holder(*pid))]
+    #[error("cache directory {} is in use by another process{}: stop that process, or give this one another directory", dir.display(), pid_suffix(*pid))]
     Locked {
-        /// The directory.
+        /// Path of the cache directory.
         dir: PathBuf,
-        /// The other process, where it left its number.
+        /// ID of the other process, if it is recorded in the lock file.
         pid: Option<u32>,
     },
-    /// The cache directory cannot be used.
+    /// An I/O error makes the cache directory unusable.
     #[error("cannot use cache directory {}: {operation} failed: {source}", dir.display())]
     Directory {
-        /// The directory.
+        /// Path of the cache directory.
         dir: PathBuf,
-        /// What was tried.
+        /// The operation that failed, such as "creating it".
         operation: &'static str,
-        /// Why it failed.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A setting makes no sense.
+    /// A setting has an invalid value.
     #[error("setting {name} = {value} of the block cache is refused: {reason}")]
     Setting {
         /// The setting's path in the configuration.
         name: &'static str,
-        /// What it was.
+        /// The invalid value, formatted for display.
         value: String,
-        /// What it has to be.
+        /// The requirement that the value violates.
         reason: &'static str,
     },
-    /// The machine did not tell its sizes.
+    /// The machine's available memory or free disk space could not be determined.
     #[error("cannot find out {what}: {source}; give the cache capacities in the configuration")]
     Probe {
-        /// What was asked for.
+        /// A description of the resource that was queried.
         what: &'static str,
-        /// Why it failed.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The node is closing.
+    /// The block node is shutting down.
     #[error("the block node is closing")]
     Closed,
 }
 
-fn holder(pid: Option<u32>) -> String {
+fn pid_suffix(pid: Option<u32>) -> String {
     pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
 }
 
@@ -89,7 +89,7 @@ impl Classify for BlockError {
         match self {
             Self::BlockLength { .. }
             | Self::OutOfBlock { .. }
-            | Self::Misplaced { .. }
+            | Self::InvalidFillRange { .. }
             | Self::Setting { .. } => ErrorKind::InvalidArgument,
             Self::Locked { .. } => ErrorKind::Conflict,
             Self::Directory { .. } | Self::Probe { .. } | Self::Closed => ErrorKind::Unavailable,

@@ -1,9 +1,9 @@
-//! Who has to go when space is short.
+//! The eviction policy.
 //!
-//! [`S3Fifo`] is pure bookkeeping: it never locks, never does I/O and never decides
-//! *when* to evict, only *who*. It knows no keys either: it deals in [`Slot`]s, small
-//! numbers under which the owner keeps what it has ([`crate::shelf`]), and in
-//! [`KeyFingerprint`]s, by which it recognises a key that comes back. So a key is in memory once.
+//! [`S3Fifo`] only does bookkeeping. It takes no locks, does no I/O, and decides *what* to evict
+//! but never *when*. It does not store keys. Instead it uses [`Slot`]s, small integers by which the
+//! owner indexes its entries ([`crate::eviction_map`]), and [`KeyFingerprint`]s, by which it
+//! recognizes a recently evicted key. Each key is thus stored in memory only once.
 
 mod ghosts;
 mod list;
@@ -11,27 +11,27 @@ mod s3fifo;
 
 pub use s3fifo::S3Fifo;
 
-/// The place of a key in a policy; valid from `insert` until `remove` or until
-/// `pop_victim` returned it. Slots are given again, the free ones first, so an owner may
-/// keep a vector by slot.
+/// A handle to an entry in the eviction policy. It is valid from `insert` until `remove` is called
+/// or `pop_victim` returns it. Free slots are reused before new ones are allocated, so the owner
+/// can keep its entries in a vector indexed by slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Slot(u32);
 
 impl Slot {
-    /// Where to keep what belongs to the slot.
+    /// Returns the slot as an index into the owner's vector of entries.
     pub fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// A fingerprint of a key: 32 bits of its hash. Keys that share one are mistaken for each
-/// other where a policy remembers what is gone, which costs a hit at most.
+/// 32 bits of a key's hash, used to recognize recently evicted keys. A collision makes the policy
+/// confuse two keys, which costs at most a cache hit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct KeyFingerprint(pub u32);
 
-/// Appends to a vector that grows by an eighth where others double: what is counted per
-/// block should not depend on when the last growth was.
-pub(crate) fn push_lean<T>(items: &mut Vec<T>, item: T) {
+/// Appends `item`, growing the vector by one eighth instead of doubling it. This keeps the memory
+/// counted per block nearly independent of when the vector last grew.
+pub(crate) fn push_with_small_growth<T>(items: &mut Vec<T>, item: T) {
     if items.len() == items.capacity() {
         items.reserve_exact((items.len() / 8).max(16));
     }

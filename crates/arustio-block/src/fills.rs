@@ -1,23 +1,23 @@
-//! Filling on a miss: one reader brings the bytes, the others wait for them (R5).
+//! Single-flight cache fills: on a miss, one reader fetches the bytes and the others wait (R5).
 //!
-//! A reader that missed asks again and says that it would bring what is missing. What is
-//! there it gets; what nobody brings becomes its lease; for what somebody brings it waits,
-//! and is fed from the store as the bytes arrive there. This node never looks below itself:
-//! it keeps the herd off the under file system without knowing one.
+//! A reader that missed sends a second request, in which it offers to fetch the missing bytes. It
+//! receives the cached bytes, and a lease on any range that no other reader is fetching. For the
+//! other ranges it waits, and is served from the cache as the bytes arrive. The node thus protects
+//! the object store from a thundering herd without ever accessing it.
 //!
-//! - [`lease`]: who fills what, as a table without clock, store or network.
-//! - here: the table over a store, and waiting.
+//! [`lease`] holds the lease table, which has no clock, storage or network. This module combines
+//! the table with a [`BlockStore`] and implements waiting.
 //!
-//! # Why no byte is brought twice
-//! Bytes are in the store before the table hears of them, and who gets a lease looks at the
-//! store once more before it is told. So either the lease is still there when the reader
-//! asks, and it waits, or the bytes are.
+//! # Why no byte is fetched twice
+//! Bytes are written to the cache before the table is updated, and the cache is read again before a
+//! new lease is returned. So a reader either finds the existing lease and waits, or finds the
+//! bytes.
 //!
-//! # What is accepted
-//! Bytes under a lease are kept like any write: with a checksum that fits, and where no
-//! other bytes are. Bytes of a lease that was lost are not kept; the sender is told whether
-//! they agree with what is there. There is one lock, and it is never held while the store
-//! is asked.
+//! # Which fills are accepted
+//! Bytes sent under a lease are stored like any other write: their checksum must match, and they
+//! must not conflict with cached bytes. Bytes sent under a lost lease are not stored, but the
+//! response reports whether they match the cached bytes. The single lock is never held during a
+//! call to the block store.
 
 pub mod lease;
 #[cfg(test)]
@@ -34,87 +34,94 @@ use tokio::time::{Instant, timeout_at};
 use crate::chunk::{self, CHUNK};
 use crate::config::FillConfig;
 use crate::error::BlockError;
-use crate::store::{BlockStore, BlockWrite, Parts, Rejection, WriteOutcome};
-use lease::{Ending, FillDecision, FillMetrics, FillRefusal, Grant, Holder, LeaseId, LeaseTable};
+use crate::store::{BlockStore, BlockWrite, Parts, WriteOutcome, WriteRejection};
+use lease::{
+    FillDecision, FillGrant, FillHolder, FillMetrics, FillRejection, LeaseEndReason, LeaseId,
+    LeaseTable,
+};
 
-/// Times that a reader looks at a block which changes under its eyes.
-const MOST_LOOKS: usize = 64;
+/// Maximum attempts of a lookup whose block keeps changing concurrently. After that, the reader is
+/// rejected as busy.
+const MAX_LOOKUP_ATTEMPTS: usize = 64;
 
-/// Leases over a store.
+/// Coordinates fill leases for a [`BlockStore`], so that only one reader fetches each missing
+/// range.
 #[derive(Debug)]
-pub struct Fills {
+pub struct FillCoordinator {
     store: Arc<dyn BlockStore>,
     table: Mutex<LeaseTable>,
 }
 
-/// What a reader wants, and would bring.
+/// A reader's request for a range of a block, with an offer to fetch the parts that are not cached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FillWant {
-    /// The block.
+pub struct FillQuery {
+    /// The block's key.
     pub key: BlockKey,
-    /// Bytes of it, from a chunk's beginning to a chunk's end.
+    /// The requested byte range within the block. It must be aligned to chunk boundaries.
     pub range: Range<u64>,
-    /// Length of the whole block.
+    /// Length of the whole block in bytes.
     pub block_len: u64,
-    /// Who asks.
-    pub holder: Holder,
+    /// The requesting reader, which will hold any leases that are granted.
+    pub holder: FillHolder,
 }
 
-/// What a reader gets.
+/// The response to a [`FillQuery`]: cached bytes, and leases or a rejection for the missing ones.
 #[derive(Debug, Default)]
 pub struct FillOffer {
-    /// The bytes that are there.
+    /// The parts of the requested range that are cached.
     pub parts: Parts,
-    /// What it has to bring.
-    pub grants: Vec<Grant>,
-    /// Why it has to do without for the rest.
-    pub refused: Option<FillRefusal>,
+    /// Leases on the ranges that the reader must fetch from the store.
+    pub grants: Vec<FillGrant>,
+    /// If set, the reason why the reader gets no lease for the missing bytes and cannot wait for
+    /// them.
+    pub rejection: Option<FillRejection>,
 }
 
-/// What a look at a block comes to.
+/// The result of [`FillCoordinator::lookup`].
 #[derive(Debug)]
-pub enum Look {
-    /// There is something to tell.
+pub enum FillLookup {
+    /// A response is ready: it has cached bytes, leases or a rejection.
     Offer(FillOffer),
-    /// Others bring all of it, and nothing is there yet.
-    Wait(Waiting),
+    /// None of the range is cached yet and other readers are fetching all of it, so the reader
+    /// should wait.
+    Wait(FillWaiter),
 }
 
-/// What became of bytes that were brought.
+/// The result of writing fetched bytes to the cache under a lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FillOutcome {
-    /// At least one chunk is new here.
+    /// At least one new chunk was stored.
     Stored,
-    /// Every chunk was here already, with the same checksum.
+    /// Every chunk was already cached, with the same checksum.
     AlreadyPresent,
-    /// Nothing was kept, and the lease is over.
-    Rejected(Rejection),
-    /// The lease was lost before, so nothing was kept.
+    /// Nothing was stored, and the lease has ended.
+    Rejected(WriteRejection),
+    /// The sender no longer holds the lease, so nothing was stored.
     Late {
-        /// All of these bytes are here, and are the same.
-        agrees: bool,
+        /// Whether the whole range is cached, with the same checksum as the late bytes.
+        matches_cache: bool,
     },
 }
 
-/// A reader that waits. Dropping it is leaving.
+/// A reader that is waiting for another reader's fill. Dropping it unregisters the waiter.
 #[derive(Debug)]
-pub struct Waiting {
-    fills: Arc<Fills>,
+pub struct FillWaiter {
+    fills: Arc<FillCoordinator>,
     key: BlockKey,
-    bell: watch::Receiver<()>,
-    until: Instant,
+    changes: watch::Receiver<()>,
+    lease_expiry: Instant,
 }
 
-impl FillWant {
+impl FillQuery {
     fn check(&self) -> Result<(), BlockError> {
         let Range { start, end } = self.range;
-        let whole =
+        let is_aligned =
             start.is_multiple_of(CHUNK) && (end.is_multiple_of(CHUNK) || end == self.block_len);
-        let inside =
+        let is_in_bounds =
             start < end && end <= self.block_len && self.block_len <= self.key.size.bytes();
-        match whole && inside {
+        match is_aligned && is_in_bounds {
             true => Ok(()),
-            false => Err(BlockError::Misplaced {
+            false => Err(BlockError::InvalidFillRange {
                 key: self.key,
                 range: self.range.clone(),
             }),
@@ -122,115 +129,126 @@ impl FillWant {
     }
 }
 
-impl Fills {
-    /// Leases over `store`. `first` is random: it tells this run's leases from another's.
-    pub fn new(store: Arc<dyn BlockStore>, config: FillConfig, first: u64) -> Arc<Self> {
+impl FillCoordinator {
+    /// Creates a coordinator for `store`. `first_lease_id` should be random, to distinguish this
+    /// run's leases from those of other runs.
+    pub fn new(store: Arc<dyn BlockStore>, config: FillConfig, first_lease_id: u64) -> Arc<Self> {
         Arc::new(Self {
             store,
-            table: Mutex::new(LeaseTable::new(config, first)),
+            table: Mutex::new(LeaseTable::new(config, first_lease_id)),
         })
     }
 
-    /// What a reader gets now. Safe to drop: it leaves no lease behind.
+    /// Returns the cached bytes and any new leases for `query`, or a waiter if other readers are
+    /// fetching the whole range. Cancel safe: dropping the future leaves no lease behind.
     ///
     /// # Errors
-    /// A range that does not consist of whole chunks of the block.
-    pub async fn look(self: &Arc<Self>, want: &FillWant) -> Result<Look, BlockError> {
-        want.check()?;
-        for _ in 0..MOST_LOOKS {
-            let seen = self.table.lock().version(&want.key);
-            let parts = self.store.read(want.key, want.range.clone()).await?;
-            if let Some(look) = self.decide(want, parts, seen).await? {
-                return Ok(look);
+    /// Returns [`BlockError::InvalidFillRange`] if the range does not consist of whole chunks of
+    /// the block.
+    pub async fn lookup(self: &Arc<Self>, query: &FillQuery) -> Result<FillLookup, BlockError> {
+        query.check()?;
+        for _ in 0..MAX_LOOKUP_ATTEMPTS {
+            let seen_version = self.table.lock().version(&query.key);
+            let parts = self.store.read(query.key, query.range.clone()).await?;
+            if let Some(lookup) = self.decide(query, parts, seen_version).await? {
+                return Ok(lookup);
             }
         }
-        Ok(self.busy())
+        Ok(self.reject_as_busy())
     }
 
-    /// `None`: the block changed meanwhile.
+    /// Decides how to respond to `query`, given the cached `parts`. Returns `None` if the block
+    /// changed since `seen_version`, in which case the caller must retry.
     async fn decide(
         self: &Arc<Self>,
-        want: &FillWant,
+        query: &FillQuery,
         parts: Parts,
-        seen: u64,
-    ) -> Result<Option<Look>, BlockError> {
-        if parts.block_len.is_some_and(|len| len != want.block_len) {
-            // Somebody filled a block of another length under this key.
-            return Ok(Some(self.busy()));
+        seen_version: u64,
+    ) -> Result<Option<FillLookup>, BlockError> {
+        if parts.block_len.is_some_and(|len| len != query.block_len) {
+            // Another client cached a block with a different length under this key.
+            return Ok(Some(self.reject_as_busy()));
         }
-        let gaps = parts.missing(&want.range);
+        let gaps = parts.missing(&query.range);
         let offer = FillOffer {
             parts,
             ..FillOffer::default()
         };
         if gaps.is_empty() {
-            return Ok(Some(Look::Offer(offer)));
+            return Ok(Some(FillLookup::Offer(offer)));
         }
         let now = Instant::now();
         let decision = {
             let mut table = self.table.lock();
-            table.want(want.key, &gaps, seen, want.holder, now)
+            table.request(query.key, &gaps, seen_version, query.holder, now)
         };
         Ok(match decision {
-            FillDecision::Again => None,
-            FillDecision::Refused(why) => Some(Look::Offer(FillOffer {
-                refused: Some(why),
+            FillDecision::Retry => None,
+            FillDecision::Rejected(reason) => Some(FillLookup::Offer(FillOffer {
+                rejection: Some(reason),
                 ..offer
             })),
-            FillDecision::Granted(grants) => self.confirm(want, offer, grants).await?,
-            FillDecision::Filling { bell, until } => {
-                let waiting = Waiting {
+            FillDecision::Granted(grants) => self.confirm(query, offer, grants).await?,
+            FillDecision::Filling {
+                changes,
+                until: lease_expiry,
+            } => {
+                let waiter = FillWaiter {
                     fills: Arc::clone(self),
-                    key: want.key,
-                    bell,
-                    until,
+                    key: query.key,
+                    changes,
+                    lease_expiry,
                 };
                 Some(match offer.parts.is_empty() {
-                    true => Look::Wait(waiting),
-                    false => Look::Offer(offer),
+                    true => FillLookup::Wait(waiter),
+                    false => FillLookup::Offer(offer),
                 })
             }
         })
     }
 
-    /// A lease that was just given is told only if its bytes have not come before it was.
+    /// Reads the block again before returning new leases. If more bytes have arrived since the
+    /// first read, cancels the leases and returns `None` so that the caller retries.
     async fn confirm(
         &self,
-        want: &FillWant,
+        query: &FillQuery,
         offer: FillOffer,
-        grants: Vec<Grant>,
-    ) -> Result<Option<Look>, BlockError> {
-        let untold = Untold {
+        grants: Vec<FillGrant>,
+    ) -> Result<Option<FillLookup>, BlockError> {
+        let undelivered = UndeliveredGrants {
             table: &self.table,
             grants,
         };
-        let again = self.store.read(want.key, want.range.clone()).await?;
-        if again.len() > offer.parts.len() {
+        let reread = self.store.read(query.key, query.range.clone()).await?;
+        if reread.len() > offer.parts.len() {
             return Ok(None);
         }
-        Ok(Some(Look::Offer(FillOffer {
-            grants: untold.tell(),
+        Ok(Some(FillLookup::Offer(FillOffer {
+            grants: undelivered.deliver(),
             ..offer
         })))
     }
 
-    /// The block cannot be shared at the moment.
-    fn busy(&self) -> Look {
-        self.table.lock().refused(FillRefusal::Busy);
-        Look::Offer(FillOffer {
-            refused: Some(FillRefusal::Busy),
+    /// Counts and returns a `Busy` rejection, for a block whose fill cannot be coordinated right
+    /// now.
+    fn reject_as_busy(&self) -> FillLookup {
+        self.table.lock().reject(FillRejection::Busy);
+        FillLookup::Offer(FillOffer {
+            rejection: Some(FillRejection::Busy),
             ..FillOffer::default()
         })
     }
 
-    /// Takes bytes that were brought under a lease.
+    /// Stores bytes that were fetched under `lease`, and wakes the readers that wait for them.
     ///
     /// # Errors
-    /// A write that makes no sense; the lease is over.
+    /// Fails if the write is invalid, which also ends the lease.
     pub async fn fill(&self, lease: LeaseId, write: BlockWrite) -> Result<FillOutcome, BlockError> {
         let range = write.range();
         if !self.table.lock().holds(lease, &write.key, &range) {
-            return self.late(write.key, &range, write.checksum).await;
+            return self
+                .compare_late_fill(write.key, &range, write.checksum)
+                .await;
         }
         let outcome = self.store.write(write).await;
         let now = Instant::now();
@@ -244,97 +262,100 @@ impl Fills {
                 table.progress(lease, range.end - range.start, now);
                 FillOutcome::AlreadyPresent
             }
-            Ok(WriteOutcome::Rejected(why)) => {
-                table.end(lease, ending(why), now);
-                FillOutcome::Rejected(why)
+            Ok(WriteOutcome::Rejected(reason)) => {
+                table.end(lease, end_reason(reason), now);
+                FillOutcome::Rejected(reason)
             }
             Err(error) => {
-                table.end(lease, Ending::GaveUp, now);
+                table.end(lease, LeaseEndReason::Released, now);
                 return Err(error);
             }
         })
     }
 
-    /// Bytes of a lease that is gone: they are compared, not kept.
-    async fn late(
+    /// Compares bytes sent under a lost lease with the cached bytes, by checksum, without storing
+    /// them.
+    async fn compare_late_fill(
         &self,
         key: BlockKey,
         range: &Range<u64>,
         checksum: Checksum,
     ) -> Result<FillOutcome, BlockError> {
         self.table.lock().metrics.late += 1;
-        let there = self.store.read(key, range.clone()).await?;
+        let cached = self.store.read(key, range.clone()).await?;
         let mut crc = 0;
-        for part in &there.parts {
+        for part in &cached.parts {
             crc = chunk::append(crc, part.checksum.0, part.bytes.len() as u64);
         }
-        let agrees = there.covers(range) && Checksum(crc) == checksum;
-        Ok(FillOutcome::Late { agrees })
+        let matches_cache = cached.covers(range) && Checksum(crc) == checksum;
+        Ok(FillOutcome::Late { matches_cache })
     }
 
-    /// A sign of life of a holder that has nothing to send yet. False: the lease is gone.
+    /// Renews a lease whose holder has no bytes to send yet. Returns `false` if the lease no longer
+    /// exists.
     pub fn renew(&self, lease: LeaseId) -> bool {
         self.table.lock().renew(lease, Instant::now())
     }
 
-    /// A holder, or the node itself, ends a lease. False: it is gone already.
-    pub fn end(&self, lease: LeaseId, why: Ending) -> bool {
-        self.table.lock().end(lease, why, Instant::now())
+    /// Ends a lease early, on behalf of its holder or the node. Returns `false` if the lease no
+    /// longer exists.
+    pub fn end(&self, lease: LeaseId, reason: LeaseEndReason) -> bool {
+        self.table.lock().end(lease, reason, Instant::now())
     }
 
-    /// A holder is gone with all its leases.
-    pub fn abandon(&self, holder: Holder) {
+    /// Ends all leases of a holder that has disconnected.
+    pub fn abandon(&self, holder: FillHolder) {
         self.table.lock().abandon(holder, Instant::now());
     }
 
-    /// Bytes of a block came without a lease: whoever waits for them looks again.
-    pub fn came(&self, key: &BlockKey) {
+    /// Wakes the readers that wait for the block, after bytes of it were written without a lease.
+    pub fn notify_written(&self, key: &BlockKey) {
         self.table.lock().notify(key);
     }
 
-    /// Whether somebody waits for something of a block: then its holder may take the time to
-    /// bring it.
-    pub fn is_awaited(&self, key: &BlockKey) -> bool {
-        self.table.lock().is_awaited(key)
+    /// Returns whether any reader is waiting for the block. If so, it is worthwhile for the lease
+    /// holder to spend time delivering its bytes.
+    pub fn has_waiters(&self, key: &BlockKey) -> bool {
+        self.table.lock().has_waiters(key)
     }
 
-    /// What was counted.
+    /// Returns a snapshot of the fill lease counters.
     pub fn metrics(&self) -> FillMetrics {
         self.table.lock().metrics()
     }
 
-    /// Leases, marks and waiters that there are.
+    /// Returns the numbers of leases, cached rejections and waiters.
     #[cfg(test)]
-    fn load(&self) -> (usize, usize, usize) {
-        self.table.lock().load()
+    fn table_counts(&self) -> (usize, usize, usize) {
+        self.table.lock().counts()
     }
 }
 
-impl Waiting {
-    /// Waits until something has changed, at most until `deadline`. False: that is over.
-    /// Safe to drop.
+impl FillWaiter {
+    /// Waits until the block changes, a lease on it expires, or `deadline` passes. Returns `false`
+    /// if the deadline has passed. Cancel safe.
     pub async fn changed(mut self, deadline: Instant) -> bool {
-        let until = self.until.min(deadline);
-        // A bell that is gone has rung for the last time; a lease that is overdue can be
-        // taken.
-        let _ = timeout_at(until, self.bell.changed()).await;
+        let lease_expiry = self.lease_expiry.min(deadline);
+        // The caller retries in every case: a closed channel will report no further changes, and an
+        // expired lease can be taken over.
+        let _ = timeout_at(lease_expiry, self.changes.changed()).await;
         Instant::now() < deadline
     }
 }
 
-/// Leases that are taken back on drop, since nobody was told of them.
-struct Untold<'a> {
+/// A guard that cancels newly granted leases on drop, unless they were delivered to the reader.
+struct UndeliveredGrants<'a> {
     table: &'a Mutex<LeaseTable>,
-    grants: Vec<Grant>,
+    grants: Vec<FillGrant>,
 }
 
-impl Untold<'_> {
-    fn tell(mut self) -> Vec<Grant> {
+impl UndeliveredGrants<'_> {
+    fn deliver(mut self) -> Vec<FillGrant> {
         std::mem::take(&mut self.grants)
     }
 }
 
-impl Drop for Untold<'_> {
+impl Drop for UndeliveredGrants<'_> {
     fn drop(&mut self) {
         if !self.grants.is_empty() {
             self.table.lock().cancel(&self.grants);
@@ -342,22 +363,25 @@ impl Drop for Untold<'_> {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for FillWaiter {
     fn drop(&mut self) {
-        self.fills.table.lock().leave(&self.key);
+        self.fills.table.lock().remove_waiter(&self.key);
     }
 }
 
-/// Whether others may have more luck.
-fn ending(why: Rejection) -> Ending {
-    match why {
-        // The bytes were at fault, or came over a bad wire.
-        Rejection::ChecksumMismatch | Rejection::Disagrees | Rejection::Unaligned => Ending::GaveUp,
-        Rejection::NoSpace
-        | Rejection::TooLarge
-        | Rejection::Busy
-        | Rejection::Recovering
-        | Rejection::WritesOff
-        | Rejection::Closed => Ending::NoRoom,
+/// Maps a rejected write to the reason for ending its lease, depending on whether another reader
+/// might succeed.
+fn end_reason(reason: WriteRejection) -> LeaseEndReason {
+    match reason {
+        // The bytes were bad or were corrupted in transit, so another reader may succeed.
+        WriteRejection::ChecksumMismatch
+        | WriteRejection::Disagrees
+        | WriteRejection::Unaligned => LeaseEndReason::Released,
+        WriteRejection::NoSpace
+        | WriteRejection::TooLarge
+        | WriteRejection::Busy
+        | WriteRejection::Recovering
+        | WriteRejection::WritesOff
+        | WriteRejection::Closed => LeaseEndReason::NoCapacity,
     }
 }

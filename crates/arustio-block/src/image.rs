@@ -1,11 +1,11 @@
-//! What is known of one block: runs of chunks with their checksums.
+//! The in-memory representation of a possibly partial block: runs of chunks with their checksums.
 //!
-//! Memory, disk and the queue between them all speak of blocks in this form, so the
-//! rules of presence (a chunk is there or not, the first bytes win, other bytes are
-//! refused) stand here once.
+//! The memory tier, the disk tier and the write-back path all use this type, so the merge rules are
+//! implemented only here: a chunk is either present or absent, the first bytes written win, and
+//! conflicting bytes are rejected.
 //!
-//! Invariants: runs are ascending, disjoint and never empty; a run holds whole chunks,
-//! only the block's last chunk may be short.
+//! Invariants: runs are ascending, disjoint and never empty. A run holds whole chunks, of which
+//! only the block's last may be short.
 
 use std::ops::Range;
 
@@ -14,61 +14,61 @@ use bytes::Bytes;
 
 use crate::chunk;
 use crate::error::BlockError;
-use crate::sealed::Sealed;
-use crate::store::{BlockWrite, Part, Parts, Presence, Rejection};
+use crate::sealed::SealedMemfd;
+use crate::store::{BlockWrite, Part, Parts, Presence, WriteRejection};
 
-/// The longest part: a reader can use the first bytes while it receives the next, and what
-/// it receives into is still in its processor's cache.
-const PART: u64 = 32 * chunk::CHUNK;
+/// Maximum length of a [`Part`] in bytes. Small parts let a reader process one while it receives
+/// the next, and keep its receive buffer in the CPU cache.
+const MAX_PART_LEN: u64 = 32 * chunk::CHUNK;
 
-/// Consecutive chunks.
+/// A run of consecutive chunks of a block, with their data and checksums.
 #[derive(Debug, Clone)]
-pub(crate) struct Run {
-    /// The first chunk.
-    pub(crate) first: u32,
-    /// Their bytes.
+pub(crate) struct CachedRun {
+    /// Index in the block of the run's first chunk.
+    pub(crate) first_chunk: u32,
+    /// The data of all chunks in the run.
     pub(crate) bytes: Bytes,
-    /// Their checksums.
-    pub(crate) sums: Vec<u32>,
-    /// The sealed memory file in which the same bytes lie, chunks at their own places.
-    pub(crate) file: Option<Sealed>,
+    /// The CRC32C of each chunk in the run.
+    pub(crate) checksums: Vec<u32>,
+    /// The sealed memfd that holds the same bytes at their offsets in the block, if there is one.
+    pub(crate) file: Option<SealedMemfd>,
 }
 
-impl Run {
+impl CachedRun {
     pub(crate) fn chunks(&self) -> Range<u32> {
-        let len = u32::try_from(self.sums.len()).expect("a block has at most 8192 chunks");
-        self.first..self.first + len
+        let len = u32::try_from(self.checksums.len()).expect("a block has at most 8192 chunks");
+        self.first_chunk..self.first_chunk + len
     }
 
-    /// The part of this run in `chunks`, which must lie inside it. Copies no bytes.
-    pub(crate) fn slice(&self, chunks: &Range<u32>) -> Run {
-        let offset = (chunks.start - self.first) as usize;
+    /// Returns the sub-run for `chunks`, which must be inside this run. Does not copy the data.
+    pub(crate) fn slice(&self, chunks: &Range<u32>) -> CachedRun {
+        let offset = (chunks.start - self.first_chunk) as usize;
         let len = chunks.len();
         let start = offset * chunk::CHUNK as usize;
         let end = (start + len * chunk::CHUNK as usize).min(self.bytes.len());
-        Run {
-            first: chunks.start,
+        CachedRun {
+            first_chunk: chunks.start,
             bytes: self.bytes.slice(start..end),
-            sums: self.sums[offset..offset + len].to_vec(),
+            checksums: self.checksums[offset..offset + len].to_vec(),
             file: self.file.clone(),
         }
     }
 
-    /// The bytes of `range` (of the block) with the checksum that they arrived with;
-    /// `None` if a chunk of which only a part is asked no longer matches its own.
+    /// Returns the bytes in `range`, which is relative to the block, with a checksum derived from
+    /// the chunk checksums. Returns `None` if a partially covered chunk fails verification.
     fn part(&self, range: Range<u64>) -> Option<Part> {
-        let base = u64::from(self.first) * chunk::CHUNK;
+        let base = u64::from(self.first_chunk) * chunk::CHUNK;
         let local = range.start - base..range.end - base;
         let len = self.bytes.len() as u64;
-        let whole = chunk::covered(&local, len);
+        let whole = chunk::fully_covered(&local, len);
         let slice = |r: Range<u64>| self.bytes.slice(r.start as usize..r.end as usize);
         let checksum = if whole.is_empty() {
-            let sound = chunk::touched(&local).all(|at| self.verify(at));
-            sound.then(|| chunk::checksum(&slice(local.clone())))?
+            let is_valid = chunk::overlapping(&local).all(|at| self.verify(at));
+            is_valid.then(|| chunk::checksum(&slice(local.clone())))?
         } else {
-            let middle = chunk::bytes_of(&whole, len);
-            let sums = &self.sums[whole.start as usize..whole.end as usize];
-            let mut crc = chunk::combine(sums, middle.end - middle.start);
+            let middle = chunk::byte_range(&whole, len);
+            let checksums = &self.checksums[whole.start as usize..whole.end as usize];
+            let mut crc = chunk::combine(checksums, middle.end - middle.start);
             if local.start < middle.start {
                 self.verify(whole.start - 1).then_some(())?;
                 let head = chunk::checksum(&slice(local.start..middle.start)).0;
@@ -85,61 +85,65 @@ impl Run {
             range,
             bytes: slice(local),
             checksum,
-            file: self.file.as_ref().map(Sealed::file),
+            file: self.file.as_ref().map(SealedMemfd::file),
         })
     }
 
-    /// Whether the chunk at `at` of this run still matches its checksum.
+    /// Returns whether the chunk at index `at` within this run still matches its checksum.
     fn verify(&self, at: u32) -> bool {
         let start = at as usize * chunk::CHUNK as usize;
         let end = (start + chunk::CHUNK as usize).min(self.bytes.len());
-        chunk::checksum(&self.bytes[start..end]).0 == self.sums[at as usize]
+        chunk::checksum(&self.bytes[start..end]).0 == self.checksums[at as usize]
     }
 }
 
-/// Chunks of one block.
+/// Some or all chunks of one block, held in memory.
 #[derive(Debug, Clone)]
-pub(crate) struct Image {
+pub(crate) struct BlockImage {
     pub(crate) key: BlockKey,
     pub(crate) mount: MountId,
     pub(crate) block_len: u64,
-    pub(crate) runs: Vec<Run>,
+    pub(crate) runs: Vec<CachedRun>,
 }
 
-impl Image {
-    /// Checks a write and cuts it into chunks. The bytes are not copied.
-    pub(crate) fn of_write(write: &BlockWrite) -> Result<Result<Image, Rejection>, BlockError> {
-        check(write)?;
+impl BlockImage {
+    /// Validates a write and splits it into chunks without copying the data. The outer error is for
+    /// an invalid write. The inner error is for a checksum mismatch or a payload that covers no
+    /// whole chunk.
+    pub(crate) fn from_write(
+        write: &BlockWrite,
+    ) -> Result<Result<BlockImage, WriteRejection>, BlockError> {
+        validate_write(write)?;
         let range = write.range();
-        let chunks = chunk::covered(&range, write.block_len);
-        let kept = chunk::bytes_of(&chunks, write.block_len);
-        let local =
-            kept.start.max(range.start) - range.start..kept.end.max(range.start) - range.start;
+        let chunks = chunk::fully_covered(&range, write.block_len);
+        let aligned = chunk::byte_range(&chunks, write.block_len);
+        let local = aligned.start.max(range.start) - range.start
+            ..aligned.end.max(range.start) - range.start;
         let bytes = write
             .payload
             .slice(local.start as usize..local.end as usize);
-        let sums = chunk::sums(&bytes);
-        let whole = kept == range;
-        let arrived = if whole {
-            Checksum(chunk::combine(&sums, bytes.len() as u64))
+        let checksums = chunk::checksums(&bytes);
+        let whole = aligned == range;
+        let actual_checksum = if whole {
+            Checksum(chunk::combine(&checksums, bytes.len() as u64))
         } else {
             chunk::checksum(&write.payload)
         };
-        if arrived != write.checksum {
-            return Ok(Err(Rejection::ChecksumMismatch));
+        if actual_checksum != write.checksum {
+            return Ok(Err(WriteRejection::ChecksumMismatch));
         }
         if chunks.is_empty() {
-            return Ok(Err(Rejection::Unaligned));
+            return Ok(Err(WriteRejection::Unaligned));
         }
-        let all = bytes.len() as u64 == write.block_len;
-        let sealed = write.sealed.as_ref().filter(|_| all);
-        let run = Run {
-            first: chunks.start,
-            file: sealed.filter(|sealed| sealed.holds(&bytes)).cloned(),
+        let is_whole_block = bytes.len() as u64 == write.block_len;
+        let sealed = write.sealed.as_ref().filter(|_| is_whole_block);
+        let run = CachedRun {
+            first_chunk: chunks.start,
+            file: sealed.filter(|sealed| sealed.backs(&bytes)).cloned(),
             bytes,
-            sums,
+            checksums,
         };
-        Ok(Ok(Image {
+        Ok(Ok(BlockImage {
             key: write.key,
             mount: write.mount,
             block_len: write.block_len,
@@ -147,8 +151,8 @@ impl Image {
         }))
     }
 
-    pub(crate) fn empty(key: BlockKey, mount: MountId, block_len: u64) -> Image {
-        Image {
+    pub(crate) fn empty(key: BlockKey, mount: MountId, block_len: u64) -> BlockImage {
+        BlockImage {
             key,
             mount,
             block_len,
@@ -175,63 +179,68 @@ impl Image {
         }
     }
 
-    /// The runs of `other` that are missing here; refused if chunks that both have differ.
-    pub(crate) fn news_in(&self, other: &Image) -> Result<Vec<Run>, Rejection> {
+    /// Returns the runs of `other` that this image lacks. Fails if the block lengths differ, or if
+    /// a chunk in both images has different checksums.
+    pub(crate) fn new_runs_in(&self, other: &BlockImage) -> Result<Vec<CachedRun>, WriteRejection> {
         if self.block_len != other.block_len {
-            return Err(Rejection::Disagrees);
+            return Err(WriteRejection::Disagrees);
         }
-        let mut news = Vec::new();
+        let mut new_runs = Vec::new();
         for run in &other.runs {
-            let mut at = run.first;
-            for mine in &self.runs {
-                let both = overlap(&mine.chunks(), &run.chunks());
-                if both.is_empty() {
+            let mut at = run.first_chunk;
+            for existing in &self.runs {
+                let common = overlap(&existing.chunks(), &run.chunks());
+                if common.is_empty() {
                     continue;
                 }
-                if mine.slice(&both).sums != run.slice(&both).sums {
-                    return Err(Rejection::Disagrees);
+                if existing.slice(&common).checksums != run.slice(&common).checksums {
+                    return Err(WriteRejection::Disagrees);
                 }
-                if at < both.start {
-                    news.push(run.slice(&(at..both.start)));
+                if at < common.start {
+                    new_runs.push(run.slice(&(at..common.start)));
                 }
-                at = both.end;
+                at = common.end;
             }
             if at < run.chunks().end {
-                news.push(run.slice(&(at..run.chunks().end)));
+                new_runs.push(run.slice(&(at..run.chunks().end)));
             }
         }
-        Ok(news)
+        Ok(new_runs)
     }
 
-    /// Adds runs that [`news_in`](Self::news_in) found.
-    pub(crate) fn add(&mut self, news: Vec<Run>) {
-        self.runs.extend(news);
-        self.runs.sort_by_key(|run| run.first);
+    /// Adds the runs returned by [`new_runs_in`](Self::new_runs_in).
+    pub(crate) fn add(&mut self, new_runs: Vec<CachedRun>) {
+        self.runs.extend(new_runs);
+        self.runs.sort_by_key(|run| run.first_chunk);
     }
 
     /// Returns whether this image has every chunk of `other`.
-    pub(crate) fn contains(&self, other: &Image) -> bool {
-        self.is_complete() || self.news_in(other).is_ok_and(|news| news.is_empty())
+    pub(crate) fn contains(&self, other: &BlockImage) -> bool {
+        self.is_complete()
+            || self
+                .new_runs_in(other)
+                .is_ok_and(|new_runs| new_runs.is_empty())
     }
 
     /// Adds the chunks of `other` that are missing here. Does nothing if the two disagree.
-    pub(crate) fn merge(&mut self, other: &Image) {
-        if let Ok(news) = self.news_in(other) {
-            self.add(news);
+    pub(crate) fn merge(&mut self, other: &BlockImage) {
+        if let Ok(new_runs) = self.new_runs_in(other) {
+            self.add(new_runs);
         }
     }
 
-    /// Only what touches `range`; for handing out of a lock.
-    pub(crate) fn touching(&self, range: &Range<u64>) -> Image {
-        let chunks = chunk::touched(&clip(range, self.block_len));
+    /// Returns an image with only the chunks that overlap `range`, so that they can be used after a
+    /// lock is released. Does not copy the data.
+    pub(crate) fn overlapping(&self, range: &Range<u64>) -> BlockImage {
+        let chunks = chunk::overlapping(&clip(range, self.block_len));
         let runs = self
             .runs
             .iter()
             .map(|run| (run, overlap(&run.chunks(), &chunks)))
-            .filter(|(_, both)| !both.is_empty())
-            .map(|(run, both)| run.slice(&both))
+            .filter(|(_, common)| !common.is_empty())
+            .map(|(run, common)| run.slice(&common))
             .collect();
-        Image {
+        BlockImage {
             key: self.key,
             mount: self.mount,
             block_len: self.block_len,
@@ -239,18 +248,19 @@ impl Image {
         }
     }
 
-    /// The bytes of `range` that are here, or `None` if some no longer match.
+    /// Returns the parts of `range` that this image has, or `None` if a partially covered chunk
+    /// fails verification.
     pub(crate) fn parts(&self, range: &Range<u64>) -> Option<Parts> {
         let range = clip(range, self.block_len);
         let mut parts = Vec::with_capacity(self.runs.len());
         for run in &self.runs {
-            let there = chunk::bytes_of(&run.chunks(), self.block_len);
-            let mut at = range.start.max(there.start);
-            let end = range.end.min(there.end);
+            let run_range = chunk::byte_range(&run.chunks(), self.block_len);
+            let mut at = range.start.max(run_range.start);
+            let end = range.end.min(run_range.end);
             while at < end {
-                let cut = ((at / PART + 1) * PART).min(end);
-                parts.push(run.part(at..cut)?);
-                at = cut;
+                let part_end = ((at / MAX_PART_LEN + 1) * MAX_PART_LEN).min(end);
+                parts.push(run.part(at..part_end)?);
+                at = part_end;
             }
         }
         Some(Parts {
@@ -260,7 +270,7 @@ impl Image {
     }
 }
 
-fn check(write: &BlockWrite) -> Result<(), BlockError> {
+fn validate_write(write: &BlockWrite) -> Result<(), BlockError> {
     if write.block_len == 0 || write.block_len > write.key.size.bytes() {
         return Err(BlockError::BlockLength {
             key: write.key,
@@ -280,7 +290,7 @@ fn check(write: &BlockWrite) -> Result<(), BlockError> {
     Ok(())
 }
 
-/// `range` inside a block of `block_len` bytes.
+/// Clamps `range` to a block of `block_len` bytes.
 pub(crate) fn clip(range: &Range<u64>, block_len: u64) -> Range<u64> {
     let end = range.end.min(block_len);
     range.start.min(end)..end
@@ -296,7 +306,7 @@ mod tests {
     use std::sync::LazyLock;
 
     use super::*;
-    use crate::store::Rejection::Disagrees;
+    use crate::store::WriteRejection::Disagrees;
     use arustio_types::{BlockSize, ContentId};
     use proptest::prelude::*;
 
@@ -328,17 +338,17 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_under_a_present_chunk_disagree() {
-        let first = Image::of_write(&write(0..LEN)).unwrap().unwrap();
-        let mut other = first.clone();
-        other.runs[0].sums[3] ^= 1;
-        assert_eq!(first.news_in(&other).unwrap_err(), Disagrees);
-        assert!(first.news_in(&first).unwrap().is_empty());
+    fn different_bytes_for_a_cached_chunk_are_rejected() {
+        let first_image = BlockImage::from_write(&write(0..LEN)).unwrap().unwrap();
+        let mut other = first_image.clone();
+        other.runs[0].checksums[3] ^= 1;
+        assert_eq!(first_image.new_runs_in(&other).unwrap_err(), Disagrees);
+        assert!(first_image.new_runs_in(&first_image).unwrap().is_empty());
     }
 
     #[test]
-    fn a_chunk_that_changed_in_memory_is_not_handed_out_in_pieces() {
-        let mut image = Image::of_write(&write(0..LEN)).unwrap().unwrap();
+    fn a_partial_read_of_a_chunk_corrupted_in_memory_misses() {
+        let mut image = BlockImage::from_write(&write(0..LEN)).unwrap().unwrap();
         let mut bad = image.runs[0].bytes.to_vec();
         bad[10] ^= 1;
         image.runs[0].bytes = bad.into();
@@ -351,23 +361,23 @@ mod tests {
         #[test]
         fn merged_ranges_read_back_exactly(
             ranges in proptest::collection::vec((0..LEN, 0..LEN), 1..12),
-            ask in (0..LEN, 0..LEN + 50),
+            requested in (0..LEN, 0..LEN + 50),
         ) {
             let content = content();
-            let mut image = Image::empty(key(), MountId::new(1), LEN);
+            let mut image = BlockImage::empty(key(), MountId::new(1), LEN);
             let mut present = vec![false; LEN as usize];
             for (a, b) in ranges {
                 let range = a.min(b)..a.max(b);
-                let Ok(new) = Image::of_write(&write(range.clone())).unwrap() else { continue };
-                let chunks = chunk::covered(&range, LEN);
-                for byte in chunk::bytes_of(&chunks, LEN) {
+                let Ok(new) = BlockImage::from_write(&write(range.clone())).unwrap() else { continue };
+                let chunks = chunk::fully_covered(&range, LEN);
+                for byte in chunk::byte_range(&chunks, LEN) {
                     present[byte as usize] = true;
                 }
-                let news = image.news_in(&new).unwrap();
-                image.add(news);
+                let new_runs = image.new_runs_in(&new).unwrap();
+                image.add(new_runs);
             }
-            let ask = ask.0.min(ask.1)..ask.0.max(ask.1);
-            let parts = image.touching(&ask).parts(&ask).unwrap();
+            let requested = requested.0.min(requested.1)..requested.0.max(requested.1);
+            let parts = image.overlapping(&requested).parts(&requested).unwrap();
             let mut got = vec![false; LEN as usize];
             for part in &parts.parts {
                 prop_assert!(part.verify());
@@ -377,11 +387,11 @@ mod tests {
                     got[byte as usize] = true;
                 }
             }
-            for byte in clip(&ask, LEN) {
+            for byte in clip(&requested, LEN) {
                 prop_assert_eq!(got[byte as usize], present[byte as usize]);
             }
-            let missing: u64 = parts.missing(&ask).iter().map(|gap| gap.end - gap.start).sum();
-            prop_assert_eq!(missing + parts.len(), clip(&ask, LEN).end - clip(&ask, LEN).start);
+            let missing: u64 = parts.missing(&requested).iter().map(|gap| gap.end - gap.start).sum();
+            prop_assert_eq!(missing + parts.len(), clip(&requested, LEN).end - clip(&requested, LEN).start);
         }
     }
 }

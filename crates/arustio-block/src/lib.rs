@@ -1,27 +1,30 @@
 //! The block cache of one node.
 //!
-//! A block key names immutable bytes ([`arustio_types::block`]), so a cache can only
-//! have bytes or not have them: a miss is a value, a fault is answered by forgetting,
-//! and no order between writers of one key is needed. This crate knows no transport
-//! and no UFS: clients bring what is missing.
+//! A block key identifies immutable bytes ([`arustio_types::block`]), so cached data is never
+//! stale. A cache miss is a normal result, a fault is handled by dropping the block, and concurrent
+//! writes to one key need no ordering. This crate knows nothing about transports or object stores:
+//! clients fetch missing data and write it to the cache.
 //!
-//! - [`store`]: the trait of a store of blocks, and its contract. Read it first.
-//! - [`memory`], [`disk`], [`tier`]: blocks in memory, in files, and the two together.
-//! - [`fills`]: of several clients that miss the same bytes one brings them.
-//! - [`shelf`]: what a tier knows of its blocks, and [`eviction`]: who has to go first.
-//! - [`config`], [`metrics`], [`error`]: as the names say.
+//! - [`store`]: the [`BlockStore`] trait and its contract. Read it first.
+//! - [`memory`], [`disk`], [`tier`]: the memory tier, the disk tier, and their combination.
+//! - [`fills`]: single-flight fills. When several clients miss the same bytes, only one fetches
+//!   them.
+//! - [`eviction_map`]: the per-tier block index, and [`eviction`]: the eviction policy.
+//! - [`config`], [`metrics`], [`error`]: settings, counters and errors.
 //!
 //! # Limits are exact
-//! The memory tier counts bytes until their last reader let go of them, with checksums,
-//! whole pages where a block has a memory file, entries and the index of the disk tier; the disk tier counts files in pages, with
-//! those being written and those that are lent out. Not counted: buffers of reads and
-//! writes that are under way, which the numbers of disk threads bound.
+//! The memory tier counts bytes until their last reader drops them. That includes checksums, whole
+//! pages for blocks in a memfd, index entries and the index of the disk tier. The disk tier counts
+//! files in whole pages, including files that are being written or are shared with readers. Buffers
+//! of in-flight reads and writes are not counted; the number of disk threads bounds them.
 //!
-//! # Not here
-//! Moving blocks between directories when their capacities change: they are found where
-//! they are, and go when their time has come.
-//! Descriptors are lent here ([`BlockStore::borrow`]); passing them on is the server's.
-// `sealed::map` maps memory, and nothing else does.
+//! # Non-goals
+//! Blocks are not moved between directories when capacities change. They are served from where they
+//! are until they are evicted.
+//!
+//! This crate hands out file descriptors ([`BlockStore::share`]), but passing them to other
+//! processes is up to the server.
+// Only `sealed::map` uses unsafe code, to map memory.
 #![deny(unsafe_code)]
 
 pub mod chunk;
@@ -29,11 +32,11 @@ pub mod config;
 pub mod disk;
 pub mod error;
 pub mod eviction;
+pub mod eviction_map;
 pub mod fills;
 pub mod memory;
 pub mod metrics;
 mod outcome;
-pub mod shelf;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -43,16 +46,18 @@ mod image;
 mod scan;
 mod sealed;
 
-pub use config::{BlockConfig, CheckedBlockConfig, FillConfig, Machine};
+pub use config::{BlockConfig, CheckedBlockConfig, FillConfig, MachineResources};
 pub use disk::{DiskBackend, DiskTier, Disks, LocalDisk};
 pub use error::BlockError;
-pub use fills::lease::{Ending, FillMetrics, FillRefusal, Grant, Holder, LeaseId};
-pub use fills::{FillOffer, FillOutcome, FillWant, Fills, Look, Waiting};
+pub use fills::lease::{
+    FillGrant, FillHolder, FillMetrics, FillRejection, LeaseEndReason, LeaseId,
+};
+pub use fills::{FillCoordinator, FillLookup, FillOffer, FillOutcome, FillQuery, FillWaiter};
 pub use memory::MemoryTier;
 pub use metrics::TierMetrics;
-pub use sealed::{NotSealed, Sealed};
+pub use sealed::{MemfdSealError, SealedMemfd};
 pub use store::{
-    BlockStore, BlockSummary, BlockWrite, Borrowed, BorrowedFile, Hold, Part, Parts, Presence,
-    Rejection, Removed, Tier, TierUsage, WriteOutcome,
+    BlockPin, BlockStore, BlockSummary, BlockWrite, Part, Parts, Presence, Removed, SharedFile,
+    SharedRange, Tier, TierUsage, WriteOutcome, WriteRejection,
 };
 pub use tier::TieredStore;

@@ -1,23 +1,21 @@
 //! The memory tier.
 //!
-//! Blocks as runs of chunks in memory, under a limit that is exact: the bytes count
-//! from before they are allocated until the last reader has let go of them, together
-//! with their checksums and the index entry. Evicting a block that a slow reader still
-//! holds therefore frees nothing yet, and a write finds no room instead of exceeding
-//! the limit.
+//! Blocks are stored as runs of chunks under an exact memory limit. Bytes are counted, along with
+//! their checksums and index entry, from before they are allocated until the last reader drops
+//! them. Evicting a block that a slow reader still holds therefore frees nothing yet, and a write
+//! is rejected rather than exceeding the limit.
 //!
-//! Payloads are copied on the way in: a payload is usually a slice of a larger network
-//! buffer, which would stay alive uncounted. The exception is a whole block that was handed
-//! in as a memory file of its own ([`Sealed`](crate::Sealed)): the tier keeps that file. One
-//! lock guards the index; bytes are copied and checksums computed outside it.
+//! Payloads are copied when they are written, because a payload is usually a slice of a larger
+//! network buffer that would stay alive without being counted. The exception is a whole block that
+//! a client passed as a memfd ([`SealedMemfd`](crate::SealedMemfd)): the tier keeps that file. One
+//! lock guards the index. Data is copied and checksums are computed outside it.
 //!
-//! A partial block lies on the heap, in runs. Once all of it is there it gets a memory file
-//! of its own (`memfd`), which can be lent as a file: a block that arrives whole at once,
-//! one that grew by one more copy. Nothing unsealed is ever mapped or lent. What is lent is
-//! kept from eviction until it is returned.
+//! A partial block is stored on the heap. A complete block gets its own memfd, whose descriptor can
+//! be shared with readers. A block that arrives whole goes there directly, while one that arrives
+//! in parts is copied once more. Only sealed files are mapped or shared, and a shared block is
+//! pinned until it is released.
 //!
-//! Not here: what happens to evicted blocks (the caller gets those that are nowhere
-//! else), and durability.
+//! This module does not handle durability. It passes evicted dirty blocks to the caller.
 
 use std::fmt;
 use std::ops::Range;
@@ -32,27 +30,28 @@ use parking_lot::Mutex;
 use crate::chunk;
 use crate::config::CheckedMemory;
 use crate::error::BlockError;
-use crate::image::{Image, Run, clip};
+use crate::eviction_map::{EvictionEntry, EvictionMap, is_sequential_read};
+use crate::image::{BlockImage, CachedRun, clip};
 use crate::metrics::{Counters, TierMetrics};
-use crate::shelf::{EvictionMap, ShelfEntry, continues};
 use crate::store::{
-    BlockStore, BlockSummary, BlockWrite, Borrowed, BorrowedFile, Parts, Presence, Rejection,
-    Removed, Tier, TierUsage, WriteOutcome,
+    BlockStore, BlockSummary, BlockWrite, Parts, Presence, Removed, SharedFile, SharedRange, Tier,
+    TierUsage, WriteOutcome, WriteRejection,
 };
 
 mod budget;
 mod memfd;
 
-use budget::{Budget, Reserved};
+use budget::{Budget, Reservation};
 use memfd::{MemfdBlock, MemfdPool};
 
-/// What an entry costs beside its runs: its place on the shelf, ghosts included, and the
-/// vector of runs.
+/// Memory overhead per block in bytes, excluding its runs: the slot in the eviction map, its ghost
+/// entry, and the vector of runs.
 const ENTRY_COST: u64 = 320;
-/// What a run costs beside its bytes and checksums: allocations and their headers.
+/// Memory overhead per run in bytes, excluding its data and checksums: allocations and their
+/// headers.
 const RUN_COST: u64 = 192;
 
-/// Blocks in memory.
+/// An in-memory block cache with an exact memory limit.
 pub struct MemoryTier {
     state: Arc<Mutex<State>>,
     budget: Arc<Budget>,
@@ -63,29 +62,29 @@ pub struct MemoryTier {
 #[derive(Debug, Default)]
 struct State {
     blocks: EvictionMap<Entry>,
-    /// Entries that there were.
-    entries: u64,
+    /// The ID of the most recently created entry.
+    last_entry_id: u64,
     closed: bool,
 }
 
 #[derive(Debug)]
 struct Entry {
-    /// Which entry under this key; no other has the same.
+    /// A unique ID, which distinguishes this entry from earlier and later ones with the same key.
     id: u64,
-    image: Image,
-    /// The file of its own, once the block is complete.
+    image: BlockImage,
+    /// The memfd that holds the block. Only a complete block can have one.
     memfd: Option<Arc<MemfdBlock>>,
-    /// It is being copied into a memory file; it is pinned meanwhile.
-    settling: bool,
-    /// Borrowers of the memory file; it is pinned while there are any.
-    lent: u32,
-    /// Some chunk is nowhere else on this node.
+    /// Whether the block is being copied into a memfd. It is pinned during the copy.
+    moving_to_memfd: bool,
+    /// Number of readers that the memfd is shared with. The block is pinned while this is not 0.
+    share_count: u32,
+    /// Whether the block has chunks that are not on disk yet.
     dirty: bool,
-    /// Where the last read ended, to know one that goes on there.
-    read_to: u32,
-    /// It was read since it came, or came back soon after it had been evicted.
-    proven: bool,
-    /// Somebody counts on it.
+    /// Offset in the block at which the last read ended, used to detect sequential reads.
+    last_read_end: u32,
+    /// Whether the block was read after its insertion, or was reinserted soon after an eviction.
+    reused: bool,
+    /// Whether the block has the eviction hint [`EvictionHint::Wanted`].
     wanted: bool,
 }
 
@@ -98,47 +97,48 @@ impl fmt::Debug for MemoryTier {
     }
 }
 
-/// A block of which some is nowhere else on this node.
+/// A block with chunks that are not on disk yet.
 #[derive(Debug)]
-pub(crate) struct Unsaved {
-    pub(crate) image: Image,
-    /// It was read since it came, or came back soon after it had been evicted.
-    pub(crate) proven: bool,
-    /// Somebody counts on it.
+pub(crate) struct DirtyBlock {
+    pub(crate) image: BlockImage,
+    /// Whether the block was read after its insertion, or was reinserted soon after an eviction.
+    pub(crate) reused: bool,
+    /// Whether the block has the eviction hint [`EvictionHint::Wanted`].
     pub(crate) wanted: bool,
 }
 
-/// What has to happen before a block may leave memory.
+/// Whether a block must be written to disk before it leaves memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteBack {
-    /// Nothing: the block is already on disk, or there is no disk tier.
+    /// No write is needed: the block is already on disk, or there is no disk tier.
     NotNeeded,
-    /// It is written to disk if the disk keeps up.
+    /// The block is written to disk if the disk keeps up.
     BestEffort,
-    /// It is written to disk even if other writes have to wait for that.
+    /// The block is written to disk even if other writes have to wait for that.
     Required,
 }
 
 /// Receives evicted dirty blocks. It runs under the tier's lock, so that a block is never missing
 /// from both the tier and the receiver, and must not call a method that takes that lock.
-pub(crate) type Overflow<'a> = &'a (dyn Fn(Unsaved) + Sync);
+pub(crate) type OnDirtyEviction<'a> = &'a (dyn Fn(DirtyBlock) + Sync);
 
 impl MemoryTier {
-    /// An empty tier.
+    /// Creates an empty memory tier.
     pub fn new(config: &CheckedMemory) -> Self {
         Self {
             state: Arc::default(),
-            memfds: MemfdPool::new(config.files),
+            memfds: MemfdPool::new(config.max_memfds),
             budget: Arc::new(Budget::new(config.capacity)),
             counters: Counters::default(),
         }
     }
 
-    /// Counts `bytes` that others hold on behalf of the cache (the index of the disk
-    /// tier) and keeps as much again free, since such things grow by doubling.
-    pub(crate) fn count_aside(&self, bytes: u64, overflow: Overflow<'_>) {
-        self.budget.aside.store(bytes, Ordering::Relaxed);
-        while !self.budget.fits_after_draining(0) && self.evict_one(overflow) {}
+    /// Charges `bytes` of external memory (the index of the disk tier) to this tier, and evicts
+    /// blocks as needed. Keeps the same amount free again, because such structures grow by
+    /// doubling.
+    pub(crate) fn set_external_usage(&self, bytes: u64, on_dirty_eviction: OnDirtyEviction<'_>) {
+        self.budget.external.store(bytes, Ordering::Relaxed);
+        while !self.budget.fits_after_draining(0) && self.evict_one(on_dirty_eviction) {}
     }
 
     /// Sets the number of bytes that evicted blocks will release once they are written to disk.
@@ -147,19 +147,21 @@ impl MemoryTier {
         self.budget.draining.store(bytes, Ordering::Relaxed);
     }
 
-    /// What is there of the chunks that `range` touches.
-    pub(crate) fn lookup(&self, key: BlockKey, range: &Range<u64>) -> Option<Image> {
+    /// Returns the cached chunks that overlap `range`, and records the read for the eviction
+    /// policy. Returns `None` if the block has no entry.
+    pub(crate) fn lookup(&self, key: BlockKey, range: &Range<u64>) -> Option<BlockImage> {
         let mut state = self.state.lock();
-        let mut entry = state.blocks.place(key)?;
-        let image = entry.image.touching(range);
+        let mut entry = state.blocks.entry_mut(key)?;
+        let image = entry.image.overlapping(range);
         if !image.runs.is_empty() {
-            note_read(&mut entry, range);
+            record_read(&mut entry, range);
         }
         Some(image)
     }
 
-    /// The bytes of `range` in what was looked up. A block that no longer matches is dropped.
-    pub(crate) fn parts(&self, found: Option<&Image>, range: &Range<u64>) -> Parts {
+    /// Extracts `range` from `found`, the result of a lookup. If a chunk fails verification, drops
+    /// the block and returns a cache miss.
+    pub(crate) fn parts(&self, found: Option<&BlockImage>, range: &Range<u64>) -> Parts {
         let Some(image) = found else {
             return Parts::none();
         };
@@ -175,211 +177,217 @@ impl MemoryTier {
 
     /// Stores an image, and passes the dirty blocks that it evicts to `overflow`.
     ///
-    /// Returns [`Rejection::Busy`] if the image will fit once the draining bytes are released. That
+    /// Returns [`WriteRejection::Busy`] if the image will fit once the draining bytes are released. That
     /// is not counted as a rejection, because the caller is expected to retry.
-    pub(crate) fn keep(
+    pub(crate) fn store_image(
         &self,
-        image: &Image,
+        image: &BlockImage,
         write_back: WriteBack,
-        overflow: Overflow<'_>,
+        on_dirty_eviction: OnDirtyEviction<'_>,
     ) -> WriteOutcome {
-        let kept = self.try_keep(image, write_back, overflow);
-        let outcome = kept.unwrap_or_else(WriteOutcome::Rejected);
-        if outcome != WriteOutcome::Rejected(Rejection::Busy) {
-            self.counters.wrote(outcome);
+        let result = self.try_store_image(image, write_back, on_dirty_eviction);
+        let outcome = result.unwrap_or_else(WriteOutcome::Rejected);
+        if outcome != WriteOutcome::Rejected(WriteRejection::Busy) {
+            self.counters.record_write(outcome);
         }
         outcome
     }
 
-    fn try_keep(
+    fn try_store_image(
         &self,
-        image: &Image,
+        image: &BlockImage,
         write_back: WriteBack,
-        overflow: Overflow<'_>,
-    ) -> Result<WriteOutcome, Rejection> {
-        let runs = self.news(image)?;
+        on_dirty_eviction: OnDirtyEviction<'_>,
+    ) -> Result<WriteOutcome, WriteRejection> {
+        let runs = self.new_runs(image)?;
         if runs.is_empty() {
             return Ok(WriteOutcome::AlreadyPresent);
         }
-        let news = Image {
+        let new_chunks = BlockImage {
             runs,
             ..image.clone()
         };
-        if let Some(kept) = self.keep_whole(&news, write_back, overflow) {
-            return kept;
+        if let Some(result) = self.store_in_memfd(&new_chunks, write_back, on_dirty_eviction) {
+            return result;
         }
-        let kept = self.keep_runs(&news, write_back, overflow)?;
-        if kept == WriteOutcome::Stored {
-            self.settle(image.key, overflow);
+        let result = self.store_on_heap(&new_chunks, write_back, on_dirty_eviction)?;
+        if result == WriteOutcome::Stored {
+            self.move_to_memfd(image.key, on_dirty_eviction);
         }
-        Ok(kept)
+        Ok(result)
     }
 
-    fn keep_runs(
+    fn store_on_heap(
         &self,
-        news: &Image,
+        new_chunks: &BlockImage,
         write_back: WriteBack,
-        overflow: Overflow<'_>,
-    ) -> Result<WriteOutcome, Rejection> {
-        let cost = ENTRY_COST + news.runs.iter().map(run_cost).sum::<u64>();
-        let mut reserved = self.make_room(cost, overflow)?;
+        on_dirty_eviction: OnDirtyEviction<'_>,
+    ) -> Result<WriteOutcome, WriteRejection> {
+        let cost = ENTRY_COST + new_chunks.runs.iter().map(run_cost).sum::<u64>();
+        let mut reserved = self.reserve_memory(cost, on_dirty_eviction)?;
         let entry_cost = reserved.split(ENTRY_COST);
-        let copies = Image {
-            runs: news
+        let copies = BlockImage {
+            runs: new_chunks
                 .runs
                 .iter()
                 .map(|run| copy(run, reserved.split(run_cost(run))))
                 .collect(),
-            ..news.clone()
+            ..new_chunks.clone()
         };
         self.insert(copies, None, entry_cost, write_back)
     }
 
-    /// A block of which nothing was here and which is here now gets its memory file at once.
-    /// `None`: it gets none.
-    fn keep_whole(
+    /// Stores a block that arrived whole directly in a memfd. Returns `None` if `new_chunks` is not
+    /// the whole block or cannot get a memfd, in which case the caller stores it on the heap.
+    fn store_in_memfd(
         &self,
-        news: &Image,
+        new_chunks: &BlockImage,
         write_back: WriteBack,
-        overflow: Overflow<'_>,
-    ) -> Option<Result<WriteOutcome, Rejection>> {
-        if !news.is_complete() {
+        on_dirty_eviction: OnDirtyEviction<'_>,
+    ) -> Option<Result<WriteOutcome, WriteRejection>> {
+        if !new_chunks.is_complete() {
             return None;
         }
-        let cost = self.memfds.cost(news)?;
-        let mut reserved = match self.make_room(ENTRY_COST + cost, overflow) {
+        let cost = self.memfds.cost(new_chunks)?;
+        let mut reserved = match self.reserve_memory(ENTRY_COST + cost, on_dirty_eviction) {
             Ok(reserved) => reserved,
-            Err(Rejection::Busy) => return Some(Err(Rejection::Busy)),
+            Err(WriteRejection::Busy) => return Some(Err(WriteRejection::Busy)),
             Err(_) => return None,
         };
         let entry_cost = reserved.split(ENTRY_COST);
-        let memfd = self.memfds.make(news, reserved)?;
-        let whole = Image {
-            runs: vec![memfd.run(news)],
-            ..news.clone()
+        let memfd = self.memfds.allocate(new_chunks, reserved)?;
+        let whole = BlockImage {
+            runs: vec![memfd.run(new_chunks)],
+            ..new_chunks.clone()
         };
         Some(self.insert(whole, Some(memfd), entry_cost, write_back))
     }
 
-    /// Gives a block that has become complete its memory file, if it gets one.
-    fn settle(&self, key: BlockKey, overflow: Overflow<'_>) {
-        let Some((id, image)) = self.begin_settling(key) else {
+    /// Moves a complete block from the heap to a memfd, if one is available.
+    fn move_to_memfd(&self, key: BlockKey, on_dirty_eviction: OnDirtyEviction<'_>) {
+        let Some((id, image)) = self.begin_move_to_memfd(key) else {
             return;
         };
         let cost = self.memfds.cost(&image);
-        let reserved = cost.and_then(|cost| self.make_room(cost, overflow).ok());
-        let memfd = reserved.and_then(|reserved| self.memfds.make(&image, reserved));
-        self.end_settling(&image, id, memfd);
+        let reserved = cost.and_then(|cost| self.reserve_memory(cost, on_dirty_eviction).ok());
+        let memfd = reserved.and_then(|reserved| self.memfds.allocate(&image, reserved));
+        self.finish_move_to_memfd(&image, id, memfd);
     }
 
-    /// Pinned, so that no room is made for it by evicting it. `None`: it is not complete, or has
-    /// its file.
-    fn begin_settling(&self, key: BlockKey) -> Option<(u64, Image)> {
+    /// Pins the block, so that reserving memory for its memfd cannot evict it, and returns its
+    /// entry ID and image. Returns `None` if the block is missing or incomplete, has a memfd, or is
+    /// already being moved.
+    fn begin_move_to_memfd(&self, key: BlockKey) -> Option<(u64, BlockImage)> {
         let mut state = self.state.lock();
-        let mut entry = state.blocks.place(key)?;
-        if entry.settling || entry.memfd.is_some() || !entry.image.is_complete() {
+        let mut entry = state.blocks.entry_mut(key)?;
+        if entry.moving_to_memfd || entry.memfd.is_some() || !entry.image.is_complete() {
             return None;
         }
-        entry.settling = true;
+        entry.moving_to_memfd = true;
         entry.pin();
         Some((entry.id, entry.image.clone()))
     }
 
-    fn end_settling(&self, image: &Image, id: u64, memfd: Option<Arc<MemfdBlock>>) {
+    fn finish_move_to_memfd(&self, image: &BlockImage, id: u64, memfd: Option<Arc<MemfdBlock>>) {
         let mut state = self.state.lock();
-        let Some(mut entry) = state.blocks.place(image.key).filter(|e| e.id == id) else {
+        let Some(mut entry) = state.blocks.entry_mut(image.key).filter(|e| e.id == id) else {
             return;
         };
-        entry.settling = false;
+        entry.moving_to_memfd = false;
         entry.unpin();
         if let Some(memfd) = memfd {
             entry.image.runs = vec![memfd.run(image)];
             entry.memfd = Some(memfd);
             let weight = weight(&entry);
-            entry.reweigh(weight);
+            entry.set_weight(weight);
         }
     }
 
-    fn news(&self, image: &Image) -> Result<Vec<Run>, Rejection> {
+    fn new_runs(&self, image: &BlockImage) -> Result<Vec<CachedRun>, WriteRejection> {
         let state = self.state.lock();
         if state.closed {
-            return Err(Rejection::Closed);
+            return Err(WriteRejection::Closed);
         }
         match state.blocks.get(image.key) {
-            Some(entry) => entry.image.news_in(image),
+            Some(entry) => entry.image.new_runs_in(image),
             None => Ok(image.runs.clone()),
         }
     }
 
-    /// Adds runs that were copied outside the lock, or a whole block with its memory file;
-    /// whatever somebody else added meanwhile is looked at again.
+    /// Adds runs that were copied outside the lock, or a whole block with its memfd. Checks again
+    /// for chunks that other writers added concurrently.
     fn insert(
         &self,
-        offered: Image,
+        incoming: BlockImage,
         memfd: Option<Arc<MemfdBlock>>,
-        cost: Reserved,
+        cost: Reservation,
         write_back: WriteBack,
-    ) -> Result<WriteOutcome, Rejection> {
+    ) -> Result<WriteOutcome, WriteRejection> {
         let mut state = self.state.lock();
         if state.closed {
-            return Err(Rejection::Closed);
+            return Err(WriteRejection::Closed);
         }
-        if state.blocks.get(offered.key).is_none() {
-            cost.keep();
-            state.entries += 1;
-            let mut entry = Entry::new(state.entries, &offered);
-            entry.proven = state.blocks.remembers(offered.key);
-            state.blocks.insert(offered.key, entry, ENTRY_COST);
+        if state.blocks.get(incoming.key).is_none() {
+            cost.detach();
+            state.last_entry_id += 1;
+            let mut entry = Entry::new(state.last_entry_id, &incoming);
+            entry.reused = state.blocks.was_recently_evicted(incoming.key);
+            state.blocks.insert(incoming.key, entry, ENTRY_COST);
         }
-        let entry = state.blocks.place(offered.key);
-        let mut entry = entry.ok_or(Rejection::Busy)?;
-        let news = entry.image.news_in(&offered)?;
-        if news.is_empty() {
+        let entry = state.blocks.entry_mut(incoming.key);
+        let mut entry = entry.ok_or(WriteRejection::Busy)?;
+        let new_runs = entry.image.new_runs_in(&incoming)?;
+        if new_runs.is_empty() {
             return Ok(WriteOutcome::AlreadyPresent);
         }
-        let stored = news.iter().map(|run| run.bytes.len() as u64).sum();
+        let stored = new_runs.iter().map(|run| run.bytes.len() as u64).sum();
         self.counters.stored_bytes.add(stored);
         match memfd {
             Some(memfd) => {
-                entry.image.runs = offered.runs;
+                entry.image.runs = incoming.runs;
                 entry.memfd = Some(memfd);
             }
-            None => entry.image.add(news),
+            None => entry.image.add(new_runs),
         }
         entry.dirty |= write_back != WriteBack::NotNeeded;
         entry.wanted |= write_back == WriteBack::Required;
         let weight = weight(&entry);
-        entry.reweigh(weight);
+        entry.set_weight(weight);
         Ok(WriteOutcome::Stored)
     }
 
-    /// A range of a complete block as part of its memory file, which is kept until it is
-    /// returned.
-    pub(crate) fn lend(&self, key: BlockKey, range: &Range<u64>) -> Option<BorrowedFile> {
+    /// Returns `range` as a region of the block's memfd, and pins the block until the result is
+    /// dropped. Returns `None` if the block has no memfd, or the range is empty or out of bounds.
+    pub(crate) fn share_file(&self, key: BlockKey, range: &Range<u64>) -> Option<SharedFile> {
         let mut state = self.state.lock();
-        let mut entry = state.blocks.place(key)?;
+        let mut entry = state.blocks.entry_mut(key)?;
         let memfd = entry.memfd.clone()?;
         let block_len = entry.image.block_len;
         if range.is_empty() || clip(range, block_len) != *range {
             return None;
         }
-        if entry.lent == 0 {
+        if entry.share_count == 0 {
             entry.pin();
         }
-        entry.lent += 1;
-        note_read(&mut entry, range);
-        let chunks = chunk::touched(range);
-        let whole = chunk::bytes_of(&chunks, block_len) == *range;
-        let sums = entry.image.runs.first().map(|run| run.slice(&chunks).sums);
-        let sum = |sums: Vec<u32>| Checksum(chunk::combine(&sums, range.end - range.start));
-        self.counters.read(true, range.end - range.start);
-        Some(BorrowedFile {
+        entry.share_count += 1;
+        record_read(&mut entry, range);
+        let chunks = chunk::overlapping(range);
+        let whole = chunk::byte_range(&chunks, block_len) == *range;
+        let checksums = entry
+            .image
+            .runs
+            .first()
+            .map(|run| run.slice(&chunks).checksums);
+        let combine =
+            |checksums: Vec<u32>| Checksum(chunk::combine(&checksums, range.end - range.start));
+        self.counters.record_read(true, range.end - range.start);
+        Some(SharedFile {
             file: memfd.file(),
             offset: range.start,
             range: range.clone(),
-            checksum: sums.filter(|_| whole).map(sum),
+            checksum: checksums.filter(|_| whole).map(combine),
             tier: Tier::Memory,
-            hold: Box::new(Lent {
+            pin: Box::new(ShareGuard {
                 state: Arc::clone(&self.state),
                 key,
                 id: entry.id,
@@ -391,10 +399,14 @@ impl MemoryTier {
     /// Reserves `bytes`, evicting no more blocks than needed.
     ///
     /// A dirty victim occupies memory until it is written to disk. Once such victims cover the
-    /// request, this returns [`Rejection::Busy`]: evicting further would empty the tier.
-    fn make_room(&self, bytes: u64, overflow: Overflow<'_>) -> Result<Reserved, Rejection> {
+    /// request, this returns [`WriteRejection::Busy`]: evicting further would empty the tier.
+    fn reserve_memory(
+        &self,
+        bytes: u64,
+        on_dirty_eviction: OnDirtyEviction<'_>,
+    ) -> Result<Reservation, WriteRejection> {
         if bytes > self.budget.capacity() {
-            return Err(Rejection::TooLarge);
+            return Err(WriteRejection::TooLarge);
         }
         loop {
             if let Some(reserved) = self.budget.reserve(bytes) {
@@ -402,22 +414,23 @@ impl MemoryTier {
             }
             let is_draining = self.budget.draining.load(Ordering::Relaxed) > 0;
             if is_draining && self.budget.fits_after_draining(bytes) {
-                return Err(Rejection::Busy);
+                return Err(WriteRejection::Busy);
             }
-            if !self.evict_one(overflow) {
-                return Err(Rejection::NoSpace);
+            if !self.evict_one(on_dirty_eviction) {
+                return Err(WriteRejection::NoSpace);
             }
         }
     }
 
-    /// Evicts a block; false if all are pinned. Its bytes count until nobody holds them.
-    fn evict_one(&self, overflow: Overflow<'_>) -> bool {
+    /// Evicts one block. Returns `false` if there is no unpinned block. The block's bytes stay
+    /// counted until their last reference is dropped.
+    fn evict_one(&self, on_dirty_eviction: OnDirtyEviction<'_>) -> bool {
         let mut state = self.state.lock();
         let Some((_, entry, weight)) = state.blocks.pop_victim() else {
             return false;
         };
-        if let Some(block) = entry.unsaved() {
-            overflow(block);
+        if let Some(block) = entry.to_dirty_block() {
+            on_dirty_eviction(block);
         }
         // Unlock before `entry` is dropped: unmapping its memory is slow.
         drop(state);
@@ -433,19 +446,19 @@ impl MemoryTier {
         Some(entry)
     }
 
-    /// The block as it is now, if some of it is nowhere else.
-    pub(crate) fn dirty(&self, key: BlockKey) -> Option<Unsaved> {
-        self.state.lock().blocks.get(key)?.unsaved()
+    /// Returns a snapshot of the block if it has chunks that are not on disk yet.
+    pub(crate) fn dirty(&self, key: BlockKey) -> Option<DirtyBlock> {
+        self.state.lock().blocks.get(key)?.to_dirty_block()
     }
 
-    /// Whether all of the block is here, and some of it nowhere else.
-    pub(crate) fn is_due(&self, key: BlockKey) -> bool {
+    /// Returns whether the block is complete in memory but not yet fully on disk.
+    pub(crate) fn is_complete_and_dirty(&self, key: BlockKey) -> bool {
         let state = self.state.lock();
         let entry = state.blocks.get(key);
         entry.is_some_and(|entry| entry.dirty && entry.image.is_complete())
     }
 
-    /// Keys of the blocks of which some is nowhere else.
+    /// Returns the keys of the blocks that have chunks that are not on disk yet.
     pub(crate) fn dirty_keys(&self) -> Vec<BlockKey> {
         let state = self.state.lock();
         let dirty = state.blocks.iter().filter(|(_, entry)| entry.dirty);
@@ -453,8 +466,8 @@ impl MemoryTier {
     }
 
     /// Marks the block as clean if `written`, which is now on disk, contains all of its chunks.
-    pub(crate) fn mark_clean(&self, written: &Image) {
-        if let Some(mut entry) = self.state.lock().blocks.place(written.key) {
+    pub(crate) fn mark_clean(&self, written: &BlockImage) {
+        if let Some(mut entry) = self.state.lock().blocks.entry_mut(written.key) {
             entry.dirty &= !written.contains(&entry.image);
         }
     }
@@ -464,7 +477,7 @@ impl MemoryTier {
         state.blocks.get(key).map(|entry| entry.image.presence())
     }
 
-    /// Bytes that blocks may take up.
+    /// Returns the memory available for blocks, in bytes.
     pub(crate) fn capacity(&self) -> u64 {
         self.budget.capacity()
     }
@@ -480,7 +493,7 @@ impl MemoryTier {
     }
 
     pub(crate) fn count_read(&self, parts: &Parts, range: &Range<u64>) {
-        self.counters.read(parts.covers(range), parts.len());
+        self.counters.record_read(parts.covers(range), parts.len());
     }
 }
 
@@ -501,20 +514,20 @@ impl BlockStore for MemoryTier {
         Ok(parts)
     }
 
-    async fn borrow(
+    async fn share(
         &self,
         key: BlockKey,
         range: Range<u64>,
-    ) -> Result<Option<Borrowed>, BlockError> {
-        if let Some(file) = self.lend(key, &range) {
-            return Ok(Some(Borrowed::File(file)));
+    ) -> Result<Option<SharedRange>, BlockError> {
+        if let Some(file) = self.share_file(key, &range) {
+            return Ok(Some(SharedRange::File(file)));
         }
-        Ok(self.try_read_memory(key, range).map(Borrowed::Memory))
+        Ok(self.try_read_memory(key, range).map(SharedRange::Memory))
     }
 
     async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError> {
-        match Image::of_write(&write)? {
-            Ok(image) => Ok(self.keep(&image, WriteBack::NotNeeded, &|_| {})),
+        match BlockImage::from_write(&write)? {
+            Ok(image) => Ok(self.store_image(&image, WriteBack::NotNeeded, &|_| {})),
             Err(reason) => {
                 self.counters.rejected.add(1);
                 Ok(WriteOutcome::Rejected(reason))
@@ -527,8 +540,8 @@ impl BlockStore for MemoryTier {
     }
 
     async fn remove(&self, selector: BlockSelector) -> Result<Removed, BlockError> {
-        // Dropped after the lock: giving back memory takes time.
-        let mut gone = Vec::new();
+        // Dropped after the lock is released, because freeing memory is slow.
+        let mut removed = Vec::new();
         let mut state = self.state.lock();
         let keys: Vec<BlockKey> = if let BlockSelector::Block(key) = selector {
             vec![key]
@@ -537,24 +550,25 @@ impl BlockStore for MemoryTier {
             let found = blocks.filter(|(key, e)| selector.matches(key, e.image.mount));
             found.map(|(key, _)| *key).collect()
         };
-        gone.extend(
+        removed.extend(
             keys.into_iter()
                 .filter_map(|key| self.take(&mut state, key)),
         );
         Ok(Removed {
-            blocks: gone.len() as u64,
-            bytes: gone.iter().map(weight).sum(),
+            blocks: removed.len() as u64,
+            bytes: removed.iter().map(weight).sum(),
         })
     }
 
-    /// A block that is unwanted is not worth a place on disk either.
-    fn regard(&self, key: BlockKey, regard: EvictionHint) {
+    /// Applies an eviction hint. An unwanted block is also marked clean, because it is not worth
+    /// writing to disk.
+    fn hint(&self, key: BlockKey, hint: EvictionHint) {
         let mut state = self.state.lock();
-        let Some(mut entry) = state.blocks.place(key) else {
+        let Some(mut entry) = state.blocks.entry_mut(key) else {
             return;
         };
-        entry.regard(regard);
-        entry.wanted = regard == EvictionHint::Wanted;
+        entry.hint(hint);
+        entry.wanted = hint == EvictionHint::Wanted;
         entry.dirty &= entry.wanted;
     }
 
@@ -563,7 +577,7 @@ impl BlockStore for MemoryTier {
         vec![TierUsage {
             tier: Tier::Memory,
             capacity: self.budget.total,
-            used: self.budget.used() + self.budget.aside.load(Ordering::Relaxed),
+            used: self.budget.used() + self.budget.external.load(Ordering::Relaxed),
             blocks: state.blocks.len() as u64,
             pinned: state.blocks.pinned_weight(),
             writable: !state.closed && self.budget.total > 0,
@@ -584,12 +598,12 @@ impl BlockStore for MemoryTier {
     }
 
     async fn close(&self) {
-        // Dropped after the lock, as above.
-        let mut gone = Vec::new();
+        // Dropped after the lock is released, because freeing memory is slow.
+        let mut removed = Vec::new();
         let mut state = self.state.lock();
         state.closed = true;
         let keys: Vec<BlockKey> = state.blocks.iter().map(|(key, _)| *key).collect();
-        gone.extend(
+        removed.extend(
             keys.into_iter()
                 .filter_map(|key| self.take(&mut state, key)),
         );
@@ -597,61 +611,61 @@ impl BlockStore for MemoryTier {
 }
 
 impl Entry {
-    /// With nothing of the block that `image` is of.
-    fn new(id: u64, image: &Image) -> Self {
+    /// Creates an entry without chunks for the block that `image` belongs to.
+    fn new(id: u64, image: &BlockImage) -> Self {
         Self {
             id,
-            image: Image::empty(image.key, image.mount, image.block_len),
+            image: BlockImage::empty(image.key, image.mount, image.block_len),
             memfd: None,
-            settling: false,
-            lent: 0,
+            moving_to_memfd: false,
+            share_count: 0,
             dirty: false,
-            read_to: 0,
-            proven: false,
+            last_read_end: 0,
+            reused: false,
             wanted: false,
         }
     }
 
-    fn unsaved(&self) -> Option<Unsaved> {
-        self.dirty.then(|| Unsaved {
+    fn to_dirty_block(&self) -> Option<DirtyBlock> {
+        self.dirty.then(|| DirtyBlock {
             image: self.image.clone(),
-            proven: self.proven,
+            reused: self.reused,
             wanted: self.wanted,
         })
     }
 }
 
-/// A memory file that somebody has borrowed.
-struct Lent {
+/// A guard that pins a block while its memfd is shared with a reader.
+struct ShareGuard {
     state: Arc<Mutex<State>>,
     key: BlockKey,
     id: u64,
-    /// Counts until it is returned, also when its entry is gone.
+    /// Keeps the memfd counted against the budget, even if its entry is removed.
     _memfd: Arc<MemfdBlock>,
 }
 
-impl Drop for Lent {
+impl Drop for ShareGuard {
     fn drop(&mut self) {
         let mut state = self.state.lock();
-        let Some(mut entry) = state.blocks.place(self.key).filter(|e| e.id == self.id) else {
+        let Some(mut entry) = state.blocks.entry_mut(self.key).filter(|e| e.id == self.id) else {
             return;
         };
-        entry.lent -= 1;
-        if entry.lent == 0 {
+        entry.share_count -= 1;
+        if entry.share_count == 0 {
             entry.unpin();
         }
     }
 }
 
-fn note_read(entry: &mut ShelfEntry<'_, Entry>, range: &Range<u64>) {
-    if !continues(&mut entry.read_to, range) {
+fn record_read(entry: &mut EvictionEntry<'_, Entry>, range: &Range<u64>) {
+    if !is_sequential_read(&mut entry.last_read_end, range) {
         entry.touch();
     }
-    entry.proven = true;
+    entry.reused = true;
 }
 
-fn run_cost(run: &Run) -> u64 {
-    run.bytes.len() as u64 + 4 * run.sums.len() as u64 + RUN_COST
+fn run_cost(run: &CachedRun) -> u64 {
+    run.bytes.len() as u64 + 4 * run.checksums.len() as u64 + RUN_COST
 }
 
 fn weight(entry: &Entry) -> u64 {
@@ -660,26 +674,27 @@ fn weight(entry: &Entry) -> u64 {
     ENTRY_COST + memfd.unwrap_or_else(runs)
 }
 
-/// A copy whose bytes count until the last clone of them is gone.
-fn copy(run: &Run, reserved: Reserved) -> Run {
-    let owner = Counted {
+/// Copies `run` to the heap. The copy holds `reserved` until the last clone of its bytes is
+/// dropped.
+fn copy(run: &CachedRun, reserved: Reservation) -> CachedRun {
+    let owner = BudgetedBytes {
         bytes: Box::from(&run.bytes[..]),
         _reserved: reserved,
     };
-    Run {
-        first: run.first,
+    CachedRun {
+        first_chunk: run.first_chunk,
         bytes: Bytes::from_owner(owner),
-        sums: run.sums.clone(),
+        checksums: run.checksums.clone(),
         file: None,
     }
 }
 
-struct Counted {
+struct BudgetedBytes {
     bytes: Box<[u8]>,
-    _reserved: Reserved,
+    _reserved: Reservation,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

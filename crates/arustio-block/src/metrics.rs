@@ -1,7 +1,7 @@
-//! What a store counts.
+//! Metrics of the cache tiers.
 //!
-//! Plain atomic counters inside, a plain value outside: the roots decide how they are
-//! exported. Names and units are constants here; they are stable.
+//! The tiers update atomic counters and expose plain snapshots, which the binaries export as they
+//! choose. The metric names and units defined here are stable.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,24 +9,24 @@ use crate::outcome::{Tier, WriteOutcome};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $field:ident = $name:literal;)*) => {
-        /// Counters of one tier since it was opened. All only rise.
+        /// Monotonic counters of one tier since it was opened.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub struct TierMetrics {
-            /// The tier.
+            /// The tier that the counters belong to.
             pub tier: Tier,
             $($(#[$doc])* pub $field: u64,)*
         }
 
         impl TierMetrics {
-            /// Names of all counters, in the order of [`values`](Self::values).
+            /// The metric names of all counters, in the order of [`values`](Self::values).
             pub const NAMES: &'static [&'static str] = &[$($name,)*];
 
-            /// Both together; the tier is that of the first.
+            /// Adds the counters of `other` to those of `self`, keeping the tier of `self`.
             pub(crate) fn plus(self, other: Self) -> Self {
                 Self { tier: self.tier, $($field: self.$field + other.$field,)* }
             }
 
-            /// Name and value of each counter; the tier is their one label.
+            /// Returns the metric name and value of each counter. Their only label is the tier.
             pub fn values(&self) -> impl Iterator<Item = (&'static str, u64)> {
                 [$(($name, self.$field),)*].into_iter()
             }
@@ -44,42 +44,43 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Reads that found all they asked for.
+    /// Reads whose whole range was cached.
     hits = "arustio_block_hits_total";
-    /// Reads that found some of it.
+    /// Reads whose range was partly cached.
     partial_hits = "arustio_block_partial_hits_total";
-    /// Reads that found nothing.
+    /// Reads that found no cached bytes.
     misses = "arustio_block_misses_total";
-    /// Bytes handed out.
+    /// Bytes returned to readers.
     read_bytes = "arustio_block_read_bytes_total";
-    /// Writes that were kept.
+    /// Writes that stored at least one new chunk.
     stored = "arustio_block_stored_total";
-    /// Bytes that were kept.
+    /// Bytes stored by writes.
     stored_bytes = "arustio_block_stored_bytes_total";
-    /// Writes of what was there already.
+    /// Writes whose chunks were all cached already.
     already_present = "arustio_block_already_present_total";
-    /// Writes that were not kept.
+    /// Writes that were rejected.
     rejected = "arustio_block_rejected_total";
-    /// Blocks that had to go for space.
+    /// Blocks evicted to free space.
     evictions = "arustio_block_evictions_total";
-    /// Bytes that had to go for space.
+    /// Bytes evicted to free space.
     evicted_bytes = "arustio_block_evicted_bytes_total";
-    /// Blocks dropped because their bytes or header did not match.
+    /// Blocks dropped because their data or header failed verification.
     corruptions = "arustio_block_corruptions_total";
-    /// Blocks of which all was read and checked in the background.
+    /// Blocks fully verified by the background scrub.
     scrubbed_blocks = "arustio_block_scrubbed_blocks_total";
-    /// Bytes that were read and checked in the background.
+    /// Bytes verified by the background scrub.
     scrubbed_bytes = "arustio_block_scrubbed_bytes_total";
-    /// Operations of the disk that failed.
+    /// Disk operations that failed.
     io_errors = "arustio_block_io_errors_total";
-    /// Blocks found again after a restart.
+    /// Blocks found on disk after a restart.
     recovered = "arustio_block_recovered_total";
-    /// Files in our directories that are not blocks of ours, or of a newer version.
+    /// Files in the cache directories that are not block files, or have a newer format version.
     foreign = "arustio_block_foreign_total";
-    /// Blocks on their way to disk that were given up because too much was under way.
+    /// Blocks not written to disk because the limit on in-flight bytes (`write_behind`) was
+    /// reached.
     spills_dropped = "arustio_block_spills_dropped_total";
-    /// Blocks that nobody had read yet and that were not written to disk because much was
-    /// under way.
+    /// Blocks not written to disk because they had not been read yet and would have exceeded half
+    /// of the limit on in-flight bytes.
     not_admitted = "arustio_block_not_admitted_total";
 }
 
@@ -97,18 +98,19 @@ impl Counter {
 }
 
 impl Counters {
-    /// Counts a read that got `got` bytes.
-    pub(crate) fn read(&self, complete: bool, got: u64) {
-        match (complete, got) {
+    /// Records a read that returned `bytes_read` bytes as a hit (if `complete`), a partial hit or a
+    /// miss.
+    pub(crate) fn record_read(&self, complete: bool, bytes_read: u64) {
+        match (complete, bytes_read) {
             (true, _) => self.hits.add(1),
             (false, 0) => self.misses.add(1),
             (false, _) => self.partial_hits.add(1),
         }
-        self.read_bytes.add(got);
+        self.read_bytes.add(bytes_read);
     }
 
-    /// Counts a write, but not its bytes.
-    pub(crate) fn wrote(&self, outcome: WriteOutcome) {
+    /// Records the outcome of a write. Its bytes are counted separately.
+    pub(crate) fn record_write(&self, outcome: WriteOutcome) {
         match outcome {
             WriteOutcome::Stored => self.stored.add(1),
             WriteOutcome::AlreadyPresent => self.already_present.add(1),

@@ -1,16 +1,16 @@
-//! What becomes of a block that is written, and on which level of the store.
+//! The cache tiers, and the outcomes of a write to the cache.
 
-/// A level of the store.
+/// A tier of the block cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Tier {
-    /// Bytes in memory.
+    /// The in-memory tier.
     Memory,
-    /// Files.
+    /// The on-disk tier.
     Disk,
 }
 
 impl Tier {
-    /// The name used for metric labels.
+    /// Returns the tier's name, as used in metric labels.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -19,36 +19,37 @@ impl Tier {
     }
 }
 
-/// What came of a write.
+/// The result of a write to the block cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WriteOutcome {
-    /// At least one chunk is new here.
+    /// At least one new chunk was stored.
     Stored,
-    /// Every chunk was here already, with the same checksum.
+    /// Every chunk was already cached, with the same checksum.
     AlreadyPresent,
-    /// Nothing was kept.
-    Rejected(Rejection),
+    /// Nothing was stored, for the given reason.
+    Rejected(WriteRejection),
 }
 
-/// Why a write was not kept. All but the first three are about this moment only.
+/// The reason why the cache rejected a write. The first three are problems with the write itself;
+/// the others depend on the cache's current state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Rejection {
+pub enum WriteRejection {
     /// The payload does not match its checksum.
     ChecksumMismatch,
-    /// Other bytes or another block length are here under this key.
+    /// The cache has different bytes or a different block length for this key.
     Disagrees,
-    /// The range covers no whole chunk.
+    /// The payload covers no whole chunk.
     Unaligned,
-    /// Nothing that may be evicted makes enough room.
+    /// Eviction cannot free enough space, because the remaining bytes are pinned or in use.
     NoSpace,
-    /// Larger than the tier.
+    /// The write is larger than the tier's capacity.
     TooLarge,
-    /// Too much is under way.
+    /// Too many writes to disk are in flight.
     Busy,
-    /// The disk is still being read after a restart.
+    /// The disk tier's startup scan is still running.
     Recovering,
-    /// Writing to disk is off for a while after a failure or for lack of space.
+    /// Disk writes are temporarily suspended after a failure or for lack of free space.
     WritesOff,
-    /// The store is closed.
+    /// The block store is closed.
     Closed,
 }

@@ -1,10 +1,11 @@
-//! Pages of a scan, cut from what the tiers list.
+//! Pagination of block listings across tiers.
 
 use arustio_types::BlockKey;
 
 use crate::store::BlockSummary;
 
-/// The page after `after`; of two summaries of one block the fuller one stays.
+/// Returns up to `limit` summaries with keys greater than `after`, in key order. If a block is
+/// listed twice, keeps the summary with more cached bytes.
 pub(crate) fn page(
     mut all: Vec<BlockSummary>,
     after: Option<BlockKey>,

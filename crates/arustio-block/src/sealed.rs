@@ -1,14 +1,13 @@
-//! A memory file that nobody can change any more, and the bytes in it.
+//! Sealed memfds, whose contents can no longer change.
 //!
-//! Either this process wrote it, or somebody on this host did who hands it in. What is
-//! handed in is sealed *here*, and only then looked at: whoever still has a descriptor of it
-//! can write no more, and the system refuses the seal as long as anybody could write
-//! through a mapping, or has writes under way. So what is compared with a checksum
-//! afterwards is what stays.
+//! A memfd is either written by this process or passed in by a client on the same host. A passed
+//! memfd is sealed *here* before its contents are read. After that no holder of a descriptor can
+//! write to it, and sealing fails while it has a writable mapping or writes in progress. The bytes
+//! that are then verified against a checksum are therefore final.
 //!
-//! Nothing is believed about what is handed in: not that it is a memory file (those of huge
-//! pages may fault, and are none for us), not its length, not that it has the pages that its
-//! length says, since a hole would be filled at our expense.
+//! A passed file is untrusted. This module checks that it is a memfd (not one with huge pages,
+//! whose accesses may fault), that it has the expected length, and that it has no holes, which this
+//! process would pay to fill.
 
 use std::fs::File;
 use std::io;
@@ -24,143 +23,152 @@ mod map;
 
 use map::Mapping;
 
-/// What a file system in memory is called.
-const TMPFS: i64 = 0x0102_1994;
-/// What makes the bytes of a file final.
-const FINAL: SealFlags = SealFlags::WRITE
+/// The `statfs` file system type of tmpfs, which backs memfds.
+const TMPFS_MAGIC: i64 = 0x0102_1994;
+/// The seals that make a file's contents immutable.
+const IMMUTABLE_SEALS: SealFlags = SealFlags::WRITE
     .union(SealFlags::SHRINK)
     .union(SealFlags::GROW);
-/// In which the system counts what a file has.
-const SECTOR: u64 = 512;
+/// The unit of `st_blocks`, in bytes.
+const STAT_BLOCK_SIZE: u64 = 512;
 
-/// A sealed memory file with some bytes of a block and nothing else, mapped. Clones share it.
+/// A sealed, memory-mapped memfd that holds only bytes of one block. Clones share the file and the
+/// mapping.
 #[derive(Debug, Clone)]
-pub struct Sealed(Arc<Inner>);
+pub struct SealedMemfd(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     file: Arc<File>,
     mapping: Mapping,
-    /// The file takes up the pages of its length, and no others.
-    exact: bool,
+    /// Whether the file has exactly the pages that its length requires, with none preallocated
+    /// beyond it.
+    exact_size: bool,
 }
 
-/// Why a file is not taken.
+/// The reason why a file passed by a client is rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum NotSealed {
-    /// It is something else, or cannot be sealed.
+pub enum MemfdSealError {
+    /// The file is not a memfd, or does not allow sealing.
     #[error("it is no memory file that can be sealed")]
-    NoMemory,
-    /// It has not as many bytes as was said.
+    NotSealableMemfd,
+    /// The file does not have the expected length.
     #[error("it has {found} bytes, not {expected}")]
     Length {
-        /// Bytes that it has.
+        /// The file's actual length in bytes.
         found: u64,
-        /// Bytes that it was to have.
+        /// The expected length in bytes.
         expected: u64,
     },
-    /// Not all of its pages are there.
+    /// The file is sparse: some of its pages are not allocated.
     #[error("it has holes")]
     Holes,
-    /// Somebody has it mapped for writing, or writes to it right now.
+    /// The file has a writable mapping or a write in progress, so it cannot be sealed.
     #[error("it can still be written")]
     Writable,
-    /// The system refuses something.
+    /// A system call failed.
     #[error("it cannot be used: {0}")]
     System(#[from] io::Error),
 }
 
-impl Sealed {
-    /// Seals a file that somebody hands in, which has to have exactly `length` bytes. May
-    /// wait for writes of others for some tenths of a second: not for async workers.
+impl SealedMemfd {
+    /// Seals and maps a memfd passed by a client, which must be exactly `length` bytes long. May
+    /// block for a few hundred milliseconds on concurrent writes, so do not call it on an async
+    /// worker.
     ///
     /// # Errors
-    /// A file that is not what it has to be; it may be sealed all the same.
-    pub fn of(file: &File, length: u64) -> Result<Self, NotSealed> {
-        // Answered without the file system, which may be a program of the sender that is silent.
-        fcntl_get_seals(file).map_err(|_| NotSealed::NoMemory)?;
+    /// Fails if the file is not a sealable memfd, has the wrong length or holes, or is still
+    /// writable. The file may have been sealed even so.
+    pub fn from_untrusted(file: &File, length: u64) -> Result<Self, MemfdSealError> {
+        // Check this first because it does not call into the file system, which could be an
+        // unresponsive FUSE server run by the sender.
+        fcntl_get_seals(file).map_err(|_| MemfdSealError::NotSealableMemfd)?;
         let kind = fstatfs(file).map_err(io::Error::from)?.f_type;
-        // Its type differs from one architecture to another.
-        let in_memory = kind as i64 == TMPFS;
+        // The type of `f_type` depends on the architecture.
+        let in_memory = kind as i64 == TMPFS_MAGIC;
         if !in_memory {
-            return Err(NotSealed::NoMemory);
+            return Err(MemfdSealError::NotSealableMemfd);
         }
         seal(file)?;
-        let there = file.metadata()?;
-        let (found, expected) = (there.len(), length);
+        let metadata = file.metadata()?;
+        let (found, expected) = (metadata.len(), length);
         if found != expected {
-            return Err(NotSealed::Length { found, expected });
+            return Err(MemfdSealError::Length { found, expected });
         }
-        let (taken, needed) = (there.blocks().saturating_mul(SECTOR), pages(length));
-        if taken < needed {
-            return Err(NotSealed::Holes);
+        let (allocated, needed) = (
+            metadata.blocks().saturating_mul(STAT_BLOCK_SIZE),
+            round_up_to_pages(length),
+        );
+        if allocated < needed {
+            return Err(MemfdSealError::Holes);
         }
-        // Its checksum is compared next, which maps the pages for less.
-        Ok(Self::mapped(file, length, taken == needed, false)?)
+        // Do not prefault: the checksum verification that follows maps the pages more cheaply.
+        Ok(Self::mapped(file, length, allocated == needed, false)?)
     }
 
-    /// Seals and maps what this process has written.
-    pub(crate) fn own(file: &File, length: u64) -> io::Result<Self> {
-        fcntl_add_seals(file, FINAL | SealFlags::SEAL)?;
-        // A write from pages that are not mapped yet makes the file system zero the page cache first
-        // and copy a second time.
+    /// Seals and maps a memfd that this process has written.
+    pub(crate) fn from_own_file(file: &File, length: u64) -> io::Result<Self> {
+        fcntl_add_seals(file, IMMUTABLE_SEALS | SealFlags::SEAL)?;
+        // Prefault the pages. A write from unmapped pages makes the file system zero the page cache
+        // first and then copy a second time.
         Self::mapped(file, length, true, true)
     }
 
-    fn mapped(file: &File, length: u64, exact: bool, populate: bool) -> io::Result<Self> {
-        // Another opening of the same file: what is passed on can only read.
+    fn mapped(file: &File, length: u64, exact_size: bool, populate: bool) -> io::Result<Self> {
+        // Reopen the file read-only, so that the descriptor passed to clients cannot write.
         let file = File::open(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        let mapping = Mapping::of_sealed(&file, length, populate)?;
+        let mapping = Mapping::map_sealed(&file, length, populate)?;
         Ok(Self(Arc::new(Inner {
             file: Arc::new(file),
             mapping,
-            exact,
+            exact_size,
         })))
     }
 
-    /// The bytes, which live as long as anybody has them.
+    /// Returns the file's contents without copying. The returned value keeps the mapping alive.
     pub fn bytes(&self) -> Bytes {
         Bytes::from_owner(self.clone())
     }
 
-    /// The file, for reading; the bytes begin at its first one.
+    /// Returns a read-only handle to the memfd. The data starts at offset 0.
     pub(crate) fn file(&self) -> Arc<File> {
         Arc::clone(&self.0.file)
     }
 
-    /// Whether it takes up what its length says, so that it can be counted by it.
-    pub(crate) fn is_exact(&self) -> bool {
-        self.0.exact
+    /// Returns whether the file has no pages beyond its length, so that its memory usage can be
+    /// computed from the length.
+    pub(crate) fn has_exact_size(&self) -> bool {
+        self.0.exact_size
     }
 
-    /// Whether these are the bytes in it, and not others like them.
-    pub(crate) fn holds(&self, bytes: &[u8]) -> bool {
+    /// Returns whether `bytes` is this file's mapping itself, as opposed to an equal copy.
+    pub(crate) fn backs(&self, bytes: &[u8]) -> bool {
         std::ptr::eq(self.as_ref(), bytes)
     }
 }
 
-impl AsRef<[u8]> for Sealed {
+impl AsRef<[u8]> for SealedMemfd {
     fn as_ref(&self) -> &[u8] {
         self.0.mapping.bytes()
     }
 }
 
-/// Makes the bytes of a file final, if they are not yet.
-fn seal(file: &File) -> Result<(), NotSealed> {
-    match fcntl_add_seals(file, FINAL | SealFlags::SEAL) {
+/// Makes a file's contents immutable by sealing it, unless it is already sealed.
+fn seal(file: &File) -> Result<(), MemfdSealError> {
+    match fcntl_add_seals(file, IMMUTABLE_SEALS | SealFlags::SEAL) {
         Ok(()) => Ok(()),
-        Err(Errno::BUSY) => Err(NotSealed::Writable),
-        // One that takes no seals, or that has them all already.
+        Err(Errno::BUSY) => Err(MemfdSealError::Writable),
+        // The file accepts no more seals. That is fine if it already has the required ones.
         Err(Errno::PERM | Errno::INVAL) => match fcntl_get_seals(file) {
-            Ok(seals) if seals.contains(FINAL) => Ok(()),
-            _ => Err(NotSealed::NoMemory),
+            Ok(seals) if seals.contains(IMMUTABLE_SEALS) => Ok(()),
+            _ => Err(MemfdSealError::NotSealableMemfd),
         },
         Err(error) => Err(io::Error::from(error).into()),
     }
 }
 
-/// Bytes of the pages that so many bytes take up.
-pub(crate) fn pages(length: u64) -> u64 {
+/// Rounds `length` up to a multiple of the system's page size.
+pub(crate) fn round_up_to_pages(length: u64) -> u64 {
     length.next_multiple_of(rustix::param::page_size() as u64)
 }
 

@@ -1,12 +1,11 @@
-//! The block store: what every tier offers, and what its words mean.
+//! The [`BlockStore`] trait, which the cache tiers implement, and its types.
 //!
-//! A block key names immutable bytes, so a store can only *have* bytes or *not have*
-//! them; nothing is ever invalidated for correctness. That is why a miss is a value
-//! and not an error, why concurrent writes of one key need no order, and why any
-//! fault of a store may be answered by forgetting.
+//! A block key identifies immutable bytes, so cached data never has to be invalidated for
+//! correctness. That is why a cache miss is a normal result and not an error, why concurrent writes
+//! to one key need no ordering, and why any fault can be handled by dropping the block.
 //!
-//! Presence has a grain of one chunk (32 KiB, [`crate::chunk::CHUNK`]); reads may ask
-//! for any range and get the parts that are there.
+//! Blocks are cached at the granularity of one chunk (32 KiB, [`crate::chunk::CHUNK`]). A read may
+//! request any range, and returns the parts that are cached.
 
 use std::fmt;
 use std::fs::File;
@@ -20,105 +19,109 @@ use bytes::Bytes;
 
 use crate::error::BlockError;
 use crate::metrics::TierMetrics;
-use crate::sealed::Sealed;
+use crate::sealed::SealedMemfd;
 
-pub use crate::outcome::{Rejection, Tier, WriteOutcome};
+pub use crate::outcome::{Tier, WriteOutcome, WriteRejection};
 
-/// Cached blocks of one node.
+/// The block cache of one node.
 ///
 /// # Contract
-/// - Called from async tasks of any thread, by the node's endpoints. No method blocks an
-///   async worker on disk.
-/// - Never returns bytes under a key whose header names another key, and never bytes
-///   from disk that do not match their checksum: such a block is dropped, counted, and
-///   the answer is a miss (R4). Bytes from memory come with a checksum derived from the
-///   one taken at arrival, so that the last reader can check the whole way.
-/// - Faults of memory or disk are misses and rejections. `Err` means a call that makes
-///   no sense, never a fault of the cache.
-/// - A write is best effort and may be forgotten at once.
-/// - Writing the same bytes again is harmless. Other bytes under the same key are
-///   refused; the first ones stay.
-/// - Dropping the future of any method is safe: the work is either not done or done
-///   completely, in the background.
-/// - After [`close`](Self::close) reads miss and writes are rejected.
+/// - The node's endpoints call it from async tasks on any thread. No method blocks an async worker
+///   on disk I/O.
+/// - It never returns a block whose header has a different key, or bytes from disk that fail their
+///   checksum. Such a block is dropped and counted, and the read is a cache miss (R4). Bytes from
+///   memory come with a checksum derived from the one computed on arrival, so that the client can
+///   verify them end to end.
+/// - Memory and disk faults result in cache misses and rejected writes. `Err` means an invalid
+///   call, never a fault of the cache.
+/// - Writes are best effort: a stored block may be evicted immediately.
+/// - Writing the same bytes again is harmless. Different bytes for the same key are rejected, and
+///   the first ones stay.
+/// - All methods are cancel safe: if the future is dropped, the operation either does not happen or
+///   completes in the background.
+/// - After [`close`](Self::close), reads miss and writes are rejected.
 #[async_trait]
 pub trait BlockStore: Send + Sync + fmt::Debug {
-    /// The whole of `range` from memory, or `None` without having waited for anything.
+    /// Returns `range` if all of it is in memory, or else `None`. Never waits.
     ///
-    /// `None` says nothing about what [`read`](Self::read) would find.
+    /// `None` does not imply that [`read`](Self::read) would miss.
     fn try_read_memory(&self, key: BlockKey, range: Range<u64>) -> Option<Parts>;
 
-    /// The parts of `range` (relative to the block) that are there: all, some or none,
-    /// in order and without overlap; neighbours may touch. A range beyond the end of
-    /// the block is clipped.
+    /// Returns the cached parts of `range`, which is relative to the block. The parts are ascending
+    /// and disjoint, but may be adjacent. A range that extends past the end of the block is
+    /// clipped.
     async fn read(&self, key: BlockKey, range: Range<u64>) -> Result<Parts, BlockError>;
 
-    /// The whole of `range` in a form that can be sent or passed without copying, or
-    /// `None` if any of it is missing. What is borrowed as a file is not evicted, and
-    /// counts, until the value is dropped.
-    async fn borrow(
+    /// Returns `range` in a form that can be sent or passed without copying, or `None` if any of it
+    /// is missing. A block that is shared as a file is not evicted, and counts against the
+    /// capacity, until the result is dropped.
+    async fn share(
         &self,
         key: BlockKey,
         range: Range<u64>,
-    ) -> Result<Option<Borrowed>, BlockError>;
+    ) -> Result<Option<SharedRange>, BlockError>;
 
-    /// Offers bytes. Chunks that `offset..offset + payload.len()` covers only partly are
-    /// not kept.
+    /// Writes bytes to the cache. Chunks that `offset..offset + payload.len()` covers only partly
+    /// are discarded.
+    ///
+    /// # Errors
+    /// Fails if the block length is invalid, or if the payload extends past the end of the block.
     async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError>;
 
-    /// What is there of a block, without reading it; `None` for nothing.
+    /// Returns how much of a block is cached, or `None` if nothing is. This does not count as a
+    /// read.
     async fn contains(&self, key: BlockKey) -> Result<Option<Presence>, BlockError>;
 
-    /// Forgets blocks. Borrowed bytes stay readable for the borrower.
+    /// Removes the selected blocks from the cache. Ranges that were already shared stay readable.
     async fn remove(&self, selector: BlockSelector) -> Result<Removed, BlockError>;
 
-    /// Takes advice about a block that is there: the order of eviction follows from it, and
-    /// nothing else.
-    fn regard(&self, key: BlockKey, regard: EvictionHint);
+    /// Applies an eviction hint to a cached block. A hint affects only the eviction order.
+    fn hint(&self, key: BlockKey, hint: EvictionHint);
 
-    /// Bytes in use, one entry for each tier, fastest first.
+    /// Returns the space usage of each tier, fastest tier first.
     fn usage(&self) -> Vec<TierUsage>;
 
-    /// Counters since the store was opened, one entry for each tier, fastest first.
+    /// Returns each tier's counters since the cache was opened, fastest tier first.
     fn metrics(&self) -> Vec<TierMetrics>;
 
-    /// Summaries in the order of their keys, from the first key after `after`, at most
-    /// `limit`. A block in two tiers is listed once.
+    /// Lists up to `limit` cached blocks in key order, starting after the key `after`. A block that
+    /// is in two tiers is listed once.
     async fn scan(
         &self,
         after: Option<BlockKey>,
         limit: usize,
     ) -> Result<Vec<BlockSummary>, BlockError>;
 
-    /// Stops background work, writes out what is worth keeping, waits. Idempotent.
+    /// Stops background work, flushes the blocks worth keeping to disk, and waits for completion.
+    /// Idempotent.
     async fn close(&self);
 }
 
-/// Bytes offered to a store.
+/// A request to write some or all bytes of a block to the cache.
 #[derive(Debug, Clone)]
 pub struct BlockWrite {
-    /// The block.
+    /// The block's key.
     pub key: BlockKey,
-    /// Where in the block the payload starts, in bytes.
+    /// Byte offset of the payload in the block.
     pub offset: u64,
-    /// The bytes.
+    /// The bytes to cache.
     pub payload: Bytes,
-    /// CRC32C of `payload`, from where the bytes arrived; checked before anything is kept.
+    /// CRC32C of `payload`, computed at its origin. It is verified before anything is stored.
     pub checksum: Checksum,
     /// Length of the whole block in bytes; shorter than the block size for a last block.
     pub block_len: u64,
-    /// The mount that the content belongs to, so that an unmount can forget it.
+    /// The mount that the content belongs to, so that an unmount can remove its blocks.
     pub mount: MountId,
-    /// The memory file in which `payload` lies, if it lies in one and is all of it: a store
-    /// may keep the file of a whole block instead of a copy.
-    pub sealed: Option<Sealed>,
+    /// The memfd that backs `payload`, if the payload is the entire contents of one. For a whole
+    /// block, the cache may keep this file instead of copying it.
+    pub sealed: Option<SealedMemfd>,
     /// Applies the eviction hint [`EvictionHint::Wanted`] together with the write, so that the block cannot
     /// be dropped before a separate hint arrives.
     pub wanted: bool,
 }
 
 impl BlockWrite {
-    /// A whole block, best effort, with its checksum computed here.
+    /// Creates a best-effort write of a whole block, and computes its checksum.
     pub fn whole(key: BlockKey, mount: MountId, payload: Bytes) -> Self {
         Self {
             key,
@@ -132,66 +135,67 @@ impl BlockWrite {
         }
     }
 
-    /// The range of the block that the payload covers.
+    /// Returns the byte range of the block that the payload covers.
     pub fn range(&self) -> Range<u64> {
         self.offset..self.offset.saturating_add(self.payload.len() as u64)
     }
 }
 
-/// What is there of a range of a block.
+/// The result of a read: the cached parts of the requested range of a block.
 #[derive(Debug, Clone, Default)]
 pub struct Parts {
-    /// Length of the whole block, where anything is known about it.
+    /// Length of the whole block in bytes, or `None` if the cache knows nothing about the block.
     pub block_len: Option<u64>,
-    /// The bytes that are there: ascending, disjoint, never empty.
+    /// The cached parts. They are ascending and disjoint, and each is non-empty.
     pub parts: Vec<Part>,
 }
 
-/// Some bytes of a block.
+/// A contiguous range of cached bytes of a block.
 #[derive(Debug, Clone)]
 pub struct Part {
-    /// Where they are in the block.
+    /// The part's byte range within the block.
     pub range: Range<u64>,
-    /// The bytes.
+    /// The part's data.
     pub bytes: Bytes,
     /// CRC32C that the bytes had when they arrived at this node.
     pub checksum: Checksum,
-    /// A sealed memory file in which the block lies from its first byte on, if it lies in
-    /// one: what is sent from there is not copied.
+    /// The sealed memfd that holds the block from offset 0, if there is one. Sending from it avoids
+    /// a copy.
     pub file: Option<Arc<File>>,
 }
 
 impl Part {
-    /// Whether the bytes still are what arrived.
+    /// Returns whether the bytes still match their checksum.
     pub fn verify(&self) -> bool {
         crate::chunk::checksum(&self.bytes) == self.checksum
     }
 }
 
 impl Parts {
-    /// A miss.
+    /// Returns an empty result, which represents a cache miss.
     pub fn none() -> Self {
         Self::default()
     }
 
-    /// Whether nothing is there.
+    /// Returns `true` if no bytes were found.
     pub fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
-    /// Bytes that are there.
+    /// Returns the total length of the parts, in bytes.
     pub fn len(&self) -> u64 {
         self.parts.iter().map(|part| part.bytes.len() as u64).sum()
     }
 
-    /// What is missing of `range`, clipped to the block where its length is known.
+    /// Returns the subranges of `range` that no part covers, clipped to the block's length if it is
+    /// known.
     pub fn missing(&self, range: &Range<u64>) -> Vec<Range<u64>> {
         let end = range.end.min(self.block_len.unwrap_or(u64::MAX));
         let present = self.parts.iter().map(|part| part.range.clone());
         gaps(&(range.start..end), present)
     }
 
-    /// Whether all of `range` is there.
+    /// Returns whether the parts cover all of `range` that is inside the block.
     pub fn covers(&self, range: &Range<u64>) -> bool {
         self.missing(range).is_empty() && (self.block_len.is_some() || range.is_empty())
     }
@@ -199,42 +203,44 @@ impl Parts {
 
 /// A range of a block that can be sent without copying.
 #[derive(Debug)]
-pub enum Borrowed {
-    /// From memory.
+pub enum SharedRange {
+    /// The range as reference-counted buffers in memory.
     Memory(Parts),
-    /// From a file.
-    File(BorrowedFile),
+    /// The range as a region of an open file.
+    File(SharedFile),
 }
 
-/// A range of a block as a range of an open file, for reading.
+/// A range of a block, as a region of a read-only open file.
 ///
-/// The bytes were checked when this process began to trust the file; the block is not
-/// evicted before this value is dropped.
-pub struct BorrowedFile {
-    /// The file; positions are given with each read, its cursor is nobody's.
+/// The bytes were verified when this process first wrote or checked the file. The block is not
+/// evicted until this value is dropped.
+pub struct SharedFile {
+    /// The open file. Use positional reads, because its file offset is shared.
     pub file: Arc<File>,
-    /// Where in the file the first byte is.
+    /// Byte offset in the file at which the range starts.
     pub offset: u64,
-    /// The range of the block that lies there.
+    /// The byte range of the block that the region holds.
     pub range: Range<u64>,
-    /// CRC32C that the range had when it arrived, where it consists of whole chunks.
+    /// CRC32C that the range had when it arrived, or `None` if it is not aligned to chunk
+    /// boundaries.
     pub checksum: Option<Checksum>,
-    /// The tier that keeps it.
+    /// The tier that holds the block.
     pub tier: Tier,
-    pub(crate) hold: Hold,
+    pub(crate) pin: BlockPin,
 }
 
-/// Keeps a borrowed block from being evicted until it is dropped.
-pub type Hold = Box<dyn Send + Sync>;
+/// A guard that protects a shared block from eviction until it is dropped.
+pub type BlockPin = Box<dyn Send + Sync>;
 
-impl BorrowedFile {
-    /// The file, which may be closed before the block is returned, and what keeps the block.
-    pub fn into_parts(self) -> (Arc<File>, Hold) {
-        (self.file, self.hold)
+impl SharedFile {
+    /// Splits this into the file and the guard that pins the block, so that the file can be closed
+    /// before the block is released.
+    pub fn into_parts(self) -> (Arc<File>, BlockPin) {
+        (self.file, self.pin)
     }
 }
 
-impl fmt::Debug for BorrowedFile {
+impl fmt::Debug for SharedFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BorrowedFile")
             .field("offset", &self.offset)
@@ -243,28 +249,28 @@ impl fmt::Debug for BorrowedFile {
     }
 }
 
-/// How much of a block is there.
+/// How much of a block is cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Presence {
     /// Length of the whole block in bytes.
     pub block_len: u64,
-    /// Bytes of it that are there, at least.
+    /// A lower bound on the number of cached bytes of the block.
     pub present: u64,
 }
 
 impl Presence {
-    /// Whether all of it is there.
+    /// Returns whether the whole block is cached.
     pub fn is_complete(&self) -> bool {
         self.present == self.block_len
     }
 }
 
-/// What was forgotten.
+/// The totals of a removal from the cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Removed {
-    /// Blocks; one that was in two tiers counts twice.
+    /// Number of blocks removed. A block that was in two tiers counts twice.
     pub blocks: u64,
-    /// Bytes that they took up.
+    /// Bytes that the removed blocks occupied.
     pub bytes: u64,
 }
 
@@ -275,32 +281,32 @@ impl std::ops::AddAssign for Removed {
     }
 }
 
-/// Space of one tier.
+/// The capacity and space usage of one cache tier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TierUsage {
-    /// Which tier.
+    /// The tier that these numbers describe.
     pub tier: Tier,
-    /// Bytes it may use.
+    /// The tier's capacity in bytes.
     pub capacity: u64,
-    /// Bytes it uses, headers, index and what is being written included.
+    /// Bytes in use, including headers, the index and in-flight writes.
     pub used: u64,
-    /// Blocks, partial ones included.
+    /// Number of cached blocks, including partial ones.
     pub blocks: u64,
-    /// Bytes that may not be evicted now.
+    /// Bytes that are pinned and cannot currently be evicted.
     pub pinned: u64,
-    /// Whether the tier takes writes at the moment.
+    /// Whether the tier currently accepts writes.
     pub writable: bool,
-    /// Directories of a disk tier that take no writes at the moment or are switched off.
+    /// Number of the disk tier's directories that are offline or have writes suspended.
     pub off: u64,
 }
 
-/// One line of a scan.
+/// One cached block in the result of [`BlockStore::scan`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockSummary {
-    /// The block.
+    /// The block's key.
     pub key: BlockKey,
-    /// Its mount.
+    /// The mount that the block belongs to.
     pub mount: MountId,
-    /// How much is there; of a block in two tiers, in the fuller one.
+    /// How much of the block is cached, in the tier that has the most of it.
     pub presence: Presence,
 }

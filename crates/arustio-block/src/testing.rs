@@ -1,7 +1,7 @@
-//! Doubles and the conformance suite, for tests of this crate and of those above it
-//! (feature `testing`).
+//! Test doubles and the conformance suite, for tests of this crate and its dependents (feature
+//! `testing`).
 //!
-//! Everything random is drawn from a seed that the caller passes; nothing here sleeps.
+//! All randomness comes from a seed that the caller provides, and nothing here sleeps.
 
 pub mod conformance;
 mod faulty_disk;
@@ -14,14 +14,16 @@ pub use mem_disk::MemDisk;
 use arustio_types::{BlockKey, BlockSize, ByteSize, ContentId};
 use bytes::Bytes;
 
-use crate::config::{BlockConfig, CheckedBlockConfig, Machine};
+use crate::config::{BlockConfig, CheckedBlockConfig, MachineResources};
 use crate::store::{Part, Parts};
 
-/// The bytes of a content that tests agree on: different for each content and offset.
+/// Returns `len` deterministic pseudorandom bytes of the test content `content`, from offset
+/// `start`. The bytes differ for each content and offset.
 pub fn content_bytes(content: ContentId, start: u64, len: u64) -> Bytes {
-    let mut seed = Seed::new(content.get() as u64);
-    let salt = seed.next();
-    // Eight at a time: byte by byte, unoptimised tests would spend their time here.
+    let mut rng = SeededRng::new(content.get() as u64);
+    let salt = rng.next();
+    // Generate eight bytes at a time. Byte by byte, this would dominate the run time of unoptimized
+    // tests.
     let mut bytes = Vec::new();
     for at in start / 8..(start + len).div_ceil(8) {
         let mixed = (at ^ salt).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -32,15 +34,15 @@ pub fn content_bytes(content: ContentId, start: u64, len: u64) -> Bytes {
 }
 
 impl Parts {
-    /// All bytes in a row, if there is no gap between the parts.
+    /// Concatenates the parts. Returns `None` if there are none, or if there is a gap between them.
     pub fn contiguous(self) -> Option<Bytes> {
-        let touching = |pair: &[Part]| pair[0].range.end == pair[1].range.start;
-        let whole = !self.is_empty() && self.parts.windows(2).all(touching);
+        let are_adjacent = |pair: &[Part]| pair[0].range.end == pair[1].range.start;
+        let whole = !self.is_empty() && self.parts.windows(2).all(are_adjacent);
         whole.then(|| self.parts.into_iter().flat_map(|part| part.bytes).collect())
     }
 }
 
-/// A key of the smallest block size.
+/// Returns a block key with the smallest block size.
 pub fn small_key(content: u64, index: u64) -> BlockKey {
     BlockKey {
         content: ContentId::new(u128::from(content)),
@@ -49,13 +51,13 @@ pub fn small_key(content: u64, index: u64) -> BlockKey {
     }
 }
 
-/// Checked settings with these capacities, that keep no free space, never pause and never
-/// scrub.
+/// Returns validated test settings with the given capacities in bytes. The free space reserve,
+/// write suspension and scrubbing are disabled.
 pub fn config(memory: u64, disk: u64) -> CheckedBlockConfig {
     checked(memory, disk, true)
 }
 
-/// The same without memory files.
+/// Returns the settings of [`config`], with memfds disabled.
 pub fn heap_config(memory: u64, disk: u64) -> CheckedBlockConfig {
     checked(memory, disk, false)
 }
@@ -68,10 +70,10 @@ fn checked(memory: u64, disk: u64, memfd: bool) -> CheckedBlockConfig {
     config.disk.min_free = ByteSize(0);
     config.disk.scrub_bandwidth = ByteSize(0);
     config.disk.retry_after = std::time::Duration::ZERO;
-    let machine = Machine {
+    let machine = MachineResources {
         memory: ByteSize(0),
         disk_free: ByteSize(0),
-        disk_before: None,
+        previous_disk_capacity: None,
         descriptors: 1024,
     };
     config
@@ -79,17 +81,17 @@ fn checked(memory: u64, disk: u64, memfd: bool) -> CheckedBlockConfig {
         .expect("defaults with other capacities are valid")
 }
 
-/// A stream of numbers from a seed (SplitMix64).
+/// A deterministic pseudorandom number generator (SplitMix64).
 #[derive(Debug, Clone)]
-pub struct Seed(u64);
+pub struct SeededRng(u64);
 
-impl Seed {
-    /// The stream of a seed.
+impl SeededRng {
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next number.
+    /// Returns the next pseudorandom number.
     #[expect(
         clippy::should_implement_trait,
         reason = "an endless stream is no iterator here"
@@ -102,13 +104,13 @@ impl Seed {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a pseudorandom number in `0..bound`. `bound` must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 
-    /// True in `percent` of a hundred cases.
-    pub fn chance(&mut self, percent: u8) -> bool {
+    /// Returns `true` with a probability of `percent` percent.
+    pub fn gen_bool_percent(&mut self, percent: u8) -> bool {
         self.below(100) < u64::from(percent)
     }
 }

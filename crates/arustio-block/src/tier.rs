@@ -1,28 +1,28 @@
-//! Memory over disk: what is written goes to memory at once and to disk soon, what is
-//! read from disk comes back to memory.
+//! Combines the memory and disk tiers into a write-back cache.
 //!
-//! - A write lands in memory. When its block is complete it is written to disk in the
-//!   background, in a quiet moment (`later`); a partial block goes there when memory needs
-//!   its space, merged with what is on disk already.
-//! - What is on its way to disk is bounded in bytes. Beyond it blocks stay in memory,
-//!   or are forgotten if memory needs their space. A write goes directly to disk when
-//!   memory has no room for it at all.
-//! - An evicted block with the hint [`EvictionHint::Wanted`] is not dropped. It *drains*: it occupies
-//!   memory until it is on disk, and any write that needs that memory waits. If the disk stalls,
-//!   such blocks are dropped like others until it completes a write.
-//! - The second half of that room is for *proven* blocks: read since they came, or back
-//!   soon after a tier had given them up. So when the disk cannot keep up, what is read
-//!   once is what does not get there.
-//! - A read takes what memory has, or is on its way, and the rest from disk, which is kept in memory.
-//! - Removing also stops what is on its way. A write that runs at the same moment may
-//!   leave its block behind; its bytes are right all the same.
+//! - A write goes to memory. A complete block is written to disk in the background once the cache
+//!   is idle (`write_back_queue`). A partial block is written when it is evicted from memory, and
+//!   is merged with its chunks on disk.
+//! - A write from memory to disk is a *spill*. The bytes of in-flight spills are limited. Beyond
+//!   the limit, blocks stay in memory only, and are dropped when they are evicted. A write goes
+//!   directly to disk if it does not fit in memory at all.
+//! - An evicted block with the hint [`EvictionHint::Wanted`] is not dropped. It *drains*: it
+//!   occupies memory until it is on disk, and any write that needs that memory waits. If the disk
+//!   stalls, such blocks are dropped like others until it completes a write.
+//! - Half of the spill limit is reserved for *reused* blocks: those that were read after their
+//!   insertion, or were reinserted soon after an eviction. When the disk cannot keep up, the blocks
+//!   that are used only once are the ones that are skipped.
+//! - A read is served from memory and in-flight spills first. The rest is read from disk and cached
+//!   in memory.
+//! - A removal also cancels in-flight spills. A concurrent write may leave its block cached, but
+//!   its bytes are still correct.
 //!
 //! Lock order: the memory tier's lock, then the table of spills or the disk index. No other lock is
 //! held together with the write-back queue's.
 
-mod later;
 #[cfg(test)]
 mod tests;
+mod write_back_queue;
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -39,15 +39,15 @@ use tokio_util::task::TaskTracker;
 
 use crate::disk::Disks;
 use crate::error::BlockError;
-use crate::image::Image;
-use crate::memory::{MemoryTier, Unsaved, WriteBack};
+use crate::image::BlockImage;
+use crate::memory::{DirtyBlock, MemoryTier, WriteBack};
 use crate::metrics::TierMetrics;
 use crate::store::{
-    BlockStore, BlockSummary, BlockWrite, Borrowed, Parts, Presence, Rejection, Removed, TierUsage,
-    WriteOutcome,
+    BlockStore, BlockSummary, BlockWrite, Parts, Presence, Removed, SharedRange, TierUsage,
+    WriteOutcome, WriteRejection,
 };
 
-use later::{Due, WriteBackQueue};
+use write_back_queue::{NextWrite, WriteBackQueue};
 
 /// The disk counts as stalled when a write has waited this long and no spill has completed.
 const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,7 +55,7 @@ const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// [`DISK_STALL_TIMEOUT`] this does not exceed the default duration of a fill lease.
 const MAX_MEMORY_WAIT: Duration = Duration::from_secs(1);
 
-/// A memory tier over a disk tier.
+/// A [`BlockStore`] that uses a memory tier as a write-back cache in front of a disk tier.
 #[derive(Debug)]
 pub struct TieredStore {
     inner: Arc<Inner>,
@@ -66,21 +66,21 @@ struct Inner {
     memory: MemoryTier,
     disk: Disks,
     spills: Mutex<Spills>,
-    /// Complete blocks that nothing is done about yet.
-    later: Mutex<WriteBackQueue>,
-    /// Something was said to whoever sees to them.
-    hurried: Notify,
-    /// Something has reached the disk, or will not.
-    arrived: Notify,
-    limit: u64,
+    /// Complete blocks that are waiting to be written to disk.
+    write_back_queue: Mutex<WriteBackQueue>,
+    /// Wakes the write-back task when the queue is flushed or cleared.
+    queue_wakeup: Notify,
+    /// Notified when a spill finishes, whether or not it reached the disk.
+    spill_completed: Notify,
+    max_spill_bytes: u64,
     tasks: TaskTracker,
     closed: AtomicBool,
 }
 
-/// What is on its way to disk.
+/// The in-flight writes from memory to disk.
 #[derive(Debug, Default)]
 struct Spills {
-    under_way: HashMap<BlockKey, Spill>,
+    in_flight: HashMap<BlockKey, Spill>,
     bytes: u64,
     /// The sum of [`Spill::draining`].
     draining: u64,
@@ -94,60 +94,61 @@ impl Spills {
         memory.set_draining(if self.stalled { 0 } else { self.draining });
     }
 
-    /// One block always fits, however large.
-    fn fits(&self, bytes: u64, room: u64) -> bool {
-        self.bytes == 0 || self.bytes.saturating_add(bytes) <= room
+    /// Returns whether `bytes` more stay within `max_bytes`. If nothing is in flight, a block of
+    /// any size fits.
+    fn fits(&self, bytes: u64, max_bytes: u64) -> bool {
+        self.bytes == 0 || self.bytes.saturating_add(bytes) <= max_bytes
     }
 }
 
 #[derive(Debug)]
 struct Spill {
     /// Grows if more of the block is evicted while the spill is in flight.
-    image: Image,
+    image: BlockImage,
     wanted: bool,
     /// Bytes of wanted, evicted chunks that are released when this spill completes.
     draining: u64,
     cancelled: bool,
-    /// Goes with it: whoever waits for its end hears that.
-    end: watch::Sender<()>,
+    /// Dropped with the spill, which notifies the tasks that wait for it to finish.
+    done: watch::Sender<()>,
 }
 
-/// Why a block is written to disk.
+/// The reason why a block is written to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SpillCause {
-    /// It stays in memory, and its disk copy is due.
+    /// The block's write-back is due. It also stays in memory.
     WriteBack,
-    /// It has left the memory tier.
+    /// The block was evicted from the memory tier.
     Eviction,
 }
 
 impl TieredStore {
-    /// Puts one over the other. Has to be called inside a runtime.
+    /// Creates a store with `memory` in front of `disk`. Must be called inside a Tokio runtime.
     pub fn new(memory: MemoryTier, disk: Disks) -> Self {
         let inner = Arc::new(Inner {
-            limit: disk.write_behind(),
+            max_spill_bytes: disk.write_behind(),
             memory,
             disk,
             spills: Mutex::default(),
-            later: Mutex::default(),
-            hurried: Notify::new(),
-            arrived: Notify::new(),
+            write_back_queue: Mutex::default(),
+            queue_wakeup: Notify::new(),
+            spill_completed: Notify::new(),
             tasks: TaskTracker::new(),
             closed: AtomicBool::new(false),
         });
-        let counted = Arc::clone(&inner);
+        let task_inner = Arc::clone(&inner);
         inner.tasks.spawn(async move {
-            counted.disk.recovered().await;
-            counted.count_index();
+            task_inner.disk.recovered().await;
+            task_inner.update_index_usage();
         });
         Self { inner }
     }
 
-    /// Waits until nothing is on its way to disk any more, and nothing waits for that. New
-    /// writes may follow.
-    pub async fn settled(&self) {
-        self.inner.later.lock().hurry();
-        self.inner.hurried.notify_one();
+    /// Starts all queued write-backs immediately, and waits until none are queued or in flight. The
+    /// store still accepts writes afterward.
+    pub async fn wait_for_write_back(&self) {
+        self.inner.write_back_queue.lock().start_flush();
+        self.inner.queue_wakeup.notify_one();
         self.inner.tasks.close();
         self.inner.tasks.wait().await;
         self.inner.tasks.reopen();
@@ -155,16 +156,16 @@ impl TieredStore {
 }
 
 impl Inner {
-    /// The index of the disk tier lives in memory, so it counts there.
-    fn count_index(self: &Arc<Self>) {
+    /// Charges the disk tier's in-memory index to the memory tier's budget.
+    fn update_index_usage(self: &Arc<Self>) {
         let bytes = self.disk.index_memory();
         self.memory
-            .count_aside(bytes, &|victim| self.spill(victim, SpillCause::Eviction));
+            .set_external_usage(bytes, &|victim| self.spill(victim, SpillCause::Eviction));
     }
 
-    /// Sends a block to disk in the background, if there is room on the way.
-    fn spill(self: &Arc<Self>, block: Unsaved, cause: SpillCause) {
-        if !self.depart(&block, cause) {
+    /// Writes a block to disk in the background, if the spill limit admits it.
+    fn spill(self: &Arc<Self>, block: DirtyBlock, cause: SpillCause) {
+        if !self.admit_spill(&block, cause) {
             return;
         }
         let inner = Arc::clone(self);
@@ -173,42 +174,50 @@ impl Inner {
             let mut next = Some(block.image);
             while let Some(image) = next {
                 let outcome = if inner.is_cancelled(image.key) {
-                    WriteOutcome::Rejected(Rejection::Busy)
+                    WriteOutcome::Rejected(WriteRejection::Busy)
                 } else {
                     inner.disk.put(image.clone()).await
                 };
                 if !matches!(outcome, WriteOutcome::Rejected(_)) {
                     inner.memory.mark_clean(&image);
                 }
-                next = inner.arrive(image).await;
+                next = inner.complete_spill(image).await;
             }
         });
     }
 
-    /// Sends a block to disk later.
-    fn spill_later(self: &Arc<Self>, image: &Image) {
-        let (now, most) = (Instant::now(), self.memory.capacity());
+    /// Queues a complete block for write-back, and starts the write-back task if it is not running.
+    fn queue_write_back(self: &Arc<Self>, image: &BlockImage) {
+        let (now, memory_capacity) = (Instant::now(), self.memory.capacity());
         let (key, bytes) = (image.key, image.block_len);
-        let unattended = self.later.lock().push(key, bytes, now, most);
-        if unattended {
+        let needs_task = self
+            .write_back_queue
+            .lock()
+            .push(key, bytes, now, memory_capacity);
+        if needs_task {
             let inner = Arc::clone(self);
-            self.tasks.spawn(async move { inner.see_to_later().await });
+            self.tasks
+                .spawn(async move { inner.run_write_back().await });
         }
     }
 
-    /// Sends what waits to disk when it is due, as much at a time as there is room for.
-    async fn see_to_later(self: &Arc<Self>) {
+    /// Spills queued blocks as they become due, within the spill limit. Returns when the queue is
+    /// empty.
+    async fn run_write_back(self: &Arc<Self>) {
         loop {
-            let room = self.room_to_wait();
-            let due = self.later.lock().due(Instant::now(), room);
+            let max_bytes = self.max_queued_bytes();
+            let due = self
+                .write_back_queue
+                .lock()
+                .next_write(Instant::now(), max_bytes);
             match due {
-                Due::Nothing => return,
-                Due::At(at) => tokio::select! {
+                NextWrite::Empty => return,
+                NextWrite::At(at) => tokio::select! {
                     () = sleep_until(at) => {}
-                    () = self.hurried.notified() => {}
+                    () = self.queue_wakeup.notified() => {}
                 },
-                Due::Now(key) => {
-                    self.room_on_the_way(key).await;
+                NextWrite::Now(key) => {
+                    self.wait_for_spill_capacity(key).await;
                     if let Some(block) = self.memory.dirty(key) {
                         self.spill(block, SpillCause::WriteBack);
                     }
@@ -217,45 +226,51 @@ impl Inner {
         }
     }
 
-    /// How many bytes may wait. What memory gives up next has to be on disk by then: the
-    /// oldest of those that wait, so it is enough to be ahead by what may be on its way.
-    fn room_to_wait(&self) -> u64 {
+    /// Returns how many bytes may be queued before write-back must start. The oldest queued blocks
+    /// are evicted next and must be on disk by then, so it is enough to stay ahead of eviction by a
+    /// margin based on the spill limit.
+    fn max_queued_bytes(&self) -> u64 {
         let memory = self.memory.capacity();
-        let ahead = self.limit.saturating_mul(2).max(memory / 8);
-        memory.saturating_sub(ahead)
+        let headroom = self.max_spill_bytes.saturating_mul(2).max(memory / 8);
+        memory.saturating_sub(headroom)
     }
 
-    /// Waits until a block that nobody may have read again is admitted.
-    async fn room_on_the_way(&self, key: BlockKey) {
+    /// Waits until the block fits in the half of the spill limit that is open to blocks that were
+    /// not reused.
+    async fn wait_for_spill_capacity(&self, key: BlockKey) {
         loop {
-            let arrived = self.arrived.notified();
+            let spill_completed = self.spill_completed.notified();
             let presence = self.memory.presence(key);
             let bytes = presence.map_or(0, |presence| presence.present);
-            if self.spills.lock().fits(bytes, self.limit / 2) {
+            if self.spills.lock().fits(bytes, self.max_spill_bytes / 2) {
                 return;
             }
-            arrived.await;
+            spill_completed.await;
         }
     }
 
     /// Adds a block to the spills, if it is admitted. Returns `true` if no spill of the block was in
     /// flight, in which case the caller must start one.
-    fn depart(&self, block: &Unsaved, cause: SpillCause) -> bool {
+    fn admit_spill(&self, block: &DirtyBlock, cause: SpillCause) -> bool {
         let image = &block.image;
-        let proven = block.proven || block.wanted || self.disk.remembers(image.key);
-        let room = if proven { self.limit } else { self.limit / 2 };
+        let reused = block.reused || block.wanted || self.disk.was_recently_evicted(image.key);
+        let max_bytes = if reused {
+            self.max_spill_bytes
+        } else {
+            self.max_spill_bytes / 2
+        };
         let mut spills = self.spills.lock();
-        let news = match spills.under_way.get(&image.key) {
+        let new_runs = match spills.in_flight.get(&image.key) {
             Some(spill) if spill.cancelled => return false,
-            Some(spill) => spill.image.news_in(image).unwrap_or_default(),
+            Some(spill) => spill.image.new_runs_in(image).unwrap_or_default(),
             None => image.runs.clone(),
         };
-        let bytes: u64 = news.iter().map(|run| run.bytes.len() as u64).sum();
+        let bytes: u64 = new_runs.iter().map(|run| run.bytes.len() as u64).sum();
         // Draining blocks may exceed the limit: the memory tier stops evicting once they cover its
         // need, and they still count against its capacity.
         let drains = block.wanted && cause == SpillCause::Eviction && !spills.stalled;
-        if !drains && bytes > 0 && !spills.fits(bytes, room) {
-            let full = !spills.fits(bytes, self.limit);
+        if !drains && bytes > 0 && !spills.fits(bytes, max_bytes) {
+            let full = !spills.fits(bytes, self.max_spill_bytes);
             let counters = self.disk.counters();
             match full {
                 true => counters.spills_dropped.add(1),
@@ -263,16 +278,16 @@ impl Inner {
             }
             return false;
         }
-        let is_new = !spills.under_way.contains_key(&image.key);
-        let spill = spills.under_way.entry(image.key).or_insert_with(|| Spill {
-            image: Image::empty(image.key, image.mount, image.block_len),
+        let is_new = !spills.in_flight.contains_key(&image.key);
+        let spill = spills.in_flight.entry(image.key).or_insert_with(|| Spill {
+            image: BlockImage::empty(image.key, image.mount, image.block_len),
             wanted: false,
             draining: 0,
             cancelled: false,
-            end: watch::Sender::new(()),
+            done: watch::Sender::new(()),
         });
         let draining = if drains { image.present_bytes() } else { 0 };
-        spill.image.add(news);
+        spill.image.add(new_runs);
         spill.wanted |= block.wanted;
         spill.draining += draining;
         spills.bytes += bytes;
@@ -285,12 +300,12 @@ impl Inner {
     fn with_spilled(
         &self,
         key: BlockKey,
-        image: Option<Image>,
+        image: Option<BlockImage>,
         range: &Range<u64>,
-    ) -> Option<Image> {
+    ) -> Option<BlockImage> {
         let spills = self.spills.lock();
-        let spill = spills.under_way.get(&key).filter(|spill| !spill.cancelled);
-        let spilled = spill.map(|spill| spill.image.touching(range));
+        let spill = spills.in_flight.get(&key).filter(|spill| !spill.cancelled);
+        let spilled = spill.map(|spill| spill.image.overlapping(range));
         drop(spills);
         image
             .into_iter()
@@ -303,21 +318,21 @@ impl Inner {
 
     fn is_cancelled(&self, key: BlockKey) -> bool {
         let spills = self.spills.lock();
-        spills.under_way.get(&key).is_some_and(|s| s.cancelled)
+        spills.in_flight.get(&key).is_some_and(|s| s.cancelled)
     }
 
     /// Completes a spill after `written` was offered to the disk. Returns the image to write next if
     /// the spill has grown since. A block that was removed in flight is removed from disk again.
-    async fn arrive(self: &Arc<Self>, written: Image) -> Option<Image> {
+    async fn complete_spill(self: &Arc<Self>, written: BlockImage) -> Option<BlockImage> {
         let (key, chunks) = (written.key, written.present_chunks());
         drop(written);
         let spill = {
             let mut spills = self.spills.lock();
-            let spill = spills.under_way.get(&key)?;
+            let spill = spills.in_flight.get(&key)?;
             if !spill.cancelled && spill.image.present_chunks() > chunks {
                 return Some(spill.image.clone());
             }
-            let spill = spills.under_way.remove(&key)?;
+            let spill = spills.in_flight.remove(&key)?;
             spills.bytes -= spill.image.present_bytes();
             spills.draining -= spill.draining;
             spills.stalled = false;
@@ -325,53 +340,60 @@ impl Inner {
             spill
         };
         if spill.cancelled {
-            self.disk.forget(BlockSelector::Block(key)).await;
+            self.disk.remove_blocks(BlockSelector::Block(key)).await;
         } else if spill.wanted {
-            self.disk.regard(key, EvictionHint::Wanted);
+            self.disk.hint(key, EvictionHint::Wanted);
         }
         drop(spill);
-        self.count_index();
-        self.arrived.notify_waiters();
+        self.update_index_usage();
+        self.spill_completed.notify_waiters();
         None
     }
 
-    /// Those that are on their way are not to stay; what ends with each of them.
+    /// Cancels the in-flight spills of the selected blocks. Returns one receiver per spill, which
+    /// is closed when that spill finishes.
     fn cancel(&self, selector: BlockSelector) -> Vec<watch::Receiver<()>> {
         let mut spills = self.spills.lock();
-        let mut ends = Vec::new();
-        for (key, spill) in &mut spills.under_way {
+        let mut completions = Vec::new();
+        for (key, spill) in &mut spills.in_flight {
             if selector.matches(key, spill.image.mount) {
                 spill.cancelled = true;
-                ends.push(spill.end.subscribe());
+                completions.push(spill.done.subscribe());
             }
         }
-        ends
+        completions
     }
 
-    fn keep(self: &Arc<Self>, image: &Image, write_back: WriteBack) -> WriteOutcome {
-        self.count_index();
-        let overflow = |victim| self.spill(victim, SpillCause::Eviction);
-        let kept = self.memory.keep(image, write_back, &overflow);
-        if kept == WriteOutcome::Stored && self.memory.is_due(image.key) {
-            self.spill_later(image);
+    fn store_in_memory(
+        self: &Arc<Self>,
+        image: &BlockImage,
+        write_back: WriteBack,
+    ) -> WriteOutcome {
+        self.update_index_usage();
+        let on_dirty_eviction = |victim| self.spill(victim, SpillCause::Eviction);
+        let outcome = self
+            .memory
+            .store_image(image, write_back, &on_dirty_eviction);
+        if outcome == WriteOutcome::Stored && self.memory.is_complete_and_dirty(image.key) {
+            self.queue_write_back(image);
         }
-        kept
+        outcome
     }
 
-    async fn write(self: &Arc<Self>, image: Image, write_back: WriteBack) -> WriteOutcome {
-        let on_disk = self.disk.known(image.key);
+    async fn write(self: &Arc<Self>, image: BlockImage, write_back: WriteBack) -> WriteOutcome {
+        let on_disk = self.disk.cached_presence(image.key);
         if on_disk.is_some_and(|presence| presence.is_complete()) {
             return self.disk.put(image).await;
         }
         let deadline = Instant::now() + MAX_MEMORY_WAIT;
         loop {
-            let arrived = self.arrived.notified();
-            match self.keep(&image, write_back) {
-                WriteOutcome::Rejected(Rejection::Busy) => {}
-                WriteOutcome::Rejected(Rejection::TooLarge | Rejection::NoSpace) => break,
+            let spill_completed = self.spill_completed.notified();
+            match self.store_in_memory(&image, write_back) {
+                WriteOutcome::Rejected(WriteRejection::Busy) => {}
+                WriteOutcome::Rejected(WriteRejection::TooLarge | WriteRejection::NoSpace) => break,
                 outcome => return outcome,
             }
-            if timeout(DISK_STALL_TIMEOUT, arrived).await.is_err() {
+            if timeout(DISK_STALL_TIMEOUT, spill_completed).await.is_err() {
                 let mut spills = self.spills.lock();
                 spills.stalled = true;
                 spills.report_draining(&self.memory);
@@ -390,20 +412,20 @@ impl Inner {
             return in_memory;
         }
         let dirty = self.memory.dirty(key).map(|block| block.image);
-        let mut unsaved = self.with_spilled(key, dirty, &(0..key.size.bytes()));
-        if let Some(image) = unsaved.as_ref().filter(|image| image.is_complete()) {
+        let mut unflushed = self.with_spilled(key, dirty, &(0..key.size.bytes()));
+        if let Some(image) = unflushed.as_ref().filter(|image| image.is_complete()) {
             return Some(image.presence());
         }
         let on_disk = self.disk.presence(key).await;
         // The disk index has no chunk map, so read the file, but only if it may complete the block.
-        if let (Some(image), Some(on_disk)) = (&mut unsaved, on_disk)
+        if let (Some(image), Some(on_disk)) = (&mut unflushed, on_disk)
             && !on_disk.is_complete()
             && image.present_bytes() + on_disk.present >= on_disk.block_len
             && let Some(stored) = self.disk.load(key, 0..on_disk.block_len).await
         {
             image.merge(&stored);
         }
-        let candidates = [in_memory, unsaved.map(|image| image.presence()), on_disk];
+        let candidates = [in_memory, unflushed.map(|image| image.presence()), on_disk];
         candidates.into_iter().flatten().max_by_key(|p| p.present)
     }
 
@@ -416,23 +438,23 @@ impl Inner {
         let (Some(first), Some(last)) = (gaps.first(), gaps.last()) else {
             return parts;
         };
-        let hull = first.start..last.end;
-        let Some(from_disk) = self.disk.load(key, hull.clone()).await else {
-            self.disk.counters().read(false, 0);
+        let missing_span = first.start..last.end;
+        let Some(from_disk) = self.disk.load(key, missing_span.clone()).await else {
+            self.disk.counters().record_read(false, 0);
             return parts;
         };
-        self.keep(&from_disk, WriteBack::NotNeeded);
-        let lower = from_disk.parts(&hull).unwrap_or_default();
+        self.store_in_memory(&from_disk, WriteBack::NotNeeded);
+        let disk_parts = from_disk.parts(&missing_span).unwrap_or_default();
         let counters = self.disk.counters();
-        counters.read(lower.covers(&hull), lower.len());
-        let Some(mut both) = in_memory.filter(|_| !parts.is_empty()) else {
+        counters.record_read(disk_parts.covers(&missing_span), disk_parts.len());
+        let Some(mut merged) = in_memory.filter(|_| !parts.is_empty()) else {
             return from_disk.parts(range).unwrap_or_default();
         };
-        both.merge(&from_disk);
-        self.memory.parts(Some(&both), range)
+        merged.merge(&from_disk);
+        self.memory.parts(Some(&merged), range)
     }
 
-    /// Writes out what is only in memory; stops when the disk takes no more.
+    /// Writes all dirty blocks to disk. Stops early if the disk tier is closed or suspends writes.
     async fn flush(&self) {
         self.disk.recovered().await;
         for key in self.memory.dirty_keys() {
@@ -442,7 +464,7 @@ impl Inner {
             let outcome = self.disk.put(block.image).await;
             if matches!(
                 outcome,
-                WriteOutcome::Rejected(Rejection::WritesOff | Rejection::Closed)
+                WriteOutcome::Rejected(WriteRejection::WritesOff | WriteRejection::Closed)
             ) {
                 return;
             }
@@ -460,31 +482,31 @@ impl BlockStore for TieredStore {
         Ok(self.inner.read(key, &range).await)
     }
 
-    async fn borrow(
+    async fn share(
         &self,
         key: BlockKey,
         range: Range<u64>,
-    ) -> Result<Option<Borrowed>, BlockError> {
-        // A file is worth more than bytes: it can be passed on.
-        if let Some(file) = self.inner.memory.lend(key, &range) {
-            return Ok(Some(Borrowed::File(file)));
+    ) -> Result<Option<SharedRange>, BlockError> {
+        // Prefer a file to a buffer, because its descriptor can be passed to a client.
+        if let Some(file) = self.inner.memory.share_file(key, &range) {
+            return Ok(Some(SharedRange::File(file)));
         }
-        match self.inner.disk.lend(key, &range).await {
-            Some(Borrowed::File(file)) => Ok(Some(Borrowed::File(file))),
+        match self.inner.disk.share_range(key, &range).await {
+            Some(SharedRange::File(file)) => Ok(Some(SharedRange::File(file))),
             other => {
                 let parts = self.inner.memory.try_read_memory(key, range);
-                Ok(parts.map(Borrowed::Memory).or(other))
+                Ok(parts.map(SharedRange::Memory).or(other))
             }
         }
     }
 
     async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError> {
-        let image = match Image::of_write(&write)? {
+        let image = match BlockImage::from_write(&write)? {
             Ok(image) => image,
             Err(reason) => return Ok(WriteOutcome::Rejected(reason)),
         };
         if self.inner.closed.load(Ordering::Acquire) {
-            return Ok(WriteOutcome::Rejected(Rejection::Closed));
+            return Ok(WriteOutcome::Rejected(WriteRejection::Closed));
         }
         let write_back = match write.wanted {
             true => WriteBack::Required,
@@ -499,20 +521,21 @@ impl BlockStore for TieredStore {
 
     async fn remove(&self, selector: BlockSelector) -> Result<Removed, BlockError> {
         let mut removed = self.inner.memory.remove(selector).await?;
-        let ends = self.inner.cancel(selector);
-        removed += self.inner.disk.forget(selector).await;
-        for mut end in ends {
-            // One that was being written may be on disk until it has ended.
-            let _ = end.changed().await;
+        let completions = self.inner.cancel(selector);
+        removed += self.inner.disk.remove_blocks(selector).await;
+        for mut done in completions {
+            // A block that was being spilled may be on disk until its spill has finished.
+            let _ = done.changed().await;
         }
         Ok(removed)
     }
 
-    /// What is unwanted and on its way to disk does not stay there.
-    fn regard(&self, key: BlockKey, regard: EvictionHint) {
-        self.inner.memory.regard(key, regard);
-        self.inner.disk.regard(key, regard);
-        if regard == EvictionHint::Unwanted {
+    /// Applies an eviction hint to both tiers. For an unwanted block, also cancels its in-flight
+    /// spill.
+    fn hint(&self, key: BlockKey, hint: EvictionHint) {
+        self.inner.memory.hint(key, hint);
+        self.inner.disk.hint(key, hint);
+        if hint == EvictionHint::Unwanted {
             self.inner.cancel(BlockSelector::Block(key));
         }
     }
@@ -539,14 +562,14 @@ impl BlockStore for TieredStore {
         Ok(crate::scan::page(all, after, limit))
     }
 
-    /// Refuses writes, waits for what is on its way, writes out what is only in memory,
-    /// and closes the disk.
+    /// Rejects further writes, waits for in-flight spills, flushes dirty blocks, and closes both
+    /// tiers.
     async fn close(&self) {
         if self.inner.closed.swap(true, Ordering::AcqRel) {
             return;
         }
-        self.inner.later.lock().clear();
-        self.inner.hurried.notify_one();
+        self.inner.write_back_queue.lock().clear();
+        self.inner.queue_wakeup.notify_one();
         self.inner.tasks.close();
         self.inner.tasks.wait().await;
         self.inner.flush().await;

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use arustio_block::{BlockStore, Disks, Fills, Machine, MemoryTier, TieredStore};
+use arustio_block::{
+    BlockStore, Disks, FillCoordinator, MachineResources, MemoryTier, TieredStore,
+};
 use arustio_client::block::local::running_system;
 use arustio_meta::MetadataStore as _;
 use arustio_meta::error::StoreError;
@@ -34,7 +36,7 @@ const REGISTRATION: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(crate) struct BlockPart {
     pub(crate) store: Arc<dyn BlockStore>,
-    pub(crate) fills: Arc<Fills>,
+    pub(crate) fills: Arc<FillCoordinator>,
     pub(crate) identity: Identity,
     pub(crate) memory: ByteSize,
     pub(crate) disk: ByteSize,
@@ -86,7 +88,7 @@ pub(crate) async fn open(
     ways: DataEndpoints,
 ) -> Result<BlockPart, ServerError> {
     let dir = data.cache();
-    let machine = Machine::probe(&dir)?;
+    let machine = MachineResources::probe(&dir)?;
     let config = settings.block.clone().validate(&machine)?;
     let memory = MemoryTier::new(&config.memory);
     let memory_size = config.memory.capacity();
@@ -101,7 +103,7 @@ pub(crate) async fn open(
     metrics.watch_blocks(Arc::clone(&store));
     // Leases of another run of this node are not taken for those of this one.
     let first = u64::from_le_bytes(random()?);
-    let fills = Fills::new(Arc::clone(&store), config.fill, first);
+    let fills = FillCoordinator::new(Arc::clone(&store), config.fill, first);
     metrics.watch_fills(Arc::clone(&fills));
     Ok(BlockPart {
         store,

@@ -8,7 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use arustio_block::{BlockStore, FillOffer, FillRefusal, FillWant, Fills, Look, Rejection, Tier};
+use arustio_block::{
+    BlockStore, FillCoordinator, FillLookup, FillOffer, FillQuery, FillRejection, Tier,
+    WriteRejection,
+};
 use arustio_proto::failure::Failure;
 use arustio_proto::node::v1::TierUsage;
 use arustio_types::{BlockKey, ByteSize, ErrorKind, EvictionHint, NodeId};
@@ -139,7 +142,7 @@ pub(crate) async fn present(
             let key = BlockKey { index, ..*first };
             let found = store.contains(key).await.map_err(failure)?;
             if let Some(regard) = regard.filter(|_| found.is_some()) {
-                store.regard(key, regard);
+                store.hint(key, regard);
             }
             bytes += found.map_or(0, |there| there.present);
         }
@@ -151,9 +154,9 @@ pub(crate) async fn present(
 /// What a reader gets who would bring what is missing, and what counts for its bytes until
 /// they are sent. Nothing is held while it waits. Safe to drop.
 pub(crate) async fn wanted(
-    fills: &Arc<Fills>,
+    fills: &Arc<FillCoordinator>,
     budgets: &[&Budget],
-    want: &FillWant,
+    want: &FillQuery,
     until: Instant,
 ) -> Result<(FillOffer, Vec<OwnedSemaphorePermit>), Failure> {
     loop {
@@ -162,9 +165,9 @@ pub(crate) async fn wanted(
         for budget in budgets {
             held.extend(budget.wait(want.range.end - want.range.start).await);
         }
-        match fills.look(want).await.map_err(failure)? {
-            Look::Offer(offer) => return Ok((offer, held)),
-            Look::Wait(waiting) => {
+        match fills.lookup(want).await.map_err(failure)? {
+            FillLookup::Offer(offer) => return Ok((offer, held)),
+            FillLookup::Wait(waiting) => {
                 drop(held);
                 if !waiting.changed(until).await {
                     return Ok((FillOffer::default(), Vec::new()));
@@ -175,26 +178,26 @@ pub(crate) async fn wanted(
 }
 
 /// Why a reader has to do without, in one line.
-pub(crate) fn refusal(why: FillRefusal) -> &'static str {
+pub(crate) fn refusal(why: FillRejection) -> &'static str {
     match why {
-        FillRefusal::Stale => "the version is gone from the store below",
-        FillRefusal::Uncacheable => "the bytes must not be cached",
-        FillRefusal::Busy => "too much is under way",
+        FillRejection::Stale => "the version is gone from the store below",
+        FillRejection::Uncacheable => "the bytes must not be cached",
+        FillRejection::Busy => "too much is under way",
     }
 }
 
 /// Why bytes were not kept, in one line.
-pub(crate) fn reason(why: Rejection) -> &'static str {
+pub(crate) fn reason(why: WriteRejection) -> &'static str {
     match why {
-        Rejection::ChecksumMismatch => "the bytes do not match their checksum",
-        Rejection::Disagrees => "other bytes are here under this key",
-        Rejection::Unaligned => "the bytes cover no whole chunk",
-        Rejection::NoSpace => "nothing that may be evicted makes enough room",
-        Rejection::TooLarge => "larger than the cache",
-        Rejection::Busy => "too much is under way",
-        Rejection::Recovering => "the disk is still being read after a restart",
-        Rejection::WritesOff => "writing to disk is off for a while",
-        Rejection::Closed => "the cache is closing",
+        WriteRejection::ChecksumMismatch => "the bytes do not match their checksum",
+        WriteRejection::Disagrees => "other bytes are here under this key",
+        WriteRejection::Unaligned => "the bytes cover no whole chunk",
+        WriteRejection::NoSpace => "nothing that may be evicted makes enough room",
+        WriteRejection::TooLarge => "larger than the cache",
+        WriteRejection::Busy => "too much is under way",
+        WriteRejection::Recovering => "the disk is still being read after a restart",
+        WriteRejection::WritesOff => "writing to disk is off for a while",
+        WriteRejection::Closed => "the cache is closing",
     }
 }
 

@@ -31,7 +31,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use arustio_block::{BlockStore, Fills};
+use arustio_block::{BlockStore, FillCoordinator};
 use arustio_client::net;
 use arustio_proto::frame::io::{BufferPool, FdReader, ReceivedFds, WriteHalf};
 use arustio_proto::frame::{FrameOperation, Header, Status};
@@ -57,7 +57,7 @@ type Cluster = Box<dyn Fn() -> (ClusterId, Incarnation) + Send + Sync>;
 /// What all connections share.
 pub(crate) struct Endpoint {
     pub(crate) store: Arc<dyn BlockStore>,
-    pub(crate) fills: Arc<Fills>,
+    pub(crate) fills: Arc<FillCoordinator>,
     /// Connections that there were: each holds its leases under a number of its own.
     pub(crate) holders: AtomicU64,
     pub(crate) identity: Identity,

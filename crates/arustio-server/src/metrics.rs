@@ -11,7 +11,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_block::{BlockStore, Fills, Tier, TierMetrics, TierUsage};
+use arustio_block::{BlockStore, FillCoordinator, Tier, TierMetrics, TierUsage};
 use arustio_meta::store::{RaftRole, StoreStatus};
 use arustio_types::ErrorKind;
 use parking_lot::Mutex;
@@ -168,7 +168,7 @@ impl Metrics {
     }
 
     /// Shows what became of leases, too.
-    pub(crate) fn watch_fills(&self, fills: Arc<Fills>) {
+    pub(crate) fn watch_fills(&self, fills: Arc<FillCoordinator>) {
         self.watch(move || {
             let counters = fills.metrics().values().map(|(name, value)| Reading {
                 name: name.trim_end_matches("_total"),

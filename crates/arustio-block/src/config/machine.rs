@@ -1,8 +1,8 @@
-//! What the machine offers: memory and descriptors that this process may use, free space
-//! of a disk, and what an earlier run took of it.
+//! Detects the resources available to the cache: memory, file descriptors, free disk space, and the
+//! disk capacity of the previous run.
 //!
-//! Memory is what the kernel has, cut by the limits of the control groups (version 1
-//! and 2) that the process is in, since in a container the first number is a lie.
+//! Available memory is the machine's total, capped by the limits of the process's cgroups (v1 and
+//! v2), because the total is misleading inside a container.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -13,43 +13,46 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::error::BlockError;
 
-/// The file in the cache directory with the capacity that it was last used with.
-const CAPACITY: &str = "capacity";
+/// Name of the file in the cache directory that records the most recently used capacity.
+const CAPACITY_FILE: &str = "capacity";
 
-/// Sizes that the default capacities are chosen from.
+/// The machine's resources, from which the default capacities are derived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Machine {
-    /// Memory that this process may use.
+pub struct MachineResources {
+    /// Memory available to this process.
     pub memory: ByteSize,
-    /// Free space where the disk tier will lie.
+    /// Free space on the file system of the cache directory.
     pub disk_free: ByteSize,
-    /// Capacity of the disk tier in an earlier run.
-    pub disk_before: Option<ByteSize>,
-    /// Descriptors that this process may have.
+    /// Capacity of the disk tier in the previous run, if one was recorded.
+    pub previous_disk_capacity: Option<ByteSize>,
+    /// Maximum number of file descriptors that this process may open.
     pub descriptors: u64,
 }
 
-impl Machine {
-    /// Asks the kernel. `dir` is the cache directory; it need not exist yet. Blocking,
-    /// but quick.
-    pub fn probe(dir: &Path) -> Result<Machine, BlockError> {
+impl MachineResources {
+    /// Queries the kernel for the available resources. `dir` is the cache directory, which need not
+    /// exist yet. Blocks briefly.
+    ///
+    /// # Errors
+    /// Returns [`BlockError::Probe`] if the memory size or the free space cannot be determined.
+    pub fn probe(dir: &Path) -> Result<MachineResources, BlockError> {
         let failed = |what| move |source| BlockError::Probe { what, source };
-        Ok(Machine {
+        Ok(MachineResources {
             memory: available_memory().map_err(failed("the memory of this machine"))?,
             disk_free: free_space(dir).map_err(failed("the free space for the cache"))?,
-            disk_before: remembered_capacity(dir),
-            // No limit is no number.
+            previous_disk_capacity: load_capacity(dir),
+            // `None` means unlimited.
             descriptors: getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX),
         })
     }
 }
 
-/// Memory that this process may use: the machine's, or the tightest limit of its
-/// control groups.
+/// Returns the memory available to this process: the machine's total or the lowest limit of its
+/// cgroups, whichever is smaller.
 fn available_memory() -> io::Result<ByteSize> {
     let total = mem_total(&fs::read_to_string("/proc/meminfo")?)?;
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limit = cgroup::memory_limits(&groups, Path::new(cgroup::ROOT))
+    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let limit = cgroup::memory_limits(&cgroups, Path::new(cgroup::ROOT))
         .iter()
         .filter_map(|file| fs::read_to_string(file).ok())
         .filter_map(|text| text.trim().parse::<u64>().ok())
@@ -57,30 +60,31 @@ fn available_memory() -> io::Result<ByteSize> {
     Ok(ByteSize(total.min(limit.unwrap_or(u64::MAX))))
 }
 
-/// Free space, for unprivileged users, of the file system that `dir` is or will be on.
+/// Returns the space available to unprivileged users on the file system of `dir`, or of its nearest
+/// existing ancestor.
 pub fn free_space(dir: &Path) -> io::Result<ByteSize> {
-    let there = dir
+    let existing_ancestor = dir
         .ancestors()
         .find(|dir| dir.exists())
         .unwrap_or(Path::new("."));
-    let stat = rustix::fs::statvfs(there)?;
+    let stat = rustix::fs::statvfs(existing_ancestor)?;
     Ok(ByteSize(stat.f_bavail.saturating_mul(stat.f_frsize)))
 }
 
-/// Notes the capacity that is in use, for the choice of a default at the next start.
-/// Best effort: a lost note costs a smaller default.
-pub(crate) fn remember_capacity(dir: &Path, bytes: u64) {
-    if let Err(error) = fs::write(dir.join(CAPACITY), bytes.to_string()) {
+/// Records the current capacity, from which the next start derives its default. This is best
+/// effort: losing the record only results in a smaller default.
+pub(crate) fn save_capacity(dir: &Path, bytes: u64) {
+    if let Err(error) = fs::write(dir.join(CAPACITY_FILE), bytes.to_string()) {
         tracing::debug!(%error, "could not note the cache capacity");
     }
 }
 
-fn remembered_capacity(dir: &Path) -> Option<ByteSize> {
-    let mut file = File::open(dir.join(CAPACITY)).ok()?;
+fn load_capacity(dir: &Path) -> Option<ByteSize> {
+    let mut file = File::open(dir.join(CAPACITY_FILE)).ok()?;
     read_number(&mut file).map(ByteSize)
 }
 
-/// A number in a short text file; nothing is believed beyond its first bytes.
+/// Parses a decimal number from the first 32 bytes of `file`. Returns `None` if that fails.
 pub(crate) fn read_number(file: &mut File) -> Option<u64> {
     let mut text = String::new();
     file.take(32).read_to_string(&mut text).ok()?;
@@ -102,18 +106,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_has_memory_and_a_disk() {
-        let machine = Machine::probe(Path::new("/no/such/directory/yet")).unwrap();
+    fn probe_reports_memory_and_accepts_a_missing_directory() {
+        let machine = MachineResources::probe(Path::new("/no/such/directory/yet")).unwrap();
         assert!(machine.memory.get() > 0);
-        assert_eq!(machine.disk_before, None);
+        assert_eq!(machine.previous_disk_capacity, None);
         assert_eq!(mem_total("MemTotal:  2 kB\n").unwrap(), 2048);
         assert!(mem_total("").is_err());
     }
 
     #[test]
-    fn the_capacity_of_the_last_run_is_known() {
+    fn saved_capacity_is_loaded_again() {
         let dir = tempfile::tempdir().unwrap();
-        remember_capacity(dir.path(), 77);
-        assert_eq!(remembered_capacity(dir.path()), Some(ByteSize(77)));
+        save_capacity(dir.path(), 77);
+        assert_eq!(load_capacity(dir.path()), Some(ByteSize(77)));
     }
 }

@@ -1,7 +1,7 @@
-//! The disk as the tier sees it: whole files that appear at once.
+//! The disk abstraction of the disk tier: a set of files that are written atomically.
 //!
-//! The seam exists so that crashes and faults of a disk can be played: the same tier
-//! runs over [`LocalDisk`] and over the doubles of the feature `testing`.
+//! It exists so that tests can simulate crashes and disk faults. The same tier runs on
+//! [`LocalDisk`] and on the test doubles of the `testing` feature.
 
 use std::fmt;
 use std::fs::File;
@@ -14,47 +14,50 @@ mod local;
 
 pub use local::LocalDisk;
 
-/// Files by name, `folder/name`.
+/// Storage for the disk tier's files, which are named `dir/name`.
 ///
 /// # Contract
-/// - Synchronous and blocking: called from the tier's own pool, never from an async
-///   worker; from several threads at once.
-/// - Two calls that change one name do not overlap; the tier sees to that.
-/// - Errors are of this moment; any call may be repeated.
+/// - Methods are blocking. They are called concurrently from the tier's own thread pool, never from
+///   an async worker.
+/// - The tier never runs two calls that modify the same file concurrently.
+/// - Errors may be transient, and any call may be retried.
 pub trait DiskBackend: Send + Sync + fmt::Debug {
-    /// Makes the file `name` consist of `parts`: whole, or as before. With `sync` it
-    /// survives a power failure once this returns; without, a failure may leave
-    /// anything under the name.
+    /// Atomically creates or replaces the file `name` with the concatenation of `parts`. With
+    /// `sync`, the file survives a power failure once this returns. Without it, a power failure may
+    /// leave arbitrary contents.
     fn put_atomic(&self, name: &str, parts: &[Bytes], sync: bool) -> io::Result<()>;
 
-    /// Opens a file. What was opened stays readable when the name is replaced or removed.
+    /// Opens a file for reading. The handle stays readable if the file is later replaced or
+    /// removed.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
 
-    /// Removes a file; one that is not there is success.
+    /// Removes a file. Succeeds if the file does not exist.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Names (without the folder) of everything in a folder; none if it is not there.
-    fn list(&self, folder: &str) -> io::Result<Vec<String>>;
+    /// Returns the names of the entries in `dir`, without the directory prefix. The list is empty
+    /// if `dir` does not exist.
+    fn list(&self, dir: &str) -> io::Result<Vec<String>>;
 
-    /// Bytes that could still be written.
+    /// Returns the free space on the disk, in bytes.
     fn free_space(&self) -> io::Result<u64>;
 
-    /// Whether the disk as a whole is there and answers; asked after an error, to tell a
-    /// bad file from a bad disk.
+    /// Checks that the disk as a whole is present and responsive. Called after an error, to
+    /// distinguish a bad file from a failed disk.
     fn check(&self) -> io::Result<()>;
 }
 
-/// An open file.
+/// An open file of a [`DiskBackend`].
 ///
 /// # Contract
-/// As for [`DiskBackend`]; reads may be made from several threads at once.
+/// The contract of [`DiskBackend`] applies. Several threads may read concurrently.
 pub trait DiskFile: Send + Sync + fmt::Debug {
-    /// Length in bytes.
+    /// Returns the file's length in bytes.
     fn size(&self) -> io::Result<u64>;
 
-    /// `len` bytes from `offset`, fewer at the end of the file. The caller bounds `len`.
+    /// Reads `len` bytes at `offset`, or fewer at the end of the file. The caller must bound `len`.
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes>;
 
-    /// The descriptor, where there is one that could be passed on.
+    /// Returns the underlying OS file, or `None` if there is no descriptor that could be passed to
+    /// another process.
     fn file(&self) -> Option<Arc<File>>;
 }

@@ -1,8 +1,9 @@
-//! What the disk tier does to files; everything here blocks and runs on its pool.
+//! The disk tier's file operations. All of them block and run on the tier's thread pools.
 //!
-//! Every read opens the file once, takes header and bytes from that one descriptor, and
-//! checks key, lengths, header and chunks, so a concurrent replacement or removal can
-//! make it miss but never mix. A file that fails any check is removed and counted.
+//! Each read opens the file once, reads the header and the data from that descriptor, and verifies
+//! the key, the lengths and the checksums. A concurrent replacement or removal can therefore cause
+//! a cache miss, but never mixed data. A file that fails verification is removed and counted in the
+//! metrics.
 
 use std::io;
 use std::ops::Range;
@@ -17,151 +18,160 @@ use tokio_util::sync::CancellationToken;
 use super::backend::{DiskBackend, DiskFile};
 use super::format::{self, Header, Unusable};
 use super::index::{Catalog, Claim, Entry};
-use super::space::{Gate, STEP, Trouble};
+use super::space::{MAX_EVICTION_BATCH_BYTES, SuspendReason, WriteGate};
 use crate::chunk;
 use crate::config::CheckedDisk;
-use crate::image::{Image, Run, clip};
+use crate::image::{BlockImage, CachedRun, clip};
 use crate::metrics::Counters;
-use crate::store::{Borrowed, BorrowedFile, Presence, Rejection, Removed, Tier, WriteOutcome};
+use crate::store::{
+    Presence, Removed, SharedFile, SharedRange, Tier, WriteOutcome, WriteRejection,
+};
 
 #[derive(Debug)]
-pub(crate) struct Files {
+pub(crate) struct BlockFiles {
     pub(crate) backend: Arc<dyn DiskBackend>,
     pub(crate) catalog: Catalog,
-    pub(crate) gate: Gate,
+    pub(crate) gate: WriteGate,
     pub(crate) config: CheckedDisk,
     pub(crate) clock: Arc<dyn WallClock>,
     pub(crate) counters: Counters,
-    /// The directory has not been read to its end yet, so a block may be on disk that
-    /// the catalog does not know.
+    /// Whether the startup scan is still running, in which case a block may be on disk but not yet
+    /// in the catalog.
     pub(crate) recovering: AtomicBool,
     pub(crate) closed: AtomicBool,
-    /// The disk as a whole has not answered as it should.
-    pub(crate) lost: CancellationToken,
-    /// Why.
-    pub(crate) loss: Mutex<String>,
+    /// Canceled when the whole disk fails its health check.
+    pub(crate) failure_token: CancellationToken,
+    /// The error message of the failed health check.
+    pub(crate) failure_reason: Mutex<String>,
 }
 
-/// Why a file could not be used.
+/// The reason why a block file could not be used.
 #[derive(Debug)]
-pub(crate) enum Bad {
-    Gone,
+pub(crate) enum BlockFileError {
+    Missing,
     Unusable(Unusable),
     Io(io::Error),
 }
 
-impl From<io::Error> for Bad {
+impl From<io::Error> for BlockFileError {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::NotFound {
-            Self::Gone
+            Self::Missing
         } else {
             Self::Io(error)
         }
     }
 }
 
-impl From<Unusable> for Bad {
-    fn from(why: Unusable) -> Self {
-        Self::Unusable(why)
+impl From<Unusable> for BlockFileError {
+    fn from(reason: Unusable) -> Self {
+        Self::Unusable(reason)
     }
 }
 
-impl Files {
+impl BlockFiles {
     pub(crate) fn is_recovering(&self) -> bool {
         self.recovering.load(Ordering::Acquire)
     }
 
-    /// What is there of the chunks that `range` touches, verified.
-    pub(crate) fn load(&self, key: BlockKey, range: &Range<u64>) -> Option<Image> {
+    /// Reads and verifies the cached chunks that overlap `range`. Returns `None` if the block is
+    /// not cached or its file is unusable.
+    pub(crate) fn load(&self, key: BlockKey, range: &Range<u64>) -> Option<BlockImage> {
         let entry = self.find(key, Some(range))?;
         match self.read(key, range) {
             Ok((image, _)) => Some(image),
-            Err(bad) => {
-                self.give_up(key, entry.generation, &bad);
+            Err(file_error) => {
+                self.discard_if_unchanged(key, entry.generation, &file_error);
                 None
             }
         }
     }
 
-    /// The entry of a block, from its file where the catalog is not complete yet. `read`
-    /// says what is going to be read of it.
+    /// Returns a block's catalog entry. During the startup scan, falls back to reading the file's
+    /// header. If `read` is set, records a read of that range for the eviction policy.
     pub(crate) fn find(&self, key: BlockKey, read: Option<&Range<u64>>) -> Option<Entry> {
         let known = match read {
             Some(range) => self.catalog.lookup(key, range),
             None => self.catalog.peek(key),
         };
         match known {
-            None if self.is_recovering() => self.adopt(key),
+            None if self.is_recovering() => self.index_existing_file(key),
             known => known,
         }
     }
 
-    /// Reads and checks a part of a block, without a trace of it having been read. `None`:
-    /// it is not this file any more, or was dropped. Else the length of the block.
+    /// Reads and verifies `part` of a block without counting it as a use. Returns the block's
+    /// length, or `None` if the file was replaced, removed or found unusable.
     pub(crate) fn scrub(&self, key: BlockKey, generation: u32, part: &Range<u64>) -> Option<u64> {
-        let same = |entry: &Entry| entry.generation == generation;
-        let entry = self.catalog.peek(key).filter(same)?;
+        let is_same_file = |entry: &Entry| entry.generation == generation;
+        let entry = self.catalog.peek(key).filter(is_same_file)?;
         match self.read(key, part) {
             Ok((image, _)) => {
                 self.counters.scrubbed_bytes.add(image.present_bytes());
                 Some(entry.presence().block_len)
             }
-            Err(bad) => {
-                self.give_up(key, generation, &bad);
+            Err(file_error) => {
+                self.discard_if_unchanged(key, generation, &file_error);
                 None
             }
         }
     }
 
-    fn read(&self, key: BlockKey, range: &Range<u64>) -> Result<(Image, Header), Bad> {
+    fn read(
+        &self,
+        key: BlockKey,
+        range: &Range<u64>,
+    ) -> Result<(BlockImage, Header), BlockFileError> {
         let file = self.backend.open(&format::file_name(key))?;
         let header = read_header(&*file, key)?;
         let image = read_chunks(&*file, &header, range)?;
         Ok((image, header))
     }
 
-    fn header(&self, key: BlockKey) -> Result<Header, Bad> {
+    fn header(&self, key: BlockKey) -> Result<Header, BlockFileError> {
         read_header(&*self.backend.open(&format::file_name(key))?, key)
     }
 
-    /// Drops a block whose file cannot be used, unless the file was replaced since.
-    fn give_up(&self, key: BlockKey, generation: u32, bad: &Bad) {
+    /// Drops a block whose file is unusable, unless the file was replaced since `generation`.
+    fn discard_if_unchanged(&self, key: BlockKey, generation: u32, file_error: &BlockFileError) {
         let claim = self.catalog.claim(key);
-        let same = claim.entry().is_some_and(|e| e.generation == generation);
-        if same {
-            self.discard(&claim, key, bad);
+        let is_same_file = claim.entry().is_some_and(|e| e.generation == generation);
+        if is_same_file {
+            self.discard(&claim, key, file_error);
         }
     }
 
-    fn discard(&self, claim: &Claim<'_>, key: BlockKey, bad: &Bad) {
-        match bad {
-            // Then it says nothing about this block.
-            Bad::Gone if self.is_lost() => return,
-            Bad::Gone => {
+    fn discard(&self, claim: &Claim<'_>, key: BlockKey, file_error: &BlockFileError) {
+        match file_error {
+            // If the whole disk has failed, a missing file does not mean that this block is bad.
+            BlockFileError::Missing if self.has_disk_failed() => return,
+            BlockFileError::Missing => {
                 self.counters.io_errors.add(1);
                 tracing::warn!(block = %key, "the file of a cached block has disappeared");
             }
-            Bad::Unusable(Unusable::Corrupt) => {
+            BlockFileError::Unusable(Unusable::Corrupt) => {
                 self.counters.corruptions.add(1);
                 tracing::warn!(block = %key, "a cached block is corrupt on disk and is dropped");
             }
-            Bad::Unusable(Unusable::Foreign | Unusable::Newer) => self.counters.foreign.add(1),
-            Bad::Io(error) => {
+            BlockFileError::Unusable(Unusable::Foreign | Unusable::Newer) => {
+                self.counters.foreign.add(1)
+            }
+            BlockFileError::Io(error) => {
                 self.counters.io_errors.add(1);
-                self.trouble(Trouble::Failed, error);
+                self.suspend_writes(SuspendReason::Failed, error);
             }
         }
         if self.unlink(key).is_ok() {
-            claim.forget();
+            claim.remove_entry();
         }
     }
 
-    /// Removes the file of a block.
+    /// Removes a block's file. On failure, counts an I/O error and suspends writes.
     pub(crate) fn unlink(&self, key: BlockKey) -> io::Result<()> {
         let removed = self.backend.remove(&format::file_name(key));
         if let Err(error) = &removed {
             self.counters.io_errors.add(1);
-            self.trouble(Trouble::Failed, error);
+            self.suspend_writes(SuspendReason::Failed, error);
         }
         removed
     }
@@ -173,134 +183,143 @@ impl Files {
         Ok(())
     }
 
-    /// After an error: whether it is not one of a single file.
-    pub(crate) fn is_lost(&self) -> bool {
-        if self.lost.is_cancelled() {
+    /// Runs the disk's health check and returns `true` if the whole disk has failed. Called after
+    /// an I/O error. Once the check fails, the result is permanent.
+    pub(crate) fn has_disk_failed(&self) -> bool {
+        if self.failure_token.is_cancelled() {
             return true;
         }
         let Err(error) = self.backend.check() else {
             return false;
         };
-        *self.loss.lock() = error.to_string();
-        self.lost.cancel();
+        *self.failure_reason.lock() = error.to_string();
+        self.failure_token.cancel();
         true
     }
 
-    fn trouble(&self, why: Trouble, detail: &dyn std::fmt::Display) {
-        if why == Trouble::Failed && self.is_lost() {
-            // Whoever watches the directory says so, once.
-            self.gate.shut(self.clock.now());
+    fn suspend_writes(&self, reason: SuspendReason, detail: &dyn std::fmt::Display) {
+        if reason == SuspendReason::Failed && self.has_disk_failed() {
+            // The task that monitors the directory logs the failure, once.
+            self.gate.suspend_silently(self.clock.now());
             return;
         }
-        self.gate.trouble(self.clock.now(), why, detail);
+        self.gate.suspend(self.clock.now(), reason, detail);
     }
 
-    /// Takes a file into the catalog that an earlier process left.
-    pub(crate) fn adopt(&self, key: BlockKey) -> Option<Entry> {
+    /// Adds a block file left by a previous process to the catalog. Returns `None` if the file is
+    /// missing or unusable.
+    pub(crate) fn index_existing_file(&self, key: BlockKey) -> Option<Entry> {
         let claim = self.catalog.claim(key);
         if let Some(entry) = claim.entry() {
             return Some(entry);
         }
         let header = match self.header(key) {
             Ok(header) => header,
-            Err(Bad::Gone) => return None,
-            Err(bad) => {
-                self.discard(&claim, key, &bad);
+            Err(BlockFileError::Missing) => return None,
+            Err(file_error) => {
+                self.discard(&claim, key, &file_error);
                 return None;
             }
         };
         let presence = header.presence();
-        self.catalog.count_space(format::cost_of(presence));
+        self.catalog.force_reserve(format::disk_usage(presence));
         let entry = claim.publish(header.mount, presence);
         self.counters.recovered.add(1);
         drop(claim);
-        self.note_eviction(
+        self.record_io_result(
             self.catalog
                 .shrink(&|victim, bytes| self.evict(victim, bytes)),
         );
         Some(entry)
     }
 
-    fn note_eviction<T>(&self, result: io::Result<T>) -> Option<T> {
+    fn record_io_result<T>(&self, result: io::Result<T>) -> Option<T> {
         if let Err(error) = &result {
             self.counters.io_errors.add(1);
-            self.trouble(Trouble::Failed, error);
+            self.suspend_writes(SuspendReason::Failed, error);
         }
         result.ok()
     }
 
-    /// Adds chunks to a block, keeping those that are there.
-    pub(crate) fn put(&self, offered: &Image) -> WriteOutcome {
-        let outcome = self.try_put(offered).unwrap_or_else(WriteOutcome::Rejected);
-        self.counters.wrote(outcome);
+    /// Adds the chunks of `incoming` to a block's file, preserving the chunks that it already has.
+    pub(crate) fn put(&self, incoming: &BlockImage) -> WriteOutcome {
+        let outcome = self
+            .try_put(incoming)
+            .unwrap_or_else(WriteOutcome::Rejected);
+        self.counters.record_write(outcome);
         if outcome == WriteOutcome::Stored {
-            self.counters.stored_bytes.add(offered.present_bytes());
+            self.counters.stored_bytes.add(incoming.present_bytes());
         }
         outcome
     }
 
-    fn try_put(&self, offered: &Image) -> Result<WriteOutcome, Rejection> {
+    fn try_put(&self, incoming: &BlockImage) -> Result<WriteOutcome, WriteRejection> {
         if self.closed.load(Ordering::Acquire) {
-            return Err(Rejection::Closed);
+            return Err(WriteRejection::Closed);
         }
         if self.is_recovering() {
-            return Err(Rejection::Recovering);
+            return Err(WriteRejection::Recovering);
         }
         if !self.gate.is_open(self.clock.now()) {
-            return Err(Rejection::WritesOff);
+            return Err(WriteRejection::WritesOff);
         }
-        let claim = self.catalog.claim(offered.key);
+        let claim = self.catalog.claim(incoming.key);
         let entry = claim.entry();
         if entry.is_some_and(|entry| entry.presence().is_complete()) {
-            match self.header(offered.key) {
-                Ok(header) if header.disagrees(offered) => return Err(Rejection::Disagrees),
+            match self.header(incoming.key) {
+                Ok(header) if header.disagrees(incoming) => return Err(WriteRejection::Disagrees),
                 Ok(_) => return Ok(WriteOutcome::AlreadyPresent),
-                Err(bad) => self.discard(&claim, offered.key, &bad),
+                Err(file_error) => self.discard(&claim, incoming.key, &file_error),
             }
         }
-        let mut image = self.existing(&claim, offered)?;
-        let news = image.news_in(offered)?;
-        if news.is_empty() {
+        let mut image = self.existing(&claim, incoming)?;
+        let new_runs = image.new_runs_in(incoming)?;
+        if new_runs.is_empty() {
             return Ok(WriteOutcome::AlreadyPresent);
         }
-        image.add(news);
+        image.add(new_runs);
         self.write(&claim, &image)?;
         Ok(WriteOutcome::Stored)
     }
 
-    /// All that is on disk of the block; empty where there is nothing usable.
-    fn existing(&self, claim: &Claim<'_>, offered: &Image) -> Result<Image, Rejection> {
-        let nothing = Image::empty(offered.key, offered.mount, offered.block_len);
+    /// Reads all chunks of the block that are on disk. Returns an empty image if there is no usable
+    /// file.
+    fn existing(
+        &self,
+        claim: &Claim<'_>,
+        incoming: &BlockImage,
+    ) -> Result<BlockImage, WriteRejection> {
+        let empty = BlockImage::empty(incoming.key, incoming.mount, incoming.block_len);
         if claim.entry().is_none() {
-            return Ok(nothing);
+            return Ok(empty);
         }
         let whole = 0..u64::MAX;
-        match self.read(offered.key, &whole) {
-            Ok((_, header)) if header.disagrees(offered) => Err(Rejection::Disagrees),
+        match self.read(incoming.key, &whole) {
+            Ok((_, header)) if header.disagrees(incoming) => Err(WriteRejection::Disagrees),
             Ok((image, _)) => Ok(image),
-            Err(bad) => {
-                self.discard(claim, offered.key, &bad);
-                Ok(nothing)
+            Err(file_error) => {
+                self.discard(claim, incoming.key, &file_error);
+                Ok(empty)
             }
         }
     }
 
-    fn write(&self, claim: &Claim<'_>, image: &Image) -> Result<(), Rejection> {
-        let cost = format::cost_of(image.presence());
-        self.make_room(cost)?;
+    fn write(&self, claim: &Claim<'_>, image: &BlockImage) -> Result<(), WriteRejection> {
+        let cost = format::disk_usage(image.presence());
+        self.reserve_space(cost)?;
         if let Err(error) = self.put_file(image) {
-            self.catalog.give_back(cost);
+            self.catalog.release_space(cost);
             self.write_failed(&error);
-            return Err(Rejection::WritesOff);
+            return Err(WriteRejection::WritesOff);
         }
-        self.gate.worked();
+        self.gate.resume();
         let entry = claim.publish(image.mount, image.presence());
-        self.catalog.trust(image.key, entry.generation);
+        self.catalog.mark_verified(image.key, entry.generation);
         Ok(())
     }
 
-    fn put_file(&self, image: &Image) -> io::Result<()> {
-        let mut parts = vec![Bytes::from(Header::of(image).encode())];
+    fn put_file(&self, image: &BlockImage) -> io::Result<()> {
+        let mut parts = vec![Bytes::from(Header::from_image(image).encode())];
         parts.extend(image.runs.iter().map(|run| run.bytes.clone()));
         let name = format::file_name(image.key);
         self.backend
@@ -313,60 +332,67 @@ impl Files {
             error.kind(),
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
         );
-        let why = if full { Trouble::Full } else { Trouble::Failed };
-        self.trouble(why, error);
+        let reason = if full {
+            SuspendReason::Full
+        } else {
+            SuspendReason::Failed
+        };
+        self.suspend_writes(reason, error);
     }
 
-    /// Reserves space in the tier, and sees to it that the file system keeps its own.
-    fn make_room(&self, cost: u64) -> Result<(), Rejection> {
+    /// Reserves `cost` bytes in the tier, evicting blocks as needed to stay within its capacity and
+    /// to keep `min_free` on the file system.
+    fn reserve_space(&self, cost: u64) -> Result<(), WriteRejection> {
         if cost > self.config.capacity {
-            return Err(Rejection::TooLarge);
+            return Err(WriteRejection::TooLarge);
         }
-        self.leave_free_space(cost)?;
+        self.ensure_min_free_space(cost)?;
         let reserved = self
             .catalog
             .reserve(cost, &|victim, bytes| self.evict(victim, bytes));
-        let reserved = self.note_eviction(reserved).ok_or(Rejection::WritesOff)?;
-        reserved.then_some(()).ok_or(Rejection::NoSpace)
+        let reserved = self
+            .record_io_result(reserved)
+            .ok_or(WriteRejection::WritesOff)?;
+        reserved.then_some(()).ok_or(WriteRejection::NoSpace)
     }
 
-    fn leave_free_space(&self, cost: u64) -> Result<(), Rejection> {
-        let wanted = cost.saturating_add(self.config.settings.min_free.get());
-        let free = || self.note_eviction(self.backend.free_space());
-        let deficit = wanted.saturating_sub(free().ok_or(Rejection::WritesOff)?);
+    fn ensure_min_free_space(&self, cost: u64) -> Result<(), WriteRejection> {
+        let required = cost.saturating_add(self.config.settings.min_free.get());
+        let free = || self.record_io_result(self.backend.free_space());
+        let deficit = required.saturating_sub(free().ok_or(WriteRejection::WritesOff)?);
         if deficit == 0 {
             return Ok(());
         }
         let mut evicted = 0;
-        while evicted < deficit.min(STEP) {
-            let one = self
+        while evicted < deficit.min(MAX_EVICTION_BATCH_BYTES) {
+            let result = self
                 .catalog
                 .evict_one(&|victim, bytes| self.evict(victim, bytes));
-            match self.note_eviction(one).flatten() {
+            match self.record_io_result(result).flatten() {
                 Some(bytes) => evicted += bytes,
                 None => break,
             }
         }
-        if free().ok_or(Rejection::WritesOff)? >= wanted {
+        if free().ok_or(WriteRejection::WritesOff)? >= required {
             return Ok(());
         }
-        self.trouble(
-            Trouble::LowSpace,
-            &format_args!("{wanted} bytes are wanted free"),
+        self.suspend_writes(
+            SuspendReason::LowSpace,
+            &format_args!("{required} bytes are wanted free"),
         );
-        Err(Rejection::WritesOff)
+        Err(WriteRejection::WritesOff)
     }
 
-    /// Forgets what is selected. Everything has to be in the catalog by now, except for
-    /// a single block, which is found by its name.
+    /// Removes the selected blocks. Unless the selector names a single block, whose file is found
+    /// by name, the startup scan must have finished.
     pub(crate) fn remove(&self, selector: BlockSelector) -> Removed {
         if let BlockSelector::Block(key) = selector {
-            // The catalog may not know it yet.
+            // The startup scan may not have indexed the block yet.
             self.find(key, None);
             return self.remove_block(key);
         }
         let mut removed = Removed::default();
-        for (key, entry) in self.catalog.all() {
+        for (key, entry) in self.catalog.entries() {
             if selector.matches(&key, entry.mount) {
                 removed += self.remove_block(key);
             }
@@ -382,15 +408,20 @@ impl Files {
         if self.unlink(key).is_err() {
             return Removed::default();
         }
-        claim.forget();
+        claim.remove_entry();
         Removed {
             blocks: 1,
-            bytes: format::cost_of(entry.presence()),
+            bytes: format::disk_usage(entry.presence()),
         }
     }
 
-    /// Opens a range as part of a file that stays until it is returned.
-    pub(crate) fn borrow(self: &Arc<Self>, key: BlockKey, range: &Range<u64>) -> Option<Borrowed> {
+    /// Returns `range` as a region of the block's open file, which is pinned until the result is
+    /// dropped. Returns `None` if any of the range is missing.
+    pub(crate) fn share_range(
+        self: &Arc<Self>,
+        key: BlockKey,
+        range: &Range<u64>,
+    ) -> Option<SharedRange> {
         self.find(key, Some(range))?;
         let entry = self.catalog.hold(key)?;
         let hold = FileHold {
@@ -398,32 +429,32 @@ impl Files {
             key,
             generation: entry.generation,
         };
-        match self.borrow_held(&entry, range, hold) {
-            Ok(borrowed) => borrowed,
-            Err(bad) => {
-                self.give_up(key, entry.generation, &bad);
+        match self.share_held(&entry, range, hold) {
+            Ok(shared) => shared,
+            Err(file_error) => {
+                self.discard_if_unchanged(key, entry.generation, &file_error);
                 None
             }
         }
     }
 
-    fn borrow_held(
+    fn share_held(
         &self,
         entry: &Entry,
         range: &Range<u64>,
         hold: FileHold,
-    ) -> Result<Option<Borrowed>, Bad> {
+    ) -> Result<Option<SharedRange>, BlockFileError> {
         let key = hold.key;
         let opened = self.backend.open(&format::file_name(key))?;
-        let same = self.catalog.peek(key);
-        if same.is_none_or(|now| now.generation != entry.generation) {
+        let current = self.catalog.peek(key);
+        if current.is_none_or(|now| now.generation != entry.generation) {
             return Ok(None);
         }
         let header = read_header(&*opened, key)?;
         if clip(range, header.block_len) != *range || range.is_empty() {
             return Ok(None);
         }
-        let chunks = chunk::touched(range);
+        let chunks = chunk::overlapping(range);
         let runs = header.runs(&chunks);
         let [run] = &runs[..] else {
             return Ok(None);
@@ -431,22 +462,22 @@ impl Files {
         if run.chunks != chunks {
             return Ok(None);
         }
-        if !entry.trusted {
+        if !entry.verified {
             read_chunks(&*opened, &header, &(0..u64::MAX))?;
-            self.catalog.trust(key, entry.generation);
+            self.catalog.mark_verified(key, entry.generation);
         }
         let Some(file) = opened.file() else {
             let parts = read_chunks(&*opened, &header, range)?.parts(range);
-            return Ok(parts.map(Borrowed::Memory));
+            return Ok(parts.map(SharedRange::Memory));
         };
-        let into = range.start - chunk::bytes_of(&chunks, header.block_len).start;
-        Ok(Some(Borrowed::File(BorrowedFile {
+        let offset_in_chunk = range.start - chunk::byte_range(&chunks, header.block_len).start;
+        Ok(Some(SharedRange::File(SharedFile {
             file,
-            offset: run.offset + into,
+            offset: run.offset + offset_in_chunk,
             range: range.clone(),
-            checksum: whole_sum(&header, &chunks, range),
+            checksum: range_checksum(&header, &chunks, range),
             tier: Tier::Disk,
-            hold: Box::new(hold),
+            pin: Box::new(hold),
         })))
     }
 
@@ -455,17 +486,17 @@ impl Files {
     }
 }
 
-/// The checksum of a range, where it is one of whole chunks.
-fn whole_sum(header: &Header, chunks: &Range<u32>, range: &Range<u64>) -> Option<Checksum> {
-    let whole = chunk::bytes_of(chunks, header.block_len) == *range;
-    let sum = || chunk::combine(&header.sums_of(chunks), range.end - range.start);
-    whole.then(|| Checksum(sum()))
+/// Returns the checksum of `range`, or `None` if it is not aligned to chunk boundaries.
+fn range_checksum(header: &Header, chunks: &Range<u32>, range: &Range<u64>) -> Option<Checksum> {
+    let whole = chunk::byte_range(chunks, header.block_len) == *range;
+    let checksum = || chunk::combine(&header.checksums_of(chunks), range.end - range.start);
+    whole.then(|| Checksum(checksum()))
 }
 
-/// Keeps a file from being evicted.
+/// A guard that prevents a block's file from being evicted.
 #[derive(Debug)]
 struct FileHold {
-    files: Arc<Files>,
+    files: Arc<BlockFiles>,
     key: BlockKey,
     generation: u32,
 }
@@ -476,30 +507,34 @@ impl Drop for FileHold {
     }
 }
 
-fn read_header(file: &dyn DiskFile, key: BlockKey) -> Result<Header, Bad> {
+fn read_header(file: &dyn DiskFile, key: BlockKey) -> Result<Header, BlockFileError> {
     let file_len = file.size()?;
-    let page = file.read_at(0, format::PAGE as usize)?;
-    let len = Header::peek(&page)?;
-    if len <= format::PAGE {
+    let page = file.read_at(0, format::PAGE_SIZE as usize)?;
+    let len = Header::peek_len(&page)?;
+    if len <= format::PAGE_SIZE {
         return Ok(Header::decode(&page, key, file_len)?);
     }
     let whole = file.read_at(0, len as usize)?;
     Ok(Header::decode(&whole, key, file_len)?)
 }
 
-fn read_chunks(file: &dyn DiskFile, header: &Header, range: &Range<u64>) -> Result<Image, Bad> {
-    let chunks = chunk::touched(&clip(range, header.block_len));
-    let mut image = Image::empty(header.key, header.mount, header.block_len);
+fn read_chunks(
+    file: &dyn DiskFile,
+    header: &Header,
+    range: &Range<u64>,
+) -> Result<BlockImage, BlockFileError> {
+    let chunks = chunk::overlapping(&clip(range, header.block_len));
+    let mut image = BlockImage::empty(header.key, header.mount, header.block_len);
     for run in header.runs(&chunks) {
         let bytes = file.read_at(run.offset, run.len as usize)?;
-        let sums = header.sums_of(&run.chunks);
-        if bytes.len() as u64 != run.len || chunk::sums(&bytes) != sums {
+        let checksums = header.checksums_of(&run.chunks);
+        if bytes.len() as u64 != run.len || chunk::checksums(&bytes) != checksums {
             return Err(Unusable::Corrupt.into());
         }
-        image.runs.push(Run {
-            first: run.chunks.start,
+        image.runs.push(CachedRun {
+            first_chunk: run.chunks.start,
             bytes,
-            sums,
+            checksums,
             file: None,
         });
     }

@@ -1,41 +1,42 @@
-//! What no bytes may do to whoever reads the file of a block, for a fuzzer and for tests.
+//! The fuzz target for the block file parser, also used by property tests.
 
 use arustio_types::{BlockKey, BlockSize, ContentId};
 
-use super::format::{Header, PAGE};
+use super::format::{Header, PAGE_SIZE};
 use crate::chunk;
 
-/// Where a header says which block it is, and how long it is.
-const CONTENT: usize = 16;
-const SIZE: usize = 32;
-const INDEX: usize = 40;
-/// Headers that are longer than this are not looked at here: the largest block has one.
-const LONGEST: u64 = 64 << 10;
+/// Byte offsets in the header of the block key's fields: content id, block size and index.
+const CONTENT_OFFSET: usize = 16;
+const SIZE_OFFSET: usize = 32;
+const INDEX_OFFSET: usize = 40;
+/// Upper bound on the header length in bytes. The header of the largest block fits within it.
+const MAX_HEADER_LEN: u64 = 64 << 10;
 
-/// Files of blocks. The checksum of the header is made to fit, and the file is taken for the
-/// block that it says it is, so that what lies behind these comparisons is reached.
+/// Parses `bytes` as a block file and checks the result. To reach the code behind the key and
+/// checksum checks, it takes the expected key from the header and also tries a corrected header
+/// checksum.
 ///
-/// Panics where a header is taken that does not encode to what was read, or that lets anybody
-/// read beyond the file.
+/// # Panics
+/// Panics if an accepted header does not round-trip, or describes data beyond the end of the file.
 pub fn blocks(bytes: &[u8]) {
-    let Ok(length) = Header::peek(bytes) else {
+    let Ok(length) = Header::peek_len(bytes) else {
         return;
     };
-    assert!(length <= LONGEST && length.is_multiple_of(PAGE));
-    let Some(key) = key_in(bytes) else {
+    assert!(length <= MAX_HEADER_LEN && length.is_multiple_of(PAGE_SIZE));
+    let Some(key) = header_key(bytes) else {
         return;
     };
     let header = &bytes[..bytes.len().min(length as usize)];
-    for summed in [header.to_vec(), with_sum(header)] {
-        if let Ok(header) = Header::decode(&summed, key, bytes.len() as u64) {
-            sound(&header, bytes.len() as u64);
-            let again = Header::decode(&header.encode(), key, header.file_len());
-            assert_eq!(again, Ok(header));
+    for candidate in [header.to_vec(), with_valid_checksum(header)] {
+        if let Ok(header) = Header::decode(&candidate, key, bytes.len() as u64) {
+            assert_consistent(&header, bytes.len() as u64);
+            let round_tripped = Header::decode(&header.encode(), key, header.file_len());
+            assert_eq!(round_tripped, Ok(header));
         }
     }
 }
 
-fn sound(header: &Header, file: u64) {
+fn assert_consistent(header: &Header, file_len: u64) {
     let chunks = chunk::count(header.block_len);
     for range in [0..chunks, 0..1, chunks - 1..chunks] {
         let mut end = 0;
@@ -43,28 +44,29 @@ fn sound(header: &Header, file: u64) {
             assert!(run.offset >= end && run.len > 0);
             end = run.offset + run.len;
         }
-        assert!(end <= file, "{end} of {file}");
-        assert_eq!(header.sums_of(&range).len(), range.len());
+        assert!(end <= file_len, "{end} of {file_len}");
+        assert_eq!(header.checksums_of(&range).len(), range.len());
     }
     assert!(header.presence().present <= header.block_len);
 }
 
-fn key_in(bytes: &[u8]) -> Option<BlockKey> {
-    let content = bytes.get(CONTENT..)?.first_chunk()?;
-    let index = bytes.get(INDEX..)?.first_chunk()?;
+fn header_key(bytes: &[u8]) -> Option<BlockKey> {
+    let content = bytes.get(CONTENT_OFFSET..)?.first_chunk()?;
+    let index = bytes.get(INDEX_OFFSET..)?.first_chunk()?;
     Some(BlockKey {
         content: ContentId::new(u128::from_le_bytes(*content)),
-        size: BlockSize::from_log2(bytes[SIZE])?,
+        size: BlockSize::from_log2(bytes[SIZE_OFFSET])?,
         index: u64::from_le_bytes(*index),
     })
 }
 
-/// With a checksum that fits, where there is room for it.
-fn with_sum(header: &[u8]) -> Vec<u8> {
+/// Returns a copy of `header` with a correct header checksum, or unchanged if it is too short to
+/// hold one.
+fn with_valid_checksum(header: &[u8]) -> Vec<u8> {
     let mut header = header.to_vec();
-    if let Some(at) = Header::sum_at(&header) {
-        let sum = chunk::checksum(&header[..at]).0;
-        header[at..at + 4].copy_from_slice(&sum.to_le_bytes());
+    if let Some(at) = Header::checksum_offset(&header) {
+        let checksum = chunk::checksum(&header[..at]).0;
+        header[at..at + 4].copy_from_slice(&checksum.to_le_bytes());
     }
     header
 }
@@ -81,12 +83,13 @@ mod tests {
     use proptest::sample::{Index, select};
 
     use super::*;
-    use crate::image::Image;
+    use crate::image::BlockImage;
     use crate::store::BlockWrite;
     use crate::testing::{content_bytes, small_key};
 
-    /// Headers of a small block, of a partial one and of one whose last chunk is short; the
-    /// bodies are zeros, which no header looks at.
+    /// Returns the seed corpus: the headers of a small block, a one-chunk block, a block with a
+    /// short last chunk, and a partial block. Bodies are omitted because header parsing does not
+    /// read them.
     fn seeds() -> Vec<Vec<u8>> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         let root = root.join("../../proto/fuzz/corpus/blocks");
@@ -97,11 +100,11 @@ mod tests {
         ];
         let mut seeds: Vec<_> = whole
             .iter()
-            .map(|(name, length)| (*name, of(*length, 0..*length)))
+            .map(|(name, length)| (*name, encoded_header(*length, 0..*length)))
             .collect();
         seeds.push((
             "partial",
-            of(2 * chunk::CHUNK, chunk::CHUNK..2 * chunk::CHUNK),
+            encoded_header(2 * chunk::CHUNK, chunk::CHUNK..2 * chunk::CHUNK),
         ));
         if std::env::var_os("ARUSTIO_UPDATE_GOLDEN").is_some() {
             fs::create_dir_all(&root).unwrap();
@@ -115,7 +118,7 @@ mod tests {
         seeds.into_iter().map(|(_, header)| header).collect()
     }
 
-    fn of(length: u64, range: std::ops::Range<u64>) -> Vec<u8> {
+    fn encoded_header(length: u64, range: std::ops::Range<u64>) -> Vec<u8> {
         let key = small_key(1, 2);
         let payload = content_bytes(key.content, range.start, range.end - range.start);
         let write = BlockWrite {
@@ -125,10 +128,10 @@ mod tests {
             block_len: length,
             ..BlockWrite::whole(key, MountId::new(3), Bytes::new())
         };
-        Header::of(&Image::of_write(&write).unwrap().unwrap()).encode()
+        Header::from_image(&BlockImage::from_write(&write).unwrap().unwrap()).encode()
     }
 
-    /// As long as the header says that its file is.
+    /// Pads `header` with zeros to the file length that it specifies.
     fn file(mut header: Vec<u8>) -> Vec<u8> {
         let body = u64::from_le_bytes(*header[64..].first_chunk().unwrap());
         header.resize(header.len() + body as usize, 0);
@@ -136,10 +139,10 @@ mod tests {
     }
 
     #[test]
-    fn every_seed_is_a_block() {
+    fn every_seed_is_a_valid_block_file() {
         for seed in seeds() {
             let file = file(seed.clone());
-            let key = key_in(&seed).unwrap();
+            let key = header_key(&seed).unwrap();
             assert!(Header::decode(&seed, key, file.len() as u64).is_ok());
             blocks(&file);
         }
@@ -149,24 +152,24 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
         #[test]
-        fn damaged_files_are_refused_or_sound(
+        fn damaged_files_are_rejected_or_consistent(
             seed in select(seeds()),
             damage in vec((0..140_usize, any::<u8>()), 0..6),
-            cut in any::<Index>(),
-            cuts in any::<bool>(),
+            truncate_at in any::<Index>(),
+            truncate in any::<bool>(),
         ) {
             let mut bytes = file(seed);
             for (at, value) in damage {
                 bytes[at] = value;
             }
-            if cuts {
-                bytes.truncate(cut.index(bytes.len() + 1));
+            if truncate {
+                bytes.truncate(truncate_at.index(bytes.len() + 1));
             }
             blocks(&bytes);
         }
 
         #[test]
-        fn any_bytes_behind_the_magic_are_refused_or_sound(
+        fn arbitrary_bytes_after_the_magic_are_rejected_or_consistent(
             bytes in vec(any::<u8>(), 0..9000),
         ) {
             blocks(&[&b"ARUSTBLK\x01\0\0\0"[..], &bytes].concat());

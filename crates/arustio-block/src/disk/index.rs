@@ -1,18 +1,18 @@
-//! What is on disk, as far as memory knows: one small entry for each block.
+//! The in-memory index of a cache directory, with one small entry per block.
 //!
-//! Chunk checksums and bitmaps stay in the files' headers. What an entry costs is
-//! counted ([`Catalog::memory`]): about 100 bytes, at most 200.
+//! Chunk checksums and bitmaps stay in the file headers. An entry uses about 100 bytes, and at most
+//! 200, which [`Catalog::memory`] reports.
 //!
-//! # Order of things
-//! Whoever changes the file of a key holds a [`Claim`] on it; there is one at a time,
-//! and a claimed block is no victim. An eviction claims its victim in the moment it is
-//! chosen. Nobody waits for a claim while holding one, so nobody waits for ever. The
-//! one lock here is never held over a disk operation.
+//! # Locking
+//! A thread must hold a key's [`Claim`] to modify its file. Claims are exclusive, and a claimed
+//! block is not evicted. An eviction claims its victim atomically with choosing it. No thread waits
+//! for a claim while holding one, so there is no deadlock. The index lock is never held during disk
+//! I/O.
 //!
-//! # Bytes
-//! Space is reserved before a file is written and given back after one is gone. A file
-//! that a borrower holds open keeps its space until it is returned, also when its name
-//! was removed or replaced meanwhile.
+//! # Space accounting
+//! Space is reserved before a file is written, and released after the file is removed. A file that
+//! is shared with a reader keeps its space until the reader releases it, even if it has been
+//! unlinked or replaced.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -22,16 +22,16 @@ use arustio_types::{BlockKey, EvictionHint, MountId};
 use parking_lot::{Condvar, Mutex};
 
 use super::format;
-use crate::shelf::{EvictionMap, continues};
+use crate::eviction_map::{EvictionMap, is_sequential_read};
 use crate::store::Presence;
 
-/// Removes the file of a victim, which takes up so many bytes.
-pub(crate) type Unlink<'a> = &'a dyn Fn(BlockKey, u64) -> io::Result<()>;
+/// A callback that removes an eviction victim's file, given its key and its size on disk in bytes.
+pub(crate) type UnlinkFn<'a> = &'a dyn Fn(BlockKey, u64) -> io::Result<()>;
 
 #[derive(Debug)]
 pub(crate) struct Catalog {
     index: Mutex<Index>,
-    settled: Condvar,
+    claim_released: Condvar,
     capacity: u64,
 }
 
@@ -39,30 +39,31 @@ pub(crate) struct Catalog {
 struct Index {
     blocks: EvictionMap<Entry>,
     claimed: HashSet<BlockKey>,
-    holds: HashMap<(BlockKey, u32), Hold>,
+    holds: HashMap<(BlockKey, u32), HoldState>,
     used: u64,
     generation: u32,
 }
 
-/// What is known of a block's file. Lengths fit 32 bits, as the largest block does.
+/// The index entry of a block file. Lengths are 32 bits wide, which is enough for the largest
+/// block.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Entry {
     pub(crate) mount: MountId,
-    /// Which file under this name; rises with each.
+    /// Distinguishes successive files of the same block. Each new file gets the next value.
     pub(crate) generation: u32,
     block_len: u32,
     present: u32,
-    /// Where the last read ended, to know one that goes on there.
-    read_to: u32,
-    /// Its checksums were verified by this process, or it was written by it.
-    pub(crate) trusted: bool,
+    /// Offset in the block at which the last read ended, used to detect sequential reads.
+    last_read_end: u32,
+    /// Whether this process wrote the file or has verified all its checksums.
+    pub(crate) verified: bool,
 }
 
 #[derive(Debug)]
-struct Hold {
+struct HoldState {
     count: u32,
-    /// Bytes to give back at the end, when the name is gone already.
-    orphaned: Option<u64>,
+    /// Bytes to release with the last hold. Set if the file was unlinked or replaced while held.
+    orphaned_bytes: Option<u64>,
 }
 
 impl Entry {
@@ -74,29 +75,29 @@ impl Entry {
     }
 
     fn cost(&self) -> u64 {
-        format::cost_of(self.presence())
+        format::disk_usage(self.presence())
     }
 }
 
-/// Places that are looked at under the lock before others get it.
-const STRIDE: usize = 1024;
+/// Maximum number of slots that [`Catalog::walk`] examines per lock acquisition.
+const MAX_SLOTS_PER_WALK_STEP: usize = 1024;
 
-/// A step of a walk through all blocks.
+/// The result of one step of an incremental iteration over all blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Walk {
-    /// A block, in the place from which one the walk goes on.
+pub(crate) enum WalkStep {
+    /// A block was found in `slot`. The iteration continues at `slot + 1`.
     Block {
-        place: usize,
+        slot: usize,
         key: BlockKey,
         generation: u32,
     },
-    /// Nothing up to here.
-    Nothing { next: usize },
-    /// That was all.
+    /// The examined slots were empty. The iteration continues at slot `next`.
+    Empty { next: usize },
+    /// The iteration is complete.
     End,
 }
 
-/// How full a directory is.
+/// The space usage of one cache directory.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CatalogUsage {
     pub(crate) used: u64,
@@ -114,40 +115,40 @@ impl Catalog {
                 used: 0,
                 generation: 0,
             }),
-            settled: Condvar::new(),
+            claim_released: Condvar::new(),
             capacity,
         }
     }
 
-    /// The entry, whose block is being read.
+    /// Returns a block's entry and records a read of `range` for the eviction policy.
     pub(crate) fn lookup(&self, key: BlockKey, range: &Range<u64>) -> Option<Entry> {
         let mut index = self.index.lock();
-        let mut entry = index.blocks.place(key)?;
-        if !continues(&mut entry.read_to, range) {
+        let mut entry = index.blocks.entry_mut(key)?;
+        if !is_sequential_read(&mut entry.last_read_end, range) {
             entry.touch();
         }
         Some(*entry)
     }
 
-    /// Something is expected of the block.
-    pub(crate) fn regard(&self, key: BlockKey, regard: EvictionHint) {
-        if let Some(mut entry) = self.index.lock().blocks.place(key) {
-            entry.regard(regard);
+    /// Applies an eviction hint to the block, if it is in the index.
+    pub(crate) fn hint(&self, key: BlockKey, hint: EvictionHint) {
+        if let Some(mut entry) = self.index.lock().blocks.entry_mut(key) {
+            entry.hint(hint);
         }
     }
 
-    /// Whether the block was evicted not long ago.
-    pub(crate) fn remembers(&self, key: BlockKey) -> bool {
-        self.index.lock().blocks.remembers(key)
+    /// Returns whether the block was recently evicted.
+    pub(crate) fn was_recently_evicted(&self, key: BlockKey) -> bool {
+        self.index.lock().blocks.was_recently_evicted(key)
     }
 
-    /// The entry, without a trace.
+    /// Returns a block's entry without counting it as a use.
     pub(crate) fn peek(&self, key: BlockKey) -> Option<Entry> {
         self.index.lock().blocks.get(key).copied()
     }
 
-    /// Everything at this moment, in no order.
-    pub(crate) fn all(&self) -> Vec<(BlockKey, Entry)> {
+    /// Returns a snapshot of all entries, in arbitrary order.
+    pub(crate) fn entries(&self) -> Vec<(BlockKey, Entry)> {
         let index = self.index.lock();
         index
             .blocks
@@ -165,28 +166,29 @@ impl Catalog {
         }
     }
 
-    /// Bytes of memory that the index holds.
+    /// Returns the memory used by the index, in bytes.
     pub(crate) fn memory(&self) -> u64 {
         self.index.lock().blocks.memory()
     }
 
-    /// The right to change the key's file; waits for whoever has it.
+    /// Acquires the exclusive right to modify the key's file, blocking while another thread holds
+    /// it.
     pub(crate) fn claim(&self, key: BlockKey) -> Claim<'_> {
         let mut index = self.index.lock();
         while index.claimed.contains(&key) {
-            self.settled.wait(&mut index);
+            self.claim_released.wait(&mut index);
         }
         index.claimed.insert(key);
-        if let Some(mut entry) = index.blocks.place(key) {
+        if let Some(mut entry) = index.blocks.entry_mut(key) {
             entry.pin();
         }
         Claim { catalog: self, key }
     }
 
-    /// Reserves space, evicting until there is enough; `false` if there never will be.
-    /// The error is that of removing a victim's file.
-    pub(crate) fn reserve(&self, bytes: u64, unlink: Unlink<'_>) -> io::Result<bool> {
-        let target = self.capacity - super::space::slack(self.capacity);
+    /// Reserves `bytes` of space, evicting blocks as needed. Returns `false` if eviction cannot
+    /// free enough, and an error if a victim's file cannot be removed.
+    pub(crate) fn reserve(&self, bytes: u64, unlink: UnlinkFn<'_>) -> io::Result<bool> {
+        let target = self.capacity - super::space::eviction_headroom(self.capacity);
         let mut evicting = false;
         loop {
             let limit = if evicting {
@@ -194,17 +196,17 @@ impl Catalog {
             } else {
                 self.capacity
             };
-            if self.take_space(bytes, limit) {
+            if self.try_reserve(bytes, limit) {
                 return Ok(true);
             }
             evicting = true;
             if self.evict_one(unlink)?.is_none() {
-                return Ok(self.take_space(bytes, self.capacity));
+                return Ok(self.try_reserve(bytes, self.capacity));
             }
         }
     }
 
-    fn take_space(&self, bytes: u64, limit: u64) -> bool {
+    fn try_reserve(&self, bytes: u64, limit: u64) -> bool {
         let mut index = self.index.lock();
         let fits = index.used.saturating_add(bytes) <= limit;
         if fits {
@@ -213,18 +215,18 @@ impl Catalog {
         fits
     }
 
-    /// Counts space that is in use whether it fits or not; the caller then calls
+    /// Counts `bytes` as used even if that exceeds the capacity. The caller must then call
     /// [`shrink`](Self::shrink).
-    pub(crate) fn count_space(&self, bytes: u64) {
+    pub(crate) fn force_reserve(&self, bytes: u64) {
         self.index.lock().used += bytes;
     }
 
-    pub(crate) fn give_back(&self, bytes: u64) {
+    pub(crate) fn release_space(&self, bytes: u64) {
         self.index.lock().used -= bytes;
     }
 
-    /// Evicts until the tier is within its capacity.
-    pub(crate) fn shrink(&self, unlink: Unlink<'_>) -> io::Result<()> {
+    /// Evicts blocks until usage is within the capacity or only pinned blocks remain.
+    pub(crate) fn shrink(&self, unlink: UnlinkFn<'_>) -> io::Result<()> {
         while self.index.lock().used > self.capacity {
             if self.evict_one(unlink)?.is_none() {
                 break;
@@ -233,8 +235,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Evicts one block and says how much space that gave; `None` if all are pinned.
-    pub(crate) fn evict_one(&self, unlink: Unlink<'_>) -> io::Result<Option<u64>> {
+    /// Evicts one block and returns the number of bytes freed, or `None` if all blocks are pinned.
+    pub(crate) fn evict_one(&self, unlink: UnlinkFn<'_>) -> io::Result<Option<u64>> {
         let Some((key, entry)) = self.choose_victim() else {
             return Ok(None);
         };
@@ -242,9 +244,9 @@ impl Catalog {
         let cost = entry.cost();
         let removed = unlink(key, cost);
         if removed.is_ok() {
-            self.give_back(cost);
+            self.release_space(cost);
         } else {
-            claim.put_back(entry);
+            claim.restore(entry);
         }
         removed.map(|()| Some(cost))
     }
@@ -256,17 +258,21 @@ impl Catalog {
         Some((key, entry))
     }
 
-    /// Keeps the key's file from being evicted until [`release`](Self::release).
+    /// Pins the key's file against eviction until [`release`](Self::release) is called, and returns
+    /// its entry.
     pub(crate) fn hold(&self, key: BlockKey) -> Option<Entry> {
         let mut index = self.index.lock();
         let entry = *index.blocks.get(key)?;
-        let hold = index.holds.entry((key, entry.generation)).or_insert(Hold {
-            count: 0,
-            orphaned: None,
-        });
+        let hold = index
+            .holds
+            .entry((key, entry.generation))
+            .or_insert(HoldState {
+                count: 0,
+                orphaned_bytes: None,
+            });
         hold.count += 1;
         let first = hold.count == 1;
-        if let Some(mut entry) = index.blocks.place(key).filter(|_| first) {
+        if let Some(mut entry) = index.blocks.entry_mut(key).filter(|_| first) {
             entry.pin();
         }
         Some(entry)
@@ -281,48 +287,50 @@ impl Catalog {
         if hold.count > 0 {
             return;
         }
-        let orphaned = hold.orphaned;
+        let orphaned_bytes = hold.orphaned_bytes;
         index.holds.remove(&(key, generation));
-        if let Some(bytes) = orphaned {
+        if let Some(bytes) = orphaned_bytes {
             index.used -= bytes;
             return;
         }
-        let entry = index.blocks.place(key);
+        let entry = index.blocks.entry_mut(key);
         if let Some(mut entry) = entry.filter(|entry| entry.generation == generation) {
             entry.unpin();
         }
     }
 
-    /// What there is from a place on, for whoever goes through all blocks without keeping
-    /// a list of them. Looks at a bounded number of places.
-    pub(crate) fn walk(&self, from: usize) -> Walk {
+    /// Finds the first block at or after slot `from`, examining a bounded number of slots. This
+    /// lets a caller iterate over all blocks without copying the index.
+    pub(crate) fn walk(&self, from: usize) -> WalkStep {
         let index = self.index.lock();
-        let end = from.saturating_add(STRIDE).min(index.blocks.places());
-        for place in from..end {
-            if let Some((key, entry)) = index.blocks.at(place) {
-                return Walk::Block {
-                    place,
+        let end = from
+            .saturating_add(MAX_SLOTS_PER_WALK_STEP)
+            .min(index.blocks.slot_count());
+        for slot in from..end {
+            if let Some((key, entry)) = index.blocks.at(slot) {
+                return WalkStep::Block {
+                    slot,
                     key: *key,
                     generation: entry.generation,
                 };
             }
         }
-        match end == index.blocks.places() {
-            true => Walk::End,
-            false => Walk::Nothing { next: end },
+        match end == index.blocks.slot_count() {
+            true => WalkStep::End,
+            false => WalkStep::Empty { next: end },
         }
     }
 
-    /// Notes that the file's checksums were verified.
-    pub(crate) fn trust(&self, key: BlockKey, generation: u32) {
+    /// Records that the file's checksums were verified, unless it was replaced since `generation`.
+    pub(crate) fn mark_verified(&self, key: BlockKey, generation: u32) {
         let mut index = self.index.lock();
-        if let Some(mut entry) = index.blocks.place(key) {
-            entry.trusted |= entry.generation == generation;
+        if let Some(mut entry) = index.blocks.entry_mut(key) {
+            entry.verified |= entry.generation == generation;
         }
     }
 }
 
-/// The right to change the file of one key.
+/// The exclusive right to modify one block's file. It is released on drop.
 #[derive(Debug)]
 pub(crate) struct Claim<'a> {
     catalog: &'a Catalog,
@@ -334,43 +342,43 @@ impl Claim<'_> {
         self.catalog.peek(self.key)
     }
 
-    /// A file is under the name now, and its space was reserved; it replaces what was
-    /// there. Nobody has verified it yet.
+    /// Records a new file for the claimed key, replacing any previous entry. The file's space must
+    /// already be reserved. The new entry starts out unverified.
     pub(crate) fn publish(&self, mount: MountId, presence: Presence) -> Entry {
         let mut index = self.catalog.index.lock();
         index.generation = index.generation.wrapping_add(1);
         let entry = Entry {
             mount,
             generation: index.generation,
-            block_len: narrow(presence.block_len),
-            present: narrow(presence.present),
-            read_to: 0,
-            trusted: false,
+            block_len: len_to_u32(presence.block_len),
+            present: len_to_u32(presence.present),
+            last_read_end: 0,
+            verified: false,
         };
         if let Some(old) = index.blocks.get(self.key).copied() {
             index.retire(self.key, old);
         }
-        match index.blocks.place(self.key) {
-            Some(mut place) => {
-                place.reweigh(entry.cost());
-                *place = entry;
+        match index.blocks.entry_mut(self.key) {
+            Some(mut existing) => {
+                existing.set_weight(entry.cost());
+                *existing = entry;
             }
-            // The claim's own pin, taken back when the claim ends.
+            // This is the claim's pin, which is released when the claim is dropped.
             None => index.blocks.insert(self.key, entry, entry.cost()).pin(),
         }
         entry
     }
 
-    /// The file is gone.
-    pub(crate) fn forget(&self) {
+    /// Removes the key's entry after its file has been deleted.
+    pub(crate) fn remove_entry(&self) {
         let mut index = self.catalog.index.lock();
         if let Some(entry) = index.blocks.remove(self.key) {
             index.retire(self.key, entry);
         }
     }
 
-    /// The victim is still there, since its file could not be removed.
-    fn put_back(&self, entry: Entry) {
+    /// Reinserts an eviction victim whose file could not be removed.
+    fn restore(&self, entry: Entry) {
         let mut index = self.catalog.index.lock();
         index.blocks.insert(self.key, entry, entry.cost()).pin();
     }
@@ -380,24 +388,24 @@ impl Drop for Claim<'_> {
     fn drop(&mut self) {
         let mut index = self.catalog.index.lock();
         index.claimed.remove(&self.key);
-        if let Some(mut entry) = index.blocks.place(self.key) {
+        if let Some(mut entry) = index.blocks.entry_mut(self.key) {
             entry.unpin();
         }
         drop(index);
-        self.catalog.settled.notify_all();
+        self.catalog.claim_released.notify_all();
     }
 }
 
 impl Index {
-    /// Gives back the space of a file that lost its name, now or when its last
-    /// borrower returns it.
+    /// Releases the space of an unlinked or replaced file. If readers still hold the file, defers
+    /// that until the last one releases it.
     fn retire(&mut self, key: BlockKey, entry: Entry) {
         match self.holds.get_mut(&(key, entry.generation)) {
             Some(hold) => {
-                hold.orphaned = Some(entry.cost());
-                // The hold's own pin, where the name lives on.
-                if let Some(mut place) = self.blocks.place(key) {
-                    place.unpin();
+                hold.orphaned_bytes = Some(entry.cost());
+                // If the key is still indexed, release the pin that the hold placed on it.
+                if let Some(mut existing) = self.blocks.entry_mut(key) {
+                    existing.unpin();
                 }
             }
             None => self.used -= entry.cost(),
@@ -405,7 +413,7 @@ impl Index {
     }
 }
 
-fn narrow(len: u64) -> u32 {
+fn len_to_u32(len: u64) -> u32 {
     u32::try_from(len).expect("a block is at most 256 MiB")
 }
 
@@ -431,7 +439,7 @@ mod tests {
             block_len: 4 << 20,
             present: 4 << 20,
         };
-        let cost = format::cost_of(presence);
+        let cost = format::disk_usage(presence);
         let claim = catalog.claim(key(index));
         assert!(catalog.reserve(cost, &|_, _| Ok(())).unwrap());
         claim.publish(MountId::new(1), presence);
@@ -444,12 +452,15 @@ mod tests {
         for index in 0..100_000 {
             put(&catalog, index);
         }
-        let each = catalog.memory() / 100_000;
-        assert!(each <= 200, "{each} bytes for each block");
+        let bytes_per_entry = catalog.memory() / 100_000;
+        assert!(
+            bytes_per_entry <= 200,
+            "{bytes_per_entry} bytes for each block"
+        );
     }
 
     #[test]
-    fn held_files_keep_their_space_after_their_name_is_gone() {
+    fn held_files_keep_their_space_after_being_unlinked() {
         let catalog = catalog(1 << 30);
         let cost = put(&catalog, 1);
         let held = catalog.hold(key(1)).unwrap();
@@ -459,7 +470,7 @@ mod tests {
         catalog.release(key(1), held.generation);
         assert_eq!(catalog.usage().used, cost);
         let held = catalog.hold(key(1)).unwrap();
-        catalog.claim(key(1)).forget();
+        catalog.claim(key(1)).remove_entry();
         assert_eq!(catalog.usage().used, cost);
         catalog.release(key(1), held.generation);
         assert_eq!(catalog.usage().used, 0);
@@ -467,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claimed_block_is_no_victim_and_becomes_one_again() {
+    fn a_block_is_not_evicted_while_it_is_claimed() {
         let catalog = catalog(1 << 30);
         let cost = put(&catalog, 1);
         let claim = catalog.claim(key(1));
@@ -475,8 +486,8 @@ mod tests {
         assert_eq!(catalog.usage().pinned, cost);
         drop(claim);
         assert_eq!(catalog.usage().pinned, 0);
-        let stuck = catalog.evict_one(&|_, _| Err(io::ErrorKind::Other.into()));
-        assert!(stuck.is_err());
+        let failed = catalog.evict_one(&|_, _| Err(io::ErrorKind::Other.into()));
+        assert!(failed.is_err());
         assert_eq!(catalog.usage().used, cost);
         assert_eq!(catalog.evict_one(&|_, _| Ok(())).unwrap(), Some(cost));
         assert_eq!(catalog.usage().used, 0);

@@ -1,8 +1,8 @@
-//! A bounded number of blocking calls at a time.
+//! Limits the number of concurrent blocking calls.
 //!
-//! The threads are the runtime's blocking ones; the bound is ours, so that a slow disk
-//! fills no thread pool that others need. A call that has begun runs to its end, also
-//! when whoever waits for it goes away; that makes the tier's futures safe to drop.
+//! Calls run on Tokio's blocking threads, but under a separate limit, so that a slow disk cannot
+//! exhaust a thread pool that other components need. A call that has started runs to completion
+//! even if its future is dropped, which makes the tier's futures cancel safe.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 #[derive(Debug)]
-pub(crate) struct Pool {
+pub(crate) struct BlockingPool {
     permits: Arc<Semaphore>,
     size: u32,
 }
 
-impl Pool {
+impl BlockingPool {
     pub(crate) fn new(size: usize) -> Self {
         Self {
             permits: Arc::new(Semaphore::new(size)),
@@ -23,8 +23,8 @@ impl Pool {
         }
     }
 
-    /// `None` if the pool is closed (or the call panicked, which is a bug that the
-    /// panic hook has reported).
+    /// Runs `call` on a blocking thread once a permit is available. Returns `None` if the pool is
+    /// closed or the call panicked (a bug, which the panic hook has already reported).
     pub(crate) async fn run<T, F>(&self, call: F) -> Option<T>
     where
         T: Send + 'static,
@@ -32,15 +32,15 @@ impl Pool {
     {
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         spawn_blocking(move || {
-            let answer = call();
+            let result = call();
             drop(permit);
-            answer
+            result
         })
         .await
         .ok()
     }
 
-    /// Waits for all calls that have begun, and refuses all others.
+    /// Waits for all running calls to finish, and rejects further calls.
     pub(crate) async fn close(&self) {
         let all = self.permits.acquire_many(self.size).await;
         self.permits.close();

@@ -1,33 +1,33 @@
-//! Finding again what an earlier process left.
+//! The startup scan, which rebuilds the index from the files of a previous process.
 //!
-//! Runs in the background, one folder at a time, while the tier already serves: a read
-//! that the catalog cannot answer yet looks for the file by its name. Until the scan has
-//! ended the tier takes no writes, since it could not say how much space is left.
+//! The scan runs in the background, one subdirectory at a time, while the tier serves reads. A read
+//! of a block that is not indexed yet looks up its file by name. The tier rejects writes until the
+//! scan finishes, because its space usage is not known before that.
 //!
-//! Files that bear one of our names but cannot be used are removed and counted. What we
-//! never wrote is counted and left alone.
+//! Unusable files that are named like block files are removed and counted in the metrics. Other
+//! files are counted but left in place.
 
-use super::files::Files;
+use super::files::BlockFiles;
 use super::format;
 
-impl Files {
-    /// Takes in all blocks of one folder.
-    pub(crate) fn recover_folder(&self, folder: &str) {
-        let names = match self.backend.list(folder) {
+impl BlockFiles {
+    /// Adds all block files in the subdirectory `dir` to the catalog.
+    pub(crate) fn recover_dir(&self, dir: &str) {
+        let names = match self.backend.list(dir) {
             Ok(names) => names,
             Err(error) => {
                 self.counters.io_errors.add(1);
-                if self.is_lost() {
+                if self.has_disk_failed() {
                     return;
                 }
-                tracing::warn!(%error, folder, "cannot list a folder of the cache");
+                tracing::warn!(%error, dir, "cannot list a folder of the cache");
                 return;
             }
         };
         for name in names {
-            match format::parse_name(&format!("{folder}/{name}")) {
+            match format::parse_name(&format!("{dir}/{name}")) {
                 Some(key) => {
-                    self.adopt(key);
+                    self.index_existing_file(key);
                 }
                 None => self.counters.foreign.add(1),
             }

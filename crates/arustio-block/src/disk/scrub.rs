@@ -1,14 +1,14 @@
-//! Looking for faults of the medium before a reader comes upon them.
+//! Background verification (scrubbing), which detects disk corruption before a reader hits it.
 //!
-//! All blocks are read and checked bit by bit: header, lengths, and the checksum of every
-//! chunk. What does not match is dropped and counted, as after a read. Nothing else of it
-//! is to be noticed: it has a thread of its own, so no reader waits for one; it reads a
-//! small piece and then pauses for as long as that piece takes at the configured rate; it
-//! counts as no use of a block. There is no list of blocks: the walk goes by place, and
-//! a block that comes meanwhile is looked at in this round or the next.
+//! The scrubber reads every block in small segments and verifies its header, lengths and chunk
+//! checksums. A corrupt block is dropped and counted, as it would be after a read. Scrubbing should
+//! have no other visible effect. It has its own thread, so readers never queue behind it. It sleeps
+//! after each segment to stay at the configured rate, and it does not count as a use of a block. It
+//! iterates over index slots instead of a snapshot, so a block added during a pass is verified in
+//! that pass or the next.
 //!
-//! Not found here: what a page cache still holds is read from there, so a fault under it
-//! shows once the system has let go of the page.
+//! Reads go through the page cache, so corruption on disk is detected only after the kernel has
+//! evicted the page.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,27 +18,28 @@ use arustio_types::BlockKey;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::files::Files;
-use super::index::Walk;
-use super::pool::Pool;
+use super::files::BlockFiles;
+use super::index::WalkStep;
+use super::pool::BlockingPool;
 use crate::chunk::CHUNK;
 
-/// A round begins this long after the last one began, or at once if that took longer.
-const ROUND: Duration = Duration::from_secs(24 * 60 * 60);
-/// Bytes that are read at once: a few milliseconds of a slow disk.
-const PIECE: u64 = 8 * CHUNK;
+/// Time between the starts of two scrub passes. If a pass takes longer, the next starts
+/// immediately.
+const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+/// Bytes verified per read. This takes a few milliseconds on a slow disk.
+const SEGMENT_SIZE: u64 = 8 * CHUNK;
 
-/// Goes round and round.
+/// The background task that periodically verifies all blocks in a cache directory.
 #[derive(Debug)]
-pub(super) struct Scrub {
-    files: Arc<Files>,
-    /// Bytes a second.
+pub(super) struct Scrubber {
+    files: Arc<BlockFiles>,
+    /// The scrub rate in bytes per second.
     bandwidth: u64,
-    thread: Arc<Pool>,
+    thread: Arc<BlockingPool>,
 }
 
-impl Scrub {
-    pub(super) fn new(files: Arc<Files>, bandwidth: u64, thread: Arc<Pool>) -> Self {
+impl Scrubber {
+    pub(super) fn new(files: Arc<BlockFiles>, bandwidth: u64, thread: Arc<BlockingPool>) -> Self {
         Self {
             files,
             bandwidth,
@@ -46,60 +47,64 @@ impl Scrub {
         }
     }
 
-    /// Runs until it is dropped, from when everything on disk is known.
+    /// Waits for the startup scan to finish, then scrubs periodically until the future is dropped.
     pub(super) async fn run(self, mut recovered: watch::Receiver<bool>) {
         if recovered.wait_for(|done| *done).await.is_err() {
             // The tier is closing.
             return;
         }
         loop {
-            let begun = Instant::now();
-            self.round().await;
-            sleep_until(begun + ROUND).await;
+            let started = Instant::now();
+            self.scrub_all().await;
+            sleep_until(started + SCRUB_INTERVAL).await;
         }
     }
 
-    async fn round(&self) {
+    async fn scrub_all(&self) {
         let mut next = 0;
         loop {
             next = match self.files.catalog.walk(next) {
-                Walk::End => return,
-                Walk::Nothing { next } => next,
-                Walk::Block {
-                    place,
+                WalkStep::End => return,
+                WalkStep::Empty { next } => next,
+                WalkStep::Block {
+                    slot: place,
                     key,
                     generation,
                 } => {
-                    self.block(key, generation).await;
+                    self.scrub_block(key, generation).await;
                     place + 1
                 }
             };
         }
     }
 
-    async fn block(&self, key: BlockKey, generation: u32) {
-        let mut at = 0;
+    async fn scrub_block(&self, key: BlockKey, generation: u32) {
+        let mut offset = 0;
         loop {
-            let Some(block_len) = self.piece(key, generation, at..at + PIECE).await else {
+            let Some(block_len) = self
+                .scrub_segment(key, generation, offset..offset + SEGMENT_SIZE)
+                .await
+            else {
                 return;
             };
-            at += PIECE;
-            if at >= block_len {
+            offset += SEGMENT_SIZE;
+            if offset >= block_len {
                 break;
             }
         }
-        self.files.catalog.trust(key, generation);
+        self.files.catalog.mark_verified(key, generation);
         self.files.counters.scrubbed_blocks.add(1);
     }
 
-    /// The length of the block, if the piece is sound.
-    async fn piece(&self, key: BlockKey, generation: u32, part: Range<u64>) -> Option<u64> {
+    /// Verifies `part` of a block, then sleeps to limit the rate. Returns the block's length, or
+    /// `None` if the block is corrupt or was replaced or removed.
+    async fn scrub_segment(&self, key: BlockKey, generation: u32, part: Range<u64>) -> Option<u64> {
         let files = Arc::clone(&self.files);
         let check = move || files.scrub(key, generation, &part);
-        let sound = self.thread.run(check).await.flatten();
-        // Small blocks count as a whole piece, for the seeks that they cost.
-        let micros = PIECE.saturating_mul(1_000_000) / self.bandwidth;
+        let block_len = self.thread.run(check).await.flatten();
+        // A small block is charged as a full segment, to account for its seeks.
+        let micros = SEGMENT_SIZE.saturating_mul(1_000_000) / self.bandwidth;
         sleep(Duration::from_micros(micros)).await;
-        sound
+        block_len
     }
 }

@@ -1,21 +1,21 @@
-//! Several directories as one disk tier.
+//! Combines several cache directories into one disk tier.
 //!
-//! Each directory is a [`DiskTier`] of its own, with its lock, its space and its pauses; no
-//! file is in two by intent, and none knows of the others. A block belongs to the first of
-//! them by weighted rendezvous hashing of its key, so each gets its share by capacity, and
-//! a directory that comes or goes moves no blocks of the others.
+//! Each directory is an independent [`DiskTier`] with its own lock, capacity and write suspension.
+//! Blocks are not replicated across directories. Weighted rendezvous hashing of a block's key ranks
+//! the directories, and the block goes to the first. Each directory thus gets a share proportional
+//! to its capacity, and adding or removing one does not move the blocks of the others.
 //!
-//! # When one fails
-//! - Full, or read-only: it takes no writes for `retry_after` and is read on. New blocks
-//!   go to the next by rank meanwhile, and are found there, since a read asks every
-//!   directory that knows the block.
-//! - Gone, or not answering as a whole: it is switched off, once in the log, and opened
-//!   anew every `retry_after`. Its blocks are misses meanwhile. What is in it when it is
-//!   back is taken in as after a restart.
+//! # Directory failures
+//! - A full or read-only directory accepts no writes for `retry_after`, but still serves reads. New
+//!   blocks go to the next directory in the ranking. Reads find them there because they try every
+//!   directory that has indexed the block.
+//! - A missing or unresponsive directory is taken offline, which is logged once, and is reopened
+//!   every `retry_after`. Until then its blocks are cache misses. When it returns, it is scanned as
+//!   after a restart.
 //!
-//! A directory of the configuration's list is never created: one that is missing may be a
-//! disk that was not mounted. That holds at the start too, but another process in one of
-//! them is an error then, as it is a mistake.
+//! A configured directory is never created, because a missing one may indicate an unmounted disk.
+//! It is handled the same way at startup. A directory that is locked by another process is a
+//! configuration mistake, however, and fails the startup.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -30,18 +30,18 @@ use tokio_util::task::TaskTracker;
 use super::DiskTier;
 use crate::config::CheckedDisk;
 use crate::error::BlockError;
-use crate::image::Image;
+use crate::image::BlockImage;
 use crate::metrics::{Counters, TierMetrics};
 use crate::store::{
-    BlockSummary, Borrowed, Presence, Rejection, Removed, Tier, TierUsage, WriteOutcome,
+    BlockSummary, Presence, Removed, SharedRange, Tier, TierUsage, WriteOutcome, WriteRejection,
 };
 
-/// The shortest time between two attempts to open a directory.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
+/// Minimum time between attempts to reopen a directory.
+const MIN_REOPEN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Directories that hold blocks.
+/// The disk tier, consisting of one or more cache directories.
 ///
-/// Dropping it without [`close`](Self::close) leaves background work running for a moment.
+/// If it is dropped without [`close`](Self::close), background work continues briefly.
 #[derive(Debug)]
 pub struct Disks {
     inner: Arc<Inner>,
@@ -53,10 +53,10 @@ struct Inner {
     members: Vec<Member>,
     clock: Arc<dyn WallClock>,
     write_behind: u64,
-    /// What no directory counts.
-    own: Counters,
-    /// What directories had counted that were switched off.
-    gone: Mutex<TierMetrics>,
+    /// Counters for events that belong to no single directory.
+    shared_counters: Counters,
+    /// The accumulated metrics of directories that were taken offline.
+    offline_metrics: Mutex<TierMetrics>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
@@ -65,7 +65,7 @@ struct Inner {
 struct Member {
     directory: Directory,
     salt: u64,
-    /// `None` while the directory is switched off.
+    /// The directory's tier, or `None` while it is offline.
     tier: RwLock<Option<Arc<DiskTier>>>,
 }
 
@@ -73,14 +73,14 @@ struct Member {
 struct Directory {
     path: PathBuf,
     config: CheckedDisk,
-    /// It may be made.
-    own: bool,
+    /// Whether this is the default directory, which is created if it is missing.
+    is_default: bool,
 }
 
 impl Directory {
     async fn open(&self, clock: Arc<dyn WallClock>) -> Result<DiskTier, BlockError> {
-        // Looking at a path may block, but no longer than opening it does.
-        if !self.own
+        // Checking the path may block, but no longer than opening it would.
+        if !self.is_default
             && !tokio::fs::metadata(&self.path)
                 .await
                 .is_ok_and(|meta| meta.is_dir())
@@ -96,10 +96,12 @@ impl Directory {
 }
 
 impl Disks {
-    /// Opens the directories of the configuration, or `default` where it names none.
+    /// Opens the configured cache directories, or `default` if none are configured. A configured
+    /// directory that is unusable is skipped and retried later.
     ///
-    /// A directory of the list that cannot be used is left out, and tried again; an error
-    /// means that another process uses one, or that `default` cannot be used.
+    /// # Errors
+    /// Fails if another process uses one of the directories, or if `default` is needed and cannot
+    /// be used.
     pub async fn open(
         default: &Path,
         config: CheckedDisk,
@@ -110,7 +112,7 @@ impl Disks {
             let tier = match directory.open(Arc::clone(&clock)).await {
                 Ok(tier) => Some(tier),
                 Err(error @ BlockError::Locked { .. }) => return Err(error),
-                Err(error) if directory.own => return Err(error),
+                Err(error) if directory.is_default => return Err(error),
                 Err(error) => {
                     tracing::warn!(
                         %error, retry_after_s = config.settings.retry_after.as_secs(),
@@ -121,26 +123,27 @@ impl Disks {
             };
             members.push(Member::new(directory, tier));
         }
-        Ok(Self::of(members, &config, clock))
+        Ok(Self::from_members(members, &config, clock))
     }
 
-    fn of(members: Vec<Member>, config: &CheckedDisk, clock: Arc<dyn WallClock>) -> Self {
+    fn from_members(members: Vec<Member>, config: &CheckedDisk, clock: Arc<dyn WallClock>) -> Self {
         let stop = CancellationToken::new();
         let inner = Arc::new(Inner {
             members,
             clock,
             write_behind: config.settings.write_behind.get(),
-            own: Counters::default(),
-            gone: Mutex::new(Counters::default().snapshot(Tier::Disk)),
+            shared_counters: Counters::default(),
+            offline_metrics: Mutex::new(Counters::default().snapshot(Tier::Disk)),
             tasks: TaskTracker::new(),
             stop: stop.clone(),
         });
-        let pause = config.settings.retry_after.max(SHORTEST_PAUSE);
-        for at in 0..inner.members.len() {
-            let watch = watch(Arc::clone(&inner), at, pause);
+        let retry_interval = config.settings.retry_after.max(MIN_REOPEN_INTERVAL);
+        for member_index in 0..inner.members.len() {
+            let monitor_directory =
+                monitor_directory(Arc::clone(&inner), member_index, retry_interval);
             let stop = stop.clone();
             inner.tasks.spawn(async move {
-                stop.run_until_cancelled(watch).await;
+                stop.run_until_cancelled(monitor_directory).await;
             });
         }
         Self {
@@ -149,25 +152,26 @@ impl Disks {
         }
     }
 
-    /// Waits until everything that was on disk is known. Safe to drop.
+    /// Waits until the startup scans of all online directories have finished. Cancel safe.
     pub async fn recovered(&self) {
         for tier in self.serving() {
             tier.recovered().await;
         }
     }
 
-    /// Bytes of memory that the indexes hold.
+    /// Returns the memory used by the indexes of all directories, in bytes.
     pub fn index_memory(&self) -> u64 {
         self.serving().iter().map(|tier| tier.index_memory()).sum()
     }
 
-    /// Bytes that may be on their way here at a time.
+    /// Returns the limit on bytes in flight from memory to this tier.
     pub(crate) fn write_behind(&self) -> u64 {
         self.inner.write_behind
     }
 
-    /// The chunks that `range` touches, as far as they are there.
-    pub(crate) async fn load(&self, key: BlockKey, range: Range<u64>) -> Option<Image> {
+    /// Reads the cached chunks that overlap `range` from the highest-ranked directory that has the
+    /// block.
+    pub(crate) async fn load(&self, key: BlockKey, range: Range<u64>) -> Option<BlockImage> {
         for tier in self.candidates(key) {
             if let Some(image) = tier.load(key, range.clone()).await {
                 return Some(image);
@@ -176,89 +180,101 @@ impl Disks {
         None
     }
 
-    /// Adds to a block where it is, or else in the first directory that takes it.
-    pub(crate) async fn put(&self, image: Image) -> WriteOutcome {
+    /// Writes `image` to the directory that already has the block, or else to the highest-ranked
+    /// directory that accepts it.
+    pub(crate) async fn put(&self, image: BlockImage) -> WriteOutcome {
         let mut tiers = self.ranked(image.key);
-        tiers.sort_by_key(|tier| tier.known(image.key).is_none());
+        tiers.sort_by_key(|tier| tier.cached_presence(image.key).is_none());
         let mut outcome = WriteOutcome::Rejected(match self.inner.stop.is_cancelled() {
-            true => Rejection::Closed,
-            false => Rejection::WritesOff,
+            true => WriteRejection::Closed,
+            false => WriteRejection::WritesOff,
         });
         for tier in tiers {
             outcome = tier.put(image.clone()).await;
-            let elsewhere = matches!(
+            let try_next_dir = matches!(
                 outcome,
                 WriteOutcome::Rejected(
-                    Rejection::WritesOff
-                        | Rejection::Recovering
-                        | Rejection::NoSpace
-                        | Rejection::TooLarge
-                        | Rejection::Closed
+                    WriteRejection::WritesOff
+                        | WriteRejection::Recovering
+                        | WriteRejection::NoSpace
+                        | WriteRejection::TooLarge
+                        | WriteRejection::Closed
                 )
             );
-            if !elsewhere {
+            if !try_next_dir {
                 break;
             }
         }
         outcome
     }
 
-    /// What is known without touching a disk.
-    pub(crate) fn known(&self, key: BlockKey) -> Option<Presence> {
-        let known = self
+    /// Returns how much of the block is cached according to the indexes, without disk I/O.
+    pub(crate) fn cached_presence(&self, key: BlockKey) -> Option<Presence> {
+        let presences = self
             .serving()
             .into_iter()
-            .filter_map(|tier| tier.known(key));
-        known.max_by_key(|presence| presence.present)
+            .filter_map(|tier| tier.cached_presence(key));
+        presences.max_by_key(|presence| presence.present)
     }
 
-    /// Whether the block had to go from here not long ago.
-    pub(crate) fn remembers(&self, key: BlockKey) -> bool {
-        self.serving().iter().any(|tier| tier.remembers(key))
+    /// Returns whether the block was recently evicted from any directory.
+    pub(crate) fn was_recently_evicted(&self, key: BlockKey) -> bool {
+        self.serving()
+            .iter()
+            .any(|tier| tier.was_recently_evicted(key))
     }
 
-    /// Something is expected of the block.
-    pub(crate) fn regard(&self, key: BlockKey, regard: EvictionHint) {
+    /// Applies an eviction hint to the block in every directory.
+    pub(crate) fn hint(&self, key: BlockKey, hint: EvictionHint) {
         for tier in self.serving() {
-            tier.regard(key, regard);
+            tier.hint(key, hint);
         }
     }
 
-    /// What is there of a block, from its file where it is not known yet.
+    /// Returns how much of the block is cached, in the directory that has the most of it. Reads
+    /// file headers where the startup scan has not indexed the block yet.
     pub(crate) async fn presence(&self, key: BlockKey) -> Option<Presence> {
-        let mut most: Option<Presence> = None;
+        let mut largest: Option<Presence> = None;
         for tier in self.candidates(key) {
-            let there = tier.presence(key).await;
-            most = most.into_iter().chain(there).max_by_key(|p| p.present);
+            let presence = tier.presence(key).await;
+            largest = largest
+                .into_iter()
+                .chain(presence)
+                .max_by_key(|p| p.present);
         }
-        most
+        largest
     }
 
-    /// All of `range` in a form that can be sent without copying.
-    pub(crate) async fn lend(&self, key: BlockKey, range: &Range<u64>) -> Option<Borrowed> {
+    /// Returns `range` in a form that can be sent without copying, or `None` if no directory has
+    /// all of it.
+    pub(crate) async fn share_range(
+        &self,
+        key: BlockKey,
+        range: &Range<u64>,
+    ) -> Option<SharedRange> {
         let candidates = self.candidates(key);
         if candidates.is_empty() {
-            self.counters().read(false, 0);
+            self.counters().record_read(false, 0);
         }
         for tier in candidates {
-            if let Some(borrowed) = tier.lend(key, range.clone()).await {
-                return Some(borrowed);
+            if let Some(shared) = tier.share_range(key, range.clone()).await {
+                return Some(shared);
             }
         }
         None
     }
 
-    pub(crate) async fn forget(&self, selector: BlockSelector) -> Removed {
+    pub(crate) async fn remove_blocks(&self, selector: BlockSelector) -> Removed {
         let mut removed = Removed::default();
         for tier in self.serving() {
-            removed += tier.forget(selector).await;
+            removed += tier.remove_blocks(selector).await;
         }
         removed
     }
 
-    /// For what concerns the tier as a whole and no single directory.
+    /// Returns the counters for events that belong to no single directory.
     pub(crate) fn counters(&self) -> &Counters {
-        &self.inner.own
+        &self.inner.shared_counters
     }
 
     pub(crate) fn summaries(&self) -> Vec<BlockSummary> {
@@ -269,7 +285,7 @@ impl Disks {
     pub(crate) fn tier_usage(&self) -> TierUsage {
         let serving = self.serving();
         let missing = self.inner.members.len() - serving.len();
-        let nothing = TierUsage {
+        let empty = TierUsage {
             tier: Tier::Disk,
             capacity: 0,
             used: 0,
@@ -278,33 +294,33 @@ impl Disks {
             writable: false,
             off: missing as u64,
         };
-        serving.iter().fold(nothing, |sum, tier| {
-            let one = tier.tier_usage();
+        serving.iter().fold(empty, |total, tier| {
+            let usage = tier.tier_usage();
             TierUsage {
-                capacity: sum.capacity.saturating_add(one.capacity),
-                used: sum.used + one.used,
-                blocks: sum.blocks + one.blocks,
-                pinned: sum.pinned + one.pinned,
-                writable: sum.writable || one.writable,
-                off: sum.off + one.off,
-                ..sum
+                capacity: total.capacity.saturating_add(usage.capacity),
+                used: total.used + usage.used,
+                blocks: total.blocks + usage.blocks,
+                pinned: total.pinned + usage.pinned,
+                writable: total.writable || usage.writable,
+                off: total.off + usage.off,
+                ..total
             }
         })
     }
 
     pub(crate) fn tier_metrics(&self) -> TierMetrics {
-        let sum = self
+        let total = self
             .inner
-            .own
+            .shared_counters
             .snapshot(Tier::Disk)
-            .plus(*self.inner.gone.lock());
+            .plus(*self.inner.offline_metrics.lock());
         let serving = self.serving();
         serving
             .iter()
-            .fold(sum, |sum, tier| sum.plus(tier.tier_metrics()))
+            .fold(total, |total, tier| total.plus(tier.tier_metrics()))
     }
 
-    /// Ends the watching of directories, and closes them all.
+    /// Stops monitoring the directories and closes all of them.
     pub async fn close(&self) {
         self.inner.stop.cancel();
         self.inner.tasks.close();
@@ -319,7 +335,7 @@ impl Disks {
         members.filter_map(Member::serving).collect()
     }
 
-    /// Those that serve, the one that a block belongs to first.
+    /// Returns the online directories in rendezvous hash order for `key`, best first.
     fn ranked(&self, key: BlockKey) -> Vec<Arc<DiskTier>> {
         let members = self.inner.members.iter();
         let mut scored: Vec<(f64, Arc<DiskTier>)> = members
@@ -329,7 +345,7 @@ impl Disks {
         scored.into_iter().map(|(_, tier)| tier).collect()
     }
 
-    /// Those that have a block, or may have it.
+    /// Returns the online directories that have or may have the block, in rendezvous hash order.
     fn candidates(&self, key: BlockKey) -> Vec<Arc<DiskTier>> {
         let mut tiers = self.ranked(key);
         tiers.retain(|tier| tier.may_have(key));
@@ -338,21 +354,21 @@ impl Disks {
 }
 
 impl Inner {
-    async fn switch_off(&self, member: &Member, pause: Duration) {
+    async fn take_offline(&self, member: &Member, retry_interval: Duration) {
         let Some(tier) = member.tier.write().take() else {
             return;
         };
         tracing::warn!(
-            directory = %member.directory.path.display(), reason = %tier.loss(),
-            retry_after_s = pause.as_secs(),
+            directory = %member.directory.path.display(), reason = %tier.failure_reason(),
+            retry_after_s = retry_interval.as_secs(),
             "a cache directory is switched off; its blocks are read from elsewhere",
         );
         tier.close().await;
-        let mut gone = self.gone.lock();
-        *gone = gone.plus(tier.tier_metrics());
+        let mut offline_metrics = self.offline_metrics.lock();
+        *offline_metrics = offline_metrics.plus(tier.tier_metrics());
     }
 
-    async fn switch_on(&self, member: &Member) {
+    async fn try_reopen(&self, member: &Member) {
         let Member { directory, .. } = member;
         match directory.open(Arc::clone(&self.clock)).await {
             Ok(tier) => {
@@ -364,17 +380,17 @@ impl Inner {
     }
 }
 
-/// Switches a directory off when it is lost, and on again when it is back.
-async fn watch(inner: Arc<Inner>, at: usize, pause: Duration) {
-    let member = &inner.members[at];
+/// Takes a directory offline when it fails, and tries to reopen it every `retry_interval`.
+async fn monitor_directory(inner: Arc<Inner>, member_index: usize, retry_interval: Duration) {
+    let member = &inner.members[member_index];
     loop {
-        let lost = member.serving().map(|tier| tier.lost());
-        if let Some(lost) = lost {
-            lost.cancelled().await;
-            inner.switch_off(member, pause).await;
+        let failure_token = member.serving().map(|tier| tier.failure_token());
+        if let Some(failure_token) = failure_token {
+            failure_token.cancelled().await;
+            inner.take_offline(member, retry_interval).await;
         }
-        tokio::time::sleep(pause).await;
-        inner.switch_on(member).await;
+        tokio::time::sleep(retry_interval).await;
+        inner.try_reopen(member).await;
     }
 }
 
@@ -384,7 +400,7 @@ fn directories(default: &Path, config: &CheckedDisk) -> Vec<Directory> {
         return vec![Directory {
             path: default.to_owned(),
             config: config.clone(),
-            own: true,
+            is_default: true,
         }];
     }
     let directory = |listed: &crate::config::DirectoryConfig| Directory {
@@ -393,7 +409,7 @@ fn directories(default: &Path, config: &CheckedDisk) -> Vec<Directory> {
             capacity: listed.capacity.get(),
             settings: config.settings.clone(),
         },
-        own: false,
+        is_default: false,
     };
     listed.iter().map(directory).collect()
 }
@@ -402,7 +418,8 @@ impl Member {
     fn new(directory: Directory, tier: Option<DiskTier>) -> Self {
         let name = directory.path.as_os_str().as_encoded_bytes();
         Self {
-            // Its place in the order survives a restart, and a change of the list.
+            // Derived from the path, so the ranking is stable across restarts and changes to the
+            // directory list.
             salt: u64::from(crate::chunk::checksum(name).0),
             directory,
             tier: RwLock::new(tier.map(Arc::new)),

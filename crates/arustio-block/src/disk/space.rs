@@ -1,8 +1,8 @@
-//! Whether the disk is written to at the moment.
+//! A circuit breaker for disk writes.
 //!
-//! A disk that failed, or that others filled, is left alone for a while: reads go on,
-//! writes are refused at once instead of failing one by one. After the pause the next
-//! write is the trial. Pure bookkeeping; time comes in as a parameter.
+//! After a disk fails or fills up, writes are rejected immediately for a while instead of failing
+//! one by one. Reads continue. The first write after the suspension tests whether the disk has
+//! recovered. This module does no I/O, and takes the current time as a parameter.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,18 +10,18 @@ use std::time::Duration;
 use arustio_types::{ByteSize, Timestamp};
 use parking_lot::Mutex;
 
-/// Why writing is off.
+/// The reason why disk writes are suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Trouble {
-    /// The file system has less free space than it should keep.
+pub(crate) enum SuspendReason {
+    /// The file system has less free space than `min_free` requires.
     LowSpace,
-    /// The file system said that it is full.
+    /// The file system reported that it is full.
     Full,
-    /// Reading or writing failed.
+    /// A read or write failed.
     Failed,
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for SuspendReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::LowSpace => "its file system has too little free space",
@@ -32,76 +32,78 @@ impl fmt::Display for Trouble {
 }
 
 #[derive(Debug)]
-pub(crate) struct Gate {
-    pause: Duration,
-    /// Of the directory, for the log.
+pub(crate) struct WriteGate {
+    retry_after: Duration,
+    /// The directory's name, for log messages.
     name: String,
-    off_since: Mutex<Option<Timestamp>>,
+    suspended_since: Mutex<Option<Timestamp>>,
 }
 
-impl Gate {
-    pub(crate) fn new(pause: Duration, name: String) -> Self {
+impl WriteGate {
+    pub(crate) fn new(retry_after: Duration, name: String) -> Self {
         Self {
-            pause,
+            retry_after,
             name,
-            off_since: Mutex::new(None),
+            suspended_since: Mutex::new(None),
         }
     }
 
-    /// Whether a write may be tried. A clock that jumped back ends the pause.
+    /// Returns whether a write may be attempted at `now`. If the clock has jumped backward, the
+    /// suspension ends.
     pub(crate) fn is_open(&self, now: Timestamp) -> bool {
-        let since = *self.off_since.lock();
-        since.is_none_or(|since| now < since || now.since(since) >= self.pause)
+        let since = *self.suspended_since.lock();
+        since.is_none_or(|since| now < since || now.since(since) >= self.retry_after)
     }
 
-    pub(crate) fn trouble(&self, now: Timestamp, why: Trouble, detail: &dyn fmt::Display) {
-        let before = self.off_since.lock().replace(now);
-        if before.is_none() {
+    pub(crate) fn suspend(&self, now: Timestamp, reason: SuspendReason, detail: &dyn fmt::Display) {
+        let previous = self.suspended_since.lock().replace(now);
+        if previous.is_none() {
             tracing::warn!(
-                directory = %self.name, reason = %why, %detail, pause_s = self.pause.as_secs(),
+                directory = %self.name, reason = %reason, %detail, pause_s = self.retry_after.as_secs(),
                 "nothing is written to the cache disk for a while; reads go on",
             );
         }
     }
 
-    /// Stops writing without a word.
-    pub(crate) fn shut(&self, now: Timestamp) {
-        *self.off_since.lock() = Some(now);
+    /// Suspends writes without logging.
+    pub(crate) fn suspend_silently(&self, now: Timestamp) {
+        *self.suspended_since.lock() = Some(now);
     }
 
-    pub(crate) fn worked(&self) {
-        if self.off_since.lock().take().is_some() {
+    pub(crate) fn resume(&self) {
+        if self.suspended_since.lock().take().is_some() {
             tracing::info!(directory = %self.name, "the cache disk takes writes again");
         }
     }
 }
 
-/// Bytes to stay below the capacity by once evicting has begun, so that it is done in
-/// batches: 2 % of the capacity, at most 64 MiB.
-pub(crate) fn slack(capacity: u64) -> u64 {
-    (capacity / 50).min(STEP)
+/// Returns how many bytes below the capacity an eviction run aims for, so that evictions happen in
+/// batches: 2% of the capacity, at most 64 MiB.
+pub(crate) fn eviction_headroom(capacity: u64) -> u64 {
+    (capacity / 50).min(MAX_EVICTION_BATCH_BYTES)
 }
 
-/// The most that is given up for the sake of free space before a single write.
-pub(crate) const STEP: u64 = ByteSize::mib(64).get();
+/// Maximum bytes to evict before a single write to restore the file system's free space. Also caps
+/// [`eviction_headroom`].
+pub(crate) const MAX_EVICTION_BATCH_BYTES: u64 = ByteSize::mib(64).get();
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn writing_pauses_after_trouble_and_is_tried_again() {
-        let gate = Gate::new(Duration::from_secs(10), "test".to_owned());
+    fn writes_are_suspended_after_an_error_and_retried_later() {
+        let gate = WriteGate::new(Duration::from_secs(10), "test".to_owned());
         let at = |s: i64| Timestamp::from_millis(s * 1000);
         assert!(gate.is_open(at(0)));
-        gate.trouble(at(5), Trouble::Full, &"test");
+        gate.suspend(at(5), SuspendReason::Full, &"test");
         assert!(!gate.is_open(at(14)));
         assert!(gate.is_open(at(15)));
         assert!(
             gate.is_open(at(1)),
             "a clock that jumped back does not prolong the pause"
         );
-        gate.worked();
+        gate.resume();
         assert!(gate.is_open(at(6)));
     }
 }

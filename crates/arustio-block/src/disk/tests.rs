@@ -1,5 +1,5 @@
-//! The disk tier: the suite, restarts, damage, faults, crashes, and a model under all of
-//! them at once.
+//! Tests of the disk tier: conformance, restarts, corruption, I/O faults, crashes, and a property
+//! test that combines them.
 
 mod store;
 
@@ -13,7 +13,7 @@ use super::*;
 use crate::chunk::CHUNK;
 use crate::store::{BlockStore, BlockWrite};
 use crate::testing::conformance;
-use crate::testing::{FaultyDisk, MemDisk, Seed, config, content_bytes, small_key};
+use crate::testing::{FaultyDisk, MemDisk, SeededRng, config, content_bytes, small_key};
 
 const LEN: u64 = 2 * CHUNK;
 
@@ -45,7 +45,7 @@ async fn put(tier: &DiskTier, key: BlockKey) -> WriteOutcome {
     tier.write(write(key, 0..LEN)).await.unwrap()
 }
 
-async fn is_there(tier: &DiskTier, key: BlockKey) -> bool {
+async fn is_cached(tier: &DiskTier, key: BlockKey) -> bool {
     let parts = tier.read(key, 0..LEN).await.unwrap();
     for part in &parts.parts {
         assert!(part.verify());
@@ -100,7 +100,7 @@ async fn blocks_survive_a_restart_with_their_mount() {
     let after = tier(disk, 4 << 20).await;
     assert_eq!(after.usage(), used);
     assert_eq!(metrics(&after).recovered, 3);
-    assert!(is_there(&after, small_key(1, 0)).await);
+    assert!(is_cached(&after, small_key(1, 0)).await);
     let summaries = after.scan(None, 9).await.unwrap();
     assert_eq!(summaries[2].presence.present, CHUNK);
     let removed = after
@@ -112,51 +112,51 @@ async fn blocks_survive_a_restart_with_their_mount() {
 }
 
 #[tokio::test]
-async fn a_second_process_is_refused_and_may_follow() {
+async fn a_second_open_fails_until_the_first_tier_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
         let config = config(0, 4 << 20).disk.unwrap();
         DiskTier::open(dir.path(), config, Arc::new(SystemClock))
     };
     let first = open().await.unwrap();
-    let refused = open().await.unwrap_err();
-    assert!(matches!(refused, BlockError::Locked { .. }), "{refused}");
+    let error = open().await.unwrap_err();
+    assert!(matches!(error, BlockError::Locked { .. }), "{error}");
     first.close().await;
     drop(first);
     open().await.unwrap();
 }
 
 #[tokio::test]
-async fn reads_are_served_before_the_directory_has_been_read() {
+async fn reads_are_served_during_the_startup_scan() {
     let disk = MemDisk::new();
     let before = tier(disk.clone(), 4 << 20).await;
     put(&before, small_key(1, 0)).await;
     before.close().await;
 
-    // The scan needs one reader at a time; all but one are left for reads. It is held
-    // up by a folder that cannot be listed yet.
-    let slow = SlowList::new(disk);
+    // The startup scan uses one read thread and leaves the others for reads. Here it is blocked on
+    // a directory listing.
+    let slow = BlockingListDisk::new(disk);
     let after = start(slow.clone(), 4 << 20);
-    assert!(is_there(&after, small_key(1, 0)).await);
+    assert!(is_cached(&after, small_key(1, 0)).await);
     assert!(after.contains(small_key(1, 0)).await.unwrap().is_some());
     assert_eq!(after.contains(small_key(1, 1)).await.unwrap(), None);
-    let refused = put(&after, small_key(1, 1)).await;
-    assert_eq!(refused, WriteOutcome::Rejected(Rejection::Recovering));
+    let rejected = put(&after, small_key(1, 1)).await;
+    assert_eq!(rejected, WriteOutcome::Rejected(WriteRejection::Recovering));
     assert!(!after.usage()[0].writable);
-    slow.go_on();
+    slow.unblock();
     after.recovered().await;
     assert_eq!(after.usage()[0].blocks, 1);
     assert_eq!(put(&after, small_key(1, 1)).await, WriteOutcome::Stored);
 }
 
-/// A disk whose listings wait for a word.
+/// A disk whose `list` calls block until the test unblocks them.
 #[derive(Debug, Clone)]
-struct SlowList {
+struct BlockingListDisk {
     inner: MemDisk,
     gate: Arc<(Mutex<bool>, parking_lot::Condvar)>,
 }
 
-impl SlowList {
+impl BlockingListDisk {
     fn new(inner: MemDisk) -> Self {
         Self {
             inner,
@@ -164,13 +164,13 @@ impl SlowList {
         }
     }
 
-    fn go_on(&self) {
+    fn unblock(&self) {
         *self.gate.0.lock() = true;
         self.gate.1.notify_all();
     }
 }
 
-impl DiskBackend for SlowList {
+impl DiskBackend for BlockingListDisk {
     fn put_atomic(&self, name: &str, parts: &[bytes::Bytes], sync: bool) -> std::io::Result<()> {
         self.inner.put_atomic(name, parts, sync)
     }
@@ -183,12 +183,12 @@ impl DiskBackend for SlowList {
         self.inner.remove(name)
     }
 
-    fn list(&self, folder: &str) -> std::io::Result<Vec<String>> {
+    fn list(&self, dir: &str) -> std::io::Result<Vec<String>> {
         let mut open = self.gate.0.lock();
         while !*open {
             self.gate.1.wait(&mut open);
         }
-        self.inner.list(folder)
+        self.inner.list(dir)
     }
 
     fn free_space(&self) -> std::io::Result<u64> {
@@ -212,34 +212,34 @@ async fn damaged_foreign_and_newer_files_are_dropped_and_counted() {
     let change = |index: u64, change: fn(&mut Vec<u8>)| {
         let mut bytes = disk.bytes(&name(index)).unwrap().to_vec();
         change(&mut bytes);
-        disk.plant(&name(index), bytes);
+        disk.insert_file(&name(index), bytes);
     };
     change(0, |bytes| bytes[8] = 9);
     change(1, |bytes| bytes[0] = b'X');
     change(2, |bytes| bytes.truncate(5000));
     change(3, |bytes| bytes[60_000] ^= 1);
-    disk.plant(&name(9), disk.bytes(&name(4)).unwrap());
-    disk.plant("00/holiday.jpg", "not ours");
+    disk.insert_file(&name(9), disk.bytes(&name(4)).unwrap());
+    disk.insert_file("00/holiday.jpg", "not ours");
 
     let after = tier(disk.clone(), 4 << 20).await;
     for index in [0, 1, 2, 9] {
-        assert!(!is_there(&after, small_key(1, index)).await);
+        assert!(!is_cached(&after, small_key(1, index)).await);
         assert!(disk.bytes(&name(index)).is_none(), "the file is gone");
     }
     assert_eq!(metrics(&after).foreign, 3);
     assert_eq!(metrics(&after).corruptions, 2);
-    // What is wrong with the body shows when it is read.
+    // Corruption in the body is detected only when the block is read.
     assert!(after.contains(small_key(1, 3)).await.unwrap().is_some());
-    assert!(!is_there(&after, small_key(1, 3)).await);
+    assert!(!is_cached(&after, small_key(1, 3)).await);
     assert_eq!(after.contains(small_key(1, 3)).await.unwrap(), None);
     assert_eq!(metrics(&after).corruptions, 3);
-    assert!(is_there(&after, small_key(1, 4)).await);
+    assert!(is_cached(&after, small_key(1, 4)).await);
     assert!(disk.bytes("00/holiday.jpg").is_some(), "left alone");
     assert_eq!(disk.names().len(), 2);
 }
 
 #[tokio::test]
-async fn a_borrowed_block_was_verified_and_stays_on_disk() {
+async fn a_shared_block_is_verified_first_and_is_not_evicted() {
     let dir = tempfile::tempdir().unwrap();
     let config = || config(0, 200 << 10).disk.unwrap();
     let open = || DiskTier::open(dir.path(), config(), Arc::new(SystemClock));
@@ -256,15 +256,15 @@ async fn a_borrowed_block_was_verified_and_stays_on_disk() {
 
     let tier = open().await.unwrap();
     tier.recovered().await;
-    let damaged = tier.borrow(small_key(1, 1), 0..10).await.unwrap();
+    let damaged = tier.share(small_key(1, 1), 0..10).await.unwrap();
     assert!(damaged.is_none(), "any part of a damaged block");
-    let held = tier.borrow(small_key(1, 0), 0..LEN).await.unwrap().unwrap();
-    assert!(matches!(held, Borrowed::File(_)));
+    let held = tier.share(small_key(1, 0), 0..LEN).await.unwrap().unwrap();
+    assert!(matches!(held, SharedRange::File(_)));
     for index in 2..8 {
         put(&tier, small_key(1, index)).await;
     }
     assert!(
-        is_there(&tier, small_key(1, 0)).await,
+        is_cached(&tier, small_key(1, 0)).await,
         "not evicted while held"
     );
     tier.remove(BlockSelector::Block(small_key(1, 0)))
@@ -276,9 +276,9 @@ async fn a_borrowed_block_was_verified_and_stays_on_disk() {
 }
 
 #[tokio::test]
-async fn a_full_or_failing_disk_is_left_alone_for_a_while() {
+async fn writes_to_a_full_or_failing_disk_are_suspended() {
     let disk = MemDisk::new();
-    let faulty = FaultyDisk::new(Arc::new(disk), Seed::new(1));
+    let faulty = FaultyDisk::new(Arc::new(disk), SeededRng::new(1));
     let clock = Arc::new(ManualClock::default());
     let mut config = config(0, 4 << 20).disk.unwrap();
     config.settings.retry_after = Duration::from_secs(30);
@@ -286,31 +286,31 @@ async fn a_full_or_failing_disk_is_left_alone_for_a_while() {
     tier.recovered().await;
     put(&tier, small_key(1, 0)).await;
     faulty.full(true);
-    let off = WriteOutcome::Rejected(Rejection::WritesOff);
-    assert_eq!(put(&tier, small_key(1, 1)).await, off);
+    let writes_off = WriteOutcome::Rejected(WriteRejection::WritesOff);
+    assert_eq!(put(&tier, small_key(1, 1)).await, writes_off);
     assert!(!tier.usage()[0].writable);
     faulty.full(false);
     assert_eq!(
         put(&tier, small_key(1, 1)).await,
-        off,
+        writes_off,
         "not tried again yet"
     );
-    assert!(is_there(&tier, small_key(1, 0)).await, "reads go on");
+    assert!(is_cached(&tier, small_key(1, 0)).await, "reads go on");
     clock.advance(Duration::from_secs(31));
     assert_eq!(put(&tier, small_key(1, 1)).await, WriteOutcome::Stored);
     assert!(tier.usage()[0].writable);
     faulty.write_errors(100);
-    assert_eq!(put(&tier, small_key(1, 2)).await, off);
+    assert_eq!(put(&tier, small_key(1, 2)).await, writes_off);
     assert_eq!(metrics(&tier).io_errors, 2);
     assert_eq!(
         tier.usage()[0].used,
-        2 * (LEN + format::PAGE),
+        2 * (LEN + format::PAGE_SIZE),
         "nothing leaked"
     );
 }
 
 #[tokio::test]
-async fn free_space_that_others_need_is_left_to_them() {
+async fn the_cache_keeps_min_free_space_on_the_disk() {
     let disk = MemDisk::new();
     disk.set_capacity(Some(1 << 20));
     let mut config = config(0, 4 << 20).disk.unwrap();
@@ -322,12 +322,12 @@ async fn free_space_that_others_need_is_left_to_them() {
         assert!(disk.free_space().unwrap() >= 256 << 10);
     }
     assert!(
-        is_there(&tier, small_key(1, 39)).await,
+        is_cached(&tier, small_key(1, 39)).await,
         "the cache goes on within the rest"
     );
-    disk.plant("elsewhere", vec![0; 900 << 10]);
-    let refused = put(&tier, small_key(1, 50)).await;
-    assert_eq!(refused, WriteOutcome::Rejected(Rejection::WritesOff));
+    disk.insert_file("elsewhere", vec![0; 900 << 10]);
+    let rejected = put(&tier, small_key(1, 50)).await;
+    assert_eq!(rejected, WriteOutcome::Rejected(WriteRejection::WritesOff));
 }
 
 #[tokio::test]
@@ -342,16 +342,16 @@ async fn with_sync_every_block_survives_a_power_failure() {
         for index in 0..6 {
             put(&before, small_key(1, index)).await;
         }
-        let after = tier(disk.crash(&mut Seed::new(seed)), 4 << 20).await;
+        let after = tier(disk.crash(&mut SeededRng::new(seed)), 4 << 20).await;
         for index in 0..6 {
-            let there = is_there(&after, small_key(1, index)).await;
-            assert!(there, "seed {seed}, block {index}");
+            let cached = is_cached(&after, small_key(1, index)).await;
+            assert!(cached, "seed {seed}, block {index}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_smaller_capacity_is_kept_at_the_next_start() {
+async fn a_restart_with_a_smaller_capacity_evicts_the_excess() {
     let disk = MemDisk::new();
     let before = tier(disk.clone(), 4 << 20).await;
     for index in 0..20 {
@@ -364,8 +364,8 @@ async fn a_smaller_capacity_is_kept_at_the_next_start() {
     assert!(metrics(&after).evictions > 5);
 }
 
-/// A tier that looks through so many bytes a second.
-async fn scrubbed(backend: impl DiskBackend + 'static, bandwidth: u64) -> DiskTier {
+/// Opens a tier that scrubs at `bandwidth` bytes per second.
+async fn tier_with_scrub(backend: impl DiskBackend + 'static, bandwidth: u64) -> DiskTier {
     let mut config = config(0, 4 << 20).disk.unwrap();
     config.settings.scrub_bandwidth = arustio_types::ByteSize(bandwidth);
     let tier = DiskTier::with_backend(Arc::new(backend), config, Arc::new(SystemClock));
@@ -374,7 +374,7 @@ async fn scrubbed(backend: impl DiskBackend + 'static, bandwidth: u64) -> DiskTi
 }
 
 #[tokio::test(start_paused = true)]
-async fn damage_is_found_without_a_reader_and_at_the_configured_rate() {
+async fn scrub_detects_corruption_at_the_configured_rate() {
     let disk = MemDisk::new();
     let before = tier(disk.clone(), 4 << 20).await;
     for index in 0..8 {
@@ -383,14 +383,14 @@ async fn damage_is_found_without_a_reader_and_at_the_configured_rate() {
     let partial = write(small_key(1, 8), CHUNK..LEN);
     before.write(partial).await.unwrap();
     before.close().await;
-    // A piece a second.
-    let tier = scrubbed(disk.clone(), 8 * CHUNK).await;
-    // In the body of one and in the header of another.
+    // One segment per second.
+    let tier = tier_with_scrub(disk.clone(), 8 * CHUNK).await;
+    // Corrupt the body of one block and the header of another.
     for (index, at) in [(2, 60_000), (5, 20)] {
         let name = file_name(small_key(1, index));
         let mut bytes = disk.bytes(&name).unwrap().to_vec();
         bytes[at] ^= 1;
-        disk.plant(&name, bytes);
+        disk.insert_file(&name, bytes);
     }
     tokio::time::sleep(Duration::from_millis(3500)).await;
     let early = metrics(&tier);
@@ -402,7 +402,7 @@ async fn damage_is_found_without_a_reader_and_at_the_configured_rate() {
     assert_eq!(late.scrubbed_bytes, 6 * LEN + CHUNK);
     assert_eq!((late.hits, late.misses), (0, 0), "it is no reader");
     assert_eq!(disk.names().len(), 7);
-    // The next round begins a day after this one did.
+    // The next pass starts a day after this one started.
     tokio::time::sleep(Duration::from_secs(24 * 60 * 60)).await;
     assert_eq!(metrics(&tier).scrubbed_blocks, 14);
     tier.close().await;
@@ -411,15 +411,15 @@ async fn damage_is_found_without_a_reader_and_at_the_configured_rate() {
 #[tokio::test(start_paused = true)]
 async fn a_reader_does_not_wait_for_the_scrub() {
     let disk = MemDisk::new();
-    let faulty = FaultyDisk::new(Arc::new(disk.clone()), Seed::new(3));
+    let faulty = FaultyDisk::new(Arc::new(disk.clone()), SeededRng::new(3));
     let before = tier(disk.clone(), 4 << 20).await;
     for index in 0..3 {
         put(&before, small_key(1, index)).await;
     }
     before.close().await;
-    // At this rate a piece takes an hour.
-    let tier = scrubbed(faulty, 8 * CHUNK / 3600).await;
-    assert!(is_there(&tier, small_key(1, 1)).await);
+    // At this rate, one segment takes an hour.
+    let tier = tier_with_scrub(faulty, 8 * CHUNK / 3600).await;
+    assert!(is_cached(&tier, small_key(1, 1)).await);
     assert!(metrics(&tier).scrubbed_blocks <= 1);
     tier.close().await;
 }
@@ -448,10 +448,10 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Runs operations on a small disk that breaks in every way we know; a read returns
-/// right bytes or fewer.
-async fn survive(seed: u64, ops: Vec<Op>) {
-    let mut seed = Seed::new(seed);
+/// Runs `ops` on a small disk with injected faults and crashes, and checks that reads may miss but
+/// never return wrong bytes.
+async fn run_with_faults(seed: u64, ops: Vec<Op>) {
+    let mut seed = SeededRng::new(seed);
     let mut disk = MemDisk::new();
     let mut faulty = FaultyDisk::new(Arc::new(disk.clone()), seed.clone());
     let mut store = tier(faulty.clone(), 400 << 10).await;
@@ -486,7 +486,7 @@ async fn survive(seed: u64, ops: Vec<Op>) {
             }
             Op::Kill | Op::Crash => {
                 disk = if matches!(op, Op::Kill) {
-                    disk.killed()
+                    disk.after_kill()
                 } else {
                     disk.crash(&mut seed)
                 };
@@ -514,6 +514,6 @@ proptest! {
     #[test]
     fn no_fault_returns_a_wrong_byte(seed in any::<u64>(), ops in proptest::collection::vec(op(), 1..80)) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(survive(seed, ops));
+        runtime.block_on(run_with_faults(seed, ops));
     }
 }

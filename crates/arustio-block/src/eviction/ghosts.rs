@@ -1,119 +1,133 @@
-//! Fingerprints of keys that are gone.
+//! The ghost queue of S3-FIFO: the fingerprints of recently evicted keys.
 //!
-//! A table of small buckets with the fingerprint and the time of each ghost, in
-//! evictions. A ghost counts for as many evictions as there are keys in the cache; in a
-//! full bucket the oldest gives way, which now and then forgets one too early. There are
-//! as many places as keys, rounded up to a power of two, of 8 bytes each: 8 to 16 bytes
-//! for each key in the cache, whatever the keys are.
+//! It is a set-associative hash table that stores each ghost's fingerprint and its eviction time,
+//! measured in evictions. A ghost expires after as many evictions as there are keys in the cache.
+//! In a full bucket the oldest ghost is replaced, so some expire early. The table has one 8-byte
+//! slot per key, rounded up to a power of two, which makes 8 to 16 bytes per cached key regardless
+//! of the key type.
 
 use super::KeyFingerprint;
 
-/// Ghosts of one bucket: few enough to look at all, enough to be filled evenly.
-const WAYS: usize = 8;
-/// A small cache remembers this many.
-const FEWEST: usize = 64;
+/// Ghosts per bucket: few enough to scan linearly, and enough for buckets to fill evenly.
+const BUCKET_SIZE: usize = 8;
+/// Minimum number of ghosts to retain, however few keys the cache has.
+const MIN_GHOSTS: usize = 64;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Ghost {
-    print: KeyFingerprint,
-    /// The eviction; 0 where there is no ghost.
-    since: u32,
+    fingerprint: KeyFingerprint,
+    /// The value of the eviction counter when the key was evicted, or 0 for an empty slot.
+    evicted_at: u32,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Ghosts {
-    /// A power of two of them.
-    buckets: Vec<[Ghost; WAYS]>,
+    /// The hash buckets. Once allocated, their number is a power of two.
+    buckets: Vec<[Ghost; BUCKET_SIZE]>,
     evictions: u32,
 }
 
 impl Ghosts {
-    /// Remembers a victim of a cache that has so many other keys.
-    pub(super) fn add(&mut self, print: KeyFingerprint, keys: usize) {
-        self.grow(keys);
-        // 0 says that there is none. Once in 2^32 evictions old ghosts may count as new.
+    /// Records an evicted key. `key_count` is the number of keys that remain in the cache.
+    pub(super) fn add(&mut self, fingerprint: KeyFingerprint, key_count: usize) {
+        self.grow(key_count);
+        // Skip 0, which marks an empty slot. When the counter wraps after 2^32 evictions, old
+        // ghosts may appear new.
         self.evictions = self.evictions.checked_add(1).unwrap_or(1);
         let now = self.evictions;
-        if let Some(bucket) = self.bucket(print) {
-            put(bucket, Ghost { print, since: now }, now);
+        if let Some(bucket) = self.bucket(fingerprint) {
+            insert_into_bucket(
+                bucket,
+                Ghost {
+                    fingerprint,
+                    evicted_at: now,
+                },
+                now,
+            );
         }
     }
 
-    /// Whether the key was a victim; it is none any more.
-    pub(super) fn take(&mut self, print: KeyFingerprint, keys: usize) -> bool {
-        let there = self.contains(print, keys);
-        if let Some(bucket) = self.bucket(print).filter(|_| there) {
-            let same = |ghost: &&mut Ghost| ghost.since != 0 && ghost.print == print;
+    /// Removes the key's ghost. Returns `true` if it had one that had not expired.
+    pub(super) fn take(&mut self, fingerprint: KeyFingerprint, key_count: usize) -> bool {
+        let found = self.contains(fingerprint, key_count);
+        if let Some(bucket) = self.bucket(fingerprint).filter(|_| found) {
+            let same =
+                |ghost: &&mut Ghost| ghost.evicted_at != 0 && ghost.fingerprint == fingerprint;
             bucket
                 .iter_mut()
                 .filter(same)
-                .for_each(|ghost| ghost.since = 0);
+                .for_each(|ghost| ghost.evicted_at = 0);
         }
-        there
+        found
     }
 
-    pub(super) fn contains(&self, print: KeyFingerprint, keys: usize) -> bool {
-        let bucket = self.buckets.get(print.0 as usize & self.mask());
-        let counts = |ghost: &Ghost| ghost.print == print && self.counts(ghost, keys);
-        bucket.is_some_and(|bucket| bucket.iter().any(counts))
+    pub(super) fn contains(&self, fingerprint: KeyFingerprint, key_count: usize) -> bool {
+        let bucket = self.buckets.get(fingerprint.0 as usize & self.mask());
+        let is_live =
+            |ghost: &Ghost| ghost.fingerprint == fingerprint && self.is_live(ghost, key_count);
+        bucket.is_some_and(|bucket| bucket.iter().any(is_live))
     }
 
     pub(super) fn memory(&self) -> u64 {
-        (self.buckets.capacity() * size_of::<[Ghost; WAYS]>()) as u64
+        (self.buckets.capacity() * size_of::<[Ghost; BUCKET_SIZE]>()) as u64
     }
 
-    /// Those that count, oldest first.
+    /// Returns the fingerprints of the unexpired ghosts, oldest first.
     #[cfg(test)]
-    pub(super) fn walk(&self, keys: usize) -> Vec<KeyFingerprint> {
+    pub(super) fn walk(&self, key_count: usize) -> Vec<KeyFingerprint> {
         let all = self.buckets.iter().flatten();
-        let mut all: Vec<&Ghost> = all.filter(|ghost| self.counts(ghost, keys)).collect();
-        all.sort_by_key(|ghost| ghost.since);
-        all.into_iter().map(|ghost| ghost.print).collect()
+        let mut all: Vec<&Ghost> = all.filter(|ghost| self.is_live(ghost, key_count)).collect();
+        all.sort_by_key(|ghost| ghost.evicted_at);
+        all.into_iter().map(|ghost| ghost.fingerprint).collect()
     }
 
-    fn counts(&self, ghost: &Ghost, keys: usize) -> bool {
-        let age = self.evictions.wrapping_sub(ghost.since) as usize;
-        ghost.since != 0 && age < keys.max(FEWEST)
+    fn is_live(&self, ghost: &Ghost, key_count: usize) -> bool {
+        let age = self.evictions.wrapping_sub(ghost.evicted_at) as usize;
+        ghost.evicted_at != 0 && age < key_count.max(MIN_GHOSTS)
     }
 
     fn mask(&self) -> usize {
         self.buckets.len().wrapping_sub(1)
     }
 
-    fn bucket(&mut self, print: KeyFingerprint) -> Option<&mut [Ghost; WAYS]> {
-        let at = print.0 as usize & self.mask();
-        self.buckets.get_mut(at)
+    fn bucket(&mut self, fingerprint: KeyFingerprint) -> Option<&mut [Ghost; BUCKET_SIZE]> {
+        let index = fingerprint.0 as usize & self.mask();
+        self.buckets.get_mut(index)
     }
 
-    /// Makes room for as many ghosts as keys. The table never shrinks, as that of the
-    /// keys does not.
-    fn grow(&mut self, keys: usize) {
-        let wanted = keys.max(FEWEST).div_ceil(WAYS).next_power_of_two();
-        if wanted <= self.buckets.len() {
+    /// Grows the table to hold one ghost per key. Like the table of keys, it never shrinks.
+    fn grow(&mut self, key_count: usize) {
+        let bucket_count = key_count
+            .max(MIN_GHOSTS)
+            .div_ceil(BUCKET_SIZE)
+            .next_power_of_two();
+        if bucket_count <= self.buckets.len() {
             return;
         }
         let now = self.evictions;
-        let before = std::mem::replace(&mut self.buckets, vec![Default::default(); wanted]);
-        for ghost in before
+        let old_buckets =
+            std::mem::replace(&mut self.buckets, vec![Default::default(); bucket_count]);
+        for ghost in old_buckets
             .into_iter()
             .flatten()
-            .filter(|ghost| ghost.since != 0)
+            .filter(|ghost| ghost.evicted_at != 0)
         {
-            if let Some(bucket) = self.bucket(ghost.print) {
-                put(bucket, ghost, now);
+            if let Some(bucket) = self.bucket(ghost.fingerprint) {
+                insert_into_bucket(bucket, ghost, now);
             }
         }
     }
 }
 
-/// In place of the same one, of none, or of the oldest.
-fn put(bucket: &mut [Ghost; WAYS], new: Ghost, now: u32) {
-    let rank = |ghost: &&mut Ghost| match ghost.since {
-        since if since != 0 && ghost.print == new.print => u64::MAX,
+/// Stores `new` in `bucket`, replacing a ghost with the same fingerprint, or else an empty slot, or
+/// else the oldest ghost.
+fn insert_into_bucket(bucket: &mut [Ghost; BUCKET_SIZE], new: Ghost, now: u32) {
+    let rank = |ghost: &&mut Ghost| match ghost.evicted_at {
+        evicted_at if evicted_at != 0 && ghost.fingerprint == new.fingerprint => u64::MAX,
         0 => u64::MAX - 1,
-        since => u64::from(now.wrapping_sub(since)),
+        evicted_at => u64::from(now.wrapping_sub(evicted_at)),
     };
-    if let Some(place) = bucket.iter_mut().max_by_key(rank) {
-        *place = new;
+    if let Some(victim) = bucket.iter_mut().max_by_key(rank) {
+        *victim = new;
     }
 }

@@ -1,36 +1,36 @@
-//! Doubly linked queues in one vector, with weights and pins.
+//! Doubly linked queues of weighted, pinnable entries, stored in one vector.
 //!
-//! A pinned entry keeps its place until eviction comes upon it; then it is *parked*, off
-//! its queue, so that it is looked at once however long it stays pinned. Its last unpin
-//! puts it back as the youngest.
+//! A pinned entry keeps its position until eviction reaches it. It is then *parked*: unlinked from
+//! its queue, so that eviction examines it only once however long it stays pinned. Releasing its
+//! last pin appends it to the queue again.
 
-use super::{KeyFingerprint, Slot, push_lean};
+use super::{KeyFingerprint, Slot, push_with_small_growth};
 
 const NONE: u32 = u32::MAX;
 
-const QUEUES: usize = 3;
+const QUEUE_COUNT: usize = 3;
 
-/// An entry of a queue.
+/// An entry in one of the queues.
 #[derive(Debug)]
 pub(super) struct Node {
     weight: u32,
     prev: u32,
     next: u32,
-    pub(super) print: KeyFingerprint,
+    pub(super) fingerprint: KeyFingerprint,
     pins: u16,
-    /// How often it was used, as far as that is counted.
+    /// The entry's saturating use count.
     pub(super) uses: u8,
     pub(super) queue: u8,
     parked: bool,
 }
 
-/// Queues whose entries can move from one to the other.
+/// A fixed set of FIFO queues. Entries keep their slot when they move between queues.
 #[derive(Debug)]
-pub(super) struct List {
+pub(super) struct QueueSet {
     nodes: Vec<Node>,
     free: u32,
-    queues: [Queue; QUEUES],
-    keys: usize,
+    queues: [Queue; QUEUE_COUNT],
+    key_count: usize,
     weight: u64,
     pinned: u64,
 }
@@ -38,53 +38,53 @@ pub(super) struct List {
 #[derive(Debug, Clone, Copy)]
 struct Queue {
     oldest: u32,
-    youngest: u32,
+    newest: u32,
     weight: u64,
 }
 
-impl Default for List {
+impl Default for QueueSet {
     fn default() -> Self {
         let empty = Queue {
             oldest: NONE,
-            youngest: NONE,
+            newest: NONE,
             weight: 0,
         };
         Self {
             nodes: Vec::new(),
             free: NONE,
-            queues: [empty; QUEUES],
-            keys: 0,
+            queues: [empty; QUEUE_COUNT],
+            key_count: 0,
             weight: 0,
             pinned: 0,
         }
     }
 }
 
-impl List {
-    pub(super) fn insert(&mut self, print: KeyFingerprint, weight: u64, queue: u8) -> Slot {
+impl QueueSet {
+    pub(super) fn insert(&mut self, fingerprint: KeyFingerprint, weight: u64, queue: u8) -> Slot {
         let node = Node {
-            weight: narrow(weight),
+            weight: to_u32(weight),
             prev: NONE,
             next: NONE,
-            print,
+            fingerprint,
             pins: 0,
             uses: 0,
             queue,
             parked: false,
         };
-        let at = self.allocate(node);
-        self.keys += 1;
+        let index = self.allocate(node);
+        self.key_count += 1;
         self.weight += weight;
-        self.link(at);
-        Slot(at)
+        self.link(index);
+        Slot(index)
     }
 
     pub(super) fn node(&mut self, slot: Slot) -> &mut Node {
         &mut self.nodes[slot.index()]
     }
 
-    /// Makes it the youngest of a queue.
-    pub(super) fn renew(&mut self, slot: Slot, queue: u8) {
+    /// Moves the entry to the back of `queue`. A parked entry joins that queue when it is unpinned.
+    pub(super) fn move_to_back(&mut self, slot: Slot, queue: u8) {
         let parked = self.nodes[slot.index()].parked;
         if !parked {
             self.unlink(slot.0);
@@ -95,16 +95,16 @@ impl List {
         }
     }
 
-    pub(super) fn reweigh(&mut self, slot: Slot, weight: u64) {
+    pub(super) fn set_weight(&mut self, slot: Slot, weight: u64) {
         let node = &mut self.nodes[slot.index()];
-        let before = u64::from(std::mem::replace(&mut node.weight, narrow(weight)));
-        self.weight = self.weight - before + weight;
+        let old_weight = u64::from(std::mem::replace(&mut node.weight, to_u32(weight)));
+        self.weight = self.weight - old_weight + weight;
         if node.pins > 0 {
-            self.pinned = self.pinned - before + weight;
+            self.pinned = self.pinned - old_weight + weight;
         }
         if !node.parked {
             let queue = &mut self.queues[usize::from(node.queue)];
-            queue.weight = queue.weight - before + weight;
+            queue.weight = queue.weight - old_weight + weight;
         }
     }
 
@@ -117,23 +117,23 @@ impl List {
         if pinned {
             self.pinned -= weight;
         }
-        self.keys -= 1;
+        self.key_count -= 1;
         self.weight -= weight;
         self.nodes[slot.index()].next = self.free;
         self.free = slot.0;
         weight
     }
 
-    /// The oldest of a queue that is not pinned. Those in front of it are parked.
+    /// Returns the oldest unpinned entry of `queue`, and parks the pinned entries ahead of it.
     pub(super) fn oldest(&mut self, queue: u8) -> Option<Slot> {
         loop {
-            let at = self.queues[usize::from(queue)].oldest;
-            let node = self.nodes.get(at as usize)?;
+            let index = self.queues[usize::from(queue)].oldest;
+            let node = self.nodes.get(index as usize)?;
             if node.pins == 0 {
-                return Some(Slot(at));
+                return Some(Slot(index));
             }
-            self.unlink(at);
-            self.nodes[at as usize].parked = true;
+            self.unlink(index);
+            self.nodes[index as usize].parked = true;
         }
     }
 
@@ -160,9 +160,9 @@ impl List {
         }
     }
 
-    /// How many there are.
-    pub(super) fn keys(&self) -> usize {
-        self.keys
+    /// Returns the number of entries in all queues, including parked ones.
+    pub(super) fn key_count(&self) -> usize {
+        self.key_count
     }
 
     pub(super) fn weight(&self) -> u64 {
@@ -173,7 +173,7 @@ impl List {
         self.pinned
     }
 
-    /// Bytes of what is on a queue.
+    /// Returns the total weight in bytes of the entries in `queue`, excluding parked ones.
     pub(super) fn weight_of(&self, queue: u8) -> u64 {
         self.queues[usize::from(queue)].weight
     }
@@ -182,7 +182,7 @@ impl List {
         (self.nodes.capacity() * size_of::<Node>()) as u64
     }
 
-    /// What is on a queue, oldest first.
+    /// Returns the entries of `queue`, oldest first.
     #[cfg(test)]
     pub(super) fn walk(&self, queue: u8) -> Vec<&Node> {
         let first = self
@@ -193,46 +193,46 @@ impl List {
 
     fn allocate(&mut self, node: Node) -> u32 {
         if self.free == NONE {
-            push_lean(&mut self.nodes, node);
-            return narrow(self.nodes.len() as u64 - 1);
+            push_with_small_growth(&mut self.nodes, node);
+            return to_u32(self.nodes.len() as u64 - 1);
         }
-        let at = self.free;
-        self.free = self.nodes[at as usize].next;
-        self.nodes[at as usize] = node;
-        at
+        let index = self.free;
+        self.free = self.nodes[index as usize].next;
+        self.nodes[index as usize] = node;
+        index
     }
 
-    fn link(&mut self, at: u32) {
-        let node = &mut self.nodes[at as usize];
+    fn link(&mut self, index: u32) {
+        let node = &mut self.nodes[index as usize];
         let queue = &mut self.queues[usize::from(node.queue)];
         queue.weight += u64::from(node.weight);
-        let before = std::mem::replace(&mut queue.youngest, at);
-        node.prev = before;
+        let previous_newest = std::mem::replace(&mut queue.newest, index);
+        node.prev = previous_newest;
         node.next = NONE;
-        match self.nodes.get_mut(before as usize) {
-            Some(neighbour) => neighbour.next = at,
-            None => queue.oldest = at,
+        match self.nodes.get_mut(previous_newest as usize) {
+            Some(neighbor) => neighbor.next = index,
+            None => queue.oldest = index,
         }
     }
 
-    fn unlink(&mut self, at: u32) {
-        let node = &self.nodes[at as usize];
+    fn unlink(&mut self, index: u32) {
+        let node = &self.nodes[index as usize];
         let (prev, next) = (node.prev, node.next);
         let queue = &mut self.queues[usize::from(node.queue)];
         queue.weight -= u64::from(node.weight);
         match self.nodes.get_mut(prev as usize) {
-            Some(neighbour) => neighbour.next = next,
+            Some(neighbor) => neighbor.next = next,
             None => queue.oldest = next,
         }
         match self.nodes.get_mut(next as usize) {
-            Some(neighbour) => neighbour.prev = prev,
-            None => queue.youngest = prev,
+            Some(neighbor) => neighbor.prev = prev,
+            None => queue.newest = prev,
         }
     }
 }
 
-/// Entries weigh at most a block with its header (below 2^29), and there are fewer
-/// entries than 2^32 - 1; both are bounded by the tier.
-fn narrow(number: u64) -> u32 {
+/// Converts a weight or an index to `u32`. The tiers guarantee that it fits: an entry weighs at
+/// most one block plus its header (under 2^29 bytes), and there are fewer than 2^32 - 1 entries.
+fn to_u32(number: u64) -> u32 {
     u32::try_from(number).expect("block weights and entry counts fit 32 bits")
 }

@@ -1,92 +1,100 @@
-//! S3-FIFO, weighted by bytes: three first-in-first-out queues that a scan cannot sweep.
+//! The scan-resistant S3-FIFO eviction policy, weighted by bytes.
 //!
-//! The algorithm of J. Yang, Y. Zhang, Z. Qiu, Y. Yue and R. Vinayak, *FIFO queues are all
-//! you need for cache eviction* (SOSP 2023). Most blocks that a cache takes in are never
-//! read again before they go, so a new one has to prove itself first:
+//! The algorithm is from J. Yang, Y. Zhang, Z. Qiu, Y. Yue and R. Vinayak, *FIFO queues are all you
+//! need for cache eviction* (SOSP 2023). Most blocks that enter a cache are never read again before
+//! they are evicted, so a new block starts in a small probationary queue:
 //!
 //! ```text
-//!            new                      used again
-//!   insert --------> small (10 %) ----------------> main (90 %) <--+ used meanwhile:
-//!      |                 | not used                   |  |         | once more,
-//!      |                 v                            |  +---------+ one use less
-//!      |               ghost (fingerprints)           v
-//!      +--- known ---> main                         gone
+//!            new                     used again
+//!   insert --------> small (10%) ----------------> main (90%) <--+ used since last pass:
+//!      |                 | not used                  |  |        | requeued, and use
+//!      |                 v                           |  +--------+ count decremented
+//!      |               ghost (fingerprints)          v
+//!      +-- ghost hit --> main                     evicted
 //! ```
 //!
-//! A use is a count of at most 3 and moves nothing, so it costs next to nothing under the
-//! lock that the tier holds. Each turn through the main queue takes one off.
+//! A use only increments a counter, which saturates at 3, so it is very cheap under the tier's
+//! lock. Each pass through the main queue decrements the counter.
 //!
-//! What is ours: queues are measured in bytes, and the share of the small one is taken of
-//! what is there and not of a capacity, since the disk tier may have to stay below its own
-//! when others need the space. There are as many ghosts as keys. And a queue beside these has
-//! the keys that were retired, since nobody is expected to read them again: it gives first,
-//! and one that is read all the same moves to the main queue.
+//! This implementation differs from the paper as follows:
+//!
+//! - Queues are measured in bytes.
+//! - The small queue's share is relative to the cached bytes instead of a capacity, because the
+//!   disk tier may have to stay below its capacity when other applications need the space.
+//! - There are as many ghosts as keys.
+//! - An additional queue holds demoted keys, which are not expected to be read again. They are
+//!   evicted first, but a demoted key that is read moves to the main queue.
 
 use super::ghosts::Ghosts;
-use super::list::List;
+use super::list::QueueSet;
 use super::{KeyFingerprint, Slot};
 
 const SMALL: u8 = 0;
 const MAIN: u8 = 1;
-const RETIRED: u8 = 2;
-/// The small queue's share of the bytes: one of so many.
-const SHARE: u64 = 10;
-/// Uses that a key in the small queue needs to get into the main one.
-const PROVEN: u8 = 1;
-/// The highest count of uses: two bits.
-const MOST_USES: u8 = 3;
+const DEMOTED: u8 = 2;
+/// The small queue's target size is the total weight divided by this.
+const SMALL_QUEUE_DIVISOR: u64 = 10;
+/// Number of uses that a key in the small queue needs to be promoted to the main queue.
+const MIN_USES_FOR_PROMOTION: u8 = 1;
+/// The value at which a key's use count saturates. It fits in two bits.
+const MAX_USES: u8 = 3;
 
-/// Evicts first what was never used since it came.
+/// The S3-FIFO eviction policy, which first evicts keys that were not used after their insertion.
 ///
 /// # Contract
-/// - The caller passes only valid slots, inserts a key at most once at a time, and
-///   serialises all calls.
-/// - A pinned slot is never a victim. Pins are counted, up to 65,535.
-/// - [`weight`](Self::weight) is the sum over all slots, pinned ones included.
-/// - Every call takes constant time but for memory growth; `pop_victim` takes it on the
-///   average of all calls, and never looks at a slot again that gave it nothing to do.
+/// - The caller passes only valid slots, does not insert a key that is already present, and
+///   serializes all calls.
+/// - A pinned slot is never evicted. Pins are counted, up to 65,535.
+/// - [`weight`](Self::weight) is the sum over all slots, including pinned ones.
+/// - Every call takes constant time, apart from memory growth. `pop_victim` takes amortized
+///   constant time, and does not reexamine a slot that it skipped because it was pinned.
 #[derive(Debug, Default)]
 pub struct S3Fifo {
-    list: List,
+    queues: QueueSet,
     ghosts: Ghosts,
 }
 
 impl S3Fifo {
-    /// The next one to look at, and its queue.
+    /// Returns the queue and the slot of the next eviction candidate, or `None` if there is no
+    /// unpinned key.
     fn candidate(&mut self) -> Option<(u8, Slot)> {
-        if let Some(slot) = self.list.oldest(RETIRED) {
-            return Some((RETIRED, slot));
+        if let Some(slot) = self.queues.oldest(DEMOTED) {
+            return Some((DEMOTED, slot));
         }
-        let (small, main) = (self.list.weight_of(SMALL), self.list.weight_of(MAIN));
-        let first = if small * SHARE >= small + main {
+        let (small, main) = (self.queues.weight_of(SMALL), self.queues.weight_of(MAIN));
+        let first = if small * SMALL_QUEUE_DIVISOR >= small + main {
             SMALL
         } else {
             MAIN
         };
-        // The weights are those before pinned ones were parked, so either may be empty.
+        // The weights may include pinned entries that are not parked yet, so either queue may have
+        // no candidate.
         for queue in [first, SMALL + MAIN - first] {
-            if let Some(slot) = self.list.oldest(queue) {
+            if let Some(slot) = self.queues.oldest(queue) {
                 return Some((queue, slot));
             }
         }
         None
     }
 
-    /// The queues, oldest first, with a star for each use.
+    /// Formats the queues for tests, oldest key first, with one `*` per use.
     #[cfg(test)]
     pub(super) fn dump(&self) -> String {
         let queue = |queue| {
             let name = |node: &super::list::Node| {
-                format!(" {}{}", node.print.0, "*".repeat(node.uses.into()))
+                format!(" {}{}", node.fingerprint.0, "*".repeat(node.uses.into()))
             };
-            self.list
+            self.queues
                 .walk(queue)
                 .into_iter()
                 .map(name)
                 .collect::<String>()
         };
-        let ghosts = self.ghosts.walk(self.list.keys());
-        let ghosts: String = ghosts.iter().map(|print| format!(" {}", print.0)).collect();
+        let ghosts = self.ghosts.walk(self.queues.key_count());
+        let ghosts: String = ghosts
+            .iter()
+            .map(|fingerprint| format!(" {}", fingerprint.0))
+            .collect();
         format!(
             "small{} | main{} | ghost{ghosts}",
             queue(SMALL),
@@ -96,94 +104,97 @@ impl S3Fifo {
 }
 
 impl S3Fifo {
-    /// Adds a key of `weight` bytes.
-    pub fn insert(&mut self, print: KeyFingerprint, weight: u64) -> Slot {
-        let known = self.ghosts.take(print, self.list.keys());
-        let queue = if known { MAIN } else { SMALL };
-        self.list.insert(print, weight, queue)
+    /// Inserts a key that weighs `weight` bytes and returns its slot. A recently evicted key goes
+    /// directly to the main queue.
+    pub fn insert(&mut self, fingerprint: KeyFingerprint, weight: u64) -> Slot {
+        let is_ghost = self.ghosts.take(fingerprint, self.queues.key_count());
+        let queue = if is_ghost { MAIN } else { SMALL };
+        self.queues.insert(fingerprint, weight, queue)
     }
 
-    /// Notes that the key was used.
+    /// Records a use of the key.
     pub fn touch(&mut self, slot: Slot) {
-        let node = self.list.node(slot);
-        node.uses = (node.uses + 1).min(MOST_USES);
-        if node.queue == RETIRED {
-            self.list.renew(slot, MAIN);
+        let node = self.queues.node(slot);
+        node.uses = (node.uses + 1).min(MAX_USES);
+        if node.queue == DEMOTED {
+            self.queues.move_to_back(slot, MAIN);
         }
     }
 
-    /// Keeps the key as long as any other. It goes into the main queue at once: on its way there from
-    /// the small one it would lose its uses.
-    pub fn favour(&mut self, slot: Slot) {
-        self.list.node(slot).uses = MOST_USES;
-        self.list.renew(slot, MAIN);
+    /// Gives the key the maximum use count, so that it is retained as long as the hottest keys. It
+    /// moves directly to the main queue, because normal promotion from the small queue would reset
+    /// the count.
+    pub fn promote(&mut self, slot: Slot) {
+        self.queues.node(slot).uses = MAX_USES;
+        self.queues.move_to_back(slot, MAIN);
     }
 
-    /// Lets the key go before all others, unless it is used again.
-    pub fn retire(&mut self, slot: Slot) {
-        self.list.node(slot).uses = 0;
-        self.list.renew(slot, RETIRED);
+    /// Marks the key to be evicted before all keys that are not demoted, unless it is used again.
+    pub fn demote(&mut self, slot: Slot) {
+        self.queues.node(slot).uses = 0;
+        self.queues.move_to_back(slot, DEMOTED);
     }
 
-    /// Changes the key's weight.
-    pub fn reweigh(&mut self, slot: Slot, weight: u64) {
-        self.list.reweigh(slot, weight);
+    /// Sets the key's weight, in bytes.
+    pub fn set_weight(&mut self, slot: Slot, weight: u64) {
+        self.queues.set_weight(slot, weight);
     }
 
-    /// Forgets a key, pinned or not, without a trace.
+    /// Removes a key, even if it is pinned, without recording it as evicted.
     pub fn remove(&mut self, slot: Slot) {
-        self.list.remove(slot);
+        self.queues.remove(slot);
     }
 
-    /// Takes out the key that should go next, with its weight; `None` if every key is
-    /// pinned.
+    /// Removes the next key to evict and returns its slot and weight. Returns `None` if there is no
+    /// unpinned key.
     pub fn pop_victim(&mut self) -> Option<(Slot, u64)> {
         loop {
             let (queue, slot) = self.candidate()?;
-            let node = self.list.node(slot);
-            let print = node.print;
-            if queue == SMALL && node.uses >= PROVEN {
+            let node = self.queues.node(slot);
+            let fingerprint = node.fingerprint;
+            if queue == SMALL && node.uses >= MIN_USES_FOR_PROMOTION {
                 node.uses = 0;
             } else if queue == MAIN && node.uses > 0 {
                 node.uses -= 1;
             } else {
-                let weight = self.list.remove(slot);
+                let weight = self.queues.remove(slot);
                 if queue == SMALL {
-                    self.ghosts.add(print, self.list.keys());
+                    self.ghosts.add(fingerprint, self.queues.key_count());
                 }
                 return Some((slot, weight));
             }
-            self.list.renew(slot, MAIN);
+            self.queues.move_to_back(slot, MAIN);
         }
     }
 
-    /// Keeps a key from being a victim until it was unpinned as often.
+    /// Protects the key from eviction until a matching call to [`unpin`](Self::unpin).
     pub fn pin(&mut self, slot: Slot) {
-        self.list.pin(slot);
+        self.queues.pin(slot);
     }
 
-    /// Takes one pin back.
+    /// Releases one pin on the key.
     pub fn unpin(&mut self, slot: Slot) {
-        self.list.unpin(slot);
+        self.queues.unpin(slot);
     }
 
-    /// Bytes of all keys.
+    /// Returns the total weight of all keys, in bytes.
     pub fn weight(&self) -> u64 {
-        self.list.weight()
+        self.queues.weight()
     }
 
-    /// Bytes of the pinned keys.
+    /// Returns the total weight of the pinned keys, in bytes.
     pub fn pinned_weight(&self) -> u64 {
-        self.list.pinned()
+        self.queues.pinned()
     }
 
-    /// Bytes of memory that the policy itself holds.
+    /// Returns the memory used by the policy itself, in bytes.
     pub fn memory(&self) -> u64 {
-        self.list.memory() + self.ghosts.memory()
+        self.queues.memory() + self.ghosts.memory()
     }
 
-    /// Whether the key was a victim not long ago, as far as the policy remembers any.
-    pub fn remembers(&self, print: KeyFingerprint) -> bool {
-        self.ghosts.contains(print, self.list.keys())
+    /// Returns whether the key was recently evicted from the small queue, according to the ghost
+    /// queue.
+    pub fn was_recently_evicted(&self, fingerprint: KeyFingerprint) -> bool {
+        self.ghosts.contains(fingerprint, self.queues.key_count())
     }
 }

@@ -1,25 +1,26 @@
-//! S3-FIFO beside a naive one, and in pictures.
+//! Tests of S3-FIFO, using queue snapshots and a simple reference model.
 
 use std::collections::HashMap;
 
 use proptest::prelude::*;
 
 use super::*;
-use crate::testing::Seed;
+use crate::testing::SeededRng;
 
-/// Keys are small numbers here, and their own fingerprints.
-fn key(number: u32) -> KeyFingerprint {
-    KeyFingerprint(number)
+/// Returns the fingerprint of a test key. Test keys are small integers that serve as their own
+/// fingerprints.
+fn key(key_id: u32) -> KeyFingerprint {
+    KeyFingerprint(key_id)
 }
 
-/// A policy with the keys of its slots.
+/// An eviction policy together with the mapping from test keys to slots.
 #[derive(Debug)]
-struct Owner {
+struct TestCache {
     policy: S3Fifo,
     slots: HashMap<u32, Slot>,
 }
 
-impl Owner {
+impl TestCache {
     fn new() -> Self {
         Self {
             policy: S3Fifo::default(),
@@ -27,185 +28,189 @@ impl Owner {
         }
     }
 
-    fn insert(&mut self, number: u32, weight: u64) {
-        let slot = self.policy.insert(key(number), weight);
-        self.slots.insert(number, slot);
+    fn insert(&mut self, key_id: u32, weight: u64) {
+        let slot = self.policy.insert(key(key_id), weight);
+        self.slots.insert(key_id, slot);
     }
 
-    fn touch(&mut self, number: u32) {
-        self.policy.touch(self.slots[&number]);
+    fn touch(&mut self, key_id: u32) {
+        self.policy.touch(self.slots[&key_id]);
     }
 
-    fn favour(&mut self, number: u32) {
-        self.policy.favour(self.slots[&number]);
+    fn promote(&mut self, key_id: u32) {
+        self.policy.promote(self.slots[&key_id]);
     }
 
-    fn retire(&mut self, number: u32) {
-        self.policy.retire(self.slots[&number]);
+    fn demote(&mut self, key_id: u32) {
+        self.policy.demote(self.slots[&key_id]);
     }
 
     fn pop(&mut self) -> Option<u32> {
         let (slot, _) = self.policy.pop_victim()?;
-        let number = *self.slots.iter().find(|(_, s)| **s == slot)?.0;
-        self.slots.remove(&number);
-        Some(number)
+        let key_id = *self.slots.iter().find(|(_, s)| **s == slot)?.0;
+        self.slots.remove(&key_id);
+        Some(key_id)
     }
 
-    /// A read: a hit is a use, a miss comes in. Whether it was a hit.
-    fn read(&mut self, number: u32, capacity: u64) -> bool {
-        if self.slots.contains_key(&number) {
-            self.touch(number);
+    /// Simulates a read, which touches the key on a hit and inserts it on a miss. Returns `true` on
+    /// a hit.
+    fn read(&mut self, key_id: u32, capacity: u64) -> bool {
+        if self.slots.contains_key(&key_id) {
+            self.touch(key_id);
             return true;
         }
         while self.policy.weight() >= capacity {
             self.pop().expect("nothing is pinned");
         }
-        self.insert(number, 1);
+        self.insert(key_id, 1);
         false
     }
 }
 
 #[test]
-fn what_is_retired_goes_first_unless_it_is_used_again() {
-    let mut owner = Owner::new();
-    for number in 1..=5 {
-        owner.insert(number, 10);
-        owner.touch(number);
+fn demoted_keys_are_evicted_first_unless_used_again() {
+    let mut cache = TestCache::new();
+    for key_id in 1..=5 {
+        cache.insert(key_id, 10);
+        cache.touch(key_id);
     }
-    owner.retire(4);
-    owner.retire(3);
-    owner.retire(5);
-    owner.touch(3);
-    assert_eq!([owner.pop(), owner.pop()], [Some(4), Some(5)]);
+    cache.demote(4);
+    cache.demote(3);
+    cache.demote(5);
+    cache.touch(3);
+    assert_eq!([cache.pop(), cache.pop()], [Some(4), Some(5)]);
 }
 
-/// A load of a quarter of what there is room for, where everything else was read often.
+/// Preloads 25% of the capacity into a cache whose other keys were all read often.
 #[test]
-fn what_is_favoured_stays_where_others_were_used_often() {
-    let mut owner = Owner::new();
+fn promoted_keys_stay_in_a_cache_full_of_hot_keys() {
+    let mut cache = TestCache::new();
     for _ in 0..5 {
         for hot in 0..1000 {
-            owner.read(hot, 1000);
+            cache.read(hot, 1000);
         }
     }
     for loaded in 2000..2250 {
-        owner.read(loaded, 1000);
-        owner.favour(loaded);
+        cache.read(loaded, 1000);
+        cache.promote(loaded);
     }
-    assert!((2000..2250).all(|loaded| owner.slots.contains_key(&loaded)));
+    assert!((2000..2250).all(|loaded| cache.slots.contains_key(&loaded)));
 }
 
-/// Readers tell a node late what they read, so the uses of others come between those that are loaded.
+/// Clients report their reads to a node with a delay, so uses of other keys are interleaved with
+/// the preload.
 #[test]
-fn what_is_favoured_stays_while_others_are_used() {
-    let mut owner = Owner::new();
+fn promoted_keys_stay_while_other_keys_are_used() {
+    let mut cache = TestCache::new();
     for _ in 0..4 {
         for hot in 0..7 {
-            owner.read(hot, 8);
+            cache.read(hot, 8);
         }
     }
     for loaded in 10..14 {
-        owner.read(loaded, 8);
-        owner.favour(loaded);
+        cache.read(loaded, 8);
+        cache.promote(loaded);
         for hot in 0..7 {
-            if owner.slots.contains_key(&hot) {
-                owner.touch(hot);
+            if cache.slots.contains_key(&hot) {
+                cache.touch(hot);
             }
         }
     }
-    assert!((10..14).all(|loaded| owner.slots.contains_key(&loaded)));
+    assert!((10..14).all(|loaded| cache.slots.contains_key(&loaded)));
 }
 
 #[test]
-fn what_was_used_moves_on_and_what_was_not_becomes_a_ghost() {
-    let mut owner = Owner::new();
-    for number in 1..=4 {
-        owner.insert(number, 10);
+fn used_keys_move_to_the_main_queue_and_unused_keys_become_ghosts() {
+    let mut cache = TestCache::new();
+    for key_id in 1..=4 {
+        cache.insert(key_id, 10);
     }
-    owner.touch(1);
-    owner.touch(3);
-    owner.touch(3);
-    assert_eq!(owner.policy.dump(), "small 1* 2 3** 4 | main | ghost");
-    assert_eq!(owner.pop(), Some(2));
-    assert_eq!(owner.policy.dump(), "small 3** 4 | main 1 | ghost 2");
-    assert_eq!(owner.pop(), Some(4));
-    assert_eq!(owner.policy.dump(), "small | main 1 3 | ghost 2 4");
-    // What was a ghost comes into the main queue at once.
-    owner.insert(2, 10);
-    owner.insert(5, 3);
-    owner.touch(1);
-    assert_eq!(owner.policy.dump(), "small 5 | main 1* 3 2 | ghost 4");
-    // The small queue has less than a tenth: the main one gives, but not what was used.
-    assert_eq!(owner.pop(), Some(3));
-    assert_eq!(owner.policy.dump(), "small 5 | main 2 1 | ghost 4");
-    assert!(owner.policy.remembers(key(4)) && !owner.policy.remembers(key(3)));
+    cache.touch(1);
+    cache.touch(3);
+    cache.touch(3);
+    assert_eq!(cache.policy.dump(), "small 1* 2 3** 4 | main | ghost");
+    assert_eq!(cache.pop(), Some(2));
+    assert_eq!(cache.policy.dump(), "small 3** 4 | main 1 | ghost 2");
+    assert_eq!(cache.pop(), Some(4));
+    assert_eq!(cache.policy.dump(), "small | main 1 3 | ghost 2 4");
+    // A key that has a ghost goes directly to the main queue.
+    cache.insert(2, 10);
+    cache.insert(5, 3);
+    cache.touch(1);
+    assert_eq!(cache.policy.dump(), "small 5 | main 1* 3 2 | ghost 4");
+    // The small queue holds less than 10%, so the main queue evicts its first unused key.
+    assert_eq!(cache.pop(), Some(3));
+    assert_eq!(cache.policy.dump(), "small 5 | main 2 1 | ghost 4");
+    assert!(
+        cache.policy.was_recently_evicted(key(4)) && !cache.policy.was_recently_evicted(key(3))
+    );
 }
 
 #[test]
-fn uses_saturate_and_each_turn_takes_one_off() {
-    let mut owner = Owner::new();
-    owner.insert(1, 10);
+fn use_count_saturates_and_each_pass_decrements_it() {
+    let mut cache = TestCache::new();
+    cache.insert(1, 10);
     for _ in 0..9 {
-        owner.touch(1);
+        cache.touch(1);
     }
-    owner.insert(2, 10);
-    assert_eq!(owner.policy.dump(), "small 1*** 2 | main | ghost");
-    assert_eq!(owner.pop(), Some(2));
+    cache.insert(2, 10);
+    assert_eq!(cache.policy.dump(), "small 1*** 2 | main | ghost");
+    assert_eq!(cache.pop(), Some(2));
     for _ in 0..9 {
-        owner.touch(1);
+        cache.touch(1);
     }
-    assert_eq!(owner.policy.dump(), "small | main 1*** | ghost 2");
-    assert_eq!(owner.pop(), Some(1), "alone, it goes after three turns");
+    assert_eq!(cache.policy.dump(), "small | main 1*** | ghost 2");
+    assert_eq!(cache.pop(), Some(1), "alone, it goes after three turns");
 }
 
 #[test]
-fn a_pinned_key_keeps_its_place_until_it_is_in_the_way() {
-    let mut owner = Owner::new();
-    for number in 1..=3 {
-        owner.insert(number, 10);
+fn a_pinned_key_keeps_its_position_until_eviction_reaches_it() {
+    let mut cache = TestCache::new();
+    for key_id in 1..=3 {
+        cache.insert(key_id, 10);
     }
-    let first = owner.slots[&1];
-    owner.policy.pin(first);
-    owner.policy.unpin(first);
-    assert_eq!(owner.policy.dump(), "small 1 2 3 | main | ghost");
-    owner.policy.pin(first);
-    assert_eq!(owner.pop(), Some(2));
+    let first = cache.slots[&1];
+    cache.policy.pin(first);
+    cache.policy.unpin(first);
+    assert_eq!(cache.policy.dump(), "small 1 2 3 | main | ghost");
+    cache.policy.pin(first);
+    assert_eq!(cache.pop(), Some(2));
     assert_eq!(
-        owner.policy.dump(),
+        cache.policy.dump(),
         "small 3 | main | ghost 2",
         "it is parked"
     );
-    owner.policy.unpin(first);
-    assert_eq!(owner.policy.dump(), "small 3 1 | main | ghost 2");
+    cache.policy.unpin(first);
+    assert_eq!(cache.policy.dump(), "small 3 1 | main | ghost 2");
 }
 
-/// 900 keys that are read again and again survive keys that are read once, ten times as many.
+/// 900 hot keys survive a scan of about ten times as many keys that are each read once.
 #[test]
-fn a_scan_does_not_push_out_what_is_used() {
-    let mut owner = Owner::new();
+fn a_scan_does_not_evict_hot_keys() {
+    let mut cache = TestCache::new();
     for _ in 0..3 {
         for hot in 0..900 {
-            owner.read(hot, 1000);
+            cache.read(hot, 1000);
         }
     }
     for cold in 10_000..20_000 {
-        owner.read(cold, 1000);
+        cache.read(cold, 1000);
     }
-    assert!((0..900).all(|hot| owner.read(hot, 1000)));
+    assert!((0..900).all(|hot| cache.read(hot, 1000)));
 }
 
 #[test]
-fn ghosts_are_as_many_as_keys_and_bounded_in_memory() {
-    let mut owner = Owner::new();
-    let mut seed = Seed::new(7);
+fn ghost_count_follows_key_count_with_bounded_memory() {
+    let mut cache = TestCache::new();
+    let mut rng = SeededRng::new(7);
     for _ in 0..50_000 {
-        owner.read(seed.next() as u32, 5000);
+        cache.read(rng.next() as u32, 5000);
     }
-    let each = owner.policy.memory() / 5000;
-    assert!(each <= 48, "{each} bytes for each key");
-    let fewest = "small | main | ghost".len();
+    let bytes_per_key = cache.policy.memory() / 5000;
+    assert!(bytes_per_key <= 48, "{bytes_per_key} bytes for each key");
+    let empty_dump_len = "small | main | ghost".len();
     assert!(
-        owner.policy.dump().len() > fewest + 4000,
+        cache.policy.dump().len() > empty_dump_len + 4000,
         "it remembers many"
     );
 }
@@ -214,9 +219,9 @@ fn ghosts_are_as_many_as_keys_and_bounded_in_memory() {
 enum Op {
     Insert(u32, u64),
     Touch(u32),
-    Favour(u32),
-    Retire(u32),
-    Reweigh(u32, u64),
+    Promote(u32),
+    Demote(u32),
+    SetWeight(u32, u64),
     Remove(u32),
     Pin(u32),
     Unpin(u32),
@@ -228,9 +233,9 @@ fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
         6 => (key.clone(), 1u64..300).prop_map(|(k, w)| Op::Insert(k, w)),
         4 => key.clone().prop_map(Op::Touch),
-        1 => key.clone().prop_map(Op::Favour),
-        2 => key.clone().prop_map(Op::Retire),
-        1 => (key.clone(), 1u64..300).prop_map(|(k, w)| Op::Reweigh(k, w)),
+        1 => key.clone().prop_map(Op::Promote),
+        2 => key.clone().prop_map(Op::Demote),
+        1 => (key.clone(), 1u64..300).prop_map(|(k, w)| Op::SetWeight(k, w)),
         1 => key.clone().prop_map(Op::Remove),
         1 => key.clone().prop_map(Op::Pin),
         1 => key.prop_map(Op::Unpin),
@@ -238,12 +243,12 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// S3-FIFO in vectors, to be read beside the paper.
+/// A naive S3-FIFO built on vectors, which is easy to compare with the paper.
 #[derive(Debug, Default)]
-struct Naive {
+struct ReferenceModel {
     small: Vec<u32>,
     main: Vec<u32>,
-    retired: Vec<u32>,
+    demoted: Vec<u32>,
     parked: Vec<(u32, Queue)>,
     ghosts: Vec<(u32, u32)>,
     evictions: u32,
@@ -254,7 +259,7 @@ struct Naive {
 enum Queue {
     Small,
     Main,
-    Retired,
+    Demoted,
 }
 
 #[derive(Debug, Default, Clone)]
@@ -264,50 +269,50 @@ struct Entry {
     uses: u32,
 }
 
-impl Naive {
-    fn ghost(&self, number: u32) -> Option<usize> {
-        let most = self.entries.len().max(64) as u32;
-        let counts =
-            |(other, since): &(u32, u32)| *other == number && self.evictions - since < most;
-        self.ghosts.iter().position(counts)
+impl ReferenceModel {
+    fn ghost(&self, key_id: u32) -> Option<usize> {
+        let max_age = self.entries.len().max(64) as u32;
+        let is_live =
+            |(other, since): &(u32, u32)| *other == key_id && self.evictions - since < max_age;
+        self.ghosts.iter().position(is_live)
     }
 
-    fn insert(&mut self, number: u32, weight: u64) {
-        match self.ghost(number) {
+    fn insert(&mut self, key_id: u32, weight: u64) {
+        match self.ghost(key_id) {
             Some(at) => {
                 self.ghosts.remove(at);
-                self.main.push(number);
+                self.main.push(key_id);
             }
-            None => self.small.push(number),
+            None => self.small.push(key_id),
         }
         let entry = Entry {
             weight,
             ..Entry::default()
         };
-        self.entries.insert(number, entry);
+        self.entries.insert(key_id, entry);
     }
 
-    fn remove(&mut self, number: u32) -> Entry {
-        self.small.retain(|other| *other != number);
-        self.main.retain(|other| *other != number);
-        self.retired.retain(|other| *other != number);
-        self.parked.retain(|(other, _)| *other != number);
-        self.entries.remove(&number).expect("it is there")
+    fn remove(&mut self, key_id: u32) -> Entry {
+        self.small.retain(|other| *other != key_id);
+        self.main.retain(|other| *other != key_id);
+        self.demoted.retain(|other| *other != key_id);
+        self.parked.retain(|(other, _)| *other != key_id);
+        self.entries.remove(&key_id).expect("it is there")
     }
 
     fn weight_of(&self, queue: &[u32]) -> u64 {
-        queue.iter().map(|number| self.entries[number].weight).sum()
+        queue.iter().map(|key_id| self.entries[key_id].weight).sum()
     }
 
     fn queue(&mut self, queue: Queue) -> &mut Vec<u32> {
         match queue {
             Queue::Small => &mut self.small,
             Queue::Main => &mut self.main,
-            Queue::Retired => &mut self.retired,
+            Queue::Demoted => &mut self.demoted,
         }
     }
 
-    /// The first that is not pinned; those before it are parked.
+    /// Returns the first unpinned key of `queue`, and parks the keys ahead of it.
     fn first(&mut self, queue: Queue) -> Option<u32> {
         while let Some(first) = self.queue(queue).first().copied() {
             if self.entries[&first].pins == 0 {
@@ -319,37 +324,37 @@ impl Naive {
         None
     }
 
-    /// Makes it the last of a queue, also where it is parked.
-    fn change(&mut self, number: u32, queue: Queue) {
-        match self.parked.iter_mut().find(|(other, _)| *other == number) {
+    /// Moves the key to the back of `queue`. A parked key joins that queue when it is unpinned.
+    fn move_to_back(&mut self, key_id: u32, queue: Queue) {
+        match self.parked.iter_mut().find(|(other, _)| *other == key_id) {
             Some((_, parked)) => *parked = queue,
             None => {
-                for queue in [Queue::Small, Queue::Main, Queue::Retired] {
-                    self.queue(queue).retain(|other| *other != number);
+                for queue in [Queue::Small, Queue::Main, Queue::Demoted] {
+                    self.queue(queue).retain(|other| *other != key_id);
                 }
-                self.queue(queue).push(number);
+                self.queue(queue).push(key_id);
             }
         }
     }
 
-    fn touch(&mut self, number: u32) {
-        let entry = self.entries.get_mut(&number).expect("it is there");
+    fn touch(&mut self, key_id: u32) {
+        let entry = self.entries.get_mut(&key_id).expect("it is there");
         entry.uses = (entry.uses + 1).min(3);
-        let parked = self.parked.contains(&(number, Queue::Retired));
-        if parked || self.retired.contains(&number) {
-            self.change(number, Queue::Main);
+        let parked = self.parked.contains(&(key_id, Queue::Demoted));
+        if parked || self.demoted.contains(&key_id) {
+            self.move_to_back(key_id, Queue::Main);
         }
     }
 
-    fn unpin(&mut self, number: u32) {
-        let entry = self.entries.get_mut(&number).expect("it is there");
+    fn unpin(&mut self, key_id: u32) {
+        let entry = self.entries.get_mut(&key_id).expect("it is there");
         entry.pins -= 1;
         if entry.pins > 0 {
             return;
         }
-        if let Some(at) = self.parked.iter().position(|(other, _)| *other == number) {
+        if let Some(at) = self.parked.iter().position(|(other, _)| *other == key_id) {
             let (_, queue) = self.parked.remove(at);
-            self.queue(queue).push(number);
+            self.queue(queue).push(key_id);
         }
     }
 
@@ -358,113 +363,113 @@ impl Naive {
             let small = self.weight_of(&self.small);
             let all = small + self.weight_of(&self.main);
             let order = if small * 10 < all {
-                [Queue::Retired, Queue::Main, Queue::Small]
+                [Queue::Demoted, Queue::Main, Queue::Small]
             } else {
-                [Queue::Retired, Queue::Small, Queue::Main]
+                [Queue::Demoted, Queue::Small, Queue::Main]
             };
             let found = order
                 .into_iter()
                 .find_map(|queue| Some((queue, self.first(queue)?)));
-            let (queue, number) = found?;
-            let entry = self.entries.get_mut(&number).expect("it is there");
+            let (queue, key_id) = found?;
+            let entry = self.entries.get_mut(&key_id).expect("it is there");
             if entry.uses > 0 {
                 entry.uses = if queue == Queue::Main {
                     entry.uses - 1
                 } else {
                     0
                 };
-                self.change(number, Queue::Main);
+                self.move_to_back(key_id, Queue::Main);
                 continue;
             }
-            let entry = self.remove(number);
+            let entry = self.remove(key_id);
             if queue == Queue::Small {
                 self.evictions += 1;
-                self.ghosts.retain(|(other, _)| *other != number);
-                self.ghosts.push((number, self.evictions));
+                self.ghosts.retain(|(other, _)| *other != key_id);
+                self.ghosts.push((key_id, self.evictions));
             }
-            return Some((number, entry.weight));
+            return Some((key_id, entry.weight));
         }
     }
 }
 
-/// Drives it the way a tier does, beside the naive one.
-fn drive(ops: &[Op]) -> Result<(), TestCaseError> {
-    let mut owner = Owner::new();
-    let mut naive = Naive::default();
+/// Applies `ops` to the policy as a tier would, and checks each step against the reference model.
+fn compare_with_model(ops: &[Op]) -> Result<(), TestCaseError> {
+    let mut cache = TestCache::new();
+    let mut model = ReferenceModel::default();
     for op in ops {
         match *op {
             Op::Pop => {
-                let weight = owner.policy.weight();
-                let expected = naive.pop();
-                let popped = owner.pop();
-                prop_assert_eq!(popped, expected.map(|(number, _)| number));
-                let freed = weight - owner.policy.weight();
+                let weight = cache.policy.weight();
+                let expected = model.pop();
+                let popped = cache.pop();
+                prop_assert_eq!(popped, expected.map(|(key_id, _)| key_id));
+                let freed = weight - cache.policy.weight();
                 prop_assert_eq!(freed, expected.map_or(0, |(_, weight)| weight));
             }
-            ref op => apply(&mut owner, &mut naive, op),
+            ref op => apply(&mut cache, &mut model, op),
         }
-        let all = || naive.entries.values();
-        prop_assert_eq!(owner.policy.weight(), all().map(|e| e.weight).sum::<u64>());
+        let all = || model.entries.values();
+        prop_assert_eq!(cache.policy.weight(), all().map(|e| e.weight).sum::<u64>());
         let pinned = all().filter(|entry| entry.pins > 0);
         prop_assert_eq!(
-            owner.policy.pinned_weight(),
+            cache.policy.pinned_weight(),
             pinned.map(|entry| entry.weight).sum::<u64>()
         );
     }
     Ok(())
 }
 
-fn apply(owner: &mut Owner, naive: &mut Naive, op: &Op) {
-    let (Op::Insert(number, _)
-    | Op::Touch(number)
-    | Op::Favour(number)
-    | Op::Retire(number)
-    | Op::Reweigh(number, _)
-    | Op::Remove(number)
-    | Op::Pin(number)
-    | Op::Unpin(number)) = *op
+fn apply(cache: &mut TestCache, model: &mut ReferenceModel, op: &Op) {
+    let (Op::Insert(key_id, _)
+    | Op::Touch(key_id)
+    | Op::Promote(key_id)
+    | Op::Demote(key_id)
+    | Op::SetWeight(key_id, _)
+    | Op::Remove(key_id)
+    | Op::Pin(key_id)
+    | Op::Unpin(key_id)) = *op
     else {
         return;
     };
-    let Some(slot) = owner.slots.get(&number).copied() else {
+    let Some(slot) = cache.slots.get(&key_id).copied() else {
         if let Op::Insert(_, weight) = *op {
-            owner.insert(number, weight);
-            naive.insert(number, weight);
+            cache.insert(key_id, weight);
+            model.insert(key_id, weight);
         }
         return;
     };
-    let entry = naive.entries.get_mut(&number).expect("both have it");
+    let entry = model.entries.get_mut(&key_id).expect("both have it");
     match *op {
         Op::Touch(_) => {
-            owner.policy.touch(slot);
-            naive.touch(number);
+            cache.policy.touch(slot);
+            model.touch(key_id);
         }
-        Op::Favour(_) => {
-            owner.policy.favour(slot);
+        Op::Promote(_) => {
+            cache.policy.promote(slot);
             entry.uses = 3;
-            naive.change(number, Queue::Main);
+            model.move_to_back(key_id, Queue::Main);
         }
-        Op::Retire(_) => {
-            owner.policy.retire(slot);
+        Op::Demote(_) => {
+            cache.policy.demote(slot);
             entry.uses = 0;
-            naive.change(number, Queue::Retired);
+            model.move_to_back(key_id, Queue::Demoted);
         }
-        Op::Reweigh(_, weight) => {
-            owner.policy.reweigh(slot, weight);
+        Op::SetWeight(_, weight) => {
+            cache.policy.set_weight(slot, weight);
             entry.weight = weight;
         }
         Op::Pin(_) => {
-            owner.policy.pin(slot);
+            cache.policy.pin(slot);
             entry.pins += 1;
         }
         Op::Unpin(_) if entry.pins > 0 => {
-            owner.policy.unpin(slot);
-            naive.unpin(number);
+            cache.policy.unpin(slot);
+            model.unpin(key_id);
         }
         Op::Remove(_) => {
-            owner.policy.remove(slot);
-            owner.slots.remove(&number);
-            naive.remove(number);
+            cache.policy.remove(slot);
+            cache.slots.remove(&key_id);
+            model.remove(key_id);
         }
         _ => {}
     }
@@ -472,7 +477,7 @@ fn apply(owner: &mut Owner, naive: &mut Naive, op: &Op) {
 
 proptest! {
     #[test]
-    fn s3_fifo_is_the_naive_one(ops in proptest::collection::vec(op(), 1..300)) {
-        drive(&ops)?;
+    fn s3_fifo_matches_the_reference_model(ops in proptest::collection::vec(op(), 1..300)) {
+        compare_with_model(&ops)?;
     }
 }

@@ -1,20 +1,22 @@
-//! Who fills what: the rules, without clock, store or network.
+//! The fill lease table. It is pure logic, with no clock, storage or network.
 //!
-//! A lease is the duty to bring the bytes of an exact range of a block. While it is live
-//! nobody else is asked to bring them. Its holder renews it with every byte that arrives;
-//! after [`FillConfig::lease`] without one it is *overdue*, which means that the next
-//! reader who wants a part of it takes it away. As long as nobody does, the holder may go
-//! on: a slow store is no reason to throw away what it sends.
+//! A lease assigns the job of fetching an exact range of a block to one reader. While it is live,
+//! no other reader gets a lease on those bytes. Every write under the lease renews it. After
+//! [`FillConfig::lease`] without progress it is *expired*, and the next reader that needs part of
+//! its range takes it over. Until that happens the holder may continue, because a slow store is no
+//! reason to discard the bytes that it sends.
 //!
-//! A lease that ends says why. What concerns all readers (the version is gone, the bytes
-//! must not be cached, there is no room) leaves a *mark* on the block for as long as a
-//! lease lasts: they are told instead of trying one after the other.
+//! A lease that ends early has a reason. If the reason applies to all readers (the version was
+//! deleted, the bytes must not be cached, or the cache is full), it is stored with the block as a
+//! *cached rejection* for one lease duration. Other readers then get the rejection instead of
+//! failing one after another.
 //!
 //! # Invariants
-//! - Live leases of one block never overlap.
-//! - Leases, marks and waiters are bounded by the settings, whatever peers ask for; room is
-//!   made by forgetting overdue leases and old marks, never live leases.
-//! - A block without leases, mark and waiters has no entry.
+//! - The live leases of a block never overlap.
+//! - The numbers of leases, cached rejections and waiters are bounded by the settings, whatever
+//!   clients request. At the limit, expired leases and old rejections are dropped, but never live
+//!   leases.
+//! - A block without leases, waiters or a cached rejection has no entry.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
@@ -29,13 +31,13 @@ use tokio::time::Instant;
 
 use crate::config::FillConfig;
 
-/// After so many times its length without a sign of life an overdue lease is forgotten,
-/// even if nobody wants it: its holder is gone.
-const FORGOTTEN: u32 = 16;
-/// Leases of one answer; what would be more is asked for again.
-const MOST_GRANTS: usize = 32;
+/// Number of lease durations after which an expired lease is dropped even if no other reader wants
+/// it. Its holder is assumed to be dead.
+const ABANDONED_AFTER_DURATIONS: u32 = 16;
+/// Maximum number of leases in one response. The reader must request the remaining ranges again.
+const MAX_GRANTS_PER_RESPONSE: usize = 32;
 
-/// Names a lease of one run of one node.
+/// Identifies a fill lease within one run of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct LeaseId(pub u64);
 
@@ -45,83 +47,85 @@ impl fmt::Display for LeaseId {
     }
 }
 
-/// Who holds leases, so that they can be taken away together; 0 is nobody in particular.
+/// Identifies the holder of fill leases, so that all its leases can be ended together. 0 is an
+/// anonymous holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
-pub struct Holder(pub u64);
+pub struct FillHolder(pub u64);
 
-/// The duty to bring the bytes of a range.
+/// A granted fill lease, which makes a reader responsible for fetching a range of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Grant {
-    /// Its name.
+pub struct FillGrant {
+    /// The lease's ID.
     pub lease: LeaseId,
-    /// Which bytes of the block.
+    /// The byte range to fetch, relative to the block.
     pub range: Range<u64>,
-    /// How long it lasts without a byte or a renewal.
-    pub lasts: Duration,
+    /// How long the lease lasts without a write or a renewal.
+    pub duration: Duration,
 }
 
-/// Why a lease ends before all of its bytes are there.
+/// The reason why a lease ends before all its bytes are cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Ending {
-    /// The holder goes, or cannot; somebody else may try.
-    GaveUp,
-    /// The version is gone from the store below.
+pub enum LeaseEndReason {
+    /// The holder disconnected, timed out or failed to fetch the bytes. Another reader may try.
+    Released,
+    /// The object version no longer exists in the store.
     Stale,
     /// The bytes must not be cached.
     Uncacheable,
-    /// The node takes no bytes at the moment.
-    NoRoom,
+    /// The node cannot accept writes right now.
+    NoCapacity,
 }
 
-/// Why a reader has to go to the store below without a lease.
+/// The reason why a reader gets no lease and must fall back to the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum FillRefusal {
-    /// A filler found the version gone.
+pub enum FillRejection {
+    /// A lease holder found that the object version no longer exists.
     Stale,
-    /// A filler found that the bytes must not be cached.
+    /// A lease holder found that the bytes must not be cached.
     Uncacheable,
-    /// There is no room for bytes, leases or waiters.
+    /// The node has no capacity for more bytes, leases or waiters.
     Busy,
 }
 
-/// What a reader is told about the bytes that are missing.
+/// The lease table's decision on the ranges that a reader is missing.
 #[derive(Debug)]
 pub enum FillDecision {
-    /// The block changed since the reader looked: look again.
-    Again,
-    /// These are the reader's to bring; what else is missing is brought by others.
-    Granted(Vec<Grant>),
-    /// Others bring all of it. The reader counts as waiting until
-    /// [`LeaseTable::leave`].
+    /// The block changed since the reader read it, so the reader must read it again.
+    Retry,
+    /// The reader must fetch these ranges. It waits for, or requests again, any other missing
+    /// ranges.
+    Granted(Vec<FillGrant>),
+    /// Other readers are fetching all missing ranges. The reader counts as a waiter until
+    /// [`LeaseTable::remove_waiter`] is called.
     Filling {
-        /// Rings when something changes.
-        bell: watch::Receiver<()>,
-        /// When the first of these leases is overdue.
+        /// Signaled when the block's cached bytes or leases change.
+        changes: watch::Receiver<()>,
+        /// The time at which the first of the awaited leases expires.
         until: Instant,
     },
-    /// Neither.
-    Refused(FillRefusal),
+    /// The reader gets no lease and cannot wait.
+    Rejected(FillRejection),
 }
 
-/// Counters of leases since the node was started. All only rise.
+/// Monotonic counters of fill lease events since the node started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FillMetrics {
-    /// Leases that were given.
+    /// Number of leases granted.
     pub granted: u64,
-    /// Leases whose bytes are all there.
+    /// Number of leases whose bytes were all cached.
     pub completed: u64,
-    /// Times that a reader waited for another's bytes.
+    /// Number of times that a reader waited for another reader's fill.
     pub waited: u64,
-    /// Leases that ended before their bytes were there.
+    /// Number of leases that ended before all their bytes were cached.
     pub lost: u64,
-    /// Bytes that came without a lease, as often as they came.
+    /// Number of fill writes that arrived without a valid lease.
     pub late: u64,
-    /// Readers that were sent to the store below.
+    /// Number of requests that were rejected, so that the reader had to fall back to the store.
     pub rejected: u64,
 }
 
 impl FillMetrics {
-    /// Name and value of each counter.
+    /// Returns the metric name and value of each counter.
     pub fn values(&self) -> [(&'static str, u64); 6] {
         [
             ("arustio_block_fills_granted_total", self.granted),
@@ -137,99 +141,103 @@ impl FillMetrics {
 #[derive(Debug)]
 struct Lease {
     id: LeaseId,
-    holder: Holder,
+    holder: FillHolder,
     range: Range<u64>,
-    /// Bytes that did not come yet.
-    left: u64,
+    /// Number of bytes in the range that have not arrived yet.
+    remaining_bytes: u64,
     expires: Instant,
 }
 
 #[derive(Debug)]
-struct Block {
+struct BlockState {
     leases: Vec<Lease>,
-    mark: Option<(FillRefusal, Instant)>,
+    cached_rejection: Option<(FillRejection, Instant)>,
     waiters: usize,
-    /// Of the last change; 0 is none.
+    /// The table's version at the block's last change, or 0 if it has not changed.
     version: u64,
-    bell: watch::Sender<()>,
+    changes_tx: watch::Sender<()>,
 }
 
-/// All leases of a node.
+/// Tracks all fill leases, waiters and cached rejections of a node.
 #[derive(Debug)]
 pub struct LeaseTable {
     config: FillConfig,
     next: u64,
-    numbers: RandomState,
-    changes: u64,
-    blocks: HashMap<BlockKey, Block>,
+    id_hasher: RandomState,
+    last_version: u64,
+    blocks: HashMap<BlockKey, BlockState>,
     leases: HashMap<LeaseId, BlockKey>,
-    /// All leases by when they are overdue.
-    due: BTreeSet<(Instant, LeaseId)>,
-    /// Marks by age: they all last equally long.
-    marks: VecDeque<(Instant, BlockKey)>,
+    /// All leases, ordered by expiry time.
+    by_expiry: BTreeSet<(Instant, LeaseId)>,
+    /// The expiry time and block of each cached rejection, oldest first. All last equally long, so
+    /// this is also expiry order.
+    cached_rejections: VecDeque<(Instant, BlockKey)>,
     waiters: usize,
     pub(super) metrics: FillMetrics,
 }
 
 impl LeaseTable {
-    /// Empty. `first` is random, so that no lease of an earlier run is taken for one of this.
-    pub fn new(config: FillConfig, first: u64) -> Self {
+    /// Creates an empty table. `first_lease_id` should be random, so that a lease from an earlier
+    /// run is not mistaken for a current one.
+    pub fn new(config: FillConfig, first_lease_id: u64) -> Self {
         Self {
             config,
-            next: first,
-            numbers: RandomState::new(),
-            changes: 0,
+            next: first_lease_id,
+            id_hasher: RandomState::new(),
+            last_version: 0,
             blocks: HashMap::new(),
             leases: HashMap::new(),
-            due: BTreeSet::new(),
-            marks: VecDeque::new(),
+            by_expiry: BTreeSet::new(),
+            cached_rejections: VecDeque::new(),
             waiters: 0,
             metrics: FillMetrics::default(),
         }
     }
 
-    /// A number that differs after every change of a block.
+    /// Returns the block's version, a number that changes whenever the block does.
     pub fn version(&self, key: &BlockKey) -> u64 {
         self.blocks.get(key).map_or(0, |block| block.version)
     }
 
-    /// What becomes of `gaps`, the ranges of a block that a reader wants and did not find
-    /// when the block's version was `seen`. Ascending and disjoint.
-    pub fn want(
+    /// Decides whether a reader should fetch the missing ranges `gaps`, wait for them, or be
+    /// rejected. `gaps` must be ascending and disjoint. `seen_version` is the block's version from
+    /// before the reader read the cache.
+    pub fn request(
         &mut self,
         key: BlockKey,
         gaps: &[Range<u64>],
-        seen: u64,
-        holder: Holder,
+        seen_version: u64,
+        holder: FillHolder,
         now: Instant,
     ) -> FillDecision {
-        self.tidy(now);
-        if self.version(&key) != seen {
-            return FillDecision::Again;
+        self.purge_expired(now);
+        if self.version(&key) != seen_version {
+            return FillDecision::Retry;
         }
-        if let Some(why) = self.marked(&key, now) {
-            return self.refused(why);
+        if let Some(reason) = self.active_rejection(&key, now) {
+            return self.reject(reason);
         }
-        self.take_overdue(key, gaps, now);
-        let free = self.free(&key, gaps);
+        self.revoke_expired(key, gaps, now);
+        let free = self.unleased(&key, gaps);
         if free.is_empty() {
             return self.wait(key, gaps, now);
         }
         let mut grants = Vec::new();
-        for range in free.into_iter().take(MOST_GRANTS) {
-            if !self.make_room(now) {
+        for range in free.into_iter().take(MAX_GRANTS_PER_RESPONSE) {
+            if !self.ensure_lease_capacity(now) {
                 break;
             }
             grants.push(self.grant(key, range, holder, now));
         }
         match grants.is_empty() {
-            true => self.refused(FillRefusal::Busy),
+            true => self.reject(FillRejection::Busy),
             false => FillDecision::Granted(grants),
         }
     }
 
-    /// Takes grants back that were not needed: their bytes are there.
-    pub fn cancel(&mut self, grants: &[Grant]) {
+    /// Revokes grants that turned out to be unnecessary, and removes them from the `granted`
+    /// counter.
+    pub fn cancel(&mut self, grants: &[FillGrant]) {
         for grant in grants {
             if let Some(key) = self.remove(grant.lease) {
                 self.metrics.granted -= 1;
@@ -239,14 +247,15 @@ impl LeaseTable {
         }
     }
 
-    /// Whether `lease` is still there and covers `range` of this block.
+    /// Returns whether `lease` still exists and covers `range` of the block `key`.
     pub fn holds(&self, lease: LeaseId, key: &BlockKey, range: &Range<u64>) -> bool {
         let covers =
             |lease: &Lease| lease.range.start <= range.start && range.end <= lease.range.end;
         self.leases.get(&lease) == Some(key) && self.find(lease).is_some_and(covers)
     }
 
-    /// Bytes of a lease are in the store: it is renewed, or over with the last of them.
+    /// Records that `bytes` more bytes of a lease are cached, and wakes the block's waiters. Renews
+    /// the lease, or completes it if no bytes remain.
     pub fn progress(&mut self, id: LeaseId, bytes: u64, now: Instant) {
         self.renew(id, now);
         let Some(key) = self.leases.get(&id).copied() else {
@@ -254,8 +263,8 @@ impl LeaseTable {
         };
         let mut done = false;
         if let Some(lease) = self.find_mut(id) {
-            lease.left = lease.left.saturating_sub(bytes);
-            done = lease.left == 0;
+            lease.remaining_bytes = lease.remaining_bytes.saturating_sub(bytes);
+            done = lease.remaining_bytes == 0;
         }
         if done {
             self.metrics.completed += 1;
@@ -265,63 +274,64 @@ impl LeaseTable {
         self.drop_if_idle(&key);
     }
 
-    /// A sign of life. False: the lease is gone.
+    /// Extends a lease to one lease duration after `now`. Returns `false` if the lease no longer
+    /// exists.
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> bool {
         let expires = now + self.config.lease;
         let Some(lease) = self.find_mut(id) else {
             return false;
         };
-        let before = std::mem::replace(&mut lease.expires, expires);
-        self.due.remove(&(before, id));
-        self.due.insert((expires, id));
+        let old_expiry = std::mem::replace(&mut lease.expires, expires);
+        self.by_expiry.remove(&(old_expiry, id));
+        self.by_expiry.insert((expires, id));
         true
     }
 
-    /// Ends a lease before its bytes are there. False: it is gone already.
-    pub fn end(&mut self, id: LeaseId, why: Ending, now: Instant) -> bool {
+    /// Ends a lease before all its bytes are cached. Returns `false` if the lease no longer exists.
+    pub fn end(&mut self, id: LeaseId, reason: LeaseEndReason, now: Instant) -> bool {
         let Some(key) = self.remove(id) else {
             return false;
         };
         self.metrics.lost += 1;
-        let refusal = match why {
-            Ending::GaveUp => None,
-            Ending::Stale => Some(FillRefusal::Stale),
-            Ending::Uncacheable => Some(FillRefusal::Uncacheable),
-            Ending::NoRoom => Some(FillRefusal::Busy),
+        let rejection = match reason {
+            LeaseEndReason::Released => None,
+            LeaseEndReason::Stale => Some(FillRejection::Stale),
+            LeaseEndReason::Uncacheable => Some(FillRejection::Uncacheable),
+            LeaseEndReason::NoCapacity => Some(FillRejection::Busy),
         };
-        if let Some(refusal) = refusal {
-            self.mark(key, refusal, now);
+        if let Some(rejection) = rejection {
+            self.cache_rejection(key, rejection, now);
         }
         self.notify(&key);
         self.drop_if_idle(&key);
         true
     }
 
-    /// Ends all leases of a holder that is gone.
-    pub fn abandon(&mut self, holder: Holder, now: Instant) {
-        let theirs = |block: &Block| -> Vec<LeaseId> {
+    /// Ends all leases of a holder that has disconnected.
+    pub fn abandon(&mut self, holder: FillHolder, now: Instant) {
+        let held = |block: &BlockState| -> Vec<LeaseId> {
             let leases = block.leases.iter();
-            let theirs = leases.filter(|lease| lease.holder == holder);
-            theirs.map(|lease| lease.id).collect()
+            let held_leases = leases.filter(|lease| lease.holder == holder);
+            held_leases.map(|lease| lease.id).collect()
         };
-        let ids: Vec<LeaseId> = self.blocks.values().flat_map(theirs).collect();
+        let ids: Vec<LeaseId> = self.blocks.values().flat_map(held).collect();
         for id in ids {
-            self.end(id, Ending::GaveUp, now);
+            self.end(id, LeaseEndReason::Released, now);
         }
     }
 
-    /// Tells those who wait that something of a block has changed.
+    /// Advances the block's version and wakes its waiters.
     pub fn notify(&mut self, key: &BlockKey) {
         if let Some(block) = self.blocks.get_mut(key) {
-            self.changes += 1;
-            block.version = self.changes;
-            // Nobody has to be waiting.
-            let _ = block.bell.send(());
+            self.last_version += 1;
+            block.version = self.last_version;
+            // It is not an error if there are no waiters.
+            let _ = block.changes_tx.send(());
         }
     }
 
-    /// Somebody waits no longer.
-    pub fn leave(&mut self, key: &BlockKey) {
+    /// Unregisters one waiter of the block.
+    pub fn remove_waiter(&mut self, key: &BlockKey) {
         self.waiters = self.waiters.saturating_sub(1);
         if let Some(block) = self.blocks.get_mut(key) {
             block.waiters = block.waiters.saturating_sub(1);
@@ -329,67 +339,81 @@ impl LeaseTable {
         self.drop_if_idle(key);
     }
 
-    /// Whether somebody waits for something of a block.
-    pub fn is_awaited(&self, key: &BlockKey) -> bool {
+    /// Returns whether any reader is waiting for the block.
+    pub fn has_waiters(&self, key: &BlockKey) -> bool {
         self.blocks.get(key).is_some_and(|block| block.waiters > 0)
     }
 
-    /// Leases, marks and waiters that there are.
+    /// Returns the numbers of leases, cached rejections and waiters.
     #[cfg(test)]
-    pub(super) fn load(&self) -> (usize, usize, usize) {
-        (self.leases.len(), self.marks.len(), self.waiters)
+    pub(super) fn counts(&self) -> (usize, usize, usize) {
+        (
+            self.leases.len(),
+            self.cached_rejections.len(),
+            self.waiters,
+        )
     }
 
-    /// Whether nothing is kept of any block.
+    /// Returns whether the table holds no state for any block.
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.blocks.is_empty() && self.due.is_empty()
+        self.blocks.is_empty() && self.by_expiry.is_empty()
     }
 
-    /// What was counted.
+    /// Returns a snapshot of the fill lease counters.
     pub fn metrics(&self) -> FillMetrics {
         self.metrics
     }
 
-    pub(super) fn refused(&mut self, why: FillRefusal) -> FillDecision {
+    pub(super) fn reject(&mut self, reason: FillRejection) -> FillDecision {
         self.metrics.rejected += 1;
-        FillDecision::Refused(why)
+        FillDecision::Rejected(reason)
     }
 
-    /// Forgets what is too old to matter.
-    fn tidy(&mut self, now: Instant) {
-        while let Some(&(at, key)) = self.marks.front().filter(|(at, _)| *at <= now) {
-            self.marks.pop_front();
-            self.unmark(&key, at);
+    /// Drops expired cached rejections, and leases that expired long ago.
+    fn purge_expired(&mut self, now: Instant) {
+        while let Some(&(at, key)) = self.cached_rejections.front().filter(|(at, _)| *at <= now) {
+            self.cached_rejections.pop_front();
+            self.clear_rejection(&key, at);
         }
-        let patience = self.config.lease * FORGOTTEN;
-        while let Some(&(expires, id)) = self.due.first().filter(|(at, _)| *at + patience <= now) {
+        let grace_period = self.config.lease * ABANDONED_AFTER_DURATIONS;
+        while let Some(&(expires, id)) = self
+            .by_expiry
+            .first()
+            .filter(|(at, _)| *at + grace_period <= now)
+        {
             debug_assert!(expires <= now);
-            self.end(id, Ending::GaveUp, now);
+            self.end(id, LeaseEndReason::Released, now);
         }
     }
 
-    fn marked(&self, key: &BlockKey, now: Instant) -> Option<FillRefusal> {
-        let (why, until) = self.blocks.get(key)?.mark?;
-        (now < until).then_some(why)
+    fn active_rejection(&self, key: &BlockKey, now: Instant) -> Option<FillRejection> {
+        let (reason, until) = self.blocks.get(key)?.cached_rejection?;
+        (now < until).then_some(reason)
     }
 
-    /// What somebody wants of a lease that is overdue, its holder has lost.
-    fn take_overdue(&mut self, key: BlockKey, gaps: &[Range<u64>], now: Instant) {
+    /// Ends the block's expired leases that overlap `gaps`, so that another reader can take them
+    /// over.
+    fn revoke_expired(&mut self, key: BlockKey, gaps: &[Range<u64>], now: Instant) {
         let Some(block) = self.blocks.get(&key) else {
             return;
         };
-        let overdue = |lease: &&Lease| {
+        let is_expired = |lease: &&Lease| {
             lease.expires <= now && gaps.iter().any(|gap| overlap(gap, &lease.range))
         };
-        let ids: Vec<_> = block.leases.iter().filter(overdue).map(|l| l.id).collect();
+        let ids: Vec<_> = block
+            .leases
+            .iter()
+            .filter(is_expired)
+            .map(|l| l.id)
+            .collect();
         for id in ids {
-            self.end(id, Ending::GaveUp, now);
+            self.end(id, LeaseEndReason::Released, now);
         }
     }
 
-    /// What of these ranges nobody brings.
-    fn free(&self, key: &BlockKey, wanted: &[Range<u64>]) -> Vec<Range<u64>> {
+    /// Returns the parts of the `wanted` ranges that no lease covers.
+    fn unleased(&self, key: &BlockKey, wanted: &[Range<u64>]) -> Vec<Range<u64>> {
         let leases = self.blocks.get(key).map_or(&[][..], |block| &block.leases);
         let mut taken: Vec<_> = leases.iter().map(|lease| lease.range.clone()).collect();
         taken.sort_by_key(|range| range.start);
@@ -399,84 +423,91 @@ impl LeaseTable {
 
     fn wait(&mut self, key: BlockKey, gaps: &[Range<u64>], now: Instant) -> FillDecision {
         if self.waiters >= self.config.waiters {
-            return self.refused(FillRefusal::Busy);
+            return self.reject(FillRejection::Busy);
         }
         let Some(block) = self.blocks.get_mut(&key) else {
-            // No gaps, so nothing to wait for.
-            return FillDecision::Again;
+            // The block has no leases, so `gaps` is empty and there is nothing to wait for.
+            return FillDecision::Retry;
         };
         let wanted = |lease: &&Lease| gaps.iter().any(|gap| overlap(gap, &lease.range));
-        let first = block.leases.iter().filter(wanted).map(|l| l.expires).min();
+        let earliest_expiry = block.leases.iter().filter(wanted).map(|l| l.expires).min();
         block.waiters += 1;
         self.waiters += 1;
         self.metrics.waited += 1;
         FillDecision::Filling {
-            bell: block.bell.subscribe(),
-            until: first.unwrap_or(now),
+            changes: block.changes_tx.subscribe(),
+            until: earliest_expiry.unwrap_or(now),
         }
     }
 
-    fn grant(&mut self, key: BlockKey, range: Range<u64>, holder: Holder, now: Instant) -> Grant {
-        // Whoever knows the number may end the lease, so it cannot be guessed from others.
-        let id = LeaseId(self.numbers.hash_one(self.next));
+    fn grant(
+        &mut self,
+        key: BlockKey,
+        range: Range<u64>,
+        holder: FillHolder,
+        now: Instant,
+    ) -> FillGrant {
+        // Any client that knows a lease's ID can end the lease, so IDs must not be predictable.
+        let id = LeaseId(self.id_hasher.hash_one(self.next));
         self.next = self.next.wrapping_add(1);
         let expires = now + self.config.lease;
         let lease = Lease {
             id,
             holder,
-            left: range.end - range.start,
+            remaining_bytes: range.end - range.start,
             range: range.clone(),
             expires,
         };
         self.entry(key).leases.push(lease);
         self.leases.insert(id, key);
-        self.due.insert((expires, id));
+        self.by_expiry.insert((expires, id));
         self.metrics.granted += 1;
-        Grant {
+        FillGrant {
             lease: id,
             range,
-            lasts: self.config.lease,
+            duration: self.config.lease,
         }
     }
 
-    /// Room for one lease more; overdue ones have to go for it.
-    fn make_room(&mut self, now: Instant) -> bool {
+    /// Returns `true` if another lease may be granted. At the limit, ends an expired lease to free
+    /// a slot if there is one.
+    fn ensure_lease_capacity(&mut self, now: Instant) -> bool {
         if self.leases.len() < self.config.leases {
             return true;
         }
-        match self.due.first() {
-            Some(&(expires, id)) if expires <= now => self.end(id, Ending::GaveUp, now),
+        match self.by_expiry.first() {
+            Some(&(expires, id)) if expires <= now => self.end(id, LeaseEndReason::Released, now),
             _ => false,
         }
     }
 
-    fn mark(&mut self, key: BlockKey, why: FillRefusal, now: Instant) {
-        if self.marks.len() >= self.config.leases
-            && let Some((at, oldest)) = self.marks.pop_front()
+    fn cache_rejection(&mut self, key: BlockKey, reason: FillRejection, now: Instant) {
+        if self.cached_rejections.len() >= self.config.leases
+            && let Some((at, oldest)) = self.cached_rejections.pop_front()
         {
-            self.unmark(&oldest, at);
+            self.clear_rejection(&oldest, at);
         }
         let until = now + self.config.lease;
-        self.entry(key).mark = Some((why, until));
-        self.marks.push_back((until, key));
+        self.entry(key).cached_rejection = Some((reason, until));
+        self.cached_rejections.push_back((until, key));
     }
 
-    fn unmark(&mut self, key: &BlockKey, at: Instant) {
+    fn clear_rejection(&mut self, key: &BlockKey, at: Instant) {
         if let Some(block) = self.blocks.get_mut(key)
-            && block.mark.is_some_and(|(_, until)| until <= at)
+            && block.cached_rejection.is_some_and(|(_, until)| until <= at)
         {
-            block.mark = None;
+            block.cached_rejection = None;
         }
         self.drop_if_idle(key);
     }
 
-    fn entry(&mut self, key: BlockKey) -> &mut Block {
-        self.blocks.entry(key).or_insert_with(|| Block {
+    fn entry(&mut self, key: BlockKey) -> &mut BlockState {
+        self.blocks.entry(key).or_insert_with(|| BlockState {
             leases: Vec::new(),
-            mark: None,
+            cached_rejection: None,
             waiters: 0,
             version: 0,
-            bell: watch::Sender::new(()),
+            changes_tx: watch::Sender::new(()),
         })
     }
 
@@ -490,19 +521,21 @@ impl LeaseTable {
         block.leases.iter_mut().find(|lease| lease.id == id)
     }
 
-    /// Takes a lease out; its block stays until it is idle.
+    /// Removes a lease and returns its block's key. The block's entry stays until `drop_if_idle`
+    /// removes it.
     fn remove(&mut self, id: LeaseId) -> Option<BlockKey> {
         let key = self.leases.remove(&id)?;
         let block = self.blocks.get_mut(&key)?;
         let at = block.leases.iter().position(|lease| lease.id == id)?;
         let lease = block.leases.swap_remove(at);
-        self.due.remove(&(lease.expires, id));
+        self.by_expiry.remove(&(lease.expires, id));
         Some(key)
     }
 
     fn drop_if_idle(&mut self, key: &BlockKey) {
-        let idle =
-            |block: &Block| block.leases.is_empty() && block.mark.is_none() && block.waiters == 0;
+        let idle = |block: &BlockState| {
+            block.leases.is_empty() && block.cached_rejection.is_none() && block.waiters == 0
+        };
         if self.blocks.get(key).is_some_and(idle) {
             self.blocks.remove(key);
         }

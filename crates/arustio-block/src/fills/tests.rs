@@ -1,4 +1,4 @@
-//! The table against a model, and readers over a store on a clock that a test moves.
+//! Tests of fill leases: concurrent readers on a paused clock, and the lease table against a model.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::memory::MemoryTier;
-use crate::testing::{Seed, config, content_bytes, small_key};
+use crate::testing::{SeededRng, config, content_bytes, small_key};
 
 const LEN: u64 = 64 << 10;
-/// The smallest block has two chunks.
+/// Half of a test block in bytes. The smallest block size has two chunks.
 const HALF: u64 = CHUNK;
 
 fn settings() -> FillConfig {
@@ -21,22 +21,22 @@ fn settings() -> FillConfig {
     }
 }
 
-fn fills_over(memory: u64, settings: FillConfig) -> Arc<Fills> {
+fn fills_over(memory: u64, settings: FillConfig) -> Arc<FillCoordinator> {
     let config = config(memory, 0);
     let store = MemoryTier::new(&config.memory);
-    Fills::new(Arc::new(store), settings, 1)
+    FillCoordinator::new(Arc::new(store), settings, 1)
 }
 
-fn fills() -> Arc<Fills> {
+fn fills() -> Arc<FillCoordinator> {
     fills_over(8 << 20, settings())
 }
 
-fn want(key: BlockKey, range: Range<u64>, holder: u64) -> FillWant {
-    FillWant {
+fn query(key: BlockKey, range: Range<u64>, holder: u64) -> FillQuery {
+    FillQuery {
         key,
         range,
         block_len: LEN,
-        holder: Holder(holder),
+        holder: FillHolder(holder),
     }
 }
 
@@ -54,36 +54,42 @@ fn write(key: BlockKey, range: Range<u64>) -> BlockWrite {
     }
 }
 
-async fn offer(fills: &Arc<Fills>, want: &FillWant) -> FillOffer {
-    match fills.look(want).await.unwrap() {
-        Look::Offer(offer) => offer,
-        Look::Wait(_) => panic!("nothing is offered"),
+async fn offer(fills: &Arc<FillCoordinator>, query: &FillQuery) -> FillOffer {
+    match fills.lookup(query).await.unwrap() {
+        FillLookup::Offer(offer) => offer,
+        FillLookup::Wait(_) => panic!("nothing is offered"),
     }
 }
 
-async fn waiting(fills: &Arc<Fills>, want: &FillWant) -> Waiting {
-    match fills.look(want).await.unwrap() {
-        Look::Wait(waiting) => waiting,
-        Look::Offer(offer) => panic!("not left to wait: {offer:?}"),
+async fn waiter(fills: &Arc<FillCoordinator>, query: &FillQuery) -> FillWaiter {
+    match fills.lookup(query).await.unwrap() {
+        FillLookup::Wait(waiter) => waiter,
+        FillLookup::Offer(offer) => panic!("not left to wait: {offer:?}"),
     }
 }
 
-/// The only lease that a reader gets for what it wants.
-async fn lease(fills: &Arc<Fills>, want: &FillWant) -> LeaseId {
-    let offer = offer(fills, want).await;
-    assert!(offer.refused.is_none() && offer.parts.is_empty());
+/// Looks up `query`, asserts that exactly one lease on the whole range is granted, and returns its
+/// ID.
+async fn lease(fills: &Arc<FillCoordinator>, query: &FillQuery) -> LeaseId {
+    let offer = offer(fills, query).await;
+    assert!(offer.rejection.is_none() && offer.parts.is_empty());
     assert_eq!(offer.grants.len(), 1, "{offer:?}");
-    assert_eq!(offer.grants[0].range, want.range);
+    assert_eq!(offer.grants[0].range, query.range);
     offer.grants[0].lease
 }
 
-/// Waits as a server does, until there is something to tell.
-async fn served(fills: Arc<Fills>, want: FillWant, deadline: Instant) -> Option<FillOffer> {
+/// Repeats the lookup as the server does until it yields an offer. Returns `None` if `deadline`
+/// passes first.
+async fn serve(
+    fills: Arc<FillCoordinator>,
+    query: FillQuery,
+    deadline: Instant,
+) -> Option<FillOffer> {
     loop {
-        match fills.look(&want).await.unwrap() {
-            Look::Offer(offer) => return Some(offer),
-            Look::Wait(waiting) => {
-                if !waiting.changed(deadline).await {
+        match fills.lookup(&query).await.unwrap() {
+            FillLookup::Offer(offer) => return Some(offer),
+            FillLookup::Wait(waiter) => {
+                if !waiter.changed(deadline).await {
                     return None;
                 }
             }
@@ -91,41 +97,45 @@ async fn served(fills: Arc<Fills>, want: FillWant, deadline: Instant) -> Option<
     }
 }
 
-fn soon() -> Instant {
+fn distant_deadline() -> Instant {
     Instant::now() + Duration::from_secs(60)
 }
 
 #[tokio::test(start_paused = true)]
-async fn r5_one_reader_brings_bytes_and_the_others_are_fed_as_they_arrive() {
+async fn r5_one_reader_fetches_and_the_others_are_served_as_bytes_arrive() {
     let (fills, key) = (fills(), small_key(1, 0));
-    let id = lease(&fills, &want(key, 0..LEN, 1)).await;
-    let reader = tokio::spawn(served(Arc::clone(&fills), want(key, 0..LEN, 2), soon()));
+    let id = lease(&fills, &query(key, 0..LEN, 1)).await;
+    let reader = tokio::spawn(serve(
+        Arc::clone(&fills),
+        query(key, 0..LEN, 2),
+        distant_deadline(),
+    ));
     tokio::task::yield_now().await;
-    assert_eq!(fills.load(), (1, 0, 1), "it waits");
+    assert_eq!(fills.table_counts(), (1, 0, 1), "it waits");
     let stored = fills.fill(id, write(key, 0..HALF)).await.unwrap();
     assert_eq!(stored, FillOutcome::Stored);
-    let fed = reader.await.unwrap().unwrap();
-    assert_eq!(fed.parts.len(), HALF);
-    assert!(fed.grants.is_empty() && fed.refused.is_none());
-    // The rest is still the first one's.
-    let rest = waiting(&fills, &want(key, HALF..LEN, 2)).await;
+    let response = reader.await.unwrap().unwrap();
+    assert_eq!(response.parts.len(), HALF);
+    assert!(response.grants.is_empty() && response.rejection.is_none());
+    // The first reader still holds the lease on the rest.
+    let rest = waiter(&fills, &query(key, HALF..LEN, 2)).await;
     drop(rest);
     fills.fill(id, write(key, HALF..LEN)).await.unwrap();
-    let all = offer(&fills, &want(key, 0..LEN, 3)).await;
+    let all = offer(&fills, &query(key, 0..LEN, 3)).await;
     assert_eq!(
         all.parts.contiguous().unwrap(),
         content_bytes(key.content, 0, LEN)
     );
-    assert_eq!(fills.load(), (0, 0, 0));
+    assert_eq!(fills.table_counts(), (0, 0, 0));
     let metrics = fills.metrics();
     assert_eq!((metrics.granted, metrics.lost, metrics.late), (1, 0, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn r5_what_nobody_brings_is_granted_at_once_beside_what_somebody_does() {
+async fn r5_an_unleased_range_next_to_a_leased_one_is_granted_immediately() {
     let (fills, key) = (fills(), small_key(1, 0));
-    lease(&fills, &want(key, 0..HALF, 1)).await;
-    let offer = offer(&fills, &want(key, 0..LEN, 2)).await;
+    lease(&fills, &query(key, 0..HALF, 1)).await;
+    let offer = offer(&fills, &query(key, 0..LEN, 2)).await;
     let ranges: Vec<_> = offer
         .grants
         .iter()
@@ -133,26 +143,28 @@ async fn r5_what_nobody_brings_is_granted_at_once_beside_what_somebody_does() {
         .collect();
     assert_eq!(ranges, std::slice::from_ref(&(HALF..LEN)));
     assert!(
-        fills.look(&want(key, 1..HALF, 1)).await.is_err(),
+        fills.lookup(&query(key, 1..HALF, 1)).await.is_err(),
         "no whole chunk"
     );
 }
 
 #[tokio::test(start_paused = true)]
-async fn r4_a_holder_that_is_too_slow_loses_its_lease_to_the_next_who_waits() {
+async fn r4_a_slow_holder_loses_its_lease_to_the_next_waiter() {
     let (fills, key) = (fills(), small_key(1, 0));
-    let first = lease(&fills, &want(key, 0..LEN, 1)).await;
-    let (began, deadline) = (Instant::now(), soon());
-    let next = served(Arc::clone(&fills), want(key, 0..LEN, 2), deadline).await;
-    assert_eq!(Instant::now() - began, settings().lease);
+    let first = lease(&fills, &query(key, 0..LEN, 1)).await;
+    let (started, deadline) = (Instant::now(), distant_deadline());
+    let next = serve(Arc::clone(&fills), query(key, 0..LEN, 2), deadline).await;
+    assert_eq!(Instant::now() - started, settings().lease);
     let second = next.unwrap().grants[0].lease;
     assert_ne!(first, second);
-    // Late bytes are not kept, and compared with what is there.
-    let late = |agrees| FillOutcome::Late { agrees };
-    let came = fills.fill(first, write(key, 0..LEN)).await.unwrap();
-    assert_eq!(came, late(false));
+    // Late bytes are compared with the cached bytes, but not stored.
+    let late = |agrees| FillOutcome::Late {
+        matches_cache: agrees,
+    };
+    let outcome = fills.fill(first, write(key, 0..LEN)).await.unwrap();
+    assert_eq!(outcome, late(false));
     assert!(
-        waiting(&fills, &want(key, 0..LEN, 3))
+        waiter(&fills, &query(key, 0..LEN, 3))
             .await
             .fills
             .metrics()
@@ -171,79 +183,93 @@ async fn r4_a_holder_that_is_too_slow_loses_its_lease_to_the_next_who_waits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_holder_that_is_slow_goes_on_as_long_as_nobody_else_wants_its_range() {
+async fn a_slow_holder_keeps_its_lease_while_no_other_reader_wants_the_range() {
     let (fills, key) = (fills(), small_key(1, 0));
-    let id = lease(&fills, &want(key, 0..LEN, 1)).await;
+    let id = lease(&fills, &query(key, 0..LEN, 1)).await;
     tokio::time::advance(settings().lease * 4).await;
     let stored = fills.fill(id, write(key, 0..HALF)).await.unwrap();
     assert_eq!(stored, FillOutcome::Stored);
-    // That was a sign of life; so is a renewal.
+    // That write renewed the lease, and so does an explicit renewal.
     tokio::time::advance(settings().lease / 2).await;
     assert!(fills.renew(id));
     tokio::time::advance(settings().lease / 2).await;
-    drop(waiting(&fills, &want(key, HALF..LEN, 2)).await);
-    // In the end it is forgotten.
+    drop(waiter(&fills, &query(key, HALF..LEN, 2)).await);
+    // A lease that expired long ago is dropped.
     tokio::time::advance(settings().lease * 20).await;
-    offer(&fills, &want(small_key(2, 0), 0..LEN, 2)).await;
+    offer(&fills, &query(small_key(2, 0), 0..LEN, 2)).await;
     assert!(!fills.renew(id));
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_leases_of_a_holder_that_is_gone_are_free_at_once() {
+async fn leases_of_a_disconnected_holder_are_released_immediately() {
     let (fills, key) = (fills(), small_key(1, 0));
-    lease(&fills, &want(key, 0..LEN, 7)).await;
-    let began = Instant::now();
-    let reader = tokio::spawn(served(Arc::clone(&fills), want(key, 0..LEN, 2), soon()));
+    lease(&fills, &query(key, 0..LEN, 7)).await;
+    let started = Instant::now();
+    let reader = tokio::spawn(serve(
+        Arc::clone(&fills),
+        query(key, 0..LEN, 2),
+        distant_deadline(),
+    ));
     tokio::task::yield_now().await;
-    fills.abandon(Holder(7));
+    fills.abandon(FillHolder(7));
     assert_eq!(reader.await.unwrap().unwrap().grants.len(), 1);
-    assert_eq!(Instant::now(), began);
+    assert_eq!(Instant::now(), started);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_concerns_all_readers_is_told_to_all_for_a_while() {
-    for (why, told) in [
-        (Ending::Stale, FillRefusal::Stale),
-        (Ending::Uncacheable, FillRefusal::Uncacheable),
-        (Ending::NoRoom, FillRefusal::Busy),
+async fn a_rejection_that_applies_to_all_readers_is_cached_temporarily() {
+    for (reason, expected_rejection) in [
+        (LeaseEndReason::Stale, FillRejection::Stale),
+        (LeaseEndReason::Uncacheable, FillRejection::Uncacheable),
+        (LeaseEndReason::NoCapacity, FillRejection::Busy),
     ] {
         let (fills, key) = (fills(), small_key(1, 0));
-        let id = lease(&fills, &want(key, 0..LEN, 1)).await;
-        let reader = tokio::spawn(served(Arc::clone(&fills), want(key, 0..LEN, 2), soon()));
+        let id = lease(&fills, &query(key, 0..LEN, 1)).await;
+        let reader = tokio::spawn(serve(
+            Arc::clone(&fills),
+            query(key, 0..LEN, 2),
+            distant_deadline(),
+        ));
         tokio::task::yield_now().await;
-        assert!(fills.end(id, why));
-        assert!(!fills.end(id, why));
-        assert_eq!(reader.await.unwrap().unwrap().refused, Some(told));
+        assert!(fills.end(id, reason));
+        assert!(!fills.end(id, reason));
         assert_eq!(
-            offer(&fills, &want(key, 0..LEN, 3)).await.refused,
-            Some(told)
+            reader.await.unwrap().unwrap().rejection,
+            Some(expected_rejection)
+        );
+        assert_eq!(
+            offer(&fills, &query(key, 0..LEN, 3)).await.rejection,
+            Some(expected_rejection)
         );
         tokio::time::advance(settings().lease).await;
-        lease(&fills, &want(key, 0..LEN, 3)).await;
-        assert_eq!(fills.load(), (1, 0, 0));
+        lease(&fills, &query(key, 0..LEN, 3)).await;
+        assert_eq!(fills.table_counts(), (1, 0, 0));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_fill_that_is_corrupt_is_not_kept_and_costs_the_lease() {
+async fn a_corrupt_fill_is_rejected_and_ends_the_lease() {
     let (fills, key) = (fills(), small_key(1, 0));
-    let id = lease(&fills, &want(key, 0..LEN, 1)).await;
+    let id = lease(&fills, &query(key, 0..LEN, 1)).await;
     let mut wrong = write(key, 0..LEN);
     wrong.checksum = Checksum(wrong.checksum.0 ^ 1);
     let outcome = fills.fill(id, wrong).await.unwrap();
-    assert_eq!(outcome, FillOutcome::Rejected(Rejection::ChecksumMismatch));
-    lease(&fills, &want(key, 0..LEN, 2)).await;
+    assert_eq!(
+        outcome,
+        FillOutcome::Rejected(WriteRejection::ChecksumMismatch)
+    );
+    lease(&fills, &query(key, 0..LEN, 2)).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_without_room_sends_readers_below() {
+async fn a_node_without_capacity_rejects_readers_as_busy() {
     let (fills, key) = (fills_over(100, settings()), small_key(1, 0));
-    let id = lease(&fills, &want(key, 0..LEN, 1)).await;
+    let id = lease(&fills, &query(key, 0..LEN, 1)).await;
     let outcome = fills.fill(id, write(key, 0..LEN)).await.unwrap();
-    assert_eq!(outcome, FillOutcome::Rejected(Rejection::TooLarge));
+    assert_eq!(outcome, FillOutcome::Rejected(WriteRejection::TooLarge));
     assert_eq!(
-        offer(&fills, &want(key, 0..LEN, 2)).await.refused,
-        Some(FillRefusal::Busy)
+        offer(&fills, &query(key, 0..LEN, 2)).await.rejection,
+        Some(FillRejection::Busy)
     );
 }
 
@@ -251,109 +277,128 @@ async fn a_node_without_room_sends_readers_below() {
 async fn leases_and_waiters_are_bounded() {
     let fills = fills();
     for index in 0..6 {
-        lease(&fills, &want(small_key(1, index), 0..LEN, 1)).await;
+        lease(&fills, &query(small_key(1, index), 0..LEN, 1)).await;
     }
-    let more = want(small_key(1, 9), 0..LEN, 1);
-    assert_eq!(offer(&fills, &more).await.refused, Some(FillRefusal::Busy));
-    let reader = want(small_key(1, 0), 0..LEN, 2);
+    let more = query(small_key(1, 9), 0..LEN, 1);
+    assert_eq!(
+        offer(&fills, &more).await.rejection,
+        Some(FillRejection::Busy)
+    );
+    let reader = query(small_key(1, 0), 0..LEN, 2);
     let mut readers = Vec::new();
     for _ in 0..4 {
-        readers.push(waiting(&fills, &reader).await);
+        readers.push(waiter(&fills, &reader).await);
     }
     assert_eq!(
-        offer(&fills, &reader).await.refused,
-        Some(FillRefusal::Busy)
+        offer(&fills, &reader).await.rejection,
+        Some(FillRejection::Busy)
     );
     drop(readers);
-    drop(waiting(&fills, &reader).await);
-    // An overdue lease makes room.
+    drop(waiter(&fills, &reader).await);
+    // An expired lease is dropped to free a slot.
     tokio::time::advance(settings().lease).await;
     lease(&fills, &more).await;
-    assert_eq!(fills.load(), (6, 0, 0));
+    assert_eq!(fills.table_counts(), (6, 0, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_that_come_without_a_lease_feed_those_who_wait() {
+async fn bytes_written_without_a_lease_are_served_to_waiters() {
     let (fills, key) = (fills(), small_key(1, 0));
-    lease(&fills, &want(key, 0..LEN, 1)).await;
-    let reader = tokio::spawn(served(Arc::clone(&fills), want(key, 0..LEN, 2), soon()));
+    lease(&fills, &query(key, 0..LEN, 1)).await;
+    let reader = tokio::spawn(serve(
+        Arc::clone(&fills),
+        query(key, 0..LEN, 2),
+        distant_deadline(),
+    ));
     tokio::task::yield_now().await;
     fills.store.write(write(key, 0..HALF)).await.unwrap();
-    fills.came(&key);
+    fills.notify_written(&key);
     assert_eq!(reader.await.unwrap().unwrap().parts.len(), HALF);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_reader_waits_no_longer_than_its_deadline() {
     let (fills, key) = (fills(), small_key(1, 0));
-    lease(&fills, &want(key, 0..LEN, 1)).await;
+    lease(&fills, &query(key, 0..LEN, 1)).await;
     let deadline = Instant::now() + Duration::from_secs(1);
-    let nothing = served(Arc::clone(&fills), want(key, 0..LEN, 2), deadline).await;
-    assert!(nothing.is_none());
+    let response = serve(Arc::clone(&fills), query(key, 0..LEN, 2), deadline).await;
+    assert!(response.is_none());
     assert_eq!(Instant::now(), deadline);
-    assert_eq!(fills.load().2, 0);
+    assert_eq!(fills.table_counts().2, 0);
 }
 
-/// A client that reads one block after the other, brings what it has to, and sometimes
-/// dies or takes its time.
-async fn client(fills: Arc<Fills>, number: u64, blocks: u64, faults: u8) -> u64 {
-    let mut seed = Seed::new(number);
-    let mut brought = 0;
+/// Simulates a client that reads `blocks` blocks in order and fills the ranges that it is granted,
+/// after a random delay. It abandons `fault_percent` percent of its leases. Returns the number of
+/// bytes that it stored.
+async fn client(
+    fills: Arc<FillCoordinator>,
+    client_id: u64,
+    blocks: u64,
+    fault_percent: u8,
+) -> u64 {
+    let mut rng = SeededRng::new(client_id);
+    let mut fetched_bytes = 0;
     for index in 0..blocks {
         let key = small_key(4, index);
         let mut at = 0;
         while at < LEN {
-            let offer = served(Arc::clone(&fills), want(key, at..LEN, number), soon()).await;
+            let offer = serve(
+                Arc::clone(&fills),
+                query(key, at..LEN, client_id),
+                distant_deadline(),
+            )
+            .await;
             let offer = offer.expect("somebody brings it, or nobody holds it up for so long");
-            assert!(offer.refused.is_none());
+            assert!(offer.rejection.is_none());
             for part in offer.parts.parts {
-                let there = content_bytes(key.content, part.range.start, part.bytes.len() as u64);
-                assert!(part.verify() && part.bytes == there);
+                let expected =
+                    content_bytes(key.content, part.range.start, part.bytes.len() as u64);
+                assert!(part.verify() && part.bytes == expected);
                 if part.range.start == at {
                     at = part.range.end;
                 }
             }
             for grant in offer.grants {
-                let patience = Duration::from_millis(seed.below(100));
-                tokio::time::sleep(patience).await;
-                if seed.chance(faults) {
+                let delay = Duration::from_millis(rng.below(100));
+                tokio::time::sleep(delay).await;
+                if rng.gen_bool_percent(fault_percent) {
                     continue;
                 }
                 for start in (grant.range.start..grant.range.end).step_by(CHUNK as usize) {
-                    let piece = write(key, start..start + CHUNK);
-                    let outcome = fills.fill(grant.lease, piece).await.unwrap();
+                    let chunk_write = write(key, start..start + CHUNK);
+                    let outcome = fills.fill(grant.lease, chunk_write).await.unwrap();
                     if outcome == FillOutcome::Stored {
-                        brought += CHUNK;
+                        fetched_bytes += CHUNK;
                     }
                 }
             }
         }
     }
-    brought
+    fetched_bytes
 }
 
 #[tokio::test(start_paused = true)]
-async fn r5_a_herd_brings_every_byte_once_and_gets_through_in_spite_of_faults() {
+async fn r5_concurrent_readers_fill_every_byte_once_despite_faults() {
     for seed in 0..8 {
-        for faults in [0, 30] {
-            let wide = FillConfig {
+        for fault_percent in [0, 30] {
+            let high_limits = FillConfig {
                 leases: 1000,
                 waiters: 1000,
                 ..settings()
             };
-            let fills = fills_over(8 << 20, wide);
-            let herd = (0..8).map(|n| {
-                let client = client(Arc::clone(&fills), seed * 100 + n, 10, faults);
+            let fills = fills_over(8 << 20, high_limits);
+            let clients = (0..8).map(|n| {
+                let client = client(Arc::clone(&fills), seed * 100 + n, 10, fault_percent);
                 tokio::spawn(client)
             });
-            let mut brought = 0;
-            for client in herd.collect::<Vec<_>>() {
-                brought += client.await.unwrap();
+            let mut fetched_bytes = 0;
+            for client in clients.collect::<Vec<_>>() {
+                fetched_bytes += client.await.unwrap();
             }
-            assert_eq!(brought, 10 * LEN, "seed {seed}");
-            let (leases, marks, waiters) = fills.load();
-            assert_eq!((marks, waiters), (0, 0));
-            if faults == 0 {
+            assert_eq!(fetched_bytes, 10 * LEN, "seed {seed}");
+            let (leases, cached_rejections, waiters) = fills.table_counts();
+            assert_eq!((cached_rejections, waiters), (0, 0));
+            if fault_percent == 0 {
                 assert_eq!((leases, fills.metrics().lost), (0, 0), "seed {seed}");
             }
         }
@@ -362,77 +407,77 @@ async fn r5_a_herd_brings_every_byte_once_and_gets_through_in_spite_of_faults() 
 
 #[derive(Debug, Clone)]
 enum Step {
-    Want {
+    Request {
         block: u64,
         gaps: Vec<(u64, u64)>,
         holder: u64,
     },
     Progress {
-        which: usize,
+        lease_index: usize,
         bytes: u64,
     },
     Renew {
-        which: usize,
+        lease_index: usize,
     },
     End {
-        which: usize,
-        why: Ending,
+        lease_index: usize,
+        why: LeaseEndReason,
     },
     Abandon {
         holder: u64,
     },
-    Leave {
-        which: usize,
+    RemoveWaiter {
+        lease_index: usize,
     },
-    Pass {
+    AdvanceTime {
         millis: u64,
     },
 }
 
 fn step() -> impl Strategy<Value = Step> {
     let gaps = proptest::collection::vec((0..16_u64, 1..5_u64), 1..4);
-    let why = prop_oneof![
-        Just(Ending::GaveUp),
-        Just(Ending::Stale),
-        Just(Ending::Uncacheable),
-        Just(Ending::NoRoom)
+    let reason = prop_oneof![
+        Just(LeaseEndReason::Released),
+        Just(LeaseEndReason::Stale),
+        Just(LeaseEndReason::Uncacheable),
+        Just(LeaseEndReason::NoCapacity)
     ];
     prop_oneof![
         6 => (0..3_u64, gaps, 0..3_u64)
-            .prop_map(|(block, gaps, holder)| Step::Want { block, gaps, holder }),
+            .prop_map(|(block, gaps, holder)| Step::Request { block, gaps, holder }),
         3 => (any::<usize>(), 1..6_u64)
-            .prop_map(|(which, bytes)| Step::Progress { which, bytes }),
-        1 => any::<usize>().prop_map(|which| Step::Renew { which }),
-        1 => (any::<usize>(), why).prop_map(|(which, why)| Step::End { which, why }),
+            .prop_map(|(lease_index, bytes)| Step::Progress { lease_index, bytes }),
+        1 => any::<usize>().prop_map(|lease_index| Step::Renew { lease_index }),
+        1 => (any::<usize>(), reason).prop_map(|(lease_index, reason)| Step::End { lease_index, why: reason }),
         1 => (0..3_u64).prop_map(|holder| Step::Abandon { holder }),
-        1 => any::<usize>().prop_map(|which| Step::Leave { which }),
-        2 => (1..4000_u64).prop_map(|millis| Step::Pass { millis }),
+        1 => any::<usize>().prop_map(|lease_index| Step::RemoveWaiter { lease_index }),
+        2 => (1..4000_u64).prop_map(|millis| Step::AdvanceTime { millis }),
     ]
 }
 
-/// What the table must know, kept the simple way.
+/// A simple reference model of the lease table.
 #[derive(Debug, Default)]
 struct Model {
-    /// Everything that was ever granted, with when it is overdue.
+    /// Every lease that was granted: its ID, block, range and expiry time.
     leases: Vec<(LeaseId, BlockKey, Range<u64>, Instant)>,
     waiters: Vec<BlockKey>,
 }
 
-/// Ascending, disjoint, apart.
-fn tidy(gaps: Vec<(u64, u64)>) -> Vec<Range<u64>> {
+/// Converts `(skip, length)` pairs to ascending ranges that neither overlap nor touch.
+fn disjoint_ranges(gaps: Vec<(u64, u64)>) -> Vec<Range<u64>> {
     let mut at = 0;
-    let mut tidy = Vec::new();
+    let mut disjoint_ranges = Vec::new();
     for (skip, length) in gaps {
         at += skip + 1;
-        tidy.push(at..at + length);
+        disjoint_ranges.push(at..at + length);
         at += length;
     }
-    tidy
+    disjoint_ranges
 }
 
 impl Model {
-    fn pick(&self, which: usize) -> Option<LeaseId> {
-        let at = which.checked_rem(self.leases.len())?;
+    fn pick(&self, lease_index: usize) -> Option<LeaseId> {
+        let at = lease_index.checked_rem(self.leases.len())?;
         Some(self.leases[at].0)
     }
 
@@ -442,13 +487,13 @@ impl Model {
         }
     }
 
-    /// No byte is granted twice while it is neither there nor overdue.
+    /// Records `grants`, and asserts that each is inside a gap and overlaps no live lease.
     fn granted(
         &mut self,
         table: &LeaseTable,
         key: BlockKey,
         gaps: &[Range<u64>],
-        grants: &[Grant],
+        grants: &[FillGrant],
         now: Instant,
     ) {
         for grant in grants {
@@ -457,19 +502,19 @@ impl Model {
                     .any(|gap| gap.start <= grant.range.start && grant.range.end <= gap.end)
             );
             for (id, block, range, expires) in &self.leases {
-                let apart = range.end <= grant.range.start || grant.range.end <= range.start;
+                let disjoint = range.end <= grant.range.start || grant.range.end <= range.start;
                 let live = *expires > now && table.holds(*id, block, range);
-                assert!(*block != key || apart || !live, "{grant:?} is {id}'s");
+                assert!(*block != key || disjoint || !live, "{grant:?} is {id}'s");
             }
             self.leases
-                .push((grant.lease, key, grant.range.clone(), now + grant.lasts));
+                .push((grant.lease, key, grant.range.clone(), now + grant.duration));
         }
     }
 }
 
 proptest! {
     #[test]
-    fn any_run_keeps_the_table_bounded_and_its_live_leases_apart(
+    fn the_table_stays_bounded_and_live_leases_never_overlap(
         steps in proptest::collection::vec(step(), 1..120),
     ) {
         let mut table = LeaseTable::new(settings(), u64::MAX - 5);
@@ -477,17 +522,17 @@ proptest! {
         let mut now = Instant::now();
         for step in steps {
             match step {
-                Step::Want { block, gaps, holder } => {
-                    let (key, gaps) = (small_key(1, block), tidy(gaps));
-                    // Looking again is the reader's; here nothing comes between.
-                    let verdict = loop {
+                Step::Request { block, gaps, holder } => {
+                    let (key, gaps) = (small_key(1, block), disjoint_ranges(gaps));
+                    // Retrying is the reader's job. Nothing runs concurrently here.
+                    let decision = loop {
                         let seen = table.version(&key);
-                        match table.want(key, &gaps, seen, Holder(holder), now) {
-                            FillDecision::Again => {}
+                        match table.request(key, &gaps, seen, FillHolder(holder), now) {
+                            FillDecision::Retry => {}
                             other => break other,
                         }
                     };
-                    match verdict {
+                    match decision {
                         FillDecision::Granted(grants) => {
                             model.granted(&table, key, &gaps, &grants, now);
                         }
@@ -495,43 +540,43 @@ proptest! {
                             prop_assert!(until > now);
                             model.waiters.push(key);
                         }
-                        FillDecision::Refused(_) | FillDecision::Again => {}
+                        FillDecision::Rejected(_) | FillDecision::Retry => {}
                     }
                 }
-                Step::Progress { which, bytes } => if let Some(id) = model.pick(which) {
+                Step::Progress { lease_index, bytes } => if let Some(id) = model.pick(lease_index) {
                     table.progress(id, bytes, now);
                     model.extend(id, now);
                 },
-                Step::Renew { which } => if let Some(id) = model.pick(which) {
+                Step::Renew { lease_index } => if let Some(id) = model.pick(lease_index) {
                     table.renew(id, now);
                     model.extend(id, now);
                 },
-                Step::End { which, why } => if let Some(id) = model.pick(which) {
-                    table.end(id, why, now);
+                Step::End { lease_index, why: reason } => if let Some(id) = model.pick(lease_index) {
+                    table.end(id, reason, now);
                 },
-                Step::Abandon { holder } => table.abandon(Holder(holder), now),
-                Step::Leave { which } => if !model.waiters.is_empty() {
-                    let key = model.waiters.swap_remove(which % model.waiters.len());
-                    table.leave(&key);
+                Step::Abandon { holder } => table.abandon(FillHolder(holder), now),
+                Step::RemoveWaiter { lease_index } => if !model.waiters.is_empty() {
+                    let key = model.waiters.swap_remove(lease_index % model.waiters.len());
+                    table.remove_waiter(&key);
                 },
-                Step::Pass { millis } => now += Duration::from_millis(millis),
+                Step::AdvanceTime { millis } => now += Duration::from_millis(millis),
             }
-            let (leases, marks, waiters) = table.load();
-            prop_assert!(leases <= settings().leases && marks <= settings().leases);
+            let (leases, cached_rejections, waiters) = table.counts();
+            prop_assert!(leases <= settings().leases && cached_rejections <= settings().leases);
             prop_assert!(waiters <= settings().waiters && waiters == model.waiters.len());
         }
-        // Nothing stays.
+        // Once all waiters leave and all leases expire, the table must be empty.
         for key in std::mem::take(&mut model.waiters) {
-            table.leave(&key);
+            table.remove_waiter(&key);
         }
         now += settings().lease * 20;
         let last = small_key(9, 9);
-        let verdict = table.want(last, std::slice::from_ref(&(0..1)), 0, Holder(9), now);
-        let FillDecision::Granted(grants) = verdict else {
-            panic!("there is room: {verdict:?}");
+        let decision = table.request(last, std::slice::from_ref(&(0..1)), 0, FillHolder(9), now);
+        let FillDecision::Granted(grants) = decision else {
+            panic!("there is room: {decision:?}");
         };
-        prop_assert_eq!(table.load(), (1, 0, 0));
-        table.end(grants[0].lease, Ending::GaveUp, now);
+        prop_assert_eq!(table.counts(), (1, 0, 0));
+        table.end(grants[0].lease, LeaseEndReason::Released, now);
         prop_assert!(table.is_empty());
     }
 }

@@ -1,16 +1,16 @@
-//! How many bytes the memory tier may use, exactly.
+//! Exact memory accounting for the memory tier.
 //!
-//! Bytes are reserved before anything is allocated for them, and given back by dropping
-//! what they were reserved as.
+//! Bytes are reserved before they are allocated, and released by dropping the reservation.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The limit: bytes reserved now, of a total less what others hold.
+/// Tracks the reserved bytes against the tier's limit, less the memory used externally by the disk
+/// index.
 #[derive(Debug)]
 pub(super) struct Budget {
     pub(super) total: u64,
-    pub(super) aside: AtomicU64,
+    pub(super) external: AtomicU64,
     /// The part of `used` that evicted blocks will release once they are written to disk.
     pub(super) draining: AtomicU64,
     used: AtomicU64,
@@ -20,16 +20,17 @@ impl Budget {
     pub(super) fn new(total: u64) -> Self {
         Self {
             total,
-            aside: AtomicU64::new(0),
+            external: AtomicU64::new(0),
             draining: AtomicU64::new(0),
             used: AtomicU64::new(0),
         }
     }
 
-    /// What is left for blocks.
+    /// Returns the bytes available for blocks: the total minus twice the external usage, which
+    /// leaves it space to double.
     pub(super) fn capacity(&self) -> u64 {
-        let aside = self.aside.load(Ordering::Relaxed);
-        self.total.saturating_sub(aside.saturating_mul(2))
+        let external = self.external.load(Ordering::Relaxed);
+        self.total.saturating_sub(external.saturating_mul(2))
     }
 
     pub(super) fn used(&self) -> u64 {
@@ -42,13 +43,16 @@ impl Budget {
         self.used().saturating_sub(draining).saturating_add(bytes) <= self.capacity()
     }
 
-    pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Option<Reserved> {
+    pub(super) fn reserve(self: &Arc<Self>, bytes: u64) -> Option<Reservation> {
         let capacity = self.capacity();
-        let fits = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= capacity);
+        let fits = |used: u64| {
+            used.checked_add(bytes)
+                .filter(|new_used| *new_used <= capacity)
+        };
         self.used
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits)
             .ok()?;
-        Some(Reserved {
+        Some(Reservation {
             budget: Arc::clone(self),
             bytes,
         })
@@ -59,17 +63,17 @@ impl Budget {
     }
 }
 
-/// Bytes of the budget, given back on drop.
+/// Bytes reserved from a [`Budget`]. They are released on drop.
 #[derive(Debug)]
-pub(super) struct Reserved {
+pub(super) struct Reservation {
     budget: Arc<Budget>,
     bytes: u64,
 }
 
-impl Reserved {
-    pub(super) fn split(&mut self, bytes: u64) -> Reserved {
+impl Reservation {
+    pub(super) fn split(&mut self, bytes: u64) -> Reservation {
         self.bytes -= bytes;
-        Reserved {
+        Reservation {
             budget: Arc::clone(&self.budget),
             bytes,
         }
@@ -79,13 +83,14 @@ impl Reserved {
         self.bytes
     }
 
-    /// Leaves the bytes reserved; somebody else will release them.
-    pub(super) fn keep(mut self) {
+    /// Consumes the reservation without releasing its bytes. The caller must release them later
+    /// with [`Budget::release`].
+    pub(super) fn detach(mut self) {
         self.bytes = 0;
     }
 }
 
-impl Drop for Reserved {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.budget.release(self.bytes);
     }

@@ -1,13 +1,14 @@
-//! A complete block in a memory file of its own.
+//! Stores each complete block in its own memfd.
 //!
-//! Written once, sealed, and mapped for reading ([`Sealed`]): from then on nobody, this process
-//! included, can change or cut it, so its descriptor can be passed on and its bytes can be
-//! lent without a copy. A block that was handed in as such a file keeps that one. A file is
-//! never used for another block. What it takes up (whole pages) counts until the last of its
-//! bytes and the last of its borrowers is gone.
+//! The memfd is written once, sealed, and mapped read-only ([`SealedMemfd`]). After that no
+//! process, including this one, can modify or truncate it, so its descriptor can be passed on and
+//! its bytes shared without copying. A block that a client passed as a memfd keeps that file. A
+//! memfd is never reused for another block. Its size in whole pages counts against the budget until
+//! the last reference to its bytes or its descriptor is dropped.
 //!
-//! There is a bounded number of them: each costs a descriptor and a mapping. Beyond it, and
-//! where the system has no memory files, blocks stay on the heap, and cannot be passed.
+//! The number of memfds is limited, because each needs a descriptor and a mapping. Beyond the
+//! limit, or on systems without memfds, blocks stay on the heap and cannot be passed as
+//! descriptors.
 
 use std::fs::File;
 use std::io;
@@ -20,47 +21,48 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::budget::Reserved;
+use super::budget::Reservation;
 use crate::chunk::CHUNK;
-use crate::image::{Image, Run};
-use crate::sealed::{Sealed, pages};
+use crate::image::{BlockImage, CachedRun};
+use crate::sealed::{SealedMemfd, round_up_to_pages};
 
-/// What a memory file costs beside its pages: the system's file and mapping, about.
-const FILE_COST: u64 = 2048;
-/// Below this a descriptor costs more than the copy that it spares.
-const SMALLEST: u64 = CHUNK;
-/// The name that the system shows for them.
-const NAME: &str = "arustio-block";
+/// Approximate kernel overhead in bytes of a memfd and its mapping, excluding its pages.
+const MEMFD_OVERHEAD: u64 = 2048;
+/// Minimum block length in bytes for using a memfd. For smaller blocks, a descriptor costs more
+/// than the copy that it avoids.
+const MIN_MEMFD_BLOCK_LEN: u64 = CHUNK;
+/// The name of the memfds, as shown in `/proc`.
+const MEMFD_NAME: &str = "arustio-block";
 
-/// A sealed memory file with a whole block.
+/// A sealed memfd that holds a complete block.
 #[derive(Debug)]
 pub(super) struct MemfdBlock {
-    sealed: Sealed,
+    sealed: SealedMemfd,
     cost: u64,
-    _reserved: Reserved,
+    _reserved: Reservation,
     _permit: OwnedSemaphorePermit,
 }
 
 impl MemfdBlock {
-    /// The file, for reading; the block begins at its first byte.
+    /// Returns a read-only handle to the memfd. The block starts at offset 0.
     pub(super) fn file(&self) -> Arc<File> {
         self.sealed.file()
     }
 
-    /// Bytes that it takes up.
+    /// Returns the bytes that the memfd counts against the memory budget.
     pub(super) fn cost(&self) -> u64 {
         self.cost
     }
 
-    /// The block as one run, whose checksums are those of `image`.
-    pub(super) fn run(self: &Arc<Self>, image: &Image) -> Run {
-        Run {
-            first: 0,
-            bytes: Bytes::from_owner(Shared(Arc::clone(self))),
-            sums: image
+    /// Returns the block as a single run backed by the memfd, with the checksums of `image`.
+    pub(super) fn run(self: &Arc<Self>, image: &BlockImage) -> CachedRun {
+        CachedRun {
+            first_chunk: 0,
+            bytes: Bytes::from_owner(MemfdBytes(Arc::clone(self))),
+            checksums: image
                 .runs
                 .iter()
-                .flat_map(|run| &run.sums)
+                .flat_map(|run| &run.checksums)
                 .copied()
                 .collect(),
             file: Some(self.sealed.clone()),
@@ -68,46 +70,53 @@ impl MemfdBlock {
     }
 }
 
-struct Shared(Arc<MemfdBlock>);
+struct MemfdBytes(Arc<MemfdBlock>);
 
-impl AsRef<[u8]> for Shared {
+impl AsRef<[u8]> for MemfdBytes {
     fn as_ref(&self) -> &[u8] {
         self.0.sealed.as_ref()
     }
 }
 
-/// Makes memory files, so many at a time.
+/// Creates memfds, and limits how many exist at a time.
 #[derive(Debug)]
 pub(super) struct MemfdPool {
-    /// One for each that there may be.
+    /// One permit per allowed memfd.
     permits: Arc<Semaphore>,
-    /// The system has none.
-    off: AtomicBool,
+    /// Set once memfds turn out to be unsupported or forbidden on this system.
+    unsupported: AtomicBool,
 }
 
 impl MemfdPool {
-    pub(super) fn new(most: usize) -> Self {
+    pub(super) fn new(max_memfds: usize) -> Self {
         Self {
-            permits: Arc::new(Semaphore::new(most)),
-            off: AtomicBool::new(false),
+            permits: Arc::new(Semaphore::new(max_memfds)),
+            unsupported: AtomicBool::new(false),
         }
     }
 
-    /// What the memory file of this block takes up; `None` if it will not get one now.
-    pub(super) fn cost(&self, image: &Image) -> Option<u64> {
+    /// Returns the bytes that a memfd for `image` would use. Returns `None` if the block is too
+    /// small or no memfd is available.
+    pub(super) fn cost(&self, image: &BlockImage) -> Option<u64> {
         let full = self.permits.available_permits() == 0;
-        if full || self.off.load(Ordering::Relaxed) || image.block_len < SMALLEST {
+        if full || self.unsupported.load(Ordering::Relaxed) || image.block_len < MIN_MEMFD_BLOCK_LEN
+        {
             return None;
         }
-        let sums = 4 * u64::from(image.present_chunks());
-        Some(pages(image.block_len) + sums + FILE_COST)
+        let checksum_bytes = 4 * u64::from(image.present_chunks());
+        Some(round_up_to_pages(image.block_len) + checksum_bytes + MEMFD_OVERHEAD)
     }
 
-    /// Copies a complete block into a memory file whose cost is reserved, or takes the file that
-    /// it came in; `None` if the system does not give one.
-    pub(super) fn make(&self, image: &Image, reserved: Reserved) -> Option<Arc<MemfdBlock>> {
+    /// Copies a complete block into a new memfd, or reuses the memfd that it was passed in.
+    /// `reserved` must cover its cost. Returns `None` if the limit is reached or creating the memfd
+    /// fails.
+    pub(super) fn allocate(
+        &self,
+        image: &BlockImage,
+        reserved: Reservation,
+    ) -> Option<Arc<MemfdBlock>> {
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        match came_in(image).map_or_else(|| write(image), Ok) {
+        match passed_memfd(image).map_or_else(|| write(image), Ok) {
             Ok(sealed) => Some(Arc::new(MemfdBlock {
                 sealed,
                 cost: reserved.bytes(),
@@ -115,19 +124,20 @@ impl MemfdPool {
                 _permit: permit,
             })),
             Err(error) => {
-                self.failed(&error);
+                self.handle_error(&error);
                 None
             }
         }
     }
 
-    /// Too little of something may pass; what is not there, or is forbidden, stays so.
-    fn failed(&self, error: &io::Error) {
-        let never = [Errno::NOSYS, Errno::PERM, Errno::ACCESS, Errno::NOENT];
+    /// Logs a failure to create a memfd. Disables memfds if they are unsupported or forbidden, but
+    /// not after other errors, such as resource exhaustion, which may be temporary.
+    fn handle_error(&self, error: &io::Error) {
+        let permanent_errors = [Errno::NOSYS, Errno::PERM, Errno::ACCESS, Errno::NOENT];
         let code = Errno::from_io_error(error);
-        if !code.is_some_and(|code| never.contains(&code)) {
+        if !code.is_some_and(|code| permanent_errors.contains(&code)) {
             tracing::debug!("no memory file for a block, which stays on the heap: {error}");
-        } else if !self.off.swap(true, Ordering::Relaxed) {
+        } else if !self.unsupported.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 "no memory files on this system: blocks stay on the heap, and clients on \
                  this host read them through sockets ({error})"
@@ -136,28 +146,29 @@ impl MemfdPool {
     }
 }
 
-/// The file that a whole block was handed in, if it can be counted like one of ours.
-fn came_in(image: &Image) -> Option<Sealed> {
+/// Returns the memfd in which a client passed the whole block, provided that it has no excess pages
+/// and so can be accounted by its length.
+fn passed_memfd(image: &BlockImage) -> Option<SealedMemfd> {
     let [run] = &image.runs[..] else {
         return None;
     };
-    let sealed = run.file.as_ref().filter(|sealed| sealed.is_exact())?;
-    sealed.holds(&run.bytes).then(|| sealed.clone())
+    let sealed = run.file.as_ref().filter(|sealed| sealed.has_exact_size())?;
+    sealed.backs(&run.bytes).then(|| sealed.clone())
 }
 
-fn write(image: &Image) -> io::Result<Sealed> {
+fn write(image: &BlockImage) -> io::Result<SealedMemfd> {
     let file = create()?;
     for run in &image.runs {
-        file.write_all_at(&run.bytes, u64::from(run.first) * CHUNK)?;
+        file.write_all_at(&run.bytes, u64::from(run.first_chunk) * CHUNK)?;
     }
-    Sealed::own(&file, image.block_len)
+    SealedMemfd::from_own_file(&file, image.block_len)
 }
 
 fn create() -> io::Result<File> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-    let fd = match memfd_create(NAME, flags | MemfdFlags::NOEXEC_SEAL) {
-        // Systems before Linux 6.3 do not know that it is not to be executed.
-        Err(Errno::INVAL) => memfd_create(NAME, flags),
+    let fd = match memfd_create(MEMFD_NAME, flags | MemfdFlags::NOEXEC_SEAL) {
+        // Kernels before Linux 6.3 do not support `MFD_NOEXEC_SEAL`.
+        Err(Errno::INVAL) => memfd_create(MEMFD_NAME, flags),
         other => other,
     };
     Ok(File::from(fd?))

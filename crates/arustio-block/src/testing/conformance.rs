@@ -1,6 +1,6 @@
-//! What every block store has to do, as one function.
+//! The conformance suite for implementations of [`BlockStore`].
 //!
-//! [`run`] and [`run_without_space`] panic with the name of the rule that is broken.
+//! [`run`] and [`run_without_space`] panic with a description of the rule that is violated.
 
 use std::future::Future;
 use std::ops::Range;
@@ -11,39 +11,40 @@ use bytes::Bytes;
 
 use super::{content_bytes, small_key};
 use crate::chunk::{CHUNK, checksum};
-use crate::store::{BlockStore, BlockWrite, Borrowed, Parts, Rejection, WriteOutcome};
+use crate::store::{BlockStore, BlockWrite, Parts, SharedRange, WriteOutcome, WriteRejection};
 
-/// Length of the blocks that the suite writes: the smallest size, two chunks.
+/// Length in bytes of the blocks that the suite writes: two chunks, the smallest block size.
 const LEN: u64 = 2 * CHUNK;
 const MOUNT: MountId = MountId::new(5);
 
-/// Checks a store; `make` gives an empty one, with room for 4 MiB and ready for writes.
-pub async fn run<F, Made>(make: F)
+/// Runs the full conformance suite. `new_store` must return an empty block store that has a
+/// capacity of 4 MiB and is ready for writes.
+pub async fn run<F, StoreFuture>(new_store: F)
 where
-    F: Fn() -> Made,
-    Made: Future<Output = Arc<dyn BlockStore>>,
+    F: Fn() -> StoreFuture,
+    StoreFuture: Future<Output = Arc<dyn BlockStore>>,
 {
-    run_without_space(&make).await;
-    returns_what_was_written(&*make().await).await;
-    keeps_parts(&*make().await).await;
-    keeps_the_first_bytes(&*make().await).await;
-    forgets_what_is_selected(&*make().await).await;
-    scans_in_order(&*make().await).await;
-    takes_concurrent_writes(make().await).await;
-    stays_within_its_capacity(&*make().await).await;
-    heeds_what_is_expected(&*make().await).await;
-    keeps_what_is_borrowed(&*make().await).await;
+    run_without_space(&new_store).await;
+    returns_written_bytes(&*new_store().await).await;
+    stores_partial_blocks(&*new_store().await).await;
+    rejects_conflicting_writes(&*new_store().await).await;
+    removes_selected_blocks(&*new_store().await).await;
+    scans_in_order(&*new_store().await).await;
+    accepts_concurrent_writes(new_store().await).await;
+    stays_within_its_capacity(&*new_store().await).await;
+    follows_eviction_hints(&*new_store().await).await;
+    pins_shared_blocks(&*new_store().await).await;
 }
 
-/// Checks what also holds for a store that keeps nothing.
-pub async fn run_without_space<F, Made>(make: F)
+/// Runs the checks that also apply to a block store with zero capacity.
+pub async fn run_without_space<F, StoreFuture>(new_store: F)
 where
-    F: Fn() -> Made,
-    Made: Future<Output = Arc<dyn BlockStore>>,
+    F: Fn() -> StoreFuture,
+    StoreFuture: Future<Output = Arc<dyn BlockStore>>,
 {
-    refuses_what_makes_no_sense(&*make().await).await;
-    misses_what_was_never_written(&*make().await).await;
-    closes(&*make().await).await;
+    rejects_invalid_writes(&*new_store().await).await;
+    misses_unwritten_blocks(&*new_store().await).await;
+    closes(&*new_store().await).await;
 }
 
 fn key(index: u64) -> BlockKey {
@@ -94,7 +95,7 @@ async fn read(store: &dyn BlockStore, key: BlockKey, range: Range<u64>) -> Parts
     parts
 }
 
-async fn refuses_what_makes_no_sense(store: &dyn BlockStore) {
+async fn rejects_invalid_writes(store: &dyn BlockStore) {
     let too_long = BlockWrite {
         block_len: key(0).size.bytes() + 1,
         ..write(key(0), 0..LEN)
@@ -108,20 +109,20 @@ async fn refuses_what_makes_no_sense(store: &dyn BlockStore) {
         ..write(key(0), 0..LEN)
     };
     assert!(store.write(outside).await.is_err(), "outside of the block");
-    let torn = BlockWrite {
+    let corrupt = BlockWrite {
         checksum: Checksum(checksum(&bytes(key(0), 0..LEN)).0 ^ 1),
         ..write(key(0), 0..LEN)
     };
-    let refused = WriteOutcome::Rejected(Rejection::ChecksumMismatch);
+    let rejected = WriteOutcome::Rejected(WriteRejection::ChecksumMismatch);
     assert_eq!(
-        put(store, torn).await,
-        refused,
+        put(store, corrupt).await,
+        rejected,
         "a payload that was torn on the way"
     );
-    let crumbs = put(store, write(key(0), 1..CHUNK)).await;
+    let unaligned = put(store, write(key(0), 1..CHUNK)).await;
     assert_eq!(
-        crumbs,
-        WriteOutcome::Rejected(Rejection::Unaligned),
+        unaligned,
+        WriteOutcome::Rejected(WriteRejection::Unaligned),
         "no whole chunk"
     );
     assert!(
@@ -130,18 +131,18 @@ async fn refuses_what_makes_no_sense(store: &dyn BlockStore) {
     );
 }
 
-async fn misses_what_was_never_written(store: &dyn BlockStore) {
+async fn misses_unwritten_blocks(store: &dyn BlockStore) {
     assert!(read(store, key(0), 0..LEN).await.is_empty());
     assert!(store.try_read_memory(key(0), 0..LEN).is_none());
-    let borrowed = store.borrow(key(0), 0..LEN).await;
-    assert!(borrowed.expect("borrowing does not fail").is_none());
+    let shared = store.share(key(0), 0..LEN).await;
+    assert!(shared.expect("borrowing does not fail").is_none());
     assert_eq!(
         store.contains(key(0)).await.expect("asking does not fail"),
         None
     );
 }
 
-async fn returns_what_was_written(store: &dyn BlockStore) {
+async fn returns_written_bytes(store: &dyn BlockStore) {
     store_block(store, key(0)).await;
     for range in [
         0..LEN,
@@ -151,33 +152,33 @@ async fn returns_what_was_written(store: &dyn BlockStore) {
         LEN - 1..LEN,
         100..LEN + 50,
     ] {
-        let asked = range.start..range.end.min(LEN);
+        let requested = range.start..range.end.min(LEN);
         let parts = read(store, key(0), range.clone()).await;
         assert_eq!(parts.block_len, Some(LEN));
         assert!(parts.covers(&range), "all of {range:?} is there");
         let got = parts.contiguous().expect("without a gap");
-        assert_eq!(got, bytes(key(0), asked), "{range:?}");
+        assert_eq!(got, bytes(key(0), requested), "{range:?}");
     }
     assert!(read(store, key(0), 7..7).await.is_empty());
     assert!(read(store, key(0), LEN..LEN + 9).await.is_empty());
     let presence = store.contains(key(0)).await.expect("asking does not fail");
     assert!(presence.expect("it is there").is_complete());
-    let borrowed = store.borrow(key(0), 3..LEN - 3).await;
-    check_borrowed(
-        borrowed
+    let shared = store.share(key(0), 3..LEN - 3).await;
+    check_shared(
+        shared
             .expect("borrowing does not fail")
             .expect("it is there"),
     );
-    let outside = store.borrow(key(0), 3..LEN + 3).await;
+    let outside = store.share(key(0), 3..LEN + 3).await;
     drop(outside.expect("a borrow beyond the end does not fail"));
 }
 
-fn check_borrowed(borrowed: Borrowed) {
+fn check_shared(shared: SharedRange) {
     use std::os::unix::fs::FileExt;
     let expected = bytes(key(0), 3..LEN - 3);
-    match borrowed {
-        Borrowed::Memory(parts) => assert_eq!(parts.contiguous(), Some(expected)),
-        Borrowed::File(file) => {
+    match shared {
+        SharedRange::Memory(parts) => assert_eq!(parts.contiguous(), Some(expected)),
+        SharedRange::File(file) => {
             let mut got = vec![0; expected.len()];
             file.file
                 .read_exact_at(&mut got, file.offset)
@@ -187,17 +188,17 @@ fn check_borrowed(borrowed: Borrowed) {
     }
 }
 
-async fn keeps_parts(store: &dyn BlockStore) {
-    // The second chunk, and crumbs of the first that are not kept.
+async fn stores_partial_blocks(store: &dyn BlockStore) {
+    // Write the second chunk and part of the first. The partial chunk is discarded.
     let outcome = put(store, write(key(0), 10..LEN)).await;
     assert_eq!(outcome, WriteOutcome::Stored);
     let parts = read(store, key(0), 0..LEN).await;
     assert_eq!(parts.missing(&(0..LEN)).first(), Some(&(0..CHUNK)));
     assert_eq!(parts.len(), CHUNK);
     assert!(store.try_read_memory(key(0), 0..LEN).is_none());
-    let borrowed = store.borrow(key(0), 0..LEN).await;
+    let shared = store.share(key(0), 0..LEN).await;
     assert!(
-        borrowed.expect("borrowing does not fail").is_none(),
+        shared.expect("borrowing does not fail").is_none(),
         "not all is there"
     );
     let presence = store.contains(key(0)).await.expect("asking does not fail");
@@ -209,20 +210,20 @@ async fn keeps_parts(store: &dyn BlockStore) {
     assert!(read(store, key(0), 0..LEN).await.covers(&(0..LEN)));
 }
 
-async fn keeps_the_first_bytes(store: &dyn BlockStore) {
+async fn rejects_conflicting_writes(store: &dyn BlockStore) {
     store_block(store, key(0)).await;
     let again = put(store, write(key(0), 0..LEN)).await;
     assert_eq!(again, WriteOutcome::AlreadyPresent);
     let other = bytes(key(1), 0..LEN);
-    let liar = BlockWrite {
+    let conflicting = BlockWrite {
         checksum: checksum(&other),
         payload: other,
         ..write(key(0), 0..LEN)
     };
-    let refused = WriteOutcome::Rejected(Rejection::Disagrees);
+    let rejected = WriteOutcome::Rejected(WriteRejection::Disagrees);
     assert_eq!(
-        put(store, liar).await,
-        refused,
+        put(store, conflicting).await,
+        rejected,
         "other bytes under the same key"
     );
     let shorter = BlockWrite {
@@ -231,34 +232,34 @@ async fn keeps_the_first_bytes(store: &dyn BlockStore) {
     };
     assert_eq!(
         put(store, shorter).await,
-        refused,
+        rejected,
         "another length under the same key"
     );
     assert!(read(store, key(0), 0..LEN).await.covers(&(0..LEN)));
 }
 
-async fn forgets_what_is_selected(store: &dyn BlockStore) {
+async fn removes_selected_blocks(store: &dyn BlockStore) {
     let other_content = small_key(2, 0);
-    let there = |key| async move { !read(store, key, 0..LEN).await.is_empty() };
+    let is_cached = |key| async move { !read(store, key, 0..LEN).await.is_empty() };
     for key in [key(0), key(1), key(2), other_content] {
         store_block(store, key).await;
     }
-    let elsewhere = BlockWrite {
+    let other_mount = BlockWrite {
         mount: MountId::new(6),
         ..write(small_key(3, 0), 0..LEN)
     };
-    put(store, elsewhere).await;
+    put(store, other_mount).await;
     let remove = |selector| async move {
         let removed = store.remove(selector).await;
         removed.expect("removing does not fail").blocks
     };
     assert!(remove(BlockSelector::Block(key(0))).await > 0);
-    assert!(!there(key(0)).await && there(key(1)).await);
+    assert!(!is_cached(key(0)).await && is_cached(key(1)).await);
     assert_eq!(remove(BlockSelector::Block(key(0))).await, 0);
     assert!(remove(BlockSelector::Content(key(1).content)).await > 0);
-    assert!(!there(key(1)).await && !there(key(2)).await && there(other_content).await);
+    assert!(!is_cached(key(1)).await && !is_cached(key(2)).await && is_cached(other_content).await);
     assert!(remove(BlockSelector::Mount(MOUNT)).await > 0);
-    assert!(!there(other_content).await && there(small_key(3, 0)).await);
+    assert!(!is_cached(other_content).await && is_cached(small_key(3, 0)).await);
 }
 
 async fn scans_in_order(store: &dyn BlockStore) {
@@ -276,7 +277,7 @@ async fn scans_in_order(store: &dyn BlockStore) {
     assert!(page(Some(key(3)), 9).await.is_empty());
 }
 
-async fn takes_concurrent_writes(store: Arc<dyn BlockStore>) {
+async fn accepts_concurrent_writes(store: Arc<dyn BlockStore>) {
     let ranges = [0..LEN, 0..CHUNK, CHUNK..LEN, 0..LEN];
     let writers = ranges.map(|range| {
         let store = Arc::clone(&store);
@@ -301,18 +302,19 @@ async fn stays_within_its_capacity(store: &dyn BlockStore) {
     assert!(read(store, key(last), 0..LEN).await.covers(&(0..LEN)));
 }
 
-/// Blocks of a removed file are in nobody's way, and what is wanted stays.
-async fn heeds_what_is_expected(store: &dyn BlockStore) {
+/// Checks that blocks hinted as unwanted, such as those of a deleted file, are evicted before the
+/// others.
+async fn follows_eviction_hints(store: &dyn BlockStore) {
     for index in 0..8 {
         store_block(store, key(index)).await;
         assert!(!read(store, key(index), 0..LEN).await.is_empty());
     }
-    store.regard(key(999), EvictionHint::Unwanted);
+    store.hint(key(999), EvictionHint::Unwanted);
     for index in 4..8 {
-        store.regard(key(index), EvictionHint::Unwanted);
-        let there = store.contains(key(index)).await;
+        store.hint(key(index), EvictionHint::Unwanted);
+        let presence = store.contains(key(index)).await;
         assert!(
-            there.expect("asking does not fail").is_some(),
+            presence.expect("asking does not fail").is_some(),
             "until there is need"
         );
     }
@@ -325,27 +327,27 @@ async fn heeds_what_is_expected(store: &dyn BlockStore) {
     }
 }
 
-/// How many of these blocks are there. Looking is no use of them.
+/// Returns how many of the blocks at `indexes` are cached, without counting as a use of them.
 async fn count(store: &dyn BlockStore, indexes: Range<u64>) -> usize {
     let mut count = 0;
     for index in indexes {
-        let there = store.contains(key(index)).await;
-        count += usize::from(there.expect("asking does not fail").is_some());
+        let presence = store.contains(key(index)).await;
+        count += usize::from(presence.expect("asking does not fail").is_some());
     }
     count
 }
 
-async fn keeps_what_is_borrowed(store: &dyn BlockStore) {
+async fn pins_shared_blocks(store: &dyn BlockStore) {
     store_block(store, key(0)).await;
-    let borrow = |range| async {
-        let borrowed = store.borrow(key(0), range).await;
-        borrowed.expect("borrowing does not fail")
+    let share = |range| async {
+        let shared = store.share(key(0), range).await;
+        shared.expect("borrowing does not fail")
     };
-    let first = borrow(3..LEN - 3).await.expect("it is there");
-    let second = borrow(0..LEN).await.expect("it is there");
-    if let Borrowed::File(file) = &second {
-        let sum = checksum(&bytes(key(0), 0..LEN));
-        assert_eq!(file.checksum, Some(sum), "of what arrived");
+    let first = share(3..LEN - 3).await.expect("it is there");
+    let second = share(0..LEN).await.expect("it is there");
+    if let SharedRange::File(file) = &second {
+        let expected_checksum = checksum(&bytes(key(0), 0..LEN));
+        assert_eq!(file.checksum, Some(expected_checksum), "of what arrived");
         let truncated = file.file.set_len(0);
         assert!(truncated.is_err(), "what is borrowed can only be read");
     }
@@ -356,16 +358,16 @@ async fn keeps_what_is_borrowed(store: &dyn BlockStore) {
             assert!(usage.used <= usage.capacity, "{usage:?}");
         }
     }
-    if let Borrowed::File(_) = &first {
+    if let SharedRange::File(_) = &first {
         assert!(read(store, key(0), 0..LEN).await.covers(&(0..LEN)));
-        let again = borrow(3..LEN - 3).await;
-        check_borrowed(again.expect("what is borrowed is not evicted"));
+        let again = share(3..LEN - 3).await;
+        check_shared(again.expect("what is borrowed is not evicted"));
     }
     let removed = store.remove(BlockSelector::Block(key(0))).await;
     removed.expect("removing does not fail");
-    check_borrowed(first);
-    let left: u64 = store.usage().iter().map(|usage| usage.pinned).sum();
-    assert_eq!(left, 0, "what was returned is not kept");
+    check_shared(first);
+    let pinned: u64 = store.usage().iter().map(|usage| usage.pinned).sum();
+    assert_eq!(pinned, 0, "what was returned is not kept");
 }
 
 async fn closes(store: &dyn BlockStore) {

@@ -1,7 +1,7 @@
-//! A disk that misbehaves, around any other.
+//! A fault-injecting wrapper around any [`DiskBackend`].
 //!
-//! Chances are in percent and drawn from a seed. Slowness is a gate and not a delay: a
-//! test stalls the disk, looks at what happens, and lets it go on.
+//! Fault probabilities are percentages, drawn from a seeded RNG. A slow disk is simulated by
+//! blocking instead of sleeping: a test stalls the disk, checks the behavior, and resumes it.
 
 use std::fs::File;
 use std::io;
@@ -10,10 +10,10 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Condvar, Mutex};
 
-use super::Seed;
+use super::SeededRng;
 use crate::disk::{DiskBackend, DiskFile};
 
-/// A wrapper that injects faults; clones share their settings.
+/// A disk wrapper that injects faults. Clones share their fault settings.
 #[derive(Debug, Clone)]
 pub struct FaultyDisk {
     inner: Arc<dyn DiskBackend>,
@@ -22,13 +22,13 @@ pub struct FaultyDisk {
 
 #[derive(Debug)]
 struct Faults {
-    plan: Mutex<Plan>,
-    moving: Condvar,
+    plan: Mutex<FaultPlan>,
+    resumed: Condvar,
 }
 
 #[derive(Debug)]
-struct Plan {
-    seed: Seed,
+struct FaultPlan {
+    rng: SeededRng,
     short_reads: u8,
     bit_flips: u8,
     read_errors: u8,
@@ -39,10 +39,10 @@ struct Plan {
 }
 
 impl FaultyDisk {
-    /// Wraps a disk; without faults until they are set.
-    pub fn new(inner: Arc<dyn DiskBackend>, seed: Seed) -> Self {
-        let plan = Plan {
-            seed,
+    /// Wraps `inner`. No faults are injected until they are enabled.
+    pub fn new(inner: Arc<dyn DiskBackend>, rng: SeededRng) -> Self {
+        let plan = FaultPlan {
+            rng,
             short_reads: 0,
             bit_flips: 0,
             read_errors: 0,
@@ -55,110 +55,110 @@ impl FaultyDisk {
             inner,
             faults: Arc::new(Faults {
                 plan: Mutex::new(plan),
-                moving: Condvar::new(),
+                resumed: Condvar::new(),
             }),
         }
     }
 
-    /// So many percent of the reads return fewer bytes than there are.
+    /// Makes `percent` percent of reads return truncated data.
     pub fn short_reads(&self, percent: u8) {
         self.faults.plan.lock().short_reads = percent;
     }
 
-    /// So many percent of the reads return one bit wrong.
+    /// Makes `percent` percent of reads return data with one flipped bit.
     pub fn bit_flips(&self, percent: u8) {
         self.faults.plan.lock().bit_flips = percent;
     }
 
-    /// So many percent of the reads fail.
+    /// Makes `percent` percent of reads, opens and listings fail.
     pub fn read_errors(&self, percent: u8) {
         self.faults.plan.lock().read_errors = percent;
     }
 
-    /// So many percent of the writes and removals fail.
+    /// Makes `percent` percent of writes and removals fail.
     pub fn write_errors(&self, percent: u8) {
         self.faults.plan.lock().write_errors = percent;
     }
 
-    /// Every write finds the disk full.
+    /// Sets whether every write fails with `StorageFull`.
     pub fn full(&self, full: bool) {
         self.faults.plan.lock().full = full;
     }
 
-    /// Stops every operation until the value is dropped.
+    /// Blocks all file operations until the returned guard is dropped.
     #[must_use = "the disk goes on when this is dropped"]
     pub fn stall(&self) -> Stall {
         self.faults.plan.lock().stalls += 1;
         Stall(Arc::clone(&self.faults))
     }
 
-    /// Operations that a stall holds up now.
+    /// Returns the number of operations that are currently blocked by a stall.
     pub fn waiting(&self) -> u32 {
         self.faults.plan.lock().waiting
     }
 }
 
-/// Holds a disk up.
+/// A guard that blocks the operations of a [`FaultyDisk`] until it is dropped.
 #[derive(Debug)]
 pub struct Stall(Arc<Faults>);
 
 impl Drop for Stall {
     fn drop(&mut self) {
         self.0.plan.lock().stalls -= 1;
-        self.0.moving.notify_all();
+        self.0.resumed.notify_all();
     }
 }
 
 impl Faults {
-    fn pass(&self) {
+    fn wait_while_stalled(&self) {
         let mut plan = self.plan.lock();
         plan.waiting += 1;
         while plan.stalls > 0 {
-            self.moving.wait(&mut plan);
+            self.resumed.wait(&mut plan);
         }
         plan.waiting -= 1;
     }
 
     fn before_change(&self, grows: bool) -> io::Result<()> {
-        self.pass();
+        self.wait_while_stalled();
         let mut plan = self.plan.lock();
         if grows && plan.full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let percent = plan.write_errors;
-        if plan.seed.chance(percent) {
+        if plan.rng.gen_bool_percent(percent) {
             return Err(io::Error::other("injected write error"));
         }
         Ok(())
     }
 
     fn before_read(&self) -> io::Result<()> {
-        self.pass();
+        self.wait_while_stalled();
         let mut plan = self.plan.lock();
         let percent = plan.read_errors;
-        if plan.seed.chance(percent) {
+        if plan.rng.gen_bool_percent(percent) {
             return Err(io::Error::other("injected read error"));
         }
         Ok(())
     }
 
-    fn spoil(&self, bytes: Bytes) -> Bytes {
+    fn corrupt(&self, bytes: Bytes) -> Bytes {
         let mut plan = self.plan.lock();
         let (short, flip) = (plan.short_reads, plan.bit_flips);
         if bytes.is_empty() {
             return bytes;
         }
-        if plan.seed.chance(short) {
-            let len = plan.seed.below(bytes.len() as u64);
+        if plan.rng.gen_bool_percent(short) {
+            let len = plan.rng.below(bytes.len() as u64);
             return bytes.slice(..len as usize);
         }
-        if !plan.seed.chance(flip) {
+        if !plan.rng.gen_bool_percent(flip) {
             return bytes;
         }
-        let bit = plan.seed.below(bytes.len() as u64 * 8);
-        let mut spoiled = BytesMut::from(&bytes[..]);
-        spoiled[(bit / 8) as usize] ^= 1 << (bit % 8);
-        spoiled.freeze()
+        let bit = plan.rng.below(bytes.len() as u64 * 8);
+        let mut corrupted = BytesMut::from(&bytes[..]);
+        corrupted[(bit / 8) as usize] ^= 1 << (bit % 8);
+        corrupted.freeze()
     }
 }
 
@@ -181,9 +181,9 @@ impl DiskBackend for FaultyDisk {
         self.inner.remove(name)
     }
 
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         self.faults.before_read()?;
-        self.inner.list(folder)
+        self.inner.list(dir)
     }
 
     fn free_space(&self) -> io::Result<u64> {
@@ -208,10 +208,10 @@ impl DiskFile for FaultyFile {
 
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         self.faults.before_read()?;
-        Ok(self.faults.spoil(self.inner.read_at(offset, len)?))
+        Ok(self.faults.corrupt(self.inner.read_at(offset, len)?))
     }
 
-    /// Faults cannot be injected into a descriptor, so none is given out.
+    /// Returns `None`, because faults cannot be injected into reads from a raw descriptor.
     fn file(&self) -> Option<Arc<File>> {
         None
     }

@@ -1,8 +1,8 @@
-//! A disk in memory that can crash.
+//! An in-memory disk that can simulate crashes.
 //!
-//! It remembers which files were synced. [`MemDisk::crash`] plays a power failure: a
-//! file that was not synced may be as it was, gone, cut short or half zeros, and a
-//! removal that was not synced may come undone.
+//! It tracks which files were synced. [`MemDisk::crash`] simulates a power failure: an unsynced
+//! file may be intact, reverted, missing, truncated or partly zeroed, and an unsynced removal may
+//! be undone.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -12,10 +12,10 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
-use super::Seed;
+use super::SeededRng;
 use crate::disk::{DiskBackend, DiskFile};
 
-/// Files in memory; clones share them.
+/// An in-memory [`DiskBackend`] for tests. Clones share the same files.
 #[derive(Debug, Clone, Default)]
 pub struct MemDisk {
     state: Arc<Mutex<State>>,
@@ -24,87 +24,90 @@ pub struct MemDisk {
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<String, Bytes>,
-    /// What a power failure leaves: synced versions of files that changed since.
+    /// The last durable contents of each file that has unsynced changes, or `None` if it did not
+    /// exist.
     synced: BTreeMap<String, Option<Bytes>>,
     capacity: Option<u64>,
 }
 
 impl MemDisk {
-    /// An empty disk without a limit.
+    /// Creates an empty disk with unlimited capacity.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Bytes that the disk can hold; `None` for no limit.
+    /// Sets the disk's capacity in bytes. `None` means unlimited.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.lock().capacity = bytes;
     }
 
-    /// Names of all files, in order.
+    /// Returns the names of all files, sorted.
     pub fn names(&self) -> Vec<String> {
         self.state.lock().files.keys().cloned().collect()
     }
 
-    /// The bytes of a file.
+    /// Returns a file's contents, or `None` if it does not exist.
     pub fn bytes(&self, name: &str) -> Option<Bytes> {
         self.state.lock().files.get(name).cloned()
     }
 
-    /// Puts any bytes under a name, behind the back of whoever uses the disk.
-    pub fn plant(&self, name: &str, bytes: impl Into<Bytes>) {
+    /// Creates or overwrites a file directly, bypassing the tier that uses the disk.
+    pub fn insert_file(&self, name: &str, bytes: impl Into<Bytes>) {
         let mut state = self.state.lock();
         state.files.insert(name.to_owned(), bytes.into());
     }
 
-    /// Removes a file behind the back of whoever uses the disk.
-    pub fn snatch(&self, name: &str) {
+    /// Removes a file directly, bypassing the tier that uses the disk.
+    pub fn delete_file(&self, name: &str) {
         self.state.lock().files.remove(name);
     }
 
-    /// Flips one bit of one file; false if there is no file.
-    pub fn flip_bit(&self, seed: &mut Seed) -> bool {
+    /// Flips a random bit in a random file. Returns `false` if there are no files or the chosen
+    /// file is empty.
+    pub fn flip_bit(&self, rng: &mut SeededRng) -> bool {
         let mut state = self.state.lock();
         let files = state.files.len() as u64;
         if files == 0 {
             return false;
         }
-        let at = seed.below(files) as usize;
+        let at = rng.below(files) as usize;
         let Some(bytes) = state.files.values_mut().nth(at) else {
             return false;
         };
         if bytes.is_empty() {
             return false;
         }
-        let bit = seed.below(bytes.len() as u64 * 8);
+        let bit = rng.below(bytes.len() as u64 * 8);
         let mut changed = BytesMut::from(&bytes[..]);
         changed[(bit / 8) as usize] ^= 1 << (bit % 8);
         *bytes = changed.freeze();
         true
     }
 
-    /// Everything on the disk now, as a disk of its own: what a process finds that
-    /// starts after this one was killed.
-    pub fn killed(&self) -> MemDisk {
+    /// Returns an independent copy of the disk, as a new process would find it after the current
+    /// one is killed.
+    pub fn after_kill(&self) -> MemDisk {
         let state = self.state.lock();
         let copy = MemDisk::new();
         copy.state.lock().files = state.files.clone();
         copy
     }
 
-    /// What a power failure at this moment leaves, drawn from `seed`.
-    pub fn crash(&self, seed: &mut Seed) -> MemDisk {
+    /// Returns a copy of the disk as it might be after a power failure, with unsynced changes
+    /// randomly lost or damaged.
+    pub fn crash(&self, rng: &mut SeededRng) -> MemDisk {
         let state = self.state.lock();
         let mut files = state.files.clone();
         for (name, synced) in &state.synced {
-            let now = files.remove(name);
-            let left = match seed.below(4) {
-                0 => now,
+            let current = files.remove(name);
+            let surviving = match rng.below(4) {
+                0 => current,
                 1 => synced.clone(),
-                2 => now.map(|bytes| tear(&bytes, seed)),
-                _ => now.map(|bytes| blank(&bytes, seed)),
+                2 => current.map(|bytes| truncate_randomly(&bytes, rng)),
+                _ => current.map(|bytes| zero_random_suffix(&bytes, rng)),
             };
-            // A synced file never gets lost, only its unsynced successor does.
-            if let Some(bytes) = left.or_else(|| synced.clone()) {
+            // A synced file is never lost; only its unsynced replacement can be.
+            if let Some(bytes) = surviving.or_else(|| synced.clone()) {
                 files.insert(name.clone(), bytes);
             }
         }
@@ -114,15 +117,15 @@ impl MemDisk {
     }
 }
 
-fn tear(bytes: &Bytes, seed: &mut Seed) -> Bytes {
-    bytes.slice(..seed.below(bytes.len() as u64 + 1) as usize)
+fn truncate_randomly(bytes: &Bytes, rng: &mut SeededRng) -> Bytes {
+    bytes.slice(..rng.below(bytes.len() as u64 + 1) as usize)
 }
 
-fn blank(bytes: &Bytes, seed: &mut Seed) -> Bytes {
-    let mut blanked = BytesMut::from(&bytes[..]);
-    let from = seed.below(bytes.len() as u64 + 1) as usize;
-    blanked[from..].fill(0);
-    blanked.freeze()
+fn zero_random_suffix(bytes: &Bytes, rng: &mut SeededRng) -> Bytes {
+    let mut zeroed = BytesMut::from(&bytes[..]);
+    let from = rng.below(bytes.len() as u64 + 1) as usize;
+    zeroed[from..].fill(0);
+    zeroed.freeze()
 }
 
 impl State {
@@ -130,11 +133,11 @@ impl State {
         self.files.values().map(|bytes| bytes.len() as u64).sum()
     }
 
-    /// Remembers what is durable of a name before it changes for the first time.
-    fn remember(&mut self, name: &str) {
+    /// Saves a file's durable contents before its first unsynced change.
+    fn save_durable_version(&mut self, name: &str) {
         if !self.synced.contains_key(name) {
-            let before = self.files.get(name).cloned();
-            self.synced.insert(name.to_owned(), before);
+            let previous = self.files.get(name).cloned();
+            self.synced.insert(name.to_owned(), previous);
         }
     }
 }
@@ -143,14 +146,14 @@ impl DiskBackend for MemDisk {
     fn put_atomic(&self, name: &str, parts: &[Bytes], sync: bool) -> io::Result<()> {
         let bytes = parts.concat();
         let mut state = self.state.lock();
-        let full = state.used() + bytes.len() as u64;
-        if state.capacity.is_some_and(|capacity| full > capacity) {
+        let new_usage = state.used() + bytes.len() as u64;
+        if state.capacity.is_some_and(|capacity| new_usage > capacity) {
             return Err(io::ErrorKind::StorageFull.into());
         }
         if sync {
             state.synced.remove(name);
         } else {
-            state.remember(name);
+            state.save_durable_version(name);
         }
         state.files.insert(name.to_owned(), bytes.into());
         Ok(())
@@ -164,14 +167,14 @@ impl DiskBackend for MemDisk {
     fn remove(&self, name: &str) -> io::Result<()> {
         let mut state = self.state.lock();
         if state.files.contains_key(name) {
-            state.remember(name);
+            state.save_durable_version(name);
             state.files.remove(name);
         }
         Ok(())
     }
 
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let prefix = format!("{folder}/");
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        let prefix = format!("{dir}/");
         let state = self.state.lock();
         let names = state.files.keys();
         Ok(names

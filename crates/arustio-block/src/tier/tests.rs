@@ -1,4 +1,5 @@
-//! The two tiers together: what moves when, and a model with bit flips and restarts.
+//! Tests of the tiered store: movement between the tiers, and a property test with bit flips and
+//! restarts.
 
 mod clocks;
 
@@ -12,7 +13,9 @@ use crate::DiskTier;
 use crate::chunk::CHUNK;
 use crate::config::CheckedBlockConfig;
 use crate::testing::conformance;
-use crate::testing::{FaultyDisk, MemDisk, Seed, config, content_bytes, heap_config, small_key};
+use crate::testing::{
+    FaultyDisk, MemDisk, SeededRng, config, content_bytes, heap_config, small_key,
+};
 
 const LEN: u64 = 2 * CHUNK;
 
@@ -48,7 +51,7 @@ async fn put(store: &TieredStore, key: BlockKey, range: Range<u64>) -> WriteOutc
     store.write(write(key, range)).await.unwrap()
 }
 
-async fn there(store: &TieredStore, key: BlockKey, range: Range<u64>) -> u64 {
+async fn cached_bytes(store: &TieredStore, key: BlockKey, range: Range<u64>) -> u64 {
     let parts = store.read(key, range).await.unwrap();
     for part in &parts.parts {
         let start = key.start() + part.range.start;
@@ -77,7 +80,7 @@ async fn conforms() {
 }
 
 #[tokio::test]
-async fn without_memory_blocks_that_come_in_parts_are_kept_all_the_same() {
+async fn blocks_written_in_parts_are_stored_with_zero_memory_capacity() {
     let disk = MemDisk::new();
     let store = store(disk.clone(), 0).await;
     for chunk in [0, 1] {
@@ -85,24 +88,24 @@ async fn without_memory_blocks_that_come_in_parts_are_kept_all_the_same() {
         let stored = put(&store, small_key(1, 0), range).await;
         assert_eq!(stored, WriteOutcome::Stored);
     }
-    assert_eq!(there(&store, small_key(1, 0), 0..LEN).await, LEN);
+    assert_eq!(cached_bytes(&store, small_key(1, 0), 0..LEN).await, LEN);
     assert_eq!(disk.names().len(), 1);
 }
 
 #[tokio::test]
-async fn complete_blocks_reach_the_disk_and_come_back_to_memory() {
+async fn complete_blocks_are_written_to_disk_and_read_back_into_memory() {
     let disk = MemDisk::new();
     let before = store(disk.clone(), 1 << 20).await;
     put(&before, small_key(1, 0), 0..CHUNK).await;
-    before.settled().await;
+    before.wait_for_write_back().await;
     assert!(disk.names().is_empty(), "a partial block stays in memory");
     put(&before, small_key(1, 0), CHUNK..LEN).await;
-    before.settled().await;
+    before.wait_for_write_back().await;
     assert_eq!(disk.names().len(), 1);
 
-    let after = store(disk.killed(), 1 << 20).await;
+    let after = store(disk.after_kill(), 1 << 20).await;
     assert!(after.try_read_memory(small_key(1, 0), 0..LEN).is_none());
-    assert_eq!(there(&after, small_key(1, 0), 0..LEN).await, LEN);
+    assert_eq!(cached_bytes(&after, small_key(1, 0), 0..LEN).await, LEN);
     assert!(after.try_read_memory(small_key(1, 0), 0..LEN).is_some());
     let [memory, disk] = after.metrics()[..] else {
         unreachable!("two tiers");
@@ -111,23 +114,23 @@ async fn complete_blocks_reach_the_disk_and_come_back_to_memory() {
 }
 
 #[tokio::test]
-async fn partial_blocks_are_written_when_memory_needs_their_space_and_merged() {
+async fn evicted_partial_blocks_are_written_to_disk_and_merged() {
     let disk = MemDisk::new();
     let store = store(disk.clone(), 110 << 10).await;
     put(&store, small_key(1, 0), 0..CHUNK).await;
     for index in 1..4 {
         put(&store, small_key(1, index), 0..LEN).await;
-        store.settled().await;
+        store.wait_for_write_back().await;
     }
     put(&store, small_key(1, 0), CHUNK..LEN).await;
     assert_eq!(
-        there(&store, small_key(1, 0), 0..LEN).await,
+        cached_bytes(&store, small_key(1, 0), 0..LEN).await,
         LEN,
         "half here, half there"
     );
     for index in 4..8 {
         put(&store, small_key(1, index), 0..LEN).await;
-        store.settled().await;
+        store.wait_for_write_back().await;
     }
     let presence = store.contains(small_key(1, 0)).await.unwrap().unwrap();
     assert!(presence.is_complete());
@@ -135,21 +138,21 @@ async fn partial_blocks_are_written_when_memory_needs_their_space_and_merged() {
 }
 
 #[tokio::test]
-async fn closing_writes_out_what_is_only_in_memory() {
+async fn close_flushes_dirty_blocks() {
     let disk = MemDisk::new();
     let before = store(disk.clone(), 1 << 20).await;
     put(&before, small_key(1, 0), 0..CHUNK).await;
     put(&before, small_key(1, 1), 0..LEN).await;
     before.close().await;
-    let after = store(disk.killed(), 1 << 20).await;
-    assert_eq!(there(&after, small_key(1, 0), 0..LEN).await, CHUNK);
-    assert_eq!(there(&after, small_key(1, 1), 0..LEN).await, LEN);
+    let after = store(disk.after_kill(), 1 << 20).await;
+    assert_eq!(cached_bytes(&after, small_key(1, 0), 0..LEN).await, CHUNK);
+    assert_eq!(cached_bytes(&after, small_key(1, 1), 0..LEN).await, LEN);
 }
 
 #[tokio::test]
-async fn a_slow_disk_slows_no_write_and_a_removed_block_stays_removed() {
+async fn a_slow_disk_does_not_block_writes_and_removed_blocks_stay_removed() {
     let disk = MemDisk::new();
-    let faulty = FaultyDisk::new(Arc::new(disk.clone()), Seed::new(3));
+    let faulty = FaultyDisk::new(Arc::new(disk.clone()), SeededRng::new(3));
     let store = store(faulty.clone(), 1 << 20).await;
     let stall = faulty.stall();
     for index in 0..4 {
@@ -164,16 +167,16 @@ async fn a_slow_disk_slows_no_write_and_a_removed_block_stays_removed() {
     let removing = timeout(Duration::from_millis(1), removing);
     assert!(removing.await.is_err(), "the disk part waits for the disk");
     drop(stall);
-    store.settled().await;
+    store.wait_for_write_back().await;
     assert!(disk.names().is_empty(), "{:?}", disk.names());
-    assert_eq!(there(&store, small_key(1, 0), 0..LEN).await, 0);
+    assert_eq!(cached_bytes(&store, small_key(1, 0), 0..LEN).await, 0);
 }
 
 #[tokio::test]
-async fn what_was_being_written_when_it_was_removed_is_gone_after_that() {
+async fn a_block_removed_during_its_spill_is_not_cached_afterward() {
     for seed in 0..50 {
         let disk = MemDisk::new();
-        let faulty = FaultyDisk::new(Arc::new(disk.clone()), Seed::new(seed));
+        let faulty = FaultyDisk::new(Arc::new(disk.clone()), SeededRng::new(seed));
         let store = store(faulty.clone(), 1 << 20).await;
         let stall = faulty.stall();
         for index in 0..4 {
@@ -183,15 +186,15 @@ async fn what_was_being_written_when_it_was_removed_is_gone_after_that() {
             tokio::task::yield_now().await;
         }
         let removing = store.remove(BlockSelector::Mount(MountId::new(1)));
-        let going_on = async {
+        let resume_disk = async {
             tokio::task::yield_now().await;
             drop(stall);
         };
-        let (removed, ()) = tokio::join!(removing, going_on);
+        let (removed, ()) = tokio::join!(removing, resume_disk);
         removed.unwrap();
         for index in 0..4 {
             assert_eq!(
-                there(&store, small_key(1, index), 0..LEN).await,
+                cached_bytes(&store, small_key(1, index), 0..LEN).await,
                 0,
                 "seed {seed}"
             );
@@ -199,10 +202,9 @@ async fn what_was_being_written_when_it_was_removed_is_gone_after_that() {
     }
 }
 
-/// A store whose disk stands still until told otherwise, with room for so many blocks on
-/// the way to it.
+/// Returns a store with a spill limit of `blocks` blocks, and a handle for stalling its disk.
 async fn slow_store(disk: &MemDisk, memory: u64, blocks: u64) -> (TieredStore, FaultyDisk) {
-    let faulty = FaultyDisk::new(Arc::new(disk.clone()), Seed::new(3));
+    let faulty = FaultyDisk::new(Arc::new(disk.clone()), SeededRng::new(3));
     let mut config = config(memory, 4 << 20);
     if let Some(disk) = &mut config.disk {
         disk.settings.write_behind = arustio_types::ByteSize(blocks * LEN);
@@ -211,7 +213,7 @@ async fn slow_store(disk: &MemDisk, memory: u64, blocks: u64) -> (TieredStore, F
 }
 
 #[tokio::test]
-async fn more_than_fits_on_the_way_to_disk_stays_in_memory() {
+async fn blocks_over_the_spill_limit_wait_in_memory() {
     let disk = MemDisk::new();
     let (store, faulty) = slow_store(&disk, 4 << 20, 6).await;
     let stall = faulty.stall();
@@ -220,12 +222,12 @@ async fn more_than_fits_on_the_way_to_disk_stays_in_memory() {
     }
     assert_eq!(store.metrics()[1].not_admitted, 0);
     drop(stall);
-    store.settled().await;
+    store.wait_for_write_back().await;
     assert_eq!(disk.names().len(), 10);
 }
 
 #[tokio::test]
-async fn what_waits_is_admitted_however_its_size_differs_from_what_is_on_the_way() {
+async fn a_queued_block_is_admitted_after_a_spill_of_a_different_size() {
     let disk = MemDisk::new();
     let (store, faulty) = slow_store(&disk, 4 << 20, 2).await;
     let stall = faulty.stall();
@@ -234,7 +236,7 @@ async fn what_waits_is_admitted_however_its_size_differs_from_what_is_on_the_way
     let small = BlockWrite::whole(small, MountId::new(1), payload);
     store.write(small).await.unwrap();
     put(&store, small_key(1, 0), 0..LEN).await;
-    let going_on = async {
+    let resume_disk = async {
         while faulty.waiting() == 0 {
             tokio::task::yield_now().await;
         }
@@ -243,42 +245,42 @@ async fn what_waits_is_admitted_however_its_size_differs_from_what_is_on_the_way
         }
         drop(stall);
     };
-    tokio::join!(store.settled(), going_on);
+    tokio::join!(store.wait_for_write_back(), resume_disk);
     assert_eq!(store.metrics()[1].not_admitted, 0);
     assert_eq!(disk.names().len(), 2);
 }
 
 #[tokio::test]
-async fn of_a_disk_that_cannot_keep_up_the_second_half_is_for_what_was_read() {
+async fn half_of_the_spill_limit_is_reserved_for_reused_blocks() {
     let disk = MemDisk::new();
-    // Room in memory for ten blocks, and for eight on the way to disk.
+    // Ten blocks fit in memory, and eight within the spill limit.
     let (store, faulty) = slow_store(&disk, 10 * (LEN + 3000), 8).await;
     let stall = faulty.stall();
     for index in 0..10 {
         put(&store, small_key(1, index), 0..LEN).await;
     }
     for index in [5, 8] {
-        assert_eq!(there(&store, small_key(1, index), 0..LEN).await, LEN);
+        assert_eq!(cached_bytes(&store, small_key(1, index), 0..LEN).await, LEN);
     }
-    // Others take their place: 4 to 7 and 9 were never read, and go for good.
+    // New blocks evict the old ones. Blocks 4, 6, 7 and 9 were never read, so they are dropped.
     for index in 20..40 {
         put(&store, small_key(1, index), 0..LEN).await;
         for read in [5, 8] {
             store.try_read_memory(small_key(1, read), 0..LEN);
         }
     }
-    // Blocks 4 and 6 come back soon, and are known from then on.
+    // Blocks 4 and 6 are reinserted soon after their eviction, so they count as reused.
     for index in [4, 6] {
         put(&store, small_key(1, index), 0..LEN).await;
     }
-    let mut left = Vec::new();
+    let mut still_cached = Vec::new();
     for index in 20..40 {
-        let there = store.contains(small_key(1, index)).await.unwrap();
-        left.extend(there.map(|_| index));
+        let presence = store.contains(small_key(1, index)).await.unwrap();
+        still_cached.extend(presence.map(|_| index));
     }
-    assert!(left.len() < 10, "{left:?}");
+    assert!(still_cached.len() < 10, "{still_cached:?}");
     drop(stall);
-    store.settled().await;
+    store.wait_for_write_back().await;
     let on_disk = |index| {
         disk.names()
             .contains(&crate::disk::file_name(small_key(1, index)))
@@ -286,10 +288,10 @@ async fn of_a_disk_that_cannot_keep_up_the_second_half_is_for_what_was_read() {
     assert!((0..4).all(on_disk), "there was room");
     assert!(on_disk(4) && on_disk(6), "{:?}", disk.names());
     let late = (20..40).filter(|index| on_disk(*index));
-    assert!(late.eq(left), "what memory still has gets there");
+    assert!(late.eq(still_cached), "what memory still has gets there");
 }
 
-/// Writes a block in so many parts, as a load does.
+/// Writes a block in `parts` equal parts with the wanted hint, as `fs load` does.
 async fn load(store: &TieredStore, key: BlockKey, parts: u64) {
     for part in 0..parts {
         let wanted = BlockWrite {
@@ -297,7 +299,7 @@ async fn load(store: &TieredStore, key: BlockKey, parts: u64) {
             ..write(key, part * LEN / parts..(part + 1) * LEN / parts)
         };
         assert_eq!(store.write(wanted).await.unwrap(), WriteOutcome::Stored);
-        store.regard(key, EvictionHint::Wanted);
+        store.hint(key, EvictionHint::Wanted);
     }
 }
 
@@ -348,7 +350,11 @@ async fn concurrent_loads_lose_nothing_however_small_memory_is() {
                 assert_eq!(presence.map(|it| it.present), Some(LEN), "{key}, {case}");
             }
             for key in keys() {
-                assert_eq!(there(&store, key, 0..LEN).await, LEN, "{key}, {case}");
+                assert_eq!(
+                    cached_bytes(&store, key, 0..LEN).await,
+                    LEN,
+                    "{key}, {case}"
+                );
             }
         }
     }
@@ -368,31 +374,31 @@ async fn ordinary_writes_do_not_displace_loaded_blocks_before_they_are_on_disk()
         }
     }
     for index in 0..8 {
-        assert_eq!(there(&store, small_key(1, index), 0..LEN).await, LEN);
+        assert_eq!(cached_bytes(&store, small_key(1, index), 0..LEN).await, LEN);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_load_goes_on_beside_a_disk_that_hangs_and_what_is_on_its_way_there_is_found() {
+async fn a_load_continues_on_a_stalled_disk_and_in_flight_spills_are_readable() {
     let (store, faulty) = slow_store(&MemDisk::new(), 10 * LEN, 4).await;
     let _stall = faulty.stall();
     for index in 0..40 {
-        // A paused clock does not go on by itself while a thread of the disk works.
+        // A paused clock does not auto-advance while a blocking disk thread is running.
         let time = tokio::time::advance(2 * DISK_STALL_TIMEOUT);
         tokio::join!(biased; load(&store, small_key(1, index), 1), time);
     }
     let first = small_key(1, 0);
     assert!(store.try_read_memory(first, 0..LEN).is_none());
     assert!(store.contains(first).await.unwrap().is_some());
-    assert_eq!(there(&store, first, 0..LEN).await, LEN);
+    assert_eq!(cached_bytes(&store, first, 0..LEN).await, LEN);
 }
 
 #[tokio::test]
-async fn the_index_of_the_disk_counts_as_memory() {
+async fn the_disk_index_counts_against_the_memory_tier() {
     let store = store(MemDisk::new(), 1 << 20).await;
     for index in 0..20 {
         put(&store, small_key(1, index), 0..LEN).await;
-        store.settled().await;
+        store.wait_for_write_back().await;
     }
     store
         .remove(BlockSelector::Mount(MountId::new(1)))
@@ -409,7 +415,7 @@ enum Op {
     Write(u64, u64, u64),
     Read(u64, u64, u64),
     Remove(u64),
-    Settle,
+    WaitForWriteBack,
     Flip,
     Restart,
 }
@@ -420,14 +426,14 @@ fn op() -> impl Strategy<Value = Op> {
         8 => (index.clone(), 0..=LEN, 0..=LEN).prop_map(|(i, a, b)| Op::Write(i, a, b)),
         8 => (index.clone(), 0..=LEN, 0..=LEN).prop_map(|(i, a, b)| Op::Read(i, a, b)),
         1 => index.prop_map(Op::Remove),
-        2 => Just(Op::Settle),
+        2 => Just(Op::WaitForWriteBack),
         2 => Just(Op::Flip),
         1 => Just(Op::Restart),
     ]
 }
 
-async fn survive(seed: u64, ops: Vec<Op>) {
-    let mut seed = Seed::new(seed);
+async fn run_with_faults(seed: u64, ops: Vec<Op>) {
+    let mut seed = SeededRng::new(seed);
     let mut disk = MemDisk::new();
     let mut tiers = store(disk.clone(), 300 << 10).await;
     for op in ops {
@@ -436,15 +442,15 @@ async fn survive(seed: u64, ops: Vec<Op>) {
                 put(&tiers, small_key(1, index), a.min(b)..a.max(b)).await;
             }
             Op::Read(index, a, b) => {
-                there(&tiers, small_key(1, index), a.min(b)..a.max(b)).await;
+                cached_bytes(&tiers, small_key(1, index), a.min(b)..a.max(b)).await;
             }
             Op::Remove(index) => {
-                tiers.settled().await;
+                tiers.wait_for_write_back().await;
                 let key = small_key(1, index);
                 tiers.remove(BlockSelector::Block(key)).await.unwrap();
-                assert_eq!(there(&tiers, key, 0..LEN).await, 0);
+                assert_eq!(cached_bytes(&tiers, key, 0..LEN).await, 0);
             }
-            Op::Settle => tiers.settled().await,
+            Op::WaitForWriteBack => tiers.wait_for_write_back().await,
             Op::Flip => {
                 disk.flip_bit(&mut seed);
             }
@@ -465,8 +471,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_read_returns_right_bytes_or_fewer(seed in any::<u64>(), ops in proptest::collection::vec(op(), 1..80)) {
+    fn reads_may_miss_but_never_return_wrong_bytes(seed in any::<u64>(), ops in proptest::collection::vec(op(), 1..80)) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(survive(seed, ops));
+        runtime.block_on(run_with_faults(seed, ops));
     }
 }

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ahead::{Ahead, Request};
-use arustio_block::{Ending, Holder, Sealed};
+use arustio_block::{FillHolder, LeaseEndReason, SealedMemfd};
 use arustio_proto::failure::Failure;
 use arustio_proto::frame::body::{self, Hello};
 use arustio_proto::frame::io::{
@@ -95,7 +95,7 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
         token: peer.token,
         waits: Arc::new(Semaphore::new(WAITS)),
         gone: CancellationToken::new(),
-        holder: Holder(holder),
+        holder: FillHolder(holder),
         asked: false,
         traffic: peer.traffic,
     };
@@ -135,7 +135,7 @@ struct Connection<R> {
     /// Ends their waiting: nobody hears the answer any more.
     gone: CancellationToken,
     /// Who holds the peer's leases, if it ever asked for any.
-    holder: Holder,
+    holder: FillHolder,
     asked: bool,
     /// Counts what it sends and gets.
     traffic: Traffic,
@@ -377,7 +377,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             let (reply, leases) = result.unwrap_or_else(refused);
             endpoint.metrics.ended("frame_want", reply.failed());
             for lease in working.answer(reply, leases, &traffic) {
-                endpoint.fills.end(lease, Ending::GaveUp);
+                endpoint.fills.end(lease, LeaseEndReason::Released);
             }
             drop(place);
         });
@@ -398,7 +398,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
     /// Keeps bytes that come as a payload, under a lease or without one.
     async fn write(&mut self, header: Header) -> Result<(), ProtocolError> {
         let Some((payload, held)) = self.receive(&header).await? else {
-            bring::end(&self.endpoint, &header, Ending::NoRoom);
+            bring::end(&self.endpoint, &header, LeaseEndReason::NoCapacity);
             return Ok(());
         };
         let endpoint = Arc::clone(&self.endpoint);
@@ -537,7 +537,7 @@ async fn keep(
     endpoint: &Endpoint,
     header: &Header,
     payload: Bytes,
-    sealed: Option<Sealed>,
+    sealed: Option<SealedMemfd>,
 ) -> Result<Reply, Failure> {
     let write = request::brought(header, payload, sealed)?;
     match header.operation {

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use arustio_block::{
-    BlockWrite, Ending, FillOffer, FillOutcome, FillRefusal, FillWant, Holder, LeaseId,
+    BlockWrite, FillHolder, FillOffer, FillOutcome, FillQuery, FillRejection, LeaseEndReason,
+    LeaseId,
 };
 use arustio_proto::failure::Failure;
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status, body};
@@ -24,11 +25,11 @@ pub(super) async fn want(
     endpoint: &Endpoint,
     share: &Budget,
     header: &Header,
-    holder: Holder,
+    holder: FillHolder,
 ) -> Result<(Reply, Vec<LeaseId>), Failure> {
     let until = Instant::now() + patience(header).min(MOST_WAIT);
     let key = key(header)?;
-    let want = FillWant {
+    let want = FillQuery {
         key,
         range: blocks::clipped(&key, header.offset, header.length),
         block_len: header.block_length.into(),
@@ -48,22 +49,22 @@ fn offered(header: &Header, offer: FillOffer, held: Vec<OwnedSemaphorePermit>) -
         let words = body::encode_text(blocks::refusal(why));
         (answer(status).with_payload(&words), Bytes::from(words))
     };
-    let grant = |grant: &arustio_block::Grant| body::LeaseGrant {
+    let grant = |grant: &arustio_block::FillGrant| body::LeaseGrant {
         lease: grant.lease.0,
         offset: grant.range.start,
         length: grant.range.end - grant.range.start,
     };
-    let last = match (offer.grants.first(), offer.refused) {
+    let last = match (offer.grants.first(), offer.rejection) {
         (Some(first), _) => {
             let grants: Vec<_> = offer.grants.iter().map(grant).collect();
             let payload = body::encode_grants(&grants);
             let mut yours = answer(Status::YouFill).with_payload(&payload);
-            yours.millis = u32::try_from(first.lasts.as_millis()).unwrap_or(u32::MAX);
+            yours.millis = u32::try_from(first.duration.as_millis()).unwrap_or(u32::MAX);
             Some((yours, Bytes::from(payload)))
         }
-        (None, Some(why @ FillRefusal::Stale)) => Some(words(Status::Stale, why)),
-        (None, Some(why @ FillRefusal::Uncacheable)) => Some(words(Status::Rejected, why)),
-        (None, Some(FillRefusal::Busy)) => Some((busy(header, AGAIN), Bytes::new())),
+        (None, Some(why @ FillRejection::Stale)) => Some(words(Status::Stale, why)),
+        (None, Some(why @ FillRejection::Uncacheable)) => Some(words(Status::Rejected, why)),
+        (None, Some(FillRejection::Busy)) => Some((busy(header, AGAIN), Bytes::new())),
         (None, None) => None,
     };
     Reply::parts(header, offer.parts, held).and(last)
@@ -76,15 +77,18 @@ pub(super) async fn fill(
     write: BlockWrite,
 ) -> Result<Reply, Failure> {
     let key = write.key;
-    let awaited = endpoint.fills.is_awaited(&key);
+    let awaited = endpoint.fills.has_waiters(&key);
     let outcome = endpoint.fills.fill(LeaseId(header.epoch), write).await;
     heed(endpoint, header, key);
     let reply = match outcome.map_err(failure)? {
         FillOutcome::Stored => Reply::status(header, Status::Ok),
-        FillOutcome::AlreadyPresent | FillOutcome::Late { agrees: true } => {
-            Reply::status(header, Status::AlreadyPresent)
-        }
-        FillOutcome::Late { agrees: false } => Reply::status(header, Status::Miss),
+        FillOutcome::AlreadyPresent
+        | FillOutcome::Late {
+            matches_cache: true,
+        } => Reply::status(header, Status::AlreadyPresent),
+        FillOutcome::Late {
+            matches_cache: false,
+        } => Reply::status(header, Status::Miss),
         FillOutcome::Rejected(why) => Reply::words(header, Status::Rejected, blocks::reason(why)),
     };
     Ok(reply.awaited(awaited))
@@ -95,9 +99,9 @@ pub(super) fn word(endpoint: &Arc<Endpoint>, header: &Header) -> Result<Reply, F
     let (fills, lease) = (&endpoint.fills, LeaseId(header.epoch));
     let held = match header.status {
         Status::Ok => fills.renew(lease),
-        Status::Miss => fills.end(lease, Ending::GaveUp),
-        Status::Stale => fills.end(lease, Ending::Stale),
-        Status::Rejected => fills.end(lease, Ending::Uncacheable),
+        Status::Miss => fills.end(lease, LeaseEndReason::Released),
+        Status::Stale => fills.end(lease, LeaseEndReason::Stale),
+        Status::Rejected => fills.end(lease, LeaseEndReason::Uncacheable),
         Status::YouFill
         | Status::Busy
         | Status::AlreadyPresent

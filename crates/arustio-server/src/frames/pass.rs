@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use arustio_block::Hold;
+use arustio_block::BlockPin;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -25,7 +25,7 @@ pub(super) fn may_have(passing: Passing, peer: Option<u32>, own: u32) -> bool {
 }
 
 /// What keeps a block for a client: its bytes, their share of the tier, a place of the connection.
-pub(super) type Lent = (Hold, Share, OwnedSemaphorePermit);
+pub(super) type Lent = (BlockPin, Share, OwnedSemaphorePermit);
 
 /// What one connection has.
 pub(super) struct Holds {

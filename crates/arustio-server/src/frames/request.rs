@@ -5,7 +5,7 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_block::{BlockWrite, Borrowed, Parts, Sealed, WriteOutcome};
+use arustio_block::{BlockWrite, Parts, SealedMemfd, SharedRange, WriteOutcome};
 use arustio_proto::failure::Failure;
 use arustio_proto::frame::io::{FrameSender, PayloadSegment, ReceivedPayload, SenderClosed};
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status, body};
@@ -216,8 +216,8 @@ pub(super) async fn pass(
     let Some(there) = there.filter(|there| there.is_complete()) else {
         return miss();
     };
-    let borrowed = endpoint.store.borrow(key, 0..there.block_len).await;
-    let Some(Borrowed::File(file)) = borrowed.map_err(failure)? else {
+    let borrowed = endpoint.store.share(key, 0..there.block_len).await;
+    let Some(SharedRange::File(file)) = borrowed.map_err(failure)? else {
         return miss();
     };
     let Some(checksum) = file.checksum else {
@@ -267,7 +267,7 @@ pub(super) fn check_place(header: &Header, length: u64) -> Result<(), Failure> {
 pub(super) fn brought(
     header: &Header,
     payload: Bytes,
-    sealed: Option<Sealed>,
+    sealed: Option<SealedMemfd>,
 ) -> Result<BlockWrite, Failure> {
     Ok(BlockWrite {
         key: key(header)?,
@@ -292,7 +292,7 @@ pub(super) async fn write(
     heed(endpoint, header, key);
     Ok(match outcome.map_err(failure)? {
         WriteOutcome::Stored => {
-            endpoint.fills.came(&key);
+            endpoint.fills.notify_written(&key);
             Reply::status(header, Status::Ok)
         }
         WriteOutcome::AlreadyPresent => Reply::status(header, Status::AlreadyPresent),
@@ -314,7 +314,7 @@ fn regard(header: &Header) -> Option<EvictionHint> {
 /// Tells the store what is expected of a block that was brought.
 pub(super) fn heed(endpoint: &Endpoint, header: &Header, key: BlockKey) {
     if let Some(regard) = regard(header) {
-        endpoint.store.regard(key, regard);
+        endpoint.store.hint(key, regard);
     }
 }
 

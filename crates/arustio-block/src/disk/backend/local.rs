@@ -1,4 +1,4 @@
-//! A directory of a local file system.
+//! The [`DiskBackend`] for a directory on a local file system.
 //!
 //! ```text
 //! DIR/lock         held (flock) as long as this process uses DIR; holds its pid
@@ -23,20 +23,24 @@ use super::{DiskBackend, DiskFile};
 use crate::config::{free_space, read_number};
 use crate::error::BlockError;
 
-const LOCK: &str = "lock";
-const TEMPORARY: &str = "tmp";
+const LOCK_FILE: &str = "lock";
+const TEMP_DIR: &str = "tmp";
 
-/// A cache directory that this process alone uses.
+/// A local cache directory, locked for exclusive use by this process.
 #[derive(Debug)]
 pub struct LocalDisk {
     root: PathBuf,
-    next: AtomicU64,
+    next_temp_id: AtomicU64,
     lock: File,
 }
 
 impl LocalDisk {
-    /// Creates the directory where it is missing, locks it, and clears what an earlier
-    /// process was writing.
+    /// Creates the directory if needed, locks it, and deletes the temporary files of a previous
+    /// process.
+    ///
+    /// # Errors
+    /// Returns [`BlockError::Locked`] if another process uses the directory, and
+    /// [`BlockError::Directory`] on an I/O error.
     pub fn open(root: &Path) -> Result<Self, BlockError> {
         let failed = |operation| {
             move |source| BlockError::Directory {
@@ -45,8 +49,8 @@ impl LocalDisk {
                 source,
             }
         };
-        let temporary = root.join(TEMPORARY);
-        make_private(&temporary).map_err(failed("creating it"))?;
+        let temporary = root.join(TEMP_DIR);
+        create_private_dir(&temporary).map_err(failed("creating it"))?;
         let lock = lock(root)?;
         for entry in fs::read_dir(&temporary).map_err(failed("listing its tmp folder"))? {
             let path = entry.map_err(failed("listing its tmp folder"))?.path();
@@ -54,7 +58,7 @@ impl LocalDisk {
         }
         Ok(Self {
             root: root.to_owned(),
-            next: AtomicU64::new(0),
+            next_temp_id: AtomicU64::new(0),
             lock,
         })
     }
@@ -64,7 +68,7 @@ impl LocalDisk {
     }
 
     fn write_temporary(&self, path: &Path, parts: &[Bytes], sync: bool) -> io::Result<()> {
-        // Cached bytes are for whoever may ask this process, and for no other user.
+        // Other users may read cached data only through this process, so the file is private.
         let mut options = OpenOptions::new();
         let mut file = options
             .write(true)
@@ -81,10 +85,11 @@ impl LocalDisk {
     }
 }
 
-/// Makes a folder that only this user enters. One that is there stays as it is.
-fn make_private(folder: &Path) -> io::Result<()> {
+/// Creates a directory that only the current user can access. An existing directory is left
+/// unchanged.
+fn create_private_dir(dir: &Path) -> io::Result<()> {
     let mut options = DirBuilder::new();
-    options.recursive(true).mode(0o700).create(folder)
+    options.recursive(true).mode(0o700).create(dir)
 }
 
 fn lock(root: &Path) -> Result<File, BlockError> {
@@ -98,7 +103,7 @@ fn lock(root: &Path) -> Result<File, BlockError> {
         .write(true)
         .create(true)
         .truncate(false)
-        .open(root.join(LOCK))
+        .open(root.join(LOCK_FILE))
         .map_err(failed)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
@@ -117,15 +122,15 @@ fn lock(root: &Path) -> Result<File, BlockError> {
 
 impl DiskBackend for LocalDisk {
     fn put_atomic(&self, name: &str, parts: &[Bytes], sync: bool) -> io::Result<()> {
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let temporary = self.root.join(TEMPORARY).join(number.to_string());
+        let temp_id = self.next_temp_id.fetch_add(1, Ordering::Relaxed);
+        let temporary = self.root.join(TEMP_DIR).join(temp_id.to_string());
         let path = self.path(name);
-        let folder = path.parent().unwrap_or(&self.root);
+        let dir = path.parent().unwrap_or(&self.root);
         let result = self
             .write_temporary(&temporary, parts, sync)
             .and_then(|()| match fs::rename(&temporary, &path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    make_private(folder)?;
+                    create_private_dir(dir)?;
                     if sync {
                         File::open(&self.root)?.sync_all()?;
                     }
@@ -134,12 +139,12 @@ impl DiskBackend for LocalDisk {
                 other => other,
             });
         if result.is_err() {
-            // The tmp folder is emptied at the next start at the latest.
+            // If this fails, the next start empties the tmp directory.
             let _ = fs::remove_file(&temporary);
             return result;
         }
         if sync {
-            File::open(folder)?.sync_all()?;
+            File::open(dir)?.sync_all()?;
         }
         Ok(())
     }
@@ -156,8 +161,8 @@ impl DiskBackend for LocalDisk {
         }
     }
 
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let entries = match fs::read_dir(self.path(folder)) {
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        let entries = match fs::read_dir(self.path(dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             other => other?,
         };
@@ -170,16 +175,17 @@ impl DiskBackend for LocalDisk {
         free_space(&self.root).map(ByteSize::get)
     }
 
-    /// The lock file under its name is still the one that is held, and the folder for new
-    /// files can be listed.
+    /// Checks that the lock file's path still refers to the file that this process locked, and that
+    /// the tmp directory can be listed.
     fn check(&self) -> io::Result<()> {
-        let (held, there) = (self.lock.metadata()?, fs::metadata(self.root.join(LOCK))?);
-        if (held.dev(), held.ino()) != (there.dev(), there.ino()) {
+        let (held, current) = (
+            self.lock.metadata()?,
+            fs::metadata(self.root.join(LOCK_FILE))?,
+        );
+        if (held.dev(), held.ino()) != (current.dev(), current.ino()) {
             return Err(io::Error::other("another directory is in its place"));
         }
-        fs::read_dir(self.root.join(TEMPORARY))?
-            .next()
-            .transpose()?;
+        fs::read_dir(self.root.join(TEMP_DIR))?.next().transpose()?;
         Ok(())
     }
 }
@@ -194,16 +200,19 @@ impl DiskFile for LocalFile {
 
     fn read_at(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let mut buffer = vec![0; len];
-        let mut at = 0;
-        while at < len {
-            match self.0.read_at(&mut buffer[at..], offset + at as u64) {
+        let mut filled = 0;
+        while filled < len {
+            match self
+                .0
+                .read_at(&mut buffer[filled..], offset + filled as u64)
+            {
                 Ok(0) => break,
-                Ok(read) => at += read,
+                Ok(read) => filled += read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
-        buffer.truncate(at);
+        buffer.truncate(filled);
         Ok(buffer.into())
     }
 
@@ -217,18 +226,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_directory_has_one_process_and_the_second_is_told_which() {
+    fn opening_a_locked_directory_fails_with_the_pid_of_its_owner() {
         let dir = tempfile::tempdir().unwrap();
         let first = LocalDisk::open(dir.path()).unwrap();
-        let refused = LocalDisk::open(dir.path()).unwrap_err().to_string();
-        assert!(refused.contains("in use by another process"), "{refused}");
-        assert!(refused.contains(&std::process::id().to_string()));
+        let message = LocalDisk::open(dir.path()).unwrap_err().to_string();
+        assert!(message.contains("in use by another process"), "{message}");
+        assert!(message.contains(&std::process::id().to_string()));
         drop(first);
         LocalDisk::open(dir.path()).unwrap();
     }
 
     #[test]
-    fn files_appear_whole_and_leftovers_are_cleared() {
+    fn writes_are_atomic_and_temporary_files_are_removed_on_open() {
         let dir = tempfile::tempdir().unwrap();
         let disk = LocalDisk::open(dir.path()).unwrap();
         let parts = [

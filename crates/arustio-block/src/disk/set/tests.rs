@@ -1,4 +1,4 @@
-//! Several directories: shares, and what goes on when one of them does not.
+//! Tests of a disk tier with several directories: block distribution and directory failures.
 
 use std::fs;
 
@@ -9,7 +9,7 @@ use crate::chunk::CHUNK;
 use crate::config::DirectoryConfig;
 use crate::store::{BlockStore, BlockWrite};
 use crate::testing::conformance;
-use crate::testing::{FaultyDisk, MemDisk, Seed, config, content_bytes, small_key};
+use crate::testing::{FaultyDisk, MemDisk, SeededRng, config, content_bytes, small_key};
 use crate::{MemoryTier, TieredStore};
 
 const LEN: u64 = 2 * CHUNK;
@@ -25,20 +25,20 @@ fn settings(root: &Path, capacities: &[(&str, u64)]) -> CheckedDisk {
 }
 
 async fn open(config: &CheckedDisk) -> Result<Disks, BlockError> {
-    let nowhere = Path::new("/no/such/directory");
-    let disks = Disks::open(nowhere, config.clone(), Arc::new(SystemClock)).await?;
+    let missing_dir = Path::new("/no/such/directory");
+    let disks = Disks::open(missing_dir, config.clone(), Arc::new(SystemClock)).await?;
     disks.recovered().await;
     Ok(disks)
 }
 
-fn image(index: u64) -> Image {
+fn image(index: u64) -> BlockImage {
     let key = small_key(1, index);
     let payload = content_bytes(key.content, key.start(), LEN);
     let write = BlockWrite::whole(key, MountId::new(1), payload);
-    Image::of_write(&write).unwrap().unwrap()
+    BlockImage::from_write(&write).unwrap().unwrap()
 }
 
-async fn is_there(disks: &Disks, index: u64) -> bool {
+async fn is_cached(disks: &Disks, index: u64) -> bool {
     let key = small_key(1, index);
     let Some(image) = disks.load(key, 0..LEN).await else {
         return false;
@@ -52,18 +52,18 @@ async fn is_there(disks: &Disks, index: u64) -> bool {
     true
 }
 
-/// Waits for what happens in the background.
-async fn until(what: &str, happened: impl Fn() -> bool) {
+/// Polls until `condition` holds. Panics after 60 seconds.
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
     let waiting = async {
-        while !happened() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     let waited = tokio::time::timeout(Duration::from_secs(60), waiting).await;
-    waited.unwrap_or_else(|_| unreachable!("it did not happen: {what}"));
+    waited.unwrap_or_else(|_| unreachable!("it did not happen: {description}"));
 }
 
-fn two(root: &Path) -> CheckedDisk {
+fn two_dirs(root: &Path) -> CheckedDisk {
     for name in ["a", "b"] {
         fs::create_dir_all(root.join(name)).unwrap();
     }
@@ -86,9 +86,9 @@ async fn conforms_in_two_directories() {
 }
 
 #[tokio::test]
-async fn each_directory_gets_its_share_and_a_restart_finds_all() {
+async fn blocks_are_spread_by_capacity_and_recovered_after_a_restart() {
     let root = tempfile::tempdir().unwrap();
-    let config = two(root.path());
+    let config = two_dirs(root.path());
     let before = open(&config).await.unwrap();
     for index in 0..400 {
         assert_eq!(before.put(image(index)).await, WriteOutcome::Stored);
@@ -105,49 +105,55 @@ async fn each_directory_gets_its_share_and_a_restart_finds_all() {
 
     let after = open(&config).await.unwrap();
     for index in 0..400 {
-        assert!(is_there(&after, index).await);
+        assert!(is_cached(&after, index).await);
     }
     assert_eq!(after.tier_metrics().recovered, 400);
-    let removed = after.forget(BlockSelector::Mount(MountId::new(1))).await;
+    let removed = after
+        .remove_blocks(BlockSelector::Mount(MountId::new(1)))
+        .await;
     assert_eq!(removed.blocks, 400);
     after.close().await;
 }
 
 #[tokio::test]
-async fn a_directory_that_vanishes_is_switched_off_and_taken_back() {
+async fn a_missing_directory_goes_offline_and_is_reopened_when_it_returns() {
     let root = tempfile::tempdir().unwrap();
-    let disks = open(&two(root.path())).await.unwrap();
+    let disks = open(&two_dirs(root.path())).await.unwrap();
     for index in 0..100 {
         disks.put(image(index)).await;
     }
     let in_a: Vec<u64> = (0..100)
-        .filter(|index| disks.serving()[0].known(small_key(1, *index)).is_some())
+        .filter(|index| {
+            disks.serving()[0]
+                .cached_presence(small_key(1, *index))
+                .is_some()
+        })
         .collect();
     assert!(!in_a.is_empty() && in_a.len() < 60, "{in_a:?}");
-    let (a, away) = (root.path().join("a"), root.path().join("away"));
-    fs::rename(&a, &away).unwrap();
+    let (a, moved) = (root.path().join("a"), root.path().join("away"));
+    fs::rename(&a, &moved).unwrap();
     for index in 0..100 {
-        assert_eq!(is_there(&disks, index).await, !in_a.contains(&index));
+        assert_eq!(is_cached(&disks, index).await, !in_a.contains(&index));
     }
-    until("switched off", || disks.tier_usage().off == 1).await;
+    wait_until("switched off", || disks.tier_usage().off == 1).await;
     assert!(disks.tier_usage().writable, "the other one serves on");
     assert_eq!(disks.tier_usage().capacity, 48 << 20);
     assert!(!a.exists(), "nobody makes it");
     for index in &in_a {
         assert_eq!(disks.put(image(*index)).await, WriteOutcome::Stored);
-        assert!(is_there(&disks, *index).await);
+        assert!(is_cached(&disks, *index).await);
     }
-    // What was in it is still good when it is back.
+    // The directory's blocks are still valid when it returns.
     for index in &in_a {
         disks
-            .forget(BlockSelector::Block(small_key(1, *index)))
+            .remove_blocks(BlockSelector::Block(small_key(1, *index)))
             .await;
     }
-    fs::rename(&away, &a).unwrap();
-    until("taken back", || disks.tier_usage().off == 0).await;
+    fs::rename(&moved, &a).unwrap();
+    wait_until("taken back", || disks.tier_usage().off == 0).await;
     disks.recovered().await;
     for index in 0..100 {
-        assert!(is_there(&disks, index).await, "block {index}");
+        assert!(is_cached(&disks, index).await, "block {index}");
     }
     let stored = disks.tier_metrics().stored;
     assert_eq!(
@@ -159,9 +165,9 @@ async fn a_directory_that_vanishes_is_switched_off_and_taken_back() {
 }
 
 #[tokio::test]
-async fn a_directory_that_is_missing_at_the_start_joins_when_it_is_there() {
+async fn a_directory_missing_at_startup_is_opened_once_it_exists() {
     let root = tempfile::tempdir().unwrap();
-    let config = two(root.path());
+    let config = two_dirs(root.path());
     fs::remove_dir(root.path().join("a")).unwrap();
     let disks = open(&config).await.unwrap();
     assert_eq!(disks.tier_usage().off, 1);
@@ -169,31 +175,31 @@ async fn a_directory_that_is_missing_at_the_start_joins_when_it_is_there() {
         assert_eq!(disks.put(image(index)).await, WriteOutcome::Stored);
     }
     fs::create_dir(root.path().join("a")).unwrap();
-    until("joined", || disks.tier_usage().off == 0).await;
+    wait_until("joined", || disks.tier_usage().off == 0).await;
     disks.recovered().await;
     assert_eq!(disks.tier_usage().capacity, 64 << 20);
     for index in 0..20 {
-        assert!(is_there(&disks, index).await);
+        assert!(is_cached(&disks, index).await);
     }
     disks.close().await;
 }
 
 #[tokio::test]
-async fn another_process_in_a_directory_is_a_mistake() {
+async fn open_fails_if_another_process_uses_a_directory() {
     let root = tempfile::tempdir().unwrap();
-    let config = two(root.path());
+    let config = two_dirs(root.path());
     let first = open(&config).await.unwrap();
-    let refused = open(&config).await.unwrap_err();
-    assert!(matches!(refused, BlockError::Locked { .. }), "{refused}");
+    let error = open(&config).await.unwrap_err();
+    assert!(matches!(error, BlockError::Locked { .. }), "{error}");
     first.close().await;
 }
 
-/// A directory that is on no file system, so it cannot be opened again.
-fn nowhere(tier: DiskTier, config: &CheckedDisk) -> Member {
+/// Wraps `tier` in a member whose path does not exist, so that it cannot be reopened.
+fn member_without_dir(tier: DiskTier, config: &CheckedDisk) -> Member {
     let directory = Directory {
         path: "/no/such/directory".into(),
         config: config.clone(),
-        own: false,
+        is_default: false,
     };
     Member::new(directory, Some(tier))
 }
@@ -201,15 +207,15 @@ fn nowhere(tier: DiskTier, config: &CheckedDisk) -> Member {
 impl From<DiskTier> for Disks {
     fn from(tier: DiskTier) -> Self {
         let (config, clock) = (tier.files.config.clone(), Arc::clone(&tier.files.clock));
-        Self::of(vec![nowhere(tier, &config)], &config, clock)
+        Self::from_members(vec![member_without_dir(tier, &config)], &config, clock)
     }
 }
 
-/// Two disks in memory, of which the first can be told to fail.
+/// Returns a tier of two in-memory disks, and a handle for injecting faults into the first.
 fn in_memory() -> (Disks, FaultyDisk) {
     let mut config = config(0, 4 << 20).disk.unwrap();
     config.settings.retry_after = Duration::from_secs(3600);
-    let faulty = FaultyDisk::new(Arc::new(MemDisk::new()), Seed::new(1));
+    let faulty = FaultyDisk::new(Arc::new(MemDisk::new()), SeededRng::new(1));
     let clock: Arc<dyn WallClock> = Arc::new(SystemClock);
     let backends: [Arc<dyn crate::DiskBackend>; 2] =
         [Arc::new(faulty.clone()), Arc::new(MemDisk::new())];
@@ -217,14 +223,17 @@ fn in_memory() -> (Disks, FaultyDisk) {
         let tier = DiskTier::with_backend(backend, config.clone(), Arc::clone(&clock));
         Member {
             salt: at,
-            ..nowhere(tier, &config)
+            ..member_without_dir(tier, &config)
         }
     });
-    (Disks::of(members.collect(), &config, clock), faulty)
+    (
+        Disks::from_members(members.collect(), &config, clock),
+        faulty,
+    )
 }
 
 #[tokio::test]
-async fn a_full_directory_is_read_on_and_others_take_its_blocks() {
+async fn a_full_directory_serves_reads_while_writes_go_to_the_others() {
     let (disks, faulty) = in_memory();
     disks.recovered().await;
     for index in 0..20 {
@@ -237,11 +246,11 @@ async fn a_full_directory_is_read_on_and_others_take_its_blocks() {
     let usage = disks.tier_usage();
     assert_eq!((usage.off, usage.writable, usage.blocks), (1, true, 40));
     for index in 0..40 {
-        assert!(is_there(&disks, index).await);
+        assert!(is_cached(&disks, index).await);
     }
     disks.close().await;
     assert_eq!(
         disks.put(image(60)).await,
-        WriteOutcome::Rejected(Rejection::Closed)
+        WriteOutcome::Rejected(WriteRejection::Closed)
     );
 }

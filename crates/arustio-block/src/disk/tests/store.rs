@@ -1,12 +1,12 @@
-//! One directory as a store and as a whole disk tier, so that the conformance suite and the
-//! tests of both tiers can use a disk in memory. Nobody else does.
+//! Implements `BlockStore` for a single [`DiskTier`], so that the conformance suite and the tier
+//! tests can run on an in-memory disk. Used only by tests.
 
 use crate::store::{BlockStore, BlockWrite, Parts};
 
 use super::*;
 
 impl DiskTier {
-    /// Opens any disk.
+    /// Creates a tier on an arbitrary backend.
     pub(crate) fn with_backend(
         backend: Arc<dyn DiskBackend>,
         config: CheckedDisk,
@@ -27,20 +27,20 @@ impl BlockStore for DiskTier {
         let parts = image.and_then(|image| image.parts(&range));
         let parts = parts.unwrap_or_default();
         let counters = &self.files.counters;
-        counters.read(parts.covers(&range), parts.len());
+        counters.record_read(parts.covers(&range), parts.len());
         Ok(parts)
     }
 
-    async fn borrow(
+    async fn share(
         &self,
         key: BlockKey,
         range: Range<u64>,
-    ) -> Result<Option<Borrowed>, BlockError> {
-        Ok(self.lend(key, range).await)
+    ) -> Result<Option<SharedRange>, BlockError> {
+        Ok(self.share_range(key, range).await)
     }
 
     async fn write(&self, write: BlockWrite) -> Result<WriteOutcome, BlockError> {
-        Ok(match Image::of_write(&write)? {
+        Ok(match BlockImage::from_write(&write)? {
             Ok(image) => self.put(image).await,
             Err(reason) => WriteOutcome::Rejected(reason),
         })
@@ -51,11 +51,11 @@ impl BlockStore for DiskTier {
     }
 
     async fn remove(&self, selector: BlockSelector) -> Result<Removed, BlockError> {
-        Ok(self.forget(selector).await)
+        Ok(self.remove_blocks(selector).await)
     }
 
-    fn regard(&self, key: BlockKey, regard: EvictionHint) {
-        self.regard(key, regard);
+    fn hint(&self, key: BlockKey, hint: EvictionHint) {
+        self.hint(key, hint);
     }
 
     fn usage(&self) -> Vec<TierUsage> {

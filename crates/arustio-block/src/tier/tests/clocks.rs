@@ -1,5 +1,5 @@
-//! A wall clock that jumps backwards and forwards: what is there stays and stays right, and
-//! writing goes on. Leases do not look at this clock at all.
+//! Tests that cached blocks stay correct and writes continue when the wall clock jumps backward or
+//! forward. Fill leases do not use the wall clock.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -7,11 +7,11 @@ use arustio_types::{Timestamp, WallClock};
 
 use super::*;
 
-/// A clock that somebody sets.
+/// A wall clock that a test can set to any time.
 #[derive(Debug, Default)]
-struct Jumping(AtomicI64);
+struct JumpingClock(AtomicI64);
 
-impl WallClock for Jumping {
+impl WallClock for JumpingClock {
     fn now(&self) -> Timestamp {
         Timestamp::from_millis(self.0.load(Ordering::SeqCst))
     }
@@ -20,10 +20,10 @@ impl WallClock for Jumping {
 #[derive(Debug, Clone)]
 enum Step {
     Put(u64),
-    Look(u64),
-    /// The clock says so many milliseconds from now on.
-    Set(i64),
-    /// The disk fails once: it is left alone for a while by this clock.
+    Read(u64),
+    /// Sets the clock to this timestamp, in milliseconds.
+    SetClock(i64),
+    /// Injects write errors. The resulting write suspension is timed by the wall clock.
     Fail,
 }
 
@@ -38,36 +38,39 @@ fn step() -> impl Strategy<Value = Step> {
     ];
     prop_oneof![
         4 => (0..6_u64).prop_map(Step::Put),
-        4 => (0..6_u64).prop_map(Step::Look),
-        3 => times.prop_map(Step::Set),
+        4 => (0..6_u64).prop_map(Step::Read),
+        3 => times.prop_map(Step::SetClock),
         1 => Just(Step::Fail),
     ]
 }
 
-async fn live(steps: Vec<Step>) {
-    let clock = Arc::new(Jumping::default());
-    let disk = FaultyDisk::new(Arc::new(MemDisk::new()), Seed::new(3));
+async fn run_steps(steps: Vec<Step>) {
+    let clock = Arc::new(JumpingClock::default());
+    let disk = FaultyDisk::new(Arc::new(MemDisk::new()), SeededRng::new(3));
     let config = config(4 << 20, 4 << 20);
     let memory = MemoryTier::new(&config.memory);
     let backend = Arc::new(disk.clone());
     let on_disk = DiskTier::with_backend(backend, config.disk.unwrap(), Arc::clone(&clock) as _);
     on_disk.recovered().await;
     let store = TieredStore::new(memory, on_disk.into());
-    let mut kept = [false; 6];
+    let mut written = [false; 6];
     for step in steps {
         match step {
             Step::Put(index) => {
                 let outcome = put(&store, small_key(1, index), 0..LEN).await;
-                let taken = [WriteOutcome::Stored, WriteOutcome::AlreadyPresent];
-                assert!(taken.contains(&outcome), "{outcome:?}");
-                kept[index as usize] = true;
+                let accepted = [WriteOutcome::Stored, WriteOutcome::AlreadyPresent];
+                assert!(accepted.contains(&outcome), "{outcome:?}");
+                written[index as usize] = true;
             }
-            // There is room for all of them in memory: none may go because it looks old.
-            Step::Look(index) => {
-                let expected = if kept[index as usize] { LEN } else { 0 };
-                assert_eq!(there(&store, small_key(1, index), 0..LEN).await, expected);
+            // All blocks fit in memory, so none may be evicted because it appears old.
+            Step::Read(index) => {
+                let expected = if written[index as usize] { LEN } else { 0 };
+                assert_eq!(
+                    cached_bytes(&store, small_key(1, index), 0..LEN).await,
+                    expected
+                );
             }
-            Step::Set(millis) => clock.0.store(millis, Ordering::SeqCst),
+            Step::SetClock(millis) => clock.0.store(millis, Ordering::SeqCst),
             Step::Fail => disk.write_errors(1),
         }
     }
@@ -78,10 +81,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_clock_that_jumps_loses_nothing_and_changes_nothing(
+    fn clock_jumps_do_not_lose_or_change_blocks(
         steps in proptest::collection::vec(step(), 1..40),
     ) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.unwrap().block_on(live(steps));
+        runtime.unwrap().block_on(run_steps(steps));
     }
 }

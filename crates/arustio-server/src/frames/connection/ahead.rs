@@ -11,7 +11,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::pin;
 
-use arustio_block::Ending;
+use arustio_block::LeaseEndReason;
 use arustio_proto::frame::{Flags, FrameOperation, HEADER_LEN, Header};
 use tokio::io::AsyncRead;
 
@@ -119,7 +119,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             .metrics
             .ended(FrameOperation::Cancel.name(), None);
         for lease in self.running.give_up(request) {
-            self.endpoint.fills.end(lease, Ending::GaveUp);
+            self.endpoint.fills.end(lease, LeaseEndReason::Released);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use arustio_block::{Ending, LeaseId, Sealed};
+use arustio_block::{LeaseEndReason, LeaseId, SealedMemfd};
 use arustio_proto::failure::Failure;
 use arustio_proto::frame::{FrameOperation, Header, Status};
 use arustio_types::ErrorKind;
@@ -39,12 +39,12 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             Ok(file) => file,
             Err(failure) => {
                 self.skip(&header).await?;
-                end(&self.endpoint, &header, Ending::GaveUp);
+                end(&self.endpoint, &header, LeaseEndReason::Released);
                 return self.refuse(&header, failure.kind, &failure.message);
             }
         };
         let Some(held) = self.endpoint.receiving.try_take(header.length) else {
-            end(&self.endpoint, &header, Ending::NoRoom);
+            end(&self.endpoint, &header, LeaseEndReason::NoCapacity);
             return self.say(&request::busy(&header, AGAIN), Bytes::new());
         };
         self.traffic.handed_in(header.length);
@@ -77,19 +77,19 @@ fn admitted(header: &Header, file: Option<OwnedFd>) -> Result<File, Failure> {
 
 async fn take(endpoint: &Endpoint, header: &Header, file: File) -> Result<Reply, Failure> {
     let length = header.length;
-    let sealed = spawn_blocking(move || Sealed::of(&file, length)).await;
+    let sealed = spawn_blocking(move || SealedMemfd::from_untrusted(&file, length)).await;
     let sealed = sealed.map_err(|_| Failure::new(ErrorKind::Internal, "sealing has failed"))?;
     match sealed {
         Ok(sealed) => keep(endpoint, header, sealed.bytes(), Some(sealed)).await,
         Err(why) => {
-            end(endpoint, header, Ending::GaveUp);
+            end(endpoint, header, LeaseEndReason::Released);
             Ok(Reply::words(header, Status::Rejected, &why.to_string()))
         }
     }
 }
 
 /// Nothing comes under the lease of a fill any more: who waits for its bytes is told.
-pub(super) fn end(endpoint: &Endpoint, header: &Header, why: Ending) {
+pub(super) fn end(endpoint: &Endpoint, header: &Header, why: LeaseEndReason) {
     if header.operation == FrameOperation::Fill {
         endpoint.fills.end(LeaseId(header.epoch), why);
     }
