@@ -22,7 +22,7 @@ fn keys(c: &mut Criterion) {
     });
     group.bench_function("inode", |b| b.iter(|| key::inode(black_box(parent))));
     group.bench_function("owed_on", |b| {
-        b.iter(|| key::owed_on(black_box(mount), black_box(&object), 7));
+        b.iter(|| key::pending_op_by_key(black_box(mount), black_box(&object), 7));
     });
     let found = key::dentry(parent, name);
     group.bench_function("name_of_dentry", |b| {

@@ -4,11 +4,11 @@
 
 use std::hint::black_box;
 
-use arustio_meta::consensus::bench::Stepped;
+use arustio_meta::consensus::bench::SteppedGroup;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 
-fn group(size: u64) -> Stepped {
-    let group = Stepped::new(size).expect("engines in memory do not fail");
+fn group(size: u64) -> SteppedGroup {
+    let group = SteppedGroup::new(size).expect("engines in memory do not fail");
     group.expect("a group that loses nothing elects a leader")
 }
 
@@ -16,7 +16,7 @@ fn peer(c: &mut Criterion) {
     for size in [1, 3] {
         let mut bench = c.benchmark_group(format!("peer/{size} members"));
         let mut idle = group(size);
-        bench.bench_function("beat", |b| b.iter(|| idle.beat()));
+        bench.bench_function("beat", |b| b.iter(|| idle.tick()));
         // Another one, whose session sees no time pass.
         let mut stepped = group(size);
         for commands in [1, 16, 256] {

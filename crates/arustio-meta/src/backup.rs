@@ -1,20 +1,20 @@
-//! The whole state in one file, and a new cluster from such a file (N9).
+//! Writes the metadata state to a backup file, and restores a new cluster from one (N9).
 //!
 //! ```text
 //! magic (8) | format (4)
 //! frame = kind (1) | length (4) | CRC-32C of kind and payload (4) | payload
-//!   header    once, first: whose state this is, at which position, made when
-//!   records   many: family, key and value of each record
-//!   end       once, last: number of records, their sum, hash of every byte before it
+//!   header    once, first: cluster identity, applied position, creation time
+//!   records   many: column family, key and value of each record
+//!   end       once, last: record count, state hash, hash of all preceding bytes
 //! ```
 //!
-//! Numbers are big-endian. Written and read as a stream: memory is one frame. A file that
-//! was cut, changed or written by a later release is refused before anything is believed.
+//! Integers are big-endian. Backups are written and read as a stream, with one frame in memory at a
+//! time. A file that is truncated, modified or written by a newer release is rejected before any of
+//! its contents are trusted.
 //!
-//! A backup holds everything that is replicated except what belongs to a running group:
-//! its members, sessions with the outcomes of their requests, and credentials, of which
-//! only is kept which mounts had one. What a restore makes of the rest is told in
-//! `restore`.
+//! A backup contains all replicated state except what belongs to a running Raft group: its
+//! membership, its sessions with their recorded outcomes, and credentials. For credentials, it
+//! records only which mounts had one. See `restore` for how the remaining state is adjusted.
 
 pub(crate) mod frame;
 pub mod restore;
@@ -33,14 +33,15 @@ use crate::state_machine::Applied;
 
 pub use restore::{Restored, check, restore};
 
-use frame::{End, FrameWriter, Kind};
+use frame::{FrameKind, FrameWriter, Trailer};
 
-/// Payload bytes after which a frame of records is closed.
-const FRAME: usize = 256 << 10;
-/// Who writes.
+/// Payload size, in bytes, at which a records frame is written and the next one is started.
+const TARGET_FRAME_BYTES: usize = 256 << 10;
+/// Name and version of this software, as recorded in the backup header.
 const SOFTWARE: &str = concat!("arustio ", env!("CARGO_PKG_VERSION"));
 
-/// The families of a backup and their numbers in it, which never change.
+/// The column families that a backup contains, each with its ID in the file format. These IDs must
+/// never change.
 pub(crate) const FAMILIES: [(u8, Family); 9] = [
     (1, Family::Dentries),
     (2, Family::Inodes),
@@ -53,73 +54,73 @@ pub(crate) const FAMILIES: [(u8, Family); 9] = [
     (11, Family::Meta),
 ];
 
-/// What stands in `meta` and in a backup.
-const META: [&[u8]; 4] = [key::APPLIED, key::COUNTERS, key::IDENTITY, key::ROOT];
+/// The keys of the `meta` column family that a backup includes.
+const BACKED_UP_META_KEYS: [&[u8]; 4] = [key::APPLIED, key::COUNTERS, key::IDENTITY, key::ROOT];
 
-/// Why a backup cannot be written, read or restored.
+/// An error from writing, reading or restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The file cannot be written or read.
+    /// Reading or writing the backup file failed.
     #[error("cannot {action} the backup: {source}")]
     Io {
-        /// What was attempted.
+        /// The operation that failed, such as "read".
         action: &'static str,
-        /// Why not.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// Something else than a backup.
+    /// The file does not start with the magic bytes of a backup.
     #[error(
         "this is no backup of Arustio's metadata: give a file that arustio admin metadata backup, \
          or arustio-server metadata backup, wrote"
     )]
     NotABackup,
-    /// Written by a later release.
+    /// The backup was written by a newer release, in a format that this one cannot read.
     #[error(
         "the backup has format {found}, this release reads up to {supported}: restore it with the \
          release that wrote it, or a later one"
     )]
     NewerFormat {
-        /// What the file says.
+        /// The format version of the file.
         found: u32,
-        /// What we know.
+        /// The newest format version that this release can read.
         supported: u32,
     },
-    /// The file ends too early.
+    /// The file ends before its end frame is complete.
     #[error(
         "the backup is cut short after {at} bytes: copy the file again, or use an earlier backup"
     )]
-    Cut {
-        /// Where it ends.
+    Truncated {
+        /// Byte offset of the read that reached the end of the file.
         at: u64,
     },
-    /// The file is not as it was written.
+    /// The file is corrupt: a checksum or structural check failed.
     #[error(
         "the backup is damaged near byte {at} ({detail}): copy the file again, or use an earlier \
          backup"
     )]
     Damaged {
-        /// Where.
+        /// Approximate byte offset of the corruption.
         at: u64,
-        /// What does not fit.
+        /// A description of the check that failed.
         detail: String,
     },
-    /// There is something where the state would go.
+    /// The data directory to restore into already holds the state of a cluster.
     #[error(
         "a backup is restored only into an empty data folder, and this one holds the state of \
          cluster {cluster}: give another folder, or empty this one"
     )]
     NotEmpty {
-        /// Whose state is there.
+        /// The cluster whose state is in the data directory.
         cluster: ClusterId,
     },
-    /// An engine failed.
+    /// A key/value engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The state cannot be read.
+    /// The metadata state cannot be read.
     #[error(transparent)]
     State(#[from] StateMachineError),
-    /// The new log cannot be founded.
+    /// The Raft log of the restored cluster cannot be initialized.
     #[error("cannot found the log of the restored cluster: {0}")]
     Log(#[source] Box<FatalError>),
 }
@@ -130,7 +131,7 @@ impl Classify for BackupError {
             Self::Io { .. } => ErrorKind::Internal,
             Self::NotABackup => ErrorKind::InvalidArgument,
             Self::NewerFormat { .. } => ErrorKind::Unsupported,
-            Self::Cut { .. } | Self::Damaged { .. } => ErrorKind::Corrupt,
+            Self::Truncated { .. } | Self::Damaged { .. } => ErrorKind::Corrupt,
             Self::NotEmpty { .. } => ErrorKind::AlreadyExists,
             Self::Engine(error) => error.kind(),
             Self::State(error) => error.kind(),
@@ -139,78 +140,85 @@ impl Classify for BackupError {
     }
 }
 
-/// What a backup says of itself.
+/// The header of a backup, which describes the state in it and when it was taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupHeader {
-    /// Of which cluster.
+    /// The cluster that was backed up.
     pub cluster: ClusterId,
-    /// In which of its lives.
+    /// The cluster's incarnation when the backup was taken.
     pub incarnation: Incarnation,
-    /// The position that it reflects.
+    /// The last log entry applied to the backed-up state.
     pub applied: Applied,
-    /// When it was made, wall clock.
-    pub made: Timestamp,
-    /// Which release made it.
+    /// Wall-clock time at which the backup was taken.
+    pub created_at: Timestamp,
+    /// Name and version of the software that wrote the backup.
     pub software: String,
-    /// The longest that a session of it lives without renewal, in milliseconds.
-    pub longest_lease: u64,
-    /// Mounts whose credential was left out.
-    pub sealed: Vec<MountId>,
+    /// The longest TTL of any session that existed at backup time, in milliseconds.
+    pub max_lease_ms: u64,
+    /// Mounts that had a credential. The credentials themselves are not backed up.
+    pub credential_mounts: Vec<MountId>,
 }
 
 impl Record for BackupHeader {
     const WHAT: &'static str = "the header of a backup";
 
     fn write(&self, to: &mut Writer) {
-        to.bits(self.cluster.get());
-        to.number(self.incarnation.get());
+        to.fixed128(self.cluster.get());
+        to.varint(self.incarnation.get());
         self.applied.write(to);
-        to.signed(self.made.millis());
+        to.signed(self.created_at.millis());
         to.text(&self.software);
-        to.number(self.longest_lease);
-        to.list(self.sealed.iter(), |to, mount| to.number(mount.get()));
+        to.varint(self.max_lease_ms);
+        to.list(self.credential_mounts.iter(), |to, mount| {
+            to.varint(mount.get())
+        });
     }
 
     fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            cluster: ClusterId::new(from.bits()?),
-            incarnation: Incarnation::new(from.number()?),
+            cluster: ClusterId::new(from.fixed128()?),
+            incarnation: Incarnation::new(from.varint()?),
             applied: Applied::read(from, 1)?,
-            made: Timestamp::from_millis(from.signed()?),
+            created_at: Timestamp::from_millis(from.signed()?),
             software: from.text("a release")?.to_owned(),
-            longest_lease: from.number()?,
-            sealed: from.list(|from| from.number().map(MountId::new))?,
+            max_lease_ms: from.varint()?,
+            credential_mounts: from.list(|from| from.varint().map(MountId::new))?,
         })
     }
 }
 
-/// A backup that was written or read to its end.
+/// The header and size of a backup that was written or read completely.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSummary {
-    /// What it says of itself.
+    /// The backup's header.
     pub header: BackupHeader,
-    /// Records in it.
+    /// Number of records in the backup.
     pub records: u64,
-    /// Bytes of the file.
+    /// Size of the backup file in bytes.
     pub bytes: u64,
 }
 
-/// Writes the state in an engine that nobody writes to: a checkpoint, or the folder of a
-/// server that is stopped. The caller makes the file durable.
+/// Writes a backup of `engine` to `to`, and returns its summary.
+///
+/// The engine must not be written to during the call, so pass a checkpoint or the engine of a
+/// stopped server. The caller is responsible for syncing the file.
+///
+/// # Errors
+/// Fails if the state cannot be read or has no cluster identity yet, or if writing to `to` fails.
 pub fn write(
     engine: &dyn KvEngine,
     to: &mut dyn Write,
-    made: Timestamp,
+    created_at: Timestamp,
 ) -> Result<BackupSummary, BackupError> {
-    let header = header(engine, made)?;
+    let header = build_header(engine, created_at)?;
     let mut frames = FrameWriter::begin(to)?;
-    frames.frame(Kind::BackupHeader, &header.encode())?;
-    let mut end = End::default();
-    for (number, family) in FAMILIES {
-        family_records(engine, number, family, &mut frames, &mut end)?;
+    frames.frame(FrameKind::BackupHeader, &header.encode())?;
+    let mut end = Trailer::default();
+    for (family_id, family) in FAMILIES {
+        write_family(engine, family_id, family, &mut frames, &mut end)?;
     }
     end.hash = frames.hash();
-    frames.frame(Kind::End, &end.encode())?;
+    frames.frame(FrameKind::End, &end.encode())?;
     Ok(BackupSummary {
         header,
         records: end.records,
@@ -218,64 +226,66 @@ pub fn write(
     })
 }
 
-fn header(engine: &dyn KvEngine, made: Timestamp) -> Result<BackupHeader, BackupError> {
+fn build_header(engine: &dyn KvEngine, created_at: Timestamp) -> Result<BackupHeader, BackupError> {
     let txn = Txn::new(engine);
     let identity: Option<IdentityRecord> = txn.get(Family::Meta, key::IDENTITY)?;
     let identity = identity.ok_or_else(|| StateMachineError::Corrupt {
         what: "the identity of the cluster",
         detail: "there is none: this server has not founded or joined a cluster yet".to_owned(),
     })?;
-    let mut longest_lease = 0;
+    let mut max_lease_ms = 0;
     let all = key::RECORDS;
     txn.each(Family::Sessions, all, all, usize::MAX, &mut |_, value| {
-        longest_lease = longest_lease.max(SessionRecord::decode_stored(value)?.ttl);
+        max_lease_ms = max_lease_ms.max(SessionRecord::decode_stored(value)?.ttl);
         Ok(ControlFlow::Continue(()))
     })?;
-    let sealed = txn.keys(Family::Credentials, &[], usize::MAX)?;
-    let sealed = sealed.iter().filter_map(|at| key::number(at));
+    let credential_mounts = txn.keys(Family::Credentials, &[], usize::MAX)?;
+    let credential_mounts = credential_mounts
+        .iter()
+        .filter_map(|record_key| key::number(record_key));
     Ok(BackupHeader {
         cluster: identity.cluster,
         incarnation: identity.incarnation,
         applied: txn.get(Family::Meta, key::APPLIED)?.unwrap_or_default(),
-        made,
+        created_at,
         software: SOFTWARE.to_owned(),
-        longest_lease,
-        sealed: sealed.map(MountId::new).collect(),
+        max_lease_ms,
+        credential_mounts: credential_mounts.map(MountId::new).collect(),
     })
 }
 
-fn family_records(
+fn write_family(
     engine: &dyn KvEngine,
-    number: u8,
+    family_id: u8,
     family: Family,
     frames: &mut FrameWriter<'_>,
-    end: &mut End,
+    end: &mut Trailer,
 ) -> Result<(), BackupError> {
     let mut frame = Writer::default();
-    engine.try_scan(family, Scan::all(), |at, value| {
-        if family != Family::Meta || META.contains(&at) {
-            frame.byte(number);
-            frame.bytes(at);
+    engine.try_scan(family, Scan::all(), |record_key, value| {
+        if family != Family::Meta || BACKED_UP_META_KEYS.contains(&record_key) {
+            frame.byte(family_id);
+            frame.bytes(record_key);
             frame.bytes(value);
-            end.count(family, at, value);
+            end.add_record(family, record_key, value);
         }
-        if frame.len() >= FRAME {
-            frames.frame(Kind::Records, &std::mem::take(&mut frame).into_bytes())?;
+        if frame.len() >= TARGET_FRAME_BYTES {
+            frames.frame(FrameKind::Records, &std::mem::take(&mut frame).into_bytes())?;
         }
         Ok::<_, BackupError>(ControlFlow::Continue(()))
     })?;
     match frame.is_empty() {
         true => Ok(()),
-        false => frames.frame(Kind::Records, &frame.into_bytes()),
+        false => frames.frame(FrameKind::Records, &frame.into_bytes()),
     }
 }
 
-impl End {
-    /// Counts a record.
-    fn count(&mut self, family: Family, at: &[u8], value: &[u8]) {
+impl Trailer {
+    /// Adds a record to the record count and the state hash.
+    fn add_record(&mut self, family: Family, record_key: &[u8], value: &[u8]) {
         self.records += 1;
-        let mut sum = StateHash::from_raw(self.sum);
-        sum.add(family, at, value);
-        self.sum = sum.get();
+        let mut sum = StateHash::from_raw(self.state_hash);
+        sum.add(family, record_key, value);
+        self.state_hash = sum.get();
     }
 }

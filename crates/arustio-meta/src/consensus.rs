@@ -1,4 +1,4 @@
-//! Agreement on the order of commands, with raft-rs.
+//! Replicates commands across the metadata servers with Raft, using raft-rs.
 //!
 //! ```text
 //!  propose, query (any task)             other members
@@ -12,18 +12,18 @@
 //!   +--------------------------------------------------+
 //! ```
 //!
-//! A round: everything that waits becomes entries; one synced write; commit; one slice
-//! applied as one batch; answers. The order inside a round and what breaks if it is
-//! changed stand in `peer`; who waits for what, and how every waiting ends, in
-//! `proposal` and `read`.
+//! In one *round*, all queued commands become log entries and are persisted with one synced write.
+//! Committed entries are then applied as one batch, and their callers get responses. The `peer`
+//! module documents the order of steps in a round and what breaks if it changes. The `proposal` and
+//! `read` modules document what callers wait for and how each wait ends.
 //!
-//! A group of one is the same code: its only member elects itself at once, and because
-//! nobody else can be elected, what it has applied is the newest there is, so that it
-//! answers linearizable reads without asking. There is no leader lease anywhere.
+//! A single-member group runs the same code. Its only member elects itself immediately. Because no
+//! other member can be elected, its applied state is always the latest, so it serves linearizable
+//! reads without a ReadIndex request. Leader leases are not used anywhere.
 //!
-//! How the group changes stands in `membership`; how a member that lags too far behind gets
-//! a copy of the state, in `snapshot`. Every so many entries the leader has all members
-//! compare their states: a replica that differs ends itself rather than answer.
+//! See `membership` for membership changes, and `snapshot` for how a member that lags too far
+//! receives a copy of the state. The leader periodically has all members compare their state
+//! hashes. A replica that has diverged stops instead of serving requests.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -43,8 +43,6 @@ mod actor;
 pub mod bench;
 mod codec;
 mod inbox;
-#[cfg(any(test, feature = "testing"))]
-pub(crate) mod inside;
 mod log;
 mod log_bridge;
 mod member;
@@ -53,6 +51,8 @@ mod peer;
 mod proposal;
 mod read;
 mod snapshot;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod test_access;
 pub mod transport;
 
 #[cfg(test)]
@@ -61,7 +61,7 @@ mod tests;
 pub use log::committed;
 pub use membership::{MemberInfo, Membership, MembershipChange};
 pub use peer::MemberProgress;
-pub use snapshot::{Shipment, SnapshotFolder, StateCopy};
+pub use snapshot::{OutgoingSnapshot, SnapshotDir, StateCopy};
 pub use transport::{Envelope, NullTransport, RaftTransport};
 
 use crate::config::CheckedMetaConfig;
@@ -70,72 +70,72 @@ use crate::error::{FatalError, StoreError};
 use crate::state_machine::{Growth, LogPosition, StateMachine, StateMachineError};
 use crate::store::{MetadataStore, Proposed, RaftRole, ReadOptions, StoreStatus};
 use actor::{Actor, Shared};
-use inbox::{Inbox, Lane, Refused};
+use inbox::{Inbox, Lane, PushError};
 use member::{Input, Member, MemberDeps};
 use peer::Peer;
 use snapshot::SnapshotPreparer;
 
-/// Room for what members say, for each message that may be under way to one of them: those of
-/// several members, with heartbeats, votes and answers.
-const MEMBERS: usize = 16;
+/// Capacity of the inbox queue for Raft messages, as a multiple of `max_inflight`. It allows for
+/// messages from several members, plus heartbeats, votes and responses.
+const PEER_QUEUE_FACTOR: usize = 16;
 
-/// Told what became of a request.
-pub(crate) type Notice<T> = oneshot::Sender<Result<T, StoreError>>;
+/// The channel on which the consensus thread sends a request's result to the caller.
+pub(crate) type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
 
-/// Tells everybody who waits that nothing came of it, as far as anybody here can know.
-fn refuse_all<T>(waiting: impl IntoIterator<Item = Notice<T>>, error: &StoreError) {
-    for notice in waiting {
-        // Whoever no longer listens has gone away by its own choice.
-        let _ = notice.send(Err(error.clone()));
+/// Fails all `waiting` requests with `error`.
+fn fail_all<T>(waiting: impl IntoIterator<Item = ReplySender<T>>, error: &StoreError) {
+    for reply in waiting {
+        // A send fails only if the caller has stopped waiting.
+        let _ = reply.send(Err(error.clone()));
     }
 }
 
-/// Which member of which life of which cluster. Written when the log is founded, checked
-/// whenever it is opened.
+/// Identifies a Raft member by cluster, incarnation and member ID. It is stored when the Raft log
+/// is created and verified whenever the log is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MemberIdentity {
-    /// The cluster.
+    /// The ID of the cluster that the member belongs to.
     pub cluster: ClusterId,
-    /// Its incarnation (N9).
+    /// The cluster's incarnation, which changes when it is restored from a backup (N9).
     pub incarnation: Incarnation,
-    /// This member; never 0.
+    /// The member ID, which is never 0.
     pub member: NodeId,
 }
 
 impl MemberIdentity {
-    /// The identity that a log engine holds; `None` for an engine that is still empty.
+    /// Reads the identity stored in a log engine. Returns `None` if the engine is still empty.
     pub fn read(log: &dyn KvEngine) -> Result<Option<MemberIdentity>, FatalError> {
         log::read_identity(log)
     }
 }
 
-/// Founds the log of a group of one in an empty engine, behind a state that was restored
-/// from a backup and has come to `position`. Durable on return.
-pub(crate) fn found_restored(
+/// Creates the Raft log of a single-member group in an empty engine, for a state that was restored
+/// from a backup taken at `position`. The log is durable on return.
+pub(crate) fn bootstrap_restored_log(
     log: &dyn KvEngine,
     identity: MemberIdentity,
     position: LogPosition,
 ) -> Result<(), FatalError> {
-    let alone = Membership::founding([(identity.member, MemberInfo::default())]);
-    log::found(log, identity, &alone, position.max(log::START))
+    let single_member = Membership::with_voters([(identity.member, MemberInfo::default())]);
+    log::bootstrap(log, identity, &single_member, position.max(log::START))
 }
 
-/// Time that never goes back.
+/// A clock that never goes backward.
 ///
 /// # Contract
-/// Callable from any thread, never blocks. Counts from an arbitrary start; may stand still
+/// Can be called from any thread and never blocks. Counts from an arbitrary start, and may pause
 /// while the machine is suspended.
 pub trait MonotonicClock: Send + Sync + fmt::Debug {
-    /// Time since the start.
+    /// Returns the time elapsed since the clock's starting point.
     fn now(&self) -> Duration;
 }
 
-/// The machine's monotonic clock, from its own creation.
+/// The system's monotonic clock, measured from the moment this value was created.
 #[derive(Debug, Clone, Copy)]
 pub struct SystemMonotonic(Instant);
 
 impl SystemMonotonic {
-    /// A clock that starts now.
+    /// Creates a clock that starts at zero now.
     #[expect(
         clippy::disallowed_methods,
         reason = "the one place here that asks the machine"
@@ -157,33 +157,34 @@ impl MonotonicClock for SystemMonotonic {
     }
 }
 
-/// How the group is, as one member sees it.
+/// The status of the Raft group, as seen by one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// The member that answers.
+    /// Role, term and log positions of the reporting member.
     pub status: StoreStatus,
-    /// Who belongs to the group.
+    /// The current members of the group.
     pub membership: Arc<Membership>,
-    /// How far the others are; empty unless the member that answers leads.
+    /// Replication progress of the other members. Empty unless the reporting member is the leader.
     pub progress: Vec<MemberProgress>,
-    /// First entry that its log still has.
+    /// Index of the first entry that is still in the reporting member's log.
     pub log_first: LogIndex,
-    /// Last entry of its log.
+    /// Index of the last entry in the reporting member's log.
     pub log_last: LogIndex,
-    /// What its log takes, roughly, in bytes.
+    /// Approximate size of the reporting member's log, in bytes.
     pub log_bytes: u64,
 }
 
-/// The sum over the state of a member at an entry that every member knows.
+/// A state checkpoint: the hash of one member's state at a log entry where all members record
+/// theirs. Comparing the hashes detects diverged replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StateMark {
-    /// The entry.
+pub struct StateCheckpoint {
+    /// Index of the log entry at which the hash was recorded.
     pub index: LogIndex,
-    /// As [`StateMachine::hash`] has it.
-    pub sum: u128,
+    /// The state hash, as returned by [`StateMachine::hash`].
+    pub hash: u128,
 }
 
-/// Puts a member together.
+/// Configures and starts a Raft member.
 #[derive(Debug)]
 pub struct ConsensusBuilder<S: StateMachine> {
     config: CheckedMetaConfig,
@@ -191,16 +192,17 @@ pub struct ConsensusBuilder<S: StateMachine> {
     log: Arc<dyn KvEngine>,
     machine: S,
     seed: u64,
-    founding: Membership,
-    snapshots: Option<PathBuf>,
+    initial_members: Membership,
+    snapshot_dir: Option<PathBuf>,
     transport: Arc<dyn RaftTransport>,
     clock: Arc<dyn MonotonicClock>,
 }
 
 impl<S: StateMachine> ConsensusBuilder<S> {
-    /// A group of one over this log engine and this state. The seed decides election
-    /// timeouts and distinguishes this run's proposals from those of every other run, so
-    /// outside tests it has to be random.
+    /// Creates a builder for a single-member group with the given log engine and state machine.
+    ///
+    /// `seed` determines the election timeouts and distinguishes this process's proposals from
+    /// those of every other run, so it must be random outside tests.
     pub fn new(
         config: CheckedMetaConfig,
         identity: MemberIdentity,
@@ -210,8 +212,8 @@ impl<S: StateMachine> ConsensusBuilder<S> {
     ) -> Self {
         Self {
             config,
-            founding: Membership::founding([(identity.member, MemberInfo::default())]),
-            snapshots: None,
+            initial_members: Membership::with_voters([(identity.member, MemberInfo::default())]),
+            snapshot_dir: None,
             identity,
             log,
             machine,
@@ -221,59 +223,76 @@ impl<S: StateMachine> ConsensusBuilder<S> {
         }
     }
 
-    /// The members of a group that is founded now, the same on each of them; none for a
-    /// member that joins a group. An existing log knows its own.
-    pub fn founding(mut self, members: impl IntoIterator<Item = (NodeId, MemberInfo)>) -> Self {
-        self.founding = Membership::founding(members);
+    /// Sets the initial members for bootstrapping a new group. The list must be the same on each of
+    /// them, and empty for a member that joins an existing group. It is ignored if the log already
+    /// exists.
+    pub fn initial_members(
+        mut self,
+        members: impl IntoIterator<Item = (NodeId, MemberInfo)>,
+    ) -> Self {
+        self.initial_members = Membership::with_voters(members);
         self
     }
 
-    /// Where snapshots are made and staged. What lies there when the member starts is
-    /// removed: it is half a snapshot, or one that nobody waits for any more. Unset: a
-    /// folder of the system for what is temporary.
-    pub fn snapshots(mut self, folder: PathBuf) -> Self {
-        self.snapshots = Some(folder);
+    /// Sets the directory in which snapshots are created and staged. Defaults to a subdirectory of
+    /// the system's temporary directory.
+    ///
+    /// The directory is emptied when the member starts, since it can only hold incomplete or
+    /// obsolete snapshots.
+    pub fn snapshot_dir(mut self, dir: PathBuf) -> Self {
+        self.snapshot_dir = Some(dir);
         self
     }
 
-    /// How to reach the other members.
+    /// Sets the transport that sends messages to the other members.
     pub fn transport(mut self, transport: Arc<dyn RaftTransport>) -> Self {
         self.transport = transport;
         self
     }
 
-    /// Another clock than the machine's.
+    /// Sets the clock to use instead of the system's monotonic clock.
     pub fn clock(mut self, clock: Arc<dyn MonotonicClock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// Opens or founds the log and starts the thread. Reads the disk, so it blocks.
+    /// Opens or creates the Raft log and starts the consensus thread. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if the log is unreadable, belongs to another member or does not match the state, or if
+    /// the snapshot directory or the thread cannot be created.
     pub fn start(self) -> Result<Consensus<S>, FatalError> {
         let config = &self.config;
         let log = Arc::clone(&self.log);
         let machine = &self.machine;
         let identity = self.identity;
-        let peer = Peer::open(config, identity, &self.founding, log, machine, self.seed)?;
-        let folder = match self.snapshots {
-            Some(folder) => folder,
+        let peer = Peer::open(
+            config,
+            identity,
+            &self.initial_members,
+            log,
+            machine,
+            self.seed,
+        )?;
+        let dir = match self.snapshot_dir {
+            Some(dir) => dir,
             None => std::env::temp_dir().join(format!("arustio-snapshots-{:016x}", self.seed)),
         };
-        empty(&folder)?;
+        reset_dir(&dir)?;
         let machine = Arc::new(RwLock::new(self.machine));
-        let members = config.max_inflight.saturating_mul(MEMBERS);
-        let inbox = Arc::new(Inbox::new(members, config.queue));
-        let around = MemberDeps {
+        let peer_capacity = config.max_inflight.saturating_mul(PEER_QUEUE_FACTOR);
+        let inbox = Arc::new(Inbox::new(peer_capacity, config.queue));
+        let deps = MemberDeps {
             transport: self.transport,
-            workshop: Box::new(Thread {
+            preparer: Box::new(ThreadedPreparer {
                 machine: Arc::clone(&machine),
                 inbox: Arc::clone(&inbox),
-                synced: Arc::default(),
+                sync_result: Arc::default(),
             }),
-            folder: folder.clone(),
+            snapshot_dir: dir.clone(),
             run: self.seed,
         };
-        let member = Member::new(config, peer, Arc::clone(&machine), around);
+        let member = Member::new(config, peer, Arc::clone(&machine), deps);
         let shared = Arc::new(Shared::new(member.status(), member.members()));
         let actor = Actor {
             member,
@@ -290,35 +309,35 @@ impl<S: StateMachine> ConsensusBuilder<S> {
             inbox,
             machine,
             shared,
-            folder,
+            dir,
             thread: Mutex::new(Some(thread)),
         })
     }
 }
 
-/// Makes a folder, without content.
-fn empty(folder: &Path) -> Result<(), FatalError> {
+/// Creates an empty directory at `dir`, deleting any existing contents.
+fn reset_dir(dir: &Path) -> Result<(), FatalError> {
     let failed = |source| FatalError::Snapshots {
-        path: folder.to_owned(),
+        path: dir.to_owned(),
         source,
     };
-    match std::fs::remove_dir_all(folder) {
+    match std::fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(failed(error)),
         _ => {}
     }
-    std::fs::create_dir_all(folder).map_err(failed)
+    std::fs::create_dir_all(dir).map_err(failed)
 }
 
-type Synced = Option<Result<(), StateMachineError>>;
+type SyncResult = Option<Result<(), StateMachineError>>;
 
-/// Does the work of the state on threads of their own.
-struct Thread<S: StateMachine> {
+/// Runs each flush and sync of the state on its own background thread.
+struct ThreadedPreparer<S: StateMachine> {
     machine: Arc<RwLock<S>>,
     inbox: Arc<Inbox<Input<S::Outcome>>>,
-    synced: Arc<Mutex<Synced>>,
+    sync_result: Arc<Mutex<SyncResult>>,
 }
 
-impl<S: StateMachine> Thread<S> {
+impl<S: StateMachine> ThreadedPreparer<S> {
     fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<(), StateMachineError> {
         let thread = std::thread::Builder::new().name(name.to_owned());
         thread
@@ -328,36 +347,38 @@ impl<S: StateMachine> Thread<S> {
     }
 }
 
-impl<S: StateMachine> fmt::Debug for Thread<S> {
+impl<S: StateMachine> fmt::Debug for ThreadedPreparer<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Thread").finish_non_exhaustive()
     }
 }
 
-impl<S: StateMachine> SnapshotPreparer for Thread<S> {
-    fn settle(&self) -> Result<(), StateMachineError> {
-        let settler = self.machine.read().settler();
+impl<S: StateMachine> SnapshotPreparer for ThreadedPreparer<S> {
+    fn start_flush(&self) -> Result<(), StateMachineError> {
+        let flush_job = self.machine.read().flush_job();
         let inbox = Arc::clone(&self.inbox);
-        Self::spawn("snapshot", move || inbox.bring(Input::Settled(settler())))
+        Self::spawn("snapshot", move || {
+            inbox.force_push(Input::Flushed(flush_job()))
+        })
     }
 
-    fn sync(&self) -> Result<(), StateMachineError> {
-        let syncer = self.machine.read().syncer();
-        let (inbox, synced) = (Arc::clone(&self.inbox), Arc::clone(&self.synced));
+    fn start_sync(&self) -> Result<(), StateMachineError> {
+        let sync_job = self.machine.read().sync_job();
+        let (inbox, sync_result) = (Arc::clone(&self.inbox), Arc::clone(&self.sync_result));
         Self::spawn("sync", move || {
-            let result = syncer();
-            *synced.lock() = Some(result);
+            let result = sync_job();
+            *sync_result.lock() = Some(result);
             inbox.wake();
         })
     }
 
-    fn synced(&self) -> Synced {
-        self.synced.lock().take()
+    fn take_sync_result(&self) -> SyncResult {
+        self.sync_result.lock().take()
     }
 }
 
-/// A running member. Dropping it stops the thread without waiting; [`Consensus::close`]
-/// waits.
+/// A handle to a running Raft member. Dropping it stops the consensus thread without waiting; use
+/// [`Consensus::close`] to wait.
 #[derive(Debug)]
 pub struct Consensus<S: StateMachine> {
     identity: MemberIdentity,
@@ -365,18 +386,18 @@ pub struct Consensus<S: StateMachine> {
     inbox: Arc<Inbox<Input<S::Outcome>>>,
     machine: Arc<RwLock<S>>,
     shared: Arc<Shared>,
-    folder: PathBuf,
+    dir: PathBuf,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl<S: StateMachine> Consensus<S> {
-    /// Who this is.
+    /// Returns this member's identity.
     pub fn identity(&self) -> MemberIdentity {
         self.identity
     }
 
-    /// Takes a message that another member's transport has carried here. Foreign, late or
-    /// surplus ones are dropped.
+    /// Delivers a Raft message received from another member. The message is dropped if it is
+    /// misaddressed or stale, or if the queue is full.
     pub fn step(&self, envelope: Envelope) {
         let ours = envelope.to == self.identity.member
             && envelope.from.cluster == self.identity.cluster
@@ -385,152 +406,176 @@ impl<S: StateMachine> Consensus<S> {
             tracing::warn!(?envelope, "dropped a message that is not for this member");
             return;
         }
-        // A full queue loses the message, which the protocol survives.
-        let _ = self.inbox.offer(Lane::Members, Input::Step(envelope.bytes));
+        // The message is lost if the queue is full. Raft tolerates that.
+        let _ = self
+            .inbox
+            .try_push(Lane::Members, Input::Step(envelope.bytes));
     }
 
-    /// A message could not be brought to a member.
-    pub fn unreachable(&self, member: NodeId) {
-        let _ = self.inbox.offer(Lane::Members, Input::Unreachable(member));
+    /// Reports that a message could not be delivered to `member`.
+    pub fn report_unreachable(&self, member: NodeId) {
+        let _ = self
+            .inbox
+            .try_push(Lane::Members, Input::Unreachable(member));
     }
 
-    /// Another member says that the group has removed this one: it ends.
-    pub fn removed(&self) {
-        let _ = self.inbox.offer(Lane::Members, Input::Removed);
+    /// Stops this member because another member reported that it was removed from the group.
+    pub fn report_removed(&self) {
+        let _ = self.inbox.try_push(Lane::Members, Input::Removed);
     }
 
-    /// Where snapshots are made, and where what arrives has to be staged: a rename must be
-    /// able to bring it to the state.
-    pub fn snapshot_folder(&self) -> &Path {
-        &self.folder
+    /// Returns the directory in which snapshots are created. Incoming snapshots must be staged here
+    /// too, so that a rename can move them into the state engine.
+    pub fn snapshot_dir(&self) -> &Path {
+        &self.dir
     }
 
-    /// Takes a snapshot that a transport has brought: the message, and the folder, whole,
-    /// checked and synced. The folder is this member's from now on.
+    /// Delivers a snapshot received from another member: its Raft message and the `staged`
+    /// directory, which must be complete, verified and synced. This member takes ownership of the
+    /// directory.
     pub async fn receive_snapshot(&self, envelope: Envelope, staged: PathBuf) {
-        let folder = SnapshotFolder::new(staged);
+        let dir = SnapshotDir::new(staged);
         if envelope.from.cluster == self.identity.cluster && envelope.to == self.identity.member {
             self.inbox
-                .bring(Input::SnapshotReceived(envelope.bytes, folder));
+                .force_push(Input::SnapshotReceived(envelope.bytes, dir));
         }
     }
 
-    /// What became of a shipment. A snapshot is not tried again before this is told.
+    /// Reports whether a snapshot sent to member `to` arrived. Raft does not retry the snapshot
+    /// until this is called.
     pub async fn snapshot_sent(&self, to: NodeId, arrived: bool) {
-        self.inbox.bring(Input::SnapshotSent(to, arrived));
+        self.inbox.force_push(Input::SnapshotSent(to, arrived));
     }
 
-    /// Who belongs to the group, as applied here.
+    /// Returns the group's membership as last applied on this member.
     pub fn membership(&self) -> Arc<Membership> {
         Arc::clone(&self.shared.members.borrow())
     }
 
-    /// Sees every change of the group.
+    /// Returns a receiver that is notified of every membership change.
     pub fn watch_membership(&self) -> watch::Receiver<Arc<Membership>> {
         self.shared.members.subscribe()
     }
 
-    /// How the group is, as this member sees it.
-    pub async fn group(&self) -> Result<GroupStatus, StoreError> {
-        self.ask(ReadOptions::DEADLINE, Input::Group).await
+    /// Returns the status of the Raft group as this member sees it.
+    pub async fn group_status(&self) -> Result<GroupStatus, StoreError> {
+        self.send_request(ReadOptions::DEADLINE, Input::Group).await
     }
 
-    /// Changes the group. Returns when the change is applied here, and the group has left
-    /// what lies between two configurations. Asks the leader only. Dropping the future does
-    /// not withdraw the change.
-    pub async fn change(
+    /// Proposes a membership change and returns the new membership once the change is applied on
+    /// this member and any joint configuration has been left. Dropping the future does not cancel
+    /// the change.
+    ///
+    /// # Errors
+    /// Fails if this member is not the leader or loses leadership, if the change is rejected, or if
+    /// `deadline` passes.
+    pub async fn change_membership(
         &self,
         change: MembershipChange,
         deadline: Duration,
     ) -> Result<Arc<Membership>, StoreError> {
-        self.ask(deadline, |notice| Input::MembershipChange(change, notice))
+        self.send_request(deadline, |reply| Input::MembershipChange(change, reply))
             .await
     }
 
-    /// Hands leadership over: to this voter, or to the one that is closest. Returns who
-    /// leads then. Asks the leader only.
-    pub async fn transfer(
+    /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is `None`.
+    /// Returns the new leader.
+    ///
+    /// # Errors
+    /// Fails if this member is not the leader, if there is no suitable voter, or if the voter does
+    /// not take over in time.
+    pub async fn transfer_leadership(
         &self,
         to: Option<NodeId>,
         deadline: Duration,
     ) -> Result<NodeId, StoreError> {
-        self.ask(deadline, |notice| Input::Transfer(to, notice))
+        self.send_request(deadline, |reply| Input::Transfer(to, reply))
             .await
     }
 
-    /// Makes a snapshot here and drops the log below it. Returns its position.
+    /// Creates a snapshot on this member, compacts the log up to it, and returns its position.
     pub async fn snapshot(&self, deadline: Duration) -> Result<LogPosition, StoreError> {
-        self.ask(deadline, Input::Snapshot).await
+        self.send_request(deadline, Input::Snapshot).await
     }
 
-    /// A copy of the state as it is here, which can be looked into while this member goes on.
-    /// Dropping the future leaves nothing behind.
+    /// Creates a point-in-time copy of this member's state, which can be inspected while the member
+    /// keeps running. Dropping the future leaves no files behind.
     pub async fn copy(&self, deadline: Duration) -> Result<StateCopy, StoreError> {
-        self.ask(deadline, Input::Copy).await
+        self.send_request(deadline, Input::Copy).await
     }
 
-    /// Has every member take down the sum over its state, at one entry behind all that were
-    /// proposed before; returns what this one has there. Asks the leader only. Dropping the
-    /// future does not withdraw it, which harms nobody.
-    pub async fn take_mark(&self, deadline: Duration) -> Result<StateMark, StoreError> {
-        self.ask(deadline, Input::TakeMark).await
+    /// Creates a state checkpoint: every member records its state hash at a new log entry that
+    /// follows all earlier proposals. Returns this member's checkpoint. Dropping the future does
+    /// not cancel the checkpoint, which is harmless.
+    ///
+    /// # Errors
+    /// Fails if this member is not the leader or loses leadership, or if `deadline` passes.
+    pub async fn create_checkpoint(
+        &self,
+        deadline: Duration,
+    ) -> Result<StateCheckpoint, StoreError> {
+        self.send_request(deadline, Input::CreateCheckpoint).await
     }
 
-    /// What this member has taken down at an entry, once it has applied that. Only the last
-    /// ones are remembered.
-    pub async fn mark_at(
+    /// Waits until the entry at `index` is applied, then returns the state checkpoint that this
+    /// member recorded there.
+    ///
+    /// # Errors
+    /// Fails if `deadline` passes or there is no checkpoint at `index`. Only the most recent
+    /// checkpoints are retained.
+    pub async fn checkpoint_at(
         &self,
         index: LogIndex,
         deadline: Duration,
-    ) -> Result<StateMark, StoreError> {
-        self.ask(deadline, |notice| Input::MarkAt(index, notice))
+    ) -> Result<StateCheckpoint, StoreError> {
+        self.send_request(deadline, |reply| Input::CheckpointAt(index, reply))
             .await
     }
 
-    async fn ask<T>(
+    async fn send_request<T>(
         &self,
         deadline: Duration,
-        input: impl FnOnce(Notice<T>) -> Input<S::Outcome>,
+        input: impl FnOnce(ReplySender<T>) -> Input<S::Outcome>,
     ) -> Result<T, StoreError> {
-        let (notice, answer) = oneshot::channel();
-        let taken = self.inbox.offer(Lane::Clients, input(notice));
-        taken.map_err(|refused| match refused {
-            Refused::Full(_) => StoreError::Busy {
+        let (reply, response) = oneshot::channel();
+        let pushed = self.inbox.try_push(Lane::Clients, input(reply));
+        pushed.map_err(|error| match error {
+            PushError::Full(_) => StoreError::Busy {
                 waiting: self.config.queue,
             },
-            Refused::Closed => self.gone(),
+            PushError::Closed => self.exit_error(),
         })?;
-        match tokio::time::timeout(deadline, answer).await {
+        match tokio::time::timeout(deadline, response).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(self.gone()),
+            Ok(Err(_)) => Err(self.exit_error()),
             Err(_) => Err(StoreError::DeadlinePassed { deadline }),
         }
     }
 
-    /// Looks at the state between two applies, whatever it is at the moment.
-    pub fn with_state<R>(&self, look: impl FnOnce(&S) -> R) -> R {
-        look(&self.machine.read())
+    /// Calls `read` with the state machine between two applies. The state may be stale.
+    pub fn with_state<R>(&self, read: impl FnOnce(&S) -> R) -> R {
+        read(&self.machine.read())
     }
 
-    /// Waits until the thread ends. After an error the process has to end too: what this
-    /// member has promised can no longer be kept by it.
-    pub async fn ended(&self) -> Result<(), Arc<FatalError>> {
-        let mut ended = self.shared.ended.subscribe();
-        let end = ended.wait_for(Option::is_some).await;
+    /// Waits for the consensus thread to exit. If this returns an error, the process must exit too,
+    /// because this member can no longer uphold its Raft guarantees.
+    pub async fn wait_for_exit(&self) -> Result<(), Arc<FatalError>> {
+        let mut exit = self.shared.exit_status.subscribe();
+        let end = exit.wait_for(Option::is_some).await;
         match end.as_deref() {
-            Ok(Some(actor::End::Failed(error))) => Err(Arc::clone(error)),
-            Ok(Some(actor::End::Stopped) | None) | Err(_) => Ok(()),
+            Ok(Some(actor::ExitStatus::Failed(error))) => Err(Arc::clone(error)),
+            Ok(Some(actor::ExitStatus::Stopped) | None) | Err(_) => Ok(()),
         }
     }
 
-    /// Stops the thread and waits for it; everybody who waits is told. What was applied is
-    /// durable afterwards. May be called again.
+    /// Stops the consensus thread and waits for it to exit. All pending requests fail, and all
+    /// applied entries are durable afterward. Can be called more than once.
     pub async fn close(&self) -> Result<(), Arc<FatalError>> {
         self.stop();
-        let result = self.ended().await;
+        let result = self.wait_for_exit().await;
         let thread = self.thread.lock().take();
         if let Some(thread) = thread {
-            // It has nothing left to do, and a panic has been reported by `ended`.
+            // The thread has finished its work, and `wait_for_exit` has already reported any panic.
             let _ = thread.join();
         }
         result
@@ -541,7 +586,7 @@ impl<S: StateMachine> Consensus<S> {
         self.inbox.wake();
     }
 
-    fn check(&self, context: &RequestContext) -> Result<(), StoreError> {
+    fn check_cluster(&self, context: &RequestContext) -> Result<(), StoreError> {
         let MemberIdentity {
             cluster,
             incarnation,
@@ -557,43 +602,43 @@ impl<S: StateMachine> Consensus<S> {
         })
     }
 
-    /// A leader without room takes only what makes some. What is full first is its own disk or
-    /// one like it: members hold the same.
-    async fn refuse_growth(
+    /// Rejects a command that would grow the state if this member is the leader and its disk is
+    /// nearly full. Checking the leader's own disk is enough, because all members store the same
+    /// data.
+    async fn check_free_space(
         &self,
         context: &RequestContext,
         command: &S::Command,
     ) -> Result<(), StoreError> {
         let reserve = self.config.reserve.get();
-        let left = self.shared.room.load(Ordering::Acquire);
-        if left >= reserve || self.status().role != RaftRole::Leader {
+        let free_space = self.shared.free_space.load(Ordering::Acquire);
+        if free_space >= reserve || self.status().role != RaftRole::Leader {
             return Ok(());
         }
-        // What an earlier leader has taken is known then.
-        self.freshen(ReadOptions::default()).await?;
+        // Catch up first, so that requests accepted by an earlier leader are recognized as retries.
+        self.wait_until_readable(ReadOptions::default()).await?;
         let needed = match self.machine.read().growth(context, command) {
             Growth::None => return Ok(()),
             Growth::Needed => reserve / 2,
             Growth::New => reserve,
         };
-        match left < needed {
+        match free_space < needed {
             true => Err(StoreError::NoSpace {
-                left: ByteSize(left),
+                left: ByteSize(free_space),
             }),
             false => Ok(()),
         }
     }
 
-    fn gone(&self) -> StoreError {
-        let ended = self.shared.ended.borrow();
-        ended
-            .as_ref()
-            .map_or(StoreError::Stopped, actor::End::as_error)
+    fn exit_error(&self) -> StoreError {
+        let exit = self.shared.exit_status.borrow();
+        exit.as_ref()
+            .map_or(StoreError::Stopped, actor::ExitStatus::as_error)
     }
 
-    /// Waits until the state here is as fresh as asked. Safe to drop.
-    pub async fn freshen(&self, options: ReadOptions) -> Result<(), StoreError> {
-        if let Some(end) = self.shared.ended.borrow().as_ref() {
+    /// Waits until the local state satisfies the read consistency in `options`. Cancel safe.
+    pub async fn wait_until_readable(&self, options: ReadOptions) -> Result<(), StoreError> {
+        if let Some(end) = self.shared.exit_status.borrow().as_ref() {
             return Err(end.as_error());
         }
         let fresh = match options.consistency {
@@ -601,7 +646,7 @@ impl<S: StateMachine> Consensus<S> {
             Consistency::AtLeast(index) => {
                 index.get() <= self.shared.applied.load(Ordering::Acquire)
             }
-            Consistency::Linearizable => self.shared.newest.load(Ordering::Acquire),
+            Consistency::Linearizable => self.shared.is_up_to_date.load(Ordering::Acquire),
         };
         if fresh {
             return Ok(());
@@ -610,7 +655,7 @@ impl<S: StateMachine> Consensus<S> {
             Consistency::AtLeast(index) => Input::ReadAt(index, ready),
             Consistency::Stale | Consistency::Linearizable => Input::Read(ready),
         };
-        self.ask(options.deadline, wait).await
+        self.send_request(options.deadline, wait).await
     }
 }
 
@@ -627,26 +672,26 @@ impl<S: StateMachine> MetadataStore<S> for Consensus<S> {
         context: RequestContext,
         command: S::Command,
     ) -> Result<Proposed<S::Outcome>, StoreError> {
-        self.check(&context)?;
+        self.check_cluster(&context)?;
         let payload = S::encode(&context, &command);
         let limit = usize::try_from(self.config.max_command.get()).unwrap_or(usize::MAX);
         if payload.len() > limit {
             let size = payload.len();
             return Err(StoreError::TooLarge { size, limit });
         }
-        self.refuse_growth(&context, &command).await?;
+        self.check_free_space(&context, &command).await?;
         let deadline = match context.deadline {
             Duration::ZERO => ReadOptions::DEADLINE,
             given => given,
         };
-        self.ask(deadline, |notice| Input::Propose(payload, notice))
+        self.send_request(deadline, |reply| Input::Propose(payload, reply))
             .await
     }
 
     async fn query(&self, query: S::Query, options: ReadOptions) -> Result<S::Answer, StoreError> {
-        self.freshen(options).await?;
-        let answer = self.machine.read().query(query);
-        answer.map_err(|error| StoreError::Query(Arc::new(error)))
+        self.wait_until_readable(options).await?;
+        let response = self.machine.read().query(query);
+        response.map_err(|error| StoreError::Query(Arc::new(error)))
     }
 
     fn status(&self) -> StoreStatus {

@@ -1,15 +1,16 @@
-//! The key/value seam: families of ordered keys, atomic batches, two durabilities.
+//! The key/value engine interface: column families of ordered keys, atomic write batches, and
+//! synced or buffered writes.
 //!
-//! It is the only storage that the metadata service knows. A server has two engines:
-//! the *log engine* holds the Raft log, the hard state and this member's identity and
-//! is synced once per round of the consensus loop; the *state engine* holds everything
-//! that is replicated, with the applied position in the same batch, and is not synced
-//! for each write: after a crash it is a prefix of what was written and the log replays
-//! the rest. A snapshot is a checkpoint of the state engine alone.
+//! This is the only storage interface that the metadata service uses. A server has two engines. The
+//! *log engine* holds the Raft log, the hard state and this member's identity, and is synced once
+//! per round of the consensus loop. The *state engine* holds all replicated state, with the applied
+//! position in the same batch. It is not synced on every write: after a crash it holds a prefix of
+//! the writes, and the rest is replayed from the log. A snapshot is a checkpoint of the state
+//! engine only.
 //!
-//! What is deliberately absent: transactions over reads (there is one writer, the
-//! state machine), iterators that outlive a call, and any knowledge of what is stored.
-//! A batch that must read its own writes is built on an [`Overlay`].
+//! The interface deliberately has no read transactions (the state machine is the only writer), no
+//! iterators that outlive a call, and no knowledge of the stored data. Use an [`Overlay`] to build
+//! a batch that must read its own writes.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -30,39 +31,39 @@ pub use overlay::Overlay;
 #[cfg(feature = "rocksdb")]
 pub use rocks::{RocksConfig, RocksEngine};
 
-/// What a write has to survive before the call returns.
+/// Whether a write must be on stable storage before the call returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// The loss of power.
+    /// The write is synced and survives a power loss.
     Synced,
-    /// Nothing yet; after a crash it is there if every earlier batch is.
+    /// The write is not synced. It can survive a crash only if all earlier batches do.
     Buffered,
 }
 
-/// In which order a scan visits keys.
+/// The order in which a scan visits keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
-    /// Ascending.
+    /// Ascending key order.
     Forward,
-    /// Descending.
+    /// Descending key order.
     Backward,
 }
 
-/// Keys from `start` (included) to `end` (excluded), at most `limit` of them.
+/// A range scan over at most `limit` keys, from `start` (inclusive) to `end` (exclusive).
 #[derive(Debug, Clone, Copy)]
 pub struct Scan<'a> {
-    /// First key; empty for the beginning of the family.
+    /// The inclusive lower bound. Empty means the start of the column family.
     pub start: &'a [u8],
-    /// First key that no longer belongs to it; `None` for the end of the family.
+    /// The exclusive upper bound. `None` means the end of the column family.
     pub end: Option<&'a [u8]>,
-    /// Most keys to visit.
+    /// Maximum number of keys to visit.
     pub limit: usize,
-    /// Ascending from `start` or descending from `end`.
+    /// Whether to scan ascending from `start` or descending from `end`.
     pub direction: Direction,
 }
 
 impl<'a> Scan<'a> {
-    /// A range in ascending order, without limit.
+    /// Creates an unlimited ascending scan from `start` (inclusive) to `end` (exclusive).
     pub const fn range(start: &'a [u8], end: Option<&'a [u8]>) -> Self {
         Self {
             start,
@@ -72,17 +73,17 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// The whole family in ascending order.
+    /// Creates an ascending scan of a whole column family.
     pub const fn all() -> Self {
         Self::range(&[], None)
     }
 
-    /// The same, at most so many keys.
+    /// Limits the scan to at most `limit` keys.
     pub const fn limit(self, limit: usize) -> Self {
         Self { limit, ..self }
     }
 
-    /// The same, from the end.
+    /// Makes the scan visit keys in descending order.
     pub const fn backward(self) -> Self {
         Self {
             direction: Direction::Backward,
@@ -90,18 +91,19 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Whether a key lies in the range.
+    /// Returns whether `key` is within the scan's range.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start && self.end.is_none_or(|end| key < end)
     }
 
-    /// Whether no key can lie in the range.
+    /// Returns whether the scan cannot visit any key, because its range is empty or its limit is 0.
     pub fn is_empty(&self) -> bool {
         self.limit == 0 || self.end.is_some_and(|end| end <= self.start)
     }
 }
 
-/// The first key after every key with this prefix; `None` if there is none.
+/// Returns the smallest key greater than all keys that start with `prefix`, or `None` if there is
+/// no such key.
 pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     let mut end = prefix[..=last].to_vec();
@@ -109,38 +111,38 @@ pub fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     Some(end)
 }
 
-/// One change of a batch.
+/// One operation in a write [`Batch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
-    /// Sets a key.
+    /// Sets the value of a key.
     Put {
-        /// Where.
+        /// The column family to write to.
         family: Family,
-        /// Which.
+        /// The key to set.
         key: Vec<u8>,
-        /// To what.
+        /// The new value.
         value: Vec<u8>,
     },
-    /// Removes a key; absent is fine.
+    /// Deletes a key. It is not an error if the key does not exist.
     Delete {
-        /// Where.
+        /// The column family to delete from.
         family: Family,
-        /// Which.
+        /// The key to delete.
         key: Vec<u8>,
     },
-    /// Removes every key from `start` (included) to `end` (excluded).
+    /// Deletes all keys from `start` (inclusive) to `end` (exclusive).
     DeleteRange {
-        /// Where.
+        /// The column family to delete from.
         family: Family,
-        /// From.
+        /// The inclusive lower bound of the range.
         start: Vec<u8>,
-        /// To.
+        /// The exclusive upper bound of the range.
         end: Vec<u8>,
     },
 }
 
 impl Op {
-    /// The family that it changes.
+    /// Returns the column family that this operation modifies.
     pub const fn family(&self) -> Family {
         match self {
             Op::Put { family, .. } | Op::Delete { family, .. } | Op::DeleteRange { family, .. } => {
@@ -150,19 +152,19 @@ impl Op {
     }
 }
 
-/// Changes that happen together or not at all, in the order they were added.
+/// A write batch: operations that are applied atomically, in the order they were added.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
     ops: Vec<Op>,
 }
 
 impl Batch {
-    /// No change yet.
+    /// Creates an empty batch.
     pub const fn new() -> Self {
         Self { ops: Vec::new() }
     }
 
-    /// Sets a key.
+    /// Adds an operation that sets `key` to `value`.
     pub fn put(&mut self, family: Family, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
         self.ops.push(Op::Put {
             family,
@@ -171,7 +173,7 @@ impl Batch {
         });
     }
 
-    /// Removes a key; absent is fine.
+    /// Adds an operation that deletes `key`. It is not an error if the key does not exist.
     pub fn delete(&mut self, family: Family, key: impl Into<Vec<u8>>) {
         self.ops.push(Op::Delete {
             family,
@@ -179,7 +181,7 @@ impl Batch {
         });
     }
 
-    /// Sets a key, or removes it.
+    /// Adds an operation that sets `key` to `value`, or deletes it if `value` is `None`.
     pub fn set(&mut self, family: Family, key: Vec<u8>, value: Option<Vec<u8>>) {
         match value {
             Some(value) => self.put(family, key, value),
@@ -187,7 +189,7 @@ impl Batch {
         }
     }
 
-    /// Removes every key from `start` (included) to `end` (excluded).
+    /// Adds an operation that deletes all keys from `start` (inclusive) to `end` (exclusive).
     pub fn delete_range(
         &mut self,
         family: Family,
@@ -201,12 +203,12 @@ impl Batch {
         });
     }
 
-    /// The changes, in order.
+    /// Returns the batch's operations in the order they were added.
     pub fn ops(&self) -> &[Op] {
         &self.ops
     }
 
-    /// Whether nothing would change.
+    /// Returns whether the batch has no operations.
     pub fn is_empty(&self) -> bool {
         self.ops.is_empty()
     }
@@ -215,41 +217,44 @@ impl Batch {
 /// A key and its value.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
-/// Visits one pair; `Break` ends the scan.
+/// A scan callback that receives each key and value. Returning `Break` stops the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
-/// An ordered, crash-safe key/value store with families.
+/// An ordered, crash-safe key/value engine with column families.
 ///
 /// # Contract
-/// - **Who calls**: one writer at a time (the consensus thread), readers from any
-///   thread. Calls may block on the disk; none of them needs a runtime.
-/// - **Atomicity**: a batch is visible, and after a crash present, whole or not at all.
-///   Within a batch later changes win.
-/// - **Order**: batches become visible in the order of their `write` calls, and after a
-///   crash the engine holds a prefix of them. [`Durability::Synced`] makes the batch and
-///   every earlier one survive.
-/// - **Views**: each `get`, `get_many` and `scan` sees one instant; two calls may see two.
-/// - **Errors**: an error of `write` with [`Durability::Synced`] or of `make_durable`
-///   leaves unknown what survives: the caller must stop using the engine and end the
-///   process, never try again (a failed sync may have dropped the pages). Every other
-///   call may be repeated. A key of a family that the engine does not have is
+/// - **Callers**: one writer at a time (the consensus thread), and readers on any thread. Calls may
+///   block on disk I/O, and none needs an async runtime.
+/// - **Atomicity**: a batch becomes visible, and survives a crash, either completely or not at all.
+///   Within a batch, later operations override earlier ones.
+/// - **Order**: batches become visible in the order of their `write` calls, and after a crash the
+///   engine holds a prefix of them. [`Durability::Synced`] makes the batch and all earlier ones
+///   durable.
+/// - **Isolation**: each `get`, `get_many` and `scan` reads from one consistent view. Separate
+///   calls may see different views.
+/// - **Errors**: after an error from `make_durable`, or from `write` with [`Durability::Synced`],
+///   it is unknown which writes are durable. The caller must stop using the engine and exit the
+///   process, and must never retry, because a failed sync may have dropped the dirty pages. Every
+///   other call can be retried. Accessing a column family that the engine does not have fails with
 ///   [`EngineError::NoSuchFamily`].
 pub trait KvEngine: Send + Sync + fmt::Debug {
-    /// Which families it has.
+    /// Returns whether this is a log engine or a state engine, which determines its column
+    /// families.
     fn kind(&self) -> EngineKind;
 
-    /// The value of a key.
+    /// Returns the value of `key`, or `None` if it does not exist.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError>;
 
-    /// The values of keys that ascend, in their order. Costs less than as many calls of
-    /// `get`: keys that lie close together share the search.
+    /// Returns the values of `keys`, which must be in ascending order. This is cheaper than calling
+    /// `get` for each key, because nearby keys share the lookup.
     fn get_many(
         &self,
         family: Family,
         keys: &[Vec<u8>],
     ) -> Result<Vec<Option<Vec<u8>>>, EngineError>;
 
-    /// Visits pairs of a range in key order, from one view.
+    /// Calls `visit` for each key/value pair in the range, in the scan's order and from one
+    /// consistent view.
     fn scan(
         &self,
         family: Family,
@@ -257,49 +262,50 @@ pub trait KvEngine: Send + Sync + fmt::Debug {
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError>;
 
-    /// Applies a batch and returns its index: 1 for the first since the engine was
-    /// opened, one more for each that follows.
+    /// Applies a batch atomically and returns its index. The first batch after opening the engine
+    /// has index 1, and each later one has the next index.
     fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError>;
 
-    /// Makes everything written so far survive a crash.
+    /// Syncs all writes so far, so that they survive a crash.
     fn make_durable(&self) -> Result<(), EngineError>;
 
-    /// Index of the last batch that would survive a crash now; what was there when the
-    /// engine was opened is 0.
+    /// Returns the index of the last batch that would survive a crash now, or 0 if no batch written
+    /// since the engine was opened would.
     fn durable_index(&self) -> u64;
 
-    /// Brings what is only in memory to where a checkpoint finds it without work. Takes as
-    /// long as it takes; changes nothing that a caller can see.
-    fn settle(&self) -> Result<(), EngineError>;
+    /// Flushes the memtables to disk, so that a subsequent checkpoint is fast. Blocks until done,
+    /// and does not change the visible data.
+    fn flush(&self) -> Result<(), EngineError>;
 
-    /// Writes a consistent copy of everything into a folder that does not exist yet,
-    /// and syncs it. Later writes do not change the copy.
+    /// Writes and syncs a consistent copy of the whole engine to the directory `into`, which must
+    /// not exist yet. Later writes do not affect the copy.
     fn checkpoint(&self, into: &Path) -> Result<(), EngineError>;
 
-    /// Replaces everything by a copy that `checkpoint` of the same implementation made;
-    /// durable on return. After a crash in the middle the engine holds either content.
-    /// The copy stays where it is. Nobody else may use the engine meanwhile.
+    /// Replaces the engine's contents with a checkpoint created by the same implementation. The
+    /// checkpoint stays in place, and the result is durable on return. A crash during the call
+    /// leaves either the old or the new contents. The engine must not be used concurrently.
     fn restore(&self, from: &Path) -> Result<(), EngineError>;
 
-    /// Opens a copy that `checkpoint` of the same implementation made, to look into it while
-    /// this engine goes on. The copy has to stay where it is until the result is dropped, and
-    /// is never written to. Memory is bounded, however large the copy is.
+    /// Opens a checkpoint created by the same implementation read-only, while this engine keeps
+    /// running. The checkpoint must stay in place until the returned engine is dropped. Memory use
+    /// is bounded regardless of the checkpoint's size.
     fn open_copy(&self, from: &Path) -> Result<Box<dyn KvEngine>, EngineError>;
 
-    /// Bytes that are left on its disk for whoever writes there; as many as there can be where
-    /// nothing bounds it.
-    fn room(&self) -> Result<u64, EngineError>;
+    /// Returns the bytes available on the engine's disk, or `u64::MAX` if there is no limit.
+    fn free_space(&self) -> Result<u64, EngineError>;
 
-    /// Bytes that a family takes, roughly, memory and disk together.
+    /// Returns the approximate size of a column family in bytes, in memory and on disk combined.
     fn approximate_size(&self, family: Family) -> Result<u64, EngineError>;
 }
 
-/// What can be said with the methods of [`KvEngine`].
+/// Convenience methods built on [`KvEngine`].
 ///
 /// # Contract
-/// That of [`KvEngine`]; implemented for every engine and never by hand.
+/// The contract of [`KvEngine`] applies. This trait has a blanket implementation and is never
+/// implemented manually.
 pub trait KvEngineExt: KvEngine {
-    /// Collects the pairs of a range. The caller bounds it by `scan.limit`.
+    /// Returns all key/value pairs in the range. The caller should bound the result with
+    /// `scan.limit`.
     fn scan_to_vec(&self, family: Family, scan: Scan<'_>) -> Result<Vec<Pair>, EngineError> {
         let mut pairs = Vec::new();
         self.scan(family, scan, &mut |key, value| {
@@ -309,21 +315,22 @@ pub trait KvEngineExt: KvEngine {
         Ok(pairs)
     }
 
-    /// As [`KvEngine::scan`], with a visitor that can fail: its error ends the scan.
+    /// Scans like [`KvEngine::scan`] with a fallible visitor. The visitor's first error stops the
+    /// scan and is returned.
     fn try_scan<E: From<EngineError>>(
         &self,
         family: Family,
         scan: Scan<'_>,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, E>,
     ) -> Result<(), E> {
-        let mut fault = Ok(());
+        let mut result = Ok(());
         self.scan(family, scan, &mut |key, value| {
             visit(key, value).unwrap_or_else(|error| {
-                fault = Err(error);
+                result = Err(error);
                 ControlFlow::Break(())
             })
         })?;
-        fault
+        result
     }
 }
 
@@ -334,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_a_prefix_is_the_next_key_that_lacks_it() {
+    fn prefix_end_is_the_first_key_after_the_prefix() {
         assert_eq!(prefix_end(b"ab"), Some(b"ac".to_vec()));
         assert_eq!(prefix_end(&[1, 0xff]), Some(vec![2]));
         assert_eq!(prefix_end(&[0xff, 0xff]), None);

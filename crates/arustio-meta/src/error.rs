@@ -1,10 +1,10 @@
-//! What can fail in this crate, by who has to react.
+//! The error types of this crate, grouped by which component has to handle them.
 //!
-//! [`EngineError`] is the disk; most of them end the process. [`StateMachineError`] is a
-//! replica that cannot go on. [`FatalError`] is what the consensus thread ends with: the
-//! server logs it and aborts. [`StoreError`] is what a caller of the store sees, and most
-//! of them mean "repeat with the same request id". A refused command is none of these:
-//! it is an outcome.
+//! [`EngineError`] is a storage failure, and most variants are fatal for the process.
+//! [`StateMachineError`] means that a replica cannot continue. [`FatalError`] is why the consensus
+//! thread exited; the server logs it and aborts. [`StoreError`] is what callers of the metadata
+//! store see, and most variants mean "retry with the same request id". A command that the state
+//! machine rejects is not an error but an outcome.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,7 +16,8 @@ use arustio_types::{ByteSize, Classify, ClusterId, ErrorKind, Incarnation, LogIn
 
 use crate::family::{EngineKind, Family};
 
-/// What to do with a member whose folder cannot be trusted any more.
+/// Recovery instructions, appended to errors which mean that a member's data directory can no
+/// longer be trusted.
 const REPLACE: &str = "a member of a group is replaced: remove it (arustio admin raft remove), add \
     one with a number that was never used (arustio admin raft add), and start this server with \
     that number and an empty folder; a server that stands alone is restored from a backup \
@@ -25,119 +26,120 @@ const REPLACE: &str = "a member of a group is replaced: remove it (arustio admin
 /// A failure of a key/value engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// Another process holds the folder.
+    /// Another process has locked the engine's directory.
     #[error(
         "the {} engine in {} is in use by another process: stop the other server, or choose \
          another data folder", .kind.name(), .path.display()
     )]
     Locked {
-        /// Which engine.
+        /// The kind of engine that is locked.
         kind: EngineKind,
-        /// Its folder.
+        /// The engine's directory.
         path: PathBuf,
     },
-    /// What is stored cannot be trusted.
+    /// The stored data is corrupt.
     #[error(
         "the {} engine in {} is damaged: {detail}; {REPLACE}", .kind.name(), .path.display()
     )]
     Corrupt {
-        /// Which engine.
+        /// The kind of engine that is corrupt.
         kind: EngineKind,
-        /// Its folder.
+        /// The engine's directory.
         path: PathBuf,
-        /// What was found.
+        /// A description of the corruption.
         detail: String,
     },
-    /// The disk is full.
+    /// The engine's disk is full.
     #[error("no space left for the {} engine in {}: free some and start again", .kind.name(), .path.display())]
     NoSpace {
-        /// Which engine.
+        /// The kind of engine that ran out of space.
         kind: EngineKind,
-        /// Its folder.
+        /// The engine's directory.
         path: PathBuf,
     },
-    /// Written by a later release.
+    /// The engine's directory was written by a newer release, in a format that this one cannot
+    /// read.
     #[error(
         "the {} engine in {} has format {found}, this release reads up to {supported}: use the \
          release that wrote it", .kind.name(), .path.display()
     )]
     NewerFormat {
-        /// Which engine.
+        /// The kind of engine that was being opened.
         kind: EngineKind,
-        /// Its folder.
+        /// The engine's directory.
         path: PathBuf,
-        /// What is there.
+        /// The format version on disk.
         found: u32,
-        /// What we know.
+        /// The newest format version that this release can read.
         supported: u32,
     },
-    /// Tables that only a newer RocksDB than the one in this program reads.
+    /// The engine has SST files in a format that the linked RocksDB is too old to read.
     #[error(
         "the {} engine in {} has tables of a newer RocksDB than this program was built with: start it \
          once with a server that was installed by `cargo xtask install`, which rewrites them ({detail})",
         .kind.name(), .path.display()
     )]
     NewerTables {
-        /// Which engine.
+        /// The kind of engine that has the files.
         kind: EngineKind,
-        /// Its folder.
+        /// The engine's directory.
         path: PathBuf,
-        /// What RocksDB says.
+        /// The error message from RocksDB.
         detail: String,
     },
-    /// The folder holds something else.
+    /// The directory does not contain an engine of the expected kind.
     #[error("{} does not hold a {} engine: {found}", .path.display(), .expected.name())]
     NotAnEngine {
-        /// What was asked for.
+        /// The kind of engine that was expected.
         expected: EngineKind,
-        /// The folder.
+        /// The directory that was opened.
         path: PathBuf,
-        /// What is there.
+        /// A description of what the directory contains instead.
         found: String,
     },
-    /// The engine lacks this family: a defect of the caller.
+    /// The engine does not have the requested column family. This is a bug in the caller.
     #[error("the {} engine has no family {family}", .kind.name())]
     NoSuchFamily {
-        /// Which engine.
+        /// The kind of engine that was accessed.
         kind: EngineKind,
-        /// Which family.
+        /// The column family that was requested.
         family: Family,
     },
-    /// The engine was left without content by a failed restore.
+    /// A failed restore left the engine without an open database.
     #[error("the {} engine in {} is closed: a restore failed, start the server again", .kind.name(), .path.display())]
     Closed {
-        /// Which engine.
+        /// The kind of engine that is closed.
         kind: EngineKind,
-        /// Its folder.
+        /// The engine's directory.
         path: PathBuf,
     },
-    /// Whoever asked for a look into the engine has gone.
+    /// A read of the engine was canceled because its caller stopped waiting.
     #[error("nobody waits any longer for what is read in the {} engine", .kind.name())]
     Abandoned {
-        /// Which engine.
+        /// The kind of engine that was being read.
         kind: EngineKind,
     },
-    /// The operating system refused something.
+    /// A file system operation failed.
     #[error("cannot {action} in {}: {source}", .path.display())]
     Io {
-        /// What was attempted.
+        /// The operation that failed, such as "rename".
         action: &'static str,
-        /// Where.
+        /// The path that the operation was applied to.
         path: PathBuf,
-        /// Why not.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// The engine's library refused something.
+    /// An operation of the underlying storage library (RocksDB) failed.
     #[error("cannot {action} in the {} engine in {}: {detail}", .kind.name(), .path.display())]
     Backend {
-        /// Which engine.
+        /// The kind of engine that failed.
         kind: EngineKind,
-        /// Its folder.
+        /// The engine's directory.
         path: PathBuf,
-        /// What was attempted.
+        /// The operation that failed, such as "write".
         action: &'static str,
-        /// Why not.
+        /// A description of the cause, usually the library's error message.
         detail: String,
     },
 }
@@ -158,31 +160,31 @@ impl Classify for EngineError {
     }
 }
 
-/// A replica that cannot go on.
+/// A state machine failure after which the replica cannot continue.
 #[derive(Debug, thiserror::Error)]
 pub enum StateMachineError {
-    /// Its engine failed.
+    /// The state engine failed.
     #[error("the state engine failed: {0}")]
     Engine(#[from] EngineError),
-    /// A stored record or a committed command cannot be read.
+    /// A stored record or a committed command cannot be decoded.
     #[error("cannot read {what}: {detail}")]
     Corrupt {
-        /// What was read.
+        /// A description of the data that was being decoded, such as "an inode".
         what: &'static str,
-        /// What was found.
+        /// A description of what is wrong with the data.
         detail: String,
     },
-    /// A thread could not be started.
+    /// A background thread for flushing or syncing the state could not be started.
     #[error("cannot start a thread for the state: {0}")]
     Thread(#[source] io::Error),
-    /// A committed command is newer than this release.
+    /// A committed command or stored record has a format that only a newer release can read.
     #[error("{what} has format {found}, this release reads up to {supported}: upgrade this server")]
     NewerFormat {
-        /// What was read.
+        /// A description of the data that was being decoded.
         what: &'static str,
-        /// What is there.
+        /// The format version of the data.
         found: u32,
-        /// What we know.
+        /// The newest format version that this release can read.
         supported: u32,
     },
 }
@@ -198,124 +200,124 @@ impl Classify for StateMachineError {
     }
 }
 
-/// Why the consensus thread ended. The process must end too: a half-dead member is worse
-/// than a dead one.
+/// An error that stopped the consensus thread. The process must exit too, because a partly working
+/// member is worse than one that is down.
 #[derive(Debug, thiserror::Error)]
 pub enum FatalError {
-    /// The log engine failed; what it holds on disk is unknown.
+    /// The log engine failed, so its contents on disk are unknown.
     #[error("the log engine failed, so what was promised can no longer be kept: {0}")]
     Log(#[from] EngineError),
-    /// The state machine cannot go on.
+    /// The state machine failed and cannot apply further entries.
     #[error("cannot apply committed entries: {0}")]
     Apply(#[from] StateMachineError),
-    /// The folder belongs to another cluster or member.
+    /// The data directory belongs to another cluster or member.
     #[error(
         "this data folder belongs to member {found_member} of cluster {found_cluster}, not to \
          member {member} of cluster {cluster}: use the folder of this member, or an empty one"
     )]
     WrongIdentity {
-        /// Who we are.
+        /// The member ID that this server was started with.
         member: NodeId,
-        /// Of which cluster.
+        /// The cluster that this server was started for.
         cluster: ClusterId,
-        /// Whose folder it is.
+        /// The member ID stored in the data directory.
         found_member: NodeId,
-        /// Of which cluster.
+        /// The cluster ID stored in the data directory.
         found_cluster: ClusterId,
     },
-    /// The state has applied entries that the log has lost.
+    /// The Raft log has lost entries that were already committed or applied.
     #[error(
         "the log ends at {last}, but the state has applied {applied}: acknowledged entries were \
          lost here; {REPLACE}"
     )]
     LogBehindState {
-        /// Last entry of the log.
+        /// Index of the last entry in the log.
         last: LogIndex,
-        /// Last applied entry.
+        /// Index of the last entry known to be applied or committed.
         applied: LogIndex,
     },
-    /// The log no longer has the entries that the state needs.
+    /// The Raft log was compacted beyond the entries that the state still has to apply.
     #[error(
         "the log starts after {truncated}, but the state has applied only {applied}: the two \
          folders do not belong together, restore both from one backup"
     )]
     StateBehindLog {
-        /// Last entry that was compacted away.
+        /// Index of the last entry removed by log compaction.
         truncated: LogIndex,
-        /// Last applied entry.
+        /// Index of the last applied entry.
         applied: LogIndex,
     },
-    /// A record of the log cannot be read.
+    /// A record in the log engine is missing or cannot be decoded.
     #[error("cannot read {what} in the log engine: {detail}")]
     CorruptLog {
-        /// Which record.
+        /// A description of the record, such as "the hard state".
         what: &'static str,
-        /// What was found.
+        /// A description of what is wrong with the record.
         detail: String,
     },
-    /// A record of the log is newer than this release.
+    /// A record in the log engine has a format that only a newer release can read.
     #[error(
         "{what} in the log engine has format {found}, this release reads up to {supported}: use the release that wrote it"
     )]
     NewerLog {
-        /// Which record.
+        /// A description of the record, such as "a log entry".
         what: &'static str,
-        /// What is there.
+        /// The format version of the record.
         found: u32,
-        /// What we know.
+        /// The newest format version that this release can read.
         supported: u32,
     },
-    /// The Raft library refused something that it must not refuse.
+    /// An operation of the Raft library failed unexpectedly.
     #[error("the Raft library refused to {action}: {detail}")]
     Raft {
-        /// What was attempted.
+        /// The operation that failed, such as "start".
         action: &'static str,
-        /// Why not.
+        /// The error message from the Raft library.
         detail: String,
     },
-    /// The group has removed this member.
+    /// This member was removed from the Raft group.
     #[error(
         "member {member} was removed from its group, so this server has nothing left to do: stop \
          it for good, or empty its data folder and add it under a new number (arustio admin raft \
          add NEW ADDRESS)"
     )]
     Removed {
-        /// Who we are.
+        /// The ID of the removed member.
         member: NodeId,
     },
-    /// This replica holds another state than the leader did at the same position.
+    /// This replica's state hash differs from the leader's at the same log position.
     #[error(
         "the state of this server at entry {index} is not that of its group: nothing it holds can \
          be trusted. Remove it from the group (arustio admin raft remove {member}), empty its \
          data folder, add it under a new number, and report this with its log"
     )]
     Diverged {
-        /// Who we are.
+        /// The ID of the diverged member.
         member: NodeId,
-        /// Where the two were compared.
+        /// Log index of the state checkpoint at which the hashes differed.
         index: LogIndex,
     },
-    /// The folder of snapshots cannot be used.
+    /// The snapshot directory could not be emptied or created at startup.
     #[error("cannot empty the folder of snapshots {}: {source}", .path.display())]
     Snapshots {
-        /// Where.
+        /// The snapshot directory.
         path: PathBuf,
-        /// Why not.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
-    /// A snapshot holds something else than its message says.
+    /// A snapshot's data does not match the position in its Raft message.
     #[error("a snapshot of position {expected} holds the state of position {found}")]
     WrongSnapshot {
-        /// What was announced.
+        /// The log index in the snapshot's Raft message.
         expected: LogIndex,
-        /// What was found.
+        /// The applied index in the snapshot's data, or 0 if the data is missing.
         found: LogIndex,
     },
-    /// The thread could not be started.
+    /// The consensus thread could not be started.
     #[error("cannot start the consensus thread: {0}")]
     Thread(#[source] io::Error),
-    /// The thread panicked; the panic says where.
+    /// The consensus thread panicked. The panic message has the details.
     #[error("the consensus thread panicked")]
     Panicked,
 }
@@ -340,86 +342,85 @@ impl Classify for FatalError {
     }
 }
 
-/// Why a proposal or a query got no answer. What became of a proposal is unknown unless
-/// the variant says that it was refused; repeating it with the same request id is safe
-/// either way (N2).
+/// The reason a proposal or query failed. Unless the variant is documented as rejected, a proposal
+/// may still have been applied. Retrying with the same request id is safe in either case (N2).
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    /// Refused: the queue is full.
+    /// The request was rejected because the queue is full.
     #[error("the metadata service is busy: {waiting} requests are waiting; repeat later")]
     Busy {
-        /// How many it lets wait.
+        /// Maximum number of requests that can be queued.
         waiting: usize,
     },
-    /// Refused: another member leads.
+    /// The request was rejected because this member is not the leader.
     #[error("this metadata server is not the leader{}; ask the leader", .leader.map(|id| format!(", server {id} is")).unwrap_or_default())]
     NotLeader {
-        /// Who leads, where known.
+        /// The current leader, if known.
         leader: Option<NodeId>,
     },
-    /// Refused: it would add something, and the disk is nearly full.
+    /// The command was rejected because it would grow the state and the disk is nearly full.
     #[error(
         "the disk of the metadata service is nearly full ({left} left), so nothing can be added: \
          remove files or directories, or give its data folder more room"
     )]
     NoSpace {
-        /// What there still is.
+        /// The free space left on the disk.
         left: ByteSize,
     },
-    /// Refused: a change of the group that cannot be made now, or never.
+    /// A membership change or leadership transfer was rejected, temporarily or permanently.
     #[error("{reason}")]
-    ChangeRefused {
-        /// What to do about it.
+    ChangeRejected {
+        /// The error kind, which determines how the caller should react.
         kind: ErrorKind,
-        /// Why, for people.
+        /// A human-readable explanation.
         reason: String,
     },
-    /// Leadership was lost while the proposal was under way; its outcome is unknown.
+    /// Leadership was lost while the proposal was in flight, so its outcome is unknown.
     #[error(
         "the leader changed while the request was under way; repeat it with the same request id"
     )]
     LeadershipLost,
-    /// The deadline passed; the outcome of a proposal is unknown.
+    /// The request timed out. The outcome of a proposal is unknown.
     #[error("no answer within {}; repeat with the same request id", format_duration(*.deadline))]
     DeadlinePassed {
-        /// How long the caller waited.
+        /// How long the caller waited before timing out.
         deadline: Duration,
     },
-    /// Refused: more than one entry may hold.
+    /// The command was rejected because it exceeds the maximum size of a log entry.
     #[error("the request takes {size} bytes, at most {limit} are allowed; split it")]
     TooLarge {
-        /// Its encoded size.
+        /// The encoded size of the command in bytes.
         size: usize,
-        /// The limit.
+        /// The maximum size of a command in bytes.
         limit: usize,
     },
-    /// Refused: the caller believes to speak to another cluster, or to one that was
-    /// since restored from a backup (N9).
+    /// The request was rejected because it is addressed to another cluster, or to an incarnation
+    /// from before a restore from backup (N9).
     #[error(
         "this is cluster {cluster} in incarnation {incarnation}, not the one that the request \
          is meant for: connect again"
     )]
     WrongCluster {
-        /// Who we are.
+        /// The cluster that this server belongs to.
         cluster: ClusterId,
-        /// In which life.
+        /// The cluster's current incarnation.
         incarnation: Incarnation,
     },
-    /// Nothing was taken down at this entry, or it is forgotten.
+    /// No state checkpoint was recorded at the requested entry, or it is no longer retained.
     #[error(
         "this metadata server does not know the sum over its state at entry {index}: compare again"
     )]
-    NoMark {
-        /// The entry.
+    NoCheckpoint {
+        /// The requested log index.
         index: LogIndex,
     },
-    /// The server is stopping; the outcome of a proposal is unknown.
+    /// The server is shutting down. The outcome of a proposal is unknown.
     #[error("the metadata server is stopping; repeat with the same request id")]
     Stopped,
-    /// The server failed and is about to end; the outcome of a proposal is unknown.
+    /// The server failed and is about to exit. The outcome of a proposal is unknown.
     #[error("the metadata server failed: {0}")]
     Failed(Arc<FatalError>),
-    /// A query could not be answered.
+    /// The state machine failed to execute a query.
     #[error("cannot answer the query: {0}")]
     Query(Arc<StateMachineError>),
 }
@@ -433,10 +434,10 @@ impl Classify for StoreError {
             | Self::Stopped
             | Self::Failed(_) => ErrorKind::Unavailable,
             Self::NoSpace { .. } => ErrorKind::NoSpace,
-            Self::ChangeRefused { kind, .. } => *kind,
+            Self::ChangeRejected { kind, .. } => *kind,
             Self::DeadlinePassed { .. } => ErrorKind::Timeout,
             Self::TooLarge { .. } => ErrorKind::InvalidArgument,
-            Self::WrongCluster { .. } | Self::NoMark { .. } => ErrorKind::Stale,
+            Self::WrongCluster { .. } | Self::NoCheckpoint { .. } => ErrorKind::Stale,
             Self::Query(error) => error.kind(),
         }
     }

@@ -61,7 +61,7 @@ use arustio_types::meta::credential::Credential;
 use arustio_types::meta::{Query, QueryResponse, RequestContext};
 use arustio_types::{ClusterId, ErrorKind, Incarnation, InodeId, LogIndex, MountId, Timestamp};
 
-use crate::engine::gaps::Gaps;
+use crate::engine::gaps::GapCachingEngine;
 use crate::engine::record::{IdentityRecord, InodeRecord, Loaded, Record};
 use crate::engine::{Durability, Family, KvEngine, key};
 use crate::error::StateMachineError;
@@ -107,7 +107,7 @@ impl Namespace {
             cluster,
             incarnation,
         };
-        let engine: Arc<dyn KvEngine> = Arc::new(Gaps::new(engine));
+        let engine: Arc<dyn KvEngine> = Arc::new(GapCachingEngine::new(engine));
         if engine.get(Family::Meta, key::IDENTITY)?.is_none() {
             found(&*engine, identity)?;
         }
@@ -333,7 +333,7 @@ impl StateMachine for Namespace {
         query::query(&view, &query)
     }
 
-    fn syncer(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
+    fn sync_job(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
         let engine = Arc::clone(&self.engine);
         Box::new(move || Ok(engine.make_durable()?))
     }
@@ -346,9 +346,9 @@ impl StateMachine for Namespace {
         Some(self.hash.get())
     }
 
-    fn settler(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
+    fn flush_job(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
         let engine = Arc::clone(&self.engine);
-        Box::new(move || Ok(engine.settle()?))
+        Box::new(move || Ok(engine.flush()?))
     }
 
     fn snapshot(&self, into: &Path) -> Result<Applied, StateMachineError> {

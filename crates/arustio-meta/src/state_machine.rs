@@ -1,9 +1,9 @@
-//! The replicated state as a seam: what consensus needs to know of the namespace.
+//! The state machine interface: what the consensus layer needs from the namespace.
 //!
-//! Consensus carries opaque bytes; the state machine encodes commands into them before
-//! they are proposed and decodes them when they are applied, so that the log's format
-//! belongs to whoever understands it. Applying is deterministic: time arrives with the
-//! entry, chance inside the command.
+//! Consensus replicates opaque bytes. The state machine encodes commands before they are proposed
+//! and decodes them when they are applied, so it alone owns the format of commands in the log.
+//! Applying is deterministic: the time comes from the log entry, and any random values are part of
+//! the command.
 
 use std::fmt;
 use std::path::Path;
@@ -13,51 +13,53 @@ use arustio_types::meta::RequestContext;
 
 pub use crate::error::StateMachineError;
 
-/// A place in the log.
+/// The index and term of a Raft log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogPosition {
-    /// The entry's index; 0 before the first.
+    /// The entry's index, or 0 for the position before the first entry.
     pub index: LogIndex,
-    /// The term in which it was proposed.
+    /// The term in which the entry was proposed.
     pub term: u64,
 }
 
 impl LogPosition {
-    /// Of raw numbers.
+    /// Creates a position from a raw index and a term.
     pub const fn new(index: u64, term: u64) -> Self {
         let index = LogIndex::new(index);
         Self { index, term }
     }
 }
 
-/// Milliseconds of the cluster's own time: starts at 0, never goes back, stands still
-/// while no leader runs. Leases and sessions expire by it, never by a wall clock.
+/// The cluster's logical clock, in milliseconds. It starts at 0, never decreases, and pauses while
+/// there is no leader. Leases and sessions expire by this clock, never by a wall clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ReplicatedTime(u64);
 
 impl ReplicatedTime {
-    /// From milliseconds since the cluster was formed.
+    /// Creates a time from milliseconds since the cluster was bootstrapped.
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis)
     }
 
-    /// Milliseconds since the cluster was formed.
+    /// Returns the milliseconds of replicated time since the cluster was bootstrapped.
     pub const fn millis(self) -> u64 {
         self.0
     }
 }
 
-/// Counts the sets of rules by which entries are applied. A release that changes a rule knows one level
-/// more; the group moves to it when all of its members know it, at the same entry for everybody, so that
-/// members of two releases never make two states of one log (ADR 0028).
+/// The version of the rules by which log entries are applied.
+///
+/// A release that changes a rule supports a new, higher level. The group switches to it once all
+/// members support it, at the same log entry on every member, so that members running different
+/// releases never derive different states from the same log (ADR 0028).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FeatureLevel(u32);
 
 impl FeatureLevel {
-    /// The rules of the first release, and of whoever does not say what he knows.
+    /// The level of the first release, which is also assumed for a member that does not report one.
     pub const FIRST: Self = Self(1);
 
-    /// The level of a number; there is none below the first.
+    /// Creates a level from its number. 0 is treated as the first level.
     pub const fn new(number: u32) -> Self {
         match number {
             0 => Self::FIRST,
@@ -65,7 +67,7 @@ impl FeatureLevel {
         }
     }
 
-    /// Its number.
+    /// Returns the level's number.
     pub const fn get(self) -> u32 {
         self.0
     }
@@ -77,115 +79,123 @@ impl Default for FeatureLevel {
     }
 }
 
-/// What has been applied: written in the same batch as the data it describes.
+/// The last log entry applied to the state. It is written in the same batch as that entry's
+/// changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Applied {
-    /// The last entry.
+    /// The position of the last applied entry.
     pub position: LogPosition,
-    /// Its time.
+    /// The replicated time of the last applied entry.
     pub time: ReplicatedTime,
 }
 
-/// What a command adds to what every member keeps.
+/// How a command affects the size of the state, which decides whether it is accepted when the disk
+/// is nearly full.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Growth {
-    /// Nothing, or what ends something that was begun: it is taken as long as there is any room.
+    /// The command adds nothing or completes an operation in progress. It is accepted as long as
+    /// there is any space.
     None,
-    /// What somebody may need to know before he can take something away.
+    /// The command adds data that a client may need before it can delete something.
     Needed,
-    /// Something new.
+    /// The command adds new data. Such commands are the first to be rejected.
     New,
 }
 
-/// A committed entry.
+/// A committed log entry, as passed to the state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogEntry<'a> {
-    /// Where it stands.
+    /// The entry's index and term.
     pub position: LogPosition,
-    /// When the leader proposed it; at least the time of the entry before.
+    /// The replicated time at which the leader proposed the entry. Never earlier than that of the
+    /// previous entry.
     pub time: ReplicatedTime,
-    /// What [`StateMachine::encode`] made; empty for an entry of consensus itself (a new
-    /// leader's first, a change of members), which changes nothing but the position and
-    /// the members.
+    /// The command as encoded by [`StateMachine::encode`]. Empty for entries internal to consensus,
+    /// such as a new leader's first entry or a membership change, which update only the position
+    /// and the membership.
     pub payload: &'a [u8],
-    /// The rules by which it is applied; never lower than those of the entry before.
+    /// The feature level at which to apply the entry. Never lower than that of the previous entry.
     pub level: FeatureLevel,
-    /// Who belongs to the group from this entry on; kept as it is, together with the
-    /// position.
+    /// The encoded new membership, if this entry changes it. The state machine stores it unchanged,
+    /// together with the position.
     pub members: Option<&'a [u8]>,
 }
 
-/// The replicated state.
+/// A deterministic state machine that Raft replicates.
 ///
 /// # Contract
-/// - **Who calls**: the consensus thread calls `apply` and `install`, alone and with
-///   nobody reading; `query` is called from any thread, between two applies, and sees all
-///   of one slice or nothing of it. `encode` is called by proposers.
-/// - **Determinism**: outcomes and state follow from the entries alone: no clock, no
-///   chance, no environment, no iteration over unordered maps.
-/// - **Atomicity**: `apply` writes one engine batch for the whole slice, with the position
-///   and time of its last entry in it. It need not be durable on return: after a crash the
-///   state is that of some earlier `applied`, and the entries after it are given again.
-/// - **Exactly once**: entries that carry the id of an applied request give its recorded
-///   outcome; entries at or below `applied` are never given.
-/// - **Errors**: a refusal is an outcome. `Err` from `apply`, `make_durable` or `install`
-///   means that this replica cannot go on, and the process ends. `Err` from `query` is
-///   given to the caller.
+/// - **Callers**: the consensus thread calls `apply` and `install` with exclusive access. `query`
+///   is called from any thread between two applies, and sees either all or none of a slice of
+///   entries. `encode` is called by proposers.
+/// - **Determinism**: outcomes and state depend only on the entries: no clock, randomness,
+///   environment or iteration over unordered maps.
+/// - **Atomicity**: `apply` writes one engine batch for the whole slice, including the position and
+///   time of its last entry. The batch need not be durable on return: after a crash, the state is
+///   at some earlier `applied` position, and the later entries are applied again.
+/// - **Exactly once**: an entry with the id of an already applied request returns the recorded
+///   outcome. Entries at or below `applied` are never passed to `apply`.
+/// - **Errors**: a rejected command is an outcome, not an error. An `Err` from `apply`,
+///   `make_durable` or `install` means that this replica cannot continue, and the process exits. An
+///   `Err` from `query` is returned to the caller.
 pub trait StateMachine: Send + Sync + fmt::Debug + 'static {
-    /// What can be proposed.
+    /// A mutation that can be proposed.
     type Command: Send + Sync + 'static;
-    /// What comes of it, refusals included.
+    /// The result of applying a command, including rejections.
     type Outcome: Send + 'static;
-    /// What can be asked.
+    /// A read-only request.
     type Query: Send + 'static;
-    /// What is answered.
+    /// The response to a query.
     type Answer: Send + 'static;
 
-    /// The bytes of a command in the log, with what `apply` needs of its context (the
-    /// request id, the principal, the proposer's wall clock). Never empty.
+    /// Encodes a command for the log, together with the parts of its context that `apply` needs:
+    /// the request id, the principal and the proposer's wall-clock time. The result is never empty.
     fn encode(context: &RequestContext, command: &Self::Command) -> Vec<u8>;
 
-    /// What a command would add, by which a leader refuses it whose disk is nearly full. Nothing
-    /// where the request was applied before: it is answered as it was.
+    /// Returns how a command would grow the state, which a leader with a nearly full disk uses to
+    /// decide whether to reject it. Returns [`Growth::None`] for a retry of an applied request,
+    /// since that only returns the recorded outcome.
     fn growth(&self, context: &RequestContext, command: &Self::Command) -> Growth;
 
-    /// Applies entries in order and gives one outcome for each; `None` for an entry with
-    /// an empty payload.
+    /// Applies entries in order and returns one outcome per entry, which is `None` for an entry
+    /// with an empty payload.
     fn apply(
         &mut self,
         entries: &[LogEntry<'_>],
     ) -> Result<Vec<Option<Self::Outcome>>, StateMachineError>;
 
-    /// The last position and time; survives a restart together with the state.
+    /// Returns the position and time of the last applied entry. They are persisted together with
+    /// the state.
     fn applied(&self) -> Applied;
 
-    /// Answers from the state as it is.
+    /// Executes a query against the current local state.
     fn query(&self, query: Self::Query) -> Result<Self::Answer, StateMachineError>;
 
-    /// Makes everything applied so far survive a crash; the log below it may then go.
+    /// Makes all applied entries durable, after which the log can be compacted up to them.
     fn make_durable(&self) -> Result<(), StateMachineError> {
-        self.syncer()()
+        self.sync_job()()
     }
 
-    /// A job that does what `make_durable` does, to be run on any thread, beside everything
-    /// else: what was applied when it was asked for survives a crash afterwards.
-    fn syncer(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send>;
+    /// Returns a job that does the work of `make_durable` and can run on any thread, concurrently
+    /// with other calls. Once it succeeds, all entries applied before this call are durable.
+    fn sync_job(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send>;
 
-    /// Who belongs to the group, as the last entry that said so has it; `None` before the
-    /// first.
+    /// Returns the encoded membership from the last applied entry that changed it, or `None` if
+    /// there has been none.
     fn members(&self) -> Result<Option<Vec<u8>>, StateMachineError>;
 
-    /// A sum over the state, equal on every replica that has applied the same entries,
-    /// however they were sliced; `None` where none is kept.
+    /// Returns a hash of the state, or `None` if the state machine does not maintain one. It is
+    /// equal on all replicas that have applied the same entries, however they were batched.
     fn hash(&self) -> Option<u128>;
 
-    /// A job that prepares the state for a snapshot, to be run on any thread, beside
-    /// everything else: `snapshot` afterwards is quick.
-    fn settler(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send>;
+    /// Returns a job that flushes the state so that a subsequent `snapshot` is fast. The job can
+    /// run on any thread, concurrently with other calls.
+    fn flush_job(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send>;
 
-    /// Writes a copy of the state into a folder that does not exist yet.
+    /// Writes a snapshot of the state to the directory `into`, which must not exist yet, and
+    /// returns its applied position.
     fn snapshot(&self, into: &Path) -> Result<Applied, StateMachineError>;
 
-    /// Replaces the state by a copy that `snapshot` made; durable on return.
+    /// Replaces the state with a snapshot written by `snapshot`, and returns its applied position.
+    /// The new state is durable on return.
     fn install(&mut self, from: &Path) -> Result<Applied, StateMachineError>;
 }

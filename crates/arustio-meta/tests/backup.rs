@@ -252,7 +252,7 @@ fn c1_a_backup_has_no_credential_and_says_which_mounts_had_one() {
     let lost = lost_world();
     let (bytes, summary) = written(&*lost.engine);
     assert!(!bytes.windows(8).any(|part| part == b"hushhush"));
-    assert_eq!(summary.header.sealed, [MountId::new(1)]);
+    assert_eq!(summary.header.credential_mounts, [MountId::new(1)]);
     let target = Target::empty();
     let restored = target.restore(&bytes).unwrap();
     assert_eq!(restored.without_credential, [FsPath::new("/data").unwrap()]);
@@ -326,7 +326,7 @@ fn a_backup_that_is_cut_anywhere_is_refused() {
         match length < 8 {
             true => assert!(matches!(error, BackupError::NotABackup)),
             false => assert!(
-                matches!(error, BackupError::Cut { .. }),
+                matches!(error, BackupError::Truncated { .. }),
                 "{length}: {error}"
             ),
         }

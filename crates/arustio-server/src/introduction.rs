@@ -382,7 +382,7 @@ mod tests {
         assert_eq!((empty.member, empty.instance), (NodeId::new(2), 22));
         assert!(empty.founding.is_none() && empty.members.is_none());
         introduction.belongs_to(&founding);
-        let mut members = Membership::founding([(NodeId::new(2), info)]);
+        let mut members = Membership::with_voters([(NodeId::new(2), info)]);
         members.removed.insert(NodeId::new(9));
         let status = StoreStatus {
             leader: Some(NodeId::new(2)),

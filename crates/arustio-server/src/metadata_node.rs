@@ -62,7 +62,7 @@ pub(crate) async fn hand_over(store: &Consensus<Namespace>) {
     if alone || store.status().role != RaftRole::Leader {
         return;
     }
-    match tokio::time::timeout(HANDOVER, store.transfer(None, HANDOVER)).await {
+    match tokio::time::timeout(HANDOVER, store.transfer_leadership(None, HANDOVER)).await {
         Ok(Ok(leader)) => tracing::info!(%leader, "handed leadership over"),
         Ok(Err(error)) => tracing::debug!("leadership is not handed over: {error}"),
         Err(_) => tracing::debug!("nobody took leadership over in time"),

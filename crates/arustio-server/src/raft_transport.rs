@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arustio_meta::consensus::{Envelope, Membership, RaftTransport, Shipment};
+use arustio_meta::consensus::{Envelope, Membership, OutgoingSnapshot, RaftTransport};
 use arustio_meta::namespace::Namespace;
 use arustio_meta::{Consensus, MemberIdentity};
 use arustio_types::{Backoff, ByteSize, NodeId};
@@ -150,7 +150,7 @@ impl RaftTransport for GrpcTransport {
         link.queue.push(envelope.bytes.into());
     }
 
-    fn send_snapshot(&self, shipment: Shipment) {
+    fn send_snapshot(&self, shipment: OutgoingSnapshot) {
         let inner = Arc::clone(&self.0);
         let in_line = Arc::clone(&inner.in_line).try_acquire_owned();
         let _in = self.0.runtime.enter();

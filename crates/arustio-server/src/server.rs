@@ -99,7 +99,7 @@ impl Server {
             };
         };
         let ended = async {
-            match metadata.late.come().await.store.ended().await {
+            match metadata.late.come().await.store.wait_for_exit().await {
                 Err(error) => ServerError::Metadata(error),
                 Ok(()) => pending().await,
             }

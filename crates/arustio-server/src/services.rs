@@ -176,10 +176,10 @@ fn store_failure(store: &Consensus<Namespace>, error: &StoreError) -> Failure {
         | StoreError::Failed(_) => failure.undecided(),
         StoreError::Busy { .. }
         | StoreError::NoSpace { .. }
-        | StoreError::ChangeRefused { .. }
+        | StoreError::ChangeRejected { .. }
         | StoreError::TooLarge { .. }
         | StoreError::WrongCluster { .. }
-        | StoreError::NoMark { .. }
+        | StoreError::NoCheckpoint { .. }
         | StoreError::Query(_) => failure,
     }
 }

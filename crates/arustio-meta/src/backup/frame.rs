@@ -1,4 +1,4 @@
-//! Frames of a backup: written with checksums, read without trust.
+//! Reads and writes the checksummed frames of a backup. The reader treats its input as untrusted.
 
 use std::io::{self, Read, Write};
 
@@ -7,55 +7,55 @@ use xxhash_rust::xxh3::Xxh3;
 use super::BackupError;
 use crate::engine::record::{Reader, Record, RecordError, Writer};
 
-/// First bytes of a backup.
+/// Magic bytes at the start of a backup file.
 pub(crate) const MAGIC: &[u8; 8] = b"ARUSTIOB";
-/// The newest format that is written and read.
+/// The backup format version that this release writes, and the newest that it reads.
 pub(crate) const FORMAT: u32 = 1;
-/// Largest payload of a frame that is believed.
-const MAX_FRAME: u32 = 16 << 20;
+/// Maximum payload size of a frame, in bytes. The reader treats a larger length as corruption.
+const MAX_FRAME_BYTES: u32 = 16 << 20;
 
-/// What a frame holds.
+/// The type of a frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// What the backup says of itself.
+pub(crate) enum FrameKind {
+    /// The backup header, which is the first frame.
     BackupHeader = 1,
-    /// Records.
+    /// A batch of key/value records.
     Records = 2,
-    /// What the reader must have found.
+    /// The [`Trailer`], which is the last frame.
     End = 3,
 }
 
-impl Kind {
+impl FrameKind {
     fn from_code(code: u8) -> Option<Self> {
         let all = [Self::BackupHeader, Self::Records, Self::End];
         all.into_iter().find(|kind| *kind as u8 == code)
     }
 }
 
-/// What the reader must have found when it comes here.
+/// The payload of a backup's last frame: totals that the reader compares with what it has read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct End {
+pub(crate) struct Trailer {
     pub(crate) records: u64,
-    /// Over all records, as the state hash is.
-    pub(crate) sum: u128,
-    /// Of every byte before this frame.
+    /// Hash of all records in the backup, computed in the same way as the state hash.
+    pub(crate) state_hash: u128,
+    /// XXH3-128 hash of every byte of the file before this frame.
     pub(crate) hash: u128,
 }
 
-impl Record for End {
+impl Record for Trailer {
     const WHAT: &'static str = "the end of a backup";
 
     fn write(&self, to: &mut Writer) {
-        to.number(self.records);
-        to.bits(self.sum);
-        to.bits(self.hash);
+        to.varint(self.records);
+        to.fixed128(self.state_hash);
+        to.fixed128(self.hash);
     }
 
     fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            records: from.number()?,
-            sum: from.bits()?,
-            hash: from.bits()?,
+            records: from.varint()?,
+            state_hash: from.fixed128()?,
+            hash: from.fixed128()?,
         })
     }
 }
@@ -64,7 +64,7 @@ fn checksum(kind: u8, payload: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload)
 }
 
-/// Writes frames.
+/// Writes frames to a backup file, keeping a running hash and byte count.
 pub(crate) struct FrameWriter<'w> {
     to: &'w mut dyn Write,
     hash: Xxh3,
@@ -78,12 +78,12 @@ impl<'w> FrameWriter<'w> {
             hash: Xxh3::new(),
             bytes: 0,
         };
-        frames.put(MAGIC)?;
-        frames.put(&FORMAT.to_be_bytes())?;
+        frames.write_bytes(MAGIC)?;
+        frames.write_bytes(&FORMAT.to_be_bytes())?;
         Ok(frames)
     }
 
-    fn put(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
+    fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         let action = "write";
         let written = self.to.write_all(bytes);
         written.map_err(|source| BackupError::Io { action, source })?;
@@ -92,25 +92,25 @@ impl<'w> FrameWriter<'w> {
         Ok(())
     }
 
-    pub(crate) fn frame(&mut self, kind: Kind, payload: &[u8]) -> Result<(), BackupError> {
+    pub(crate) fn frame(&mut self, kind: FrameKind, payload: &[u8]) -> Result<(), BackupError> {
         let length = u32::try_from(payload.len()).ok();
-        let length = length.filter(|length| *length <= MAX_FRAME);
+        let length = length.filter(|length| *length <= MAX_FRAME_BYTES);
         let length = length.ok_or_else(|| BackupError::Io {
             action: "write a record into",
             source: io::Error::other("it is larger than a frame may be; report this"),
         })?;
-        self.put(&[kind as u8])?;
-        self.put(&length.to_be_bytes())?;
-        self.put(&checksum(kind as u8, payload).to_be_bytes())?;
-        self.put(payload)
+        self.write_bytes(&[kind as u8])?;
+        self.write_bytes(&length.to_be_bytes())?;
+        self.write_bytes(&checksum(kind as u8, payload).to_be_bytes())?;
+        self.write_bytes(payload)
     }
 
-    /// Of every byte so far.
+    /// Returns the hash of all bytes written so far.
     pub(crate) fn hash(&self) -> u128 {
         self.hash.digest128()
     }
 
-    /// Hands everything on; says how many bytes there were.
+    /// Flushes the underlying writer and returns the total number of bytes written.
     pub(crate) fn finish(self) -> Result<u64, BackupError> {
         let action = "write";
         let flushed = self.to.flush();
@@ -119,33 +119,34 @@ impl<'w> FrameWriter<'w> {
     }
 }
 
-/// Reads frames.
+/// Reads and verifies the frames of a backup file.
 pub(crate) struct FrameReader<'r> {
     from: &'r mut dyn Read,
     hash: Xxh3,
-    at: u64,
+    offset: u64,
 }
 
 impl<'r> FrameReader<'r> {
-    /// Refuses what is no backup, or one of a later release.
+    /// Reads the magic bytes and the format version. Fails if the file is not a backup or has a
+    /// newer format.
     pub(crate) fn begin(from: &'r mut dyn Read) -> Result<Self, BackupError> {
         let mut frames = Self {
             from,
             hash: Xxh3::new(),
-            at: 0,
+            offset: 0,
         };
         let mut magic = [0; MAGIC.len()];
-        match frames.take(&mut magic) {
+        match frames.read_bytes(&mut magic) {
             Ok(()) if magic == *MAGIC => {}
-            Ok(()) | Err(BackupError::Cut { .. }) => return Err(BackupError::NotABackup),
+            Ok(()) | Err(BackupError::Truncated { .. }) => return Err(BackupError::NotABackup),
             Err(error) => return Err(error),
         }
         let mut format = [0; 4];
-        frames.take(&mut format)?;
+        frames.read_bytes(&mut format)?;
         let found = u32::from_be_bytes(format);
         match found {
             1..=FORMAT => Ok(frames),
-            0 => Err(frames.damaged("its format is 0")),
+            0 => Err(frames.corruption_error("its format is 0")),
             _ => Err(BackupError::NewerFormat {
                 found,
                 supported: FORMAT,
@@ -153,11 +154,11 @@ impl<'r> FrameReader<'r> {
         }
     }
 
-    fn take(&mut self, into: &mut [u8]) -> Result<(), BackupError> {
-        let at = self.at;
+    fn read_bytes(&mut self, into: &mut [u8]) -> Result<(), BackupError> {
+        let offset = self.offset;
         self.from.read_exact(into).map_err(|source| {
             match source.kind() == io::ErrorKind::UnexpectedEof {
-                true => BackupError::Cut { at },
+                true => BackupError::Truncated { at: offset },
                 false => BackupError::Io {
                     action: "read",
                     source,
@@ -165,47 +166,47 @@ impl<'r> FrameReader<'r> {
             }
         })?;
         self.hash.update(into);
-        self.at += into.len() as u64;
+        self.offset += into.len() as u64;
         Ok(())
     }
 
-    /// The next frame, checked.
-    pub(crate) fn next(&mut self) -> Result<(Kind, Vec<u8>), BackupError> {
+    /// Reads the next frame, verifies its checksum, and returns its kind and payload.
+    pub(crate) fn next(&mut self) -> Result<(FrameKind, Vec<u8>), BackupError> {
         let mut head = [0; 9];
-        self.take(&mut head)?;
+        self.read_bytes(&mut head)?;
         let [code, length @ .., _, _, _, _] = head;
         let length = u32::from_be_bytes(length);
-        if length > MAX_FRAME {
-            return Err(self.damaged(format!("a frame says that it has {length} bytes")));
+        if length > MAX_FRAME_BYTES {
+            return Err(self.corruption_error(format!("a frame says that it has {length} bytes")));
         }
         let mut payload = vec![0; length as usize];
-        self.take(&mut payload)?;
+        self.read_bytes(&mut payload)?;
         let [.., a, b, c, d] = head;
         if checksum(code, &payload) != u32::from_be_bytes([a, b, c, d]) {
-            return Err(self.damaged("a checksum does not match"));
+            return Err(self.corruption_error("a checksum does not match"));
         }
-        match Kind::from_code(code) {
+        match FrameKind::from_code(code) {
             Some(kind) => Ok((kind, payload)),
-            None => Err(self.damaged(format!("a frame is of the unknown kind {code}"))),
+            None => Err(self.corruption_error(format!("a frame is of the unknown kind {code}"))),
         }
     }
 
-    /// Of every byte so far.
+    /// Returns the hash of all bytes read so far.
     pub(crate) fn hash(&self) -> u128 {
         self.hash.digest128()
     }
 
-    /// Bytes so far.
-    pub(crate) fn at(&self) -> u64 {
-        self.at
+    /// Returns the number of bytes read so far.
+    pub(crate) fn offset(&self) -> u64 {
+        self.offset
     }
 
-    /// Nothing may follow.
+    /// Checks that the input has no more bytes.
     pub(crate) fn finish(&mut self) -> Result<(), BackupError> {
         let mut more = [0; 1];
         match self.from.read(&mut more) {
             Ok(0) => Ok(()),
-            Ok(_) => Err(self.damaged("something follows its end")),
+            Ok(_) => Err(self.corruption_error("something follows its end")),
             Err(source) => Err(BackupError::Io {
                 action: "read",
                 source,
@@ -213,9 +214,9 @@ impl<'r> FrameReader<'r> {
         }
     }
 
-    pub(crate) fn damaged(&self, detail: impl Into<String>) -> BackupError {
+    pub(crate) fn corruption_error(&self, detail: impl Into<String>) -> BackupError {
         BackupError::Damaged {
-            at: self.at,
+            at: self.offset,
             detail: detail.into(),
         }
     }

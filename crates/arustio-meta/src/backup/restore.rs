@@ -1,23 +1,24 @@
-//! A new cluster from a backup.
+//! Restores a new cluster from a backup.
 //!
-//! The restored state belongs to a new incarnation of the same cluster, so that clients
-//! and servers of the lost one are refused. What is not taken over as it is:
+//! The restored state belongs to a new incarnation of the same cluster, so that clients and servers
+//! of the lost incarnation are rejected. Records are copied unchanged, with these exceptions:
 //!
-//! - **Counters** skip 2^32 numbers: no id that the lost future gave out is given again,
-//!   and no cached block of it is taken for one of the new (N9). Content ids that follow
-//!   from an object follow from the incarnation too.
-//! - **Sessions** are gone. A request that was sent before the restore is refused, never
+//! - **Counters** advance by 2^32. IDs that the lost cluster allocated after the backup are
+//!   therefore never reused, and its cached blocks are never mistaken for blocks of the new cluster
+//!   (N9). Content ids that are derived from an object also depend on the incarnation.
+//! - **Sessions** are dropped. A request that was sent before the restore is rejected, never
 //!   applied twice.
-//! - **Intents and effects** stay, held by sessions that no longer exist: whoever comes
-//!   first takes them over and finishes them (W3, P4). Their last holders may still be at
-//!   it, and may have been since the backup; so none is taken over before the longest
-//!   lease that any session had has passed in the new cluster's time (P5).
-//! - **Credentials** are marked as set and missing: a mount that needs one says so until
-//!   it is given again.
-//! - **Members**: the new group is this one member, and its log starts at the position of
-//!   the backup.
+//! - **Intents and effects** are kept, held by sessions that no longer exist. The first client that
+//!   finds one takes it over and completes it (W3, P4). The previous holder may have been working
+//!   on it ever since the backup, so takeover is blocked until the longest lease of any session has
+//!   elapsed in the new cluster's replicated time (P5).
+//! - **Credentials** are marked as required but missing. A mount that needs one reports an error
+//!   until the credential is set again.
+//! - **Membership** is reset to this single member, whose Raft log starts at the position of the
+//!   backup.
 //!
-//! The identity is written last, so that what a crash leaves behind belongs to nobody.
+//! The cluster identity is written last, so a partial restore left by a crash does not belong to
+//! any cluster.
 
 use std::io::Read;
 
@@ -25,7 +26,7 @@ use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 use arustio_types::{FsPath, MountId};
 
-use super::frame::{End, FrameReader, Kind};
+use super::frame::{FrameKind, FrameReader, Trailer};
 use super::{BackupError, BackupHeader, BackupSummary, FAMILIES};
 use crate::consensus::{self, MemberIdentity};
 use crate::engine::record::{Counters, IdentityRecord, Reader, Record, RecordError};
@@ -35,81 +36,88 @@ use crate::inspect;
 use crate::namespace::txn::Txn;
 use crate::namespace::{StateHash, Verified};
 
-/// How far the counters skip (N9).
-const SKIPPED: u64 = 1 << 32;
-/// The least time for which nothing restored is taken over, in milliseconds: the lease
-/// that clients ask for.
-const LEAST_LEASE: u64 = 60_000;
+/// Amount by which a restore advances every ID counter, so that no ID is reused (N9).
+const COUNTER_SKIP: u64 = 1 << 32;
+/// Minimum time before a restored intent or effect can be taken over, in milliseconds. It equals
+/// the session lease that clients request.
+const MIN_TAKEOVER_DELAY_MS: u64 = 60_000;
 
-/// Bytes that one batch takes, roughly.
-const BATCH: usize = 4 << 20;
+/// Approximate size of each write batch during a restore, in bytes.
+const TARGET_BATCH_BYTES: usize = 4 << 20;
 
-/// What came of a restore.
+/// The result of a successful restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {
-    /// The backup.
+    /// Summary of the backup that was restored.
     pub summary: BackupSummary,
-    /// Mount points whose credentials have to be given again.
+    /// Mount points whose credentials must be set again.
     pub without_credential: Vec<FsPath>,
-    /// What a check of the restored state found.
+    /// Result of the consistency check that was run on the restored state.
     pub verified: Verified,
 }
 
-/// Reads a backup to its end, and believes nothing before that.
+/// Reads and verifies a whole backup without restoring it, and returns its summary.
+///
+/// # Errors
+/// Fails if the file cannot be read, is not a backup, has a newer format, or is truncated or
+/// corrupt.
 pub fn check(from: &mut dyn Read) -> Result<BackupSummary, BackupError> {
     read(from, None)
 }
 
-/// The same, and writes what it reads.
+/// Reads and verifies a whole backup, and writes its records to `into` if that is given.
 fn read(
     from: &mut dyn Read,
     mut into: Option<&mut StateWriter<'_>>,
 ) -> Result<BackupSummary, BackupError> {
     let mut frames = FrameReader::begin(from)?;
-    let (Kind::BackupHeader, payload) = frames.next()? else {
-        return Err(frames.damaged("its header is missing"));
+    let (FrameKind::BackupHeader, payload) = frames.next()? else {
+        return Err(frames.corruption_error("its header is missing"));
     };
-    let header = BackupHeader::decode(&payload).map_err(|error| unreadable(&frames, error))?;
+    let header = BackupHeader::decode(&payload).map_err(|error| decode_error(&frames, error))?;
     if let Some(writer) = &mut into {
         writer.begin(&header);
     }
-    let mut found = End::default();
+    let mut found = Trailer::default();
     loop {
         found.hash = frames.hash();
         let (kind, payload) = frames.next()?;
         match kind {
-            Kind::BackupHeader => return Err(frames.damaged("it has two headers")),
-            Kind::Records => records(&frames, &payload, &mut found, into.as_deref_mut())?,
-            Kind::End => {
-                let end = End::decode(&payload).map_err(|error| unreadable(&frames, error))?;
+            FrameKind::BackupHeader => return Err(frames.corruption_error("it has two headers")),
+            FrameKind::Records => read_records(&frames, &payload, &mut found, into.as_deref_mut())?,
+            FrameKind::End => {
+                let end =
+                    Trailer::decode(&payload).map_err(|error| decode_error(&frames, error))?;
                 if end != found {
-                    return Err(frames.damaged("its end does not fit to what is before it"));
+                    return Err(
+                        frames.corruption_error("its end does not fit to what is before it")
+                    );
                 }
                 frames.finish()?;
                 return Ok(BackupSummary {
                     header,
                     records: end.records,
-                    bytes: frames.at(),
+                    bytes: frames.offset(),
                 });
             }
         }
     }
 }
 
-fn unreadable(frames: &FrameReader<'_>, error: RecordError) -> BackupError {
+fn decode_error(frames: &FrameReader<'_>, error: RecordError) -> BackupError {
     match error {
         RecordError::Newer(found) => BackupError::NewerFormat {
             found: u32::from(found),
             supported: 1,
         },
-        other => frames.damaged(other.to_string()),
+        other => frames.corruption_error(other.to_string()),
     }
 }
 
-fn records(
+fn read_records(
     frames: &FrameReader<'_>,
     payload: &[u8],
-    found: &mut End,
+    found: &mut Trailer,
     mut into: Option<&mut StateWriter<'_>>,
 ) -> Result<(), BackupError> {
     let mut reader = Reader::new(payload);
@@ -122,14 +130,17 @@ fn records(
         ))
     };
     loop {
-        let (number, at, value, last) = next().map_err(|error| unreadable(frames, error))?;
-        let known = FAMILIES.iter().find(|(own, _)| *own == number);
+        let (family_id, record_key, value, last) =
+            next().map_err(|error| decode_error(frames, error))?;
+        let known = FAMILIES.iter().find(|(own, _)| *own == family_id);
         let Some((_, family)) = known else {
-            return Err(frames.damaged(format!("a record is of the unknown family {number}")));
+            return Err(
+                frames.corruption_error(format!("a record is of the unknown family {family_id}"))
+            );
         };
-        found.count(*family, at, value);
+        found.add_record(*family, record_key, value);
         if let Some(writer) = &mut into {
-            writer.record(*family, at, value)?;
+            writer.record(*family, record_key, value)?;
         }
         if last {
             return Ok(());
@@ -137,20 +148,26 @@ fn records(
     }
 }
 
-/// Makes a new cluster of a backup, in empty engines, with this member as its only one.
-/// The cluster of `identity` is ignored, it is that of the backup; the incarnation has to
-/// be new. Durable on return.
+/// Restores a backup into empty engines as a new cluster whose only member is `identity`. The
+/// result is durable on return.
+///
+/// `identity.cluster` is ignored, because the cluster ID comes from the backup.
+/// `identity.incarnation` must be new.
+///
+/// # Errors
+/// Fails if either engine already belongs to a cluster, if the backup is invalid, or if an engine
+/// fails.
 pub fn restore(
     from: &mut dyn Read,
     log: &dyn KvEngine,
     state: &dyn KvEngine,
     identity: MemberIdentity,
 ) -> Result<Restored, BackupError> {
-    refuse_occupied(log, state)?;
+    ensure_empty(log, state)?;
     let mut writer = StateWriter::new(state);
     let summary = read(from, Some(&mut writer))?;
     let header = &summary.header;
-    for mount in &header.sealed {
+    for mount in &header.credential_mounts {
         writer.put(Family::Credentials, key::mount(*mount), Vec::new())?;
     }
     let cluster = header.cluster;
@@ -159,24 +176,24 @@ pub fn restore(
         ..identity
     };
     writer.finish(&identity)?;
-    consensus::found_restored(log, identity, header.applied.position)
+    consensus::bootstrap_restored_log(log, identity, header.applied.position)
         .map_err(|error| BackupError::Log(Box::new(error)))?;
     Ok(Restored {
-        without_credential: mount_points(state, &header.sealed)?,
+        without_credential: mount_points(state, &header.credential_mounts)?,
         verified: inspect::verify(state)?,
         summary,
     })
 }
 
-fn refuse_occupied(log: &dyn KvEngine, state: &dyn KvEngine) -> Result<(), BackupError> {
-    let refuse = |cluster| Err(BackupError::NotEmpty { cluster });
-    let kept: Option<IdentityRecord> = Txn::new(state).get(Family::Meta, key::IDENTITY)?;
-    if let Some(kept) = kept {
-        return refuse(kept.cluster);
+fn ensure_empty(log: &dyn KvEngine, state: &dyn KvEngine) -> Result<(), BackupError> {
+    let not_empty = |cluster| Err(BackupError::NotEmpty { cluster });
+    let stored: Option<IdentityRecord> = Txn::new(state).get(Family::Meta, key::IDENTITY)?;
+    if let Some(stored) = stored {
+        return not_empty(stored.cluster);
     }
     let logged = MemberIdentity::read(log);
     match logged.map_err(|error| BackupError::Log(Box::new(error)))? {
-        Some(kept) => refuse(kept.cluster),
+        Some(stored) => not_empty(stored.cluster),
         None => Ok(()),
     }
 }
@@ -190,14 +207,15 @@ fn mount_points(state: &dyn KvEngine, mounts: &[MountId]) -> Result<Vec<FsPath>,
     Ok(paths)
 }
 
-/// Writes records into an engine, a batch at a time.
+/// Writes restored records to the state engine in batches.
 struct StateWriter<'e> {
     state: &'e dyn KvEngine,
     batch: Batch,
     bytes: usize,
-    sum: StateHash,
-    /// Replicated milliseconds before which nothing is taken over.
-    silent_at: u64,
+    state_hash: StateHash,
+    /// Replicated time, in milliseconds, before which no restored intent or effect may be taken
+    /// over.
+    takeover_at: u64,
 }
 
 impl<'e> StateWriter<'e> {
@@ -206,30 +224,40 @@ impl<'e> StateWriter<'e> {
             state,
             batch: Batch::new(),
             bytes: 0,
-            sum: StateHash::default(),
-            silent_at: 0,
+            state_hash: StateHash::default(),
+            takeover_at: 0,
         }
     }
 
     fn begin(&mut self, header: &BackupHeader) {
-        let lease = header.longest_lease.max(LEAST_LEASE);
-        self.silent_at = header.applied.time.millis().saturating_add(lease);
+        let lease = header.max_lease_ms.max(MIN_TAKEOVER_DELAY_MS);
+        self.takeover_at = header.applied.time.millis().saturating_add(lease);
     }
 
-    fn record(&mut self, family: Family, at: &[u8], value: &[u8]) -> Result<(), BackupError> {
-        match self.carried_over(family, at, value)? {
-            Some(value) => self.put(family, at.to_vec(), value),
+    fn record(
+        &mut self,
+        family: Family,
+        record_key: &[u8],
+        value: &[u8],
+    ) -> Result<(), BackupError> {
+        match self.restored_value(family, record_key, value)? {
+            Some(value) => self.put(family, record_key.to_vec(), value),
             None => Ok(()),
         }
     }
 
-    fn put(&mut self, family: Family, at: Vec<u8>, value: Vec<u8>) -> Result<(), BackupError> {
-        if StateHash::counts(family, &at) {
-            self.sum.add(family, &at, &value);
+    fn put(
+        &mut self,
+        family: Family,
+        record_key: Vec<u8>,
+        value: Vec<u8>,
+    ) -> Result<(), BackupError> {
+        if StateHash::counts(family, &record_key) {
+            self.state_hash.add(family, &record_key, &value);
         }
-        self.bytes += at.len() + value.len();
-        self.batch.put(family, at, value);
-        if self.bytes >= BATCH {
+        self.bytes += record_key.len() + value.len();
+        self.batch.put(family, record_key, value);
+        if self.bytes >= TARGET_BATCH_BYTES {
             self.bytes = 0;
             let batch = std::mem::take(&mut self.batch);
             self.state.write(batch, Durability::Buffered)?;
@@ -244,33 +272,34 @@ impl<'e> StateWriter<'e> {
         };
         self.put(Family::Meta, key::IDENTITY.to_vec(), record.encode())?;
         let mut batch = self.batch;
-        self.sum.store(&mut batch);
+        self.state_hash.store(&mut batch);
         self.state.write(batch, Durability::Buffered)?;
         self.state.make_durable()?;
         Ok(())
     }
 
-    /// A record as it stands in the new cluster; `None`: not at all.
-    fn carried_over(
+    /// Returns the value that a backed-up record has in the restored cluster, or `None` if the
+    /// record is dropped.
+    fn restored_value(
         &self,
         family: Family,
-        at: &[u8],
+        record_key: &[u8],
         value: &[u8],
     ) -> Result<Option<Vec<u8>>, StateMachineError> {
-        let owed = at.starts_with(key::RECORDS);
+        let is_pending_op = record_key.starts_with(key::RECORDS);
         Ok(Some(match family {
-            Family::Meta if at == key::IDENTITY => return Ok(None),
-            Family::Meta if at == key::COUNTERS => {
-                skipped(Counters::decode_stored(value)?).encode()
+            Family::Meta if record_key == key::IDENTITY => return Ok(None),
+            Family::Meta if record_key == key::COUNTERS => {
+                advance_counters(Counters::decode_stored(value)?).encode()
             }
-            Family::Intents if owed => {
+            Family::Intents if is_pending_op => {
                 let mut intent = Intent::decode_stored(value)?;
-                intent.in_doubt_until = intent.in_doubt_until.max(self.silent_at);
+                intent.in_doubt_until = intent.in_doubt_until.max(self.takeover_at);
                 intent.encode()
             }
-            Family::Effects if owed => {
+            Family::Effects if is_pending_op => {
                 let mut effect = Effect::decode_stored(value)?;
-                effect.in_doubt_until = effect.in_doubt_until.max(self.silent_at);
+                effect.in_doubt_until = effect.in_doubt_until.max(self.takeover_at);
                 effect.encode()
             }
             _ => value.to_vec(),
@@ -278,8 +307,8 @@ impl<'e> StateWriter<'e> {
     }
 }
 
-fn skipped(counters: Counters) -> Counters {
-    let skip = |number: u64| number.saturating_add(SKIPPED);
+fn advance_counters(counters: Counters) -> Counters {
+    let skip = |number: u64| number.saturating_add(COUNTER_SKIP);
     Counters {
         inode: skip(counters.inode),
         mount: skip(counters.mount),

@@ -1,9 +1,9 @@
-//! The one thread and the one loop.
+//! The consensus thread and its event loop.
 //!
-//! Inputs come through bounded queues. The loop takes everything that waits, up to one
-//! batch, and lets the member do its rounds: while one sync runs, the next batch queues up
-//! (group commit). A beat of the clock that was missed is not made up for: after the
-//! machine stood still, nobody is deposed by a burst of beats.
+//! Inputs arrive through bounded queues. The loop takes all queued inputs, up to one batch, and
+//! lets the member run its rounds. The next batch queues up while the previous one is being synced
+//! (group commit). Missed ticks are not replayed, so a burst of ticks after the machine was paused
+//! cannot depose a leader.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,37 +22,37 @@ use crate::error::{FatalError, StoreError};
 use crate::state_machine::StateMachine;
 use crate::store::{RaftRole, StoreStatus};
 
-/// Most inputs that are taken before a round, so that a flood of small ones cannot keep
-/// the clock from beating.
-const MAX_INPUTS: usize = 4096;
+/// Maximum number of inputs handled before a round, so that a flood of small inputs cannot delay
+/// ticks indefinitely.
+const MAX_INPUTS_PER_ROUND: usize = 4096;
 
-/// What the thread tells everybody.
+/// State shared between the consensus thread and its `Consensus` handle.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) status: watch::Sender<StoreStatus>,
     pub(crate) members: watch::Sender<Arc<Membership>>,
-    pub(crate) ended: watch::Sender<Option<End>>,
+    pub(crate) exit_status: watch::Sender<Option<ExitStatus>>,
     pub(crate) stopping: AtomicBool,
-    /// What is applied here is the newest there is: nobody else can be elected.
-    pub(crate) newest: AtomicBool,
-    /// Bytes that are left for the log on its disk.
-    pub(crate) room: AtomicU64,
+    /// Whether the applied state is known to be the latest because no other member can be elected.
+    pub(crate) is_up_to_date: AtomicBool,
+    /// Free space on the log engine's disk, in bytes.
+    pub(crate) free_space: AtomicU64,
     pub(crate) commit: AtomicU64,
     pub(crate) applied: AtomicU64,
 }
 
-/// How the thread ended.
+/// The reason the consensus thread exited.
 #[derive(Debug, Clone)]
-pub(crate) enum End {
+pub(crate) enum ExitStatus {
     Stopped,
     Failed(Arc<FatalError>),
 }
 
-impl End {
+impl ExitStatus {
     pub(crate) fn as_error(&self) -> StoreError {
         match self {
-            End::Stopped => StoreError::Stopped,
-            End::Failed(error) => StoreError::Failed(Arc::clone(error)),
+            ExitStatus::Stopped => StoreError::Stopped,
+            ExitStatus::Failed(error) => StoreError::Failed(Arc::clone(error)),
         }
     }
 }
@@ -62,39 +62,39 @@ impl Shared {
         Self {
             members: watch::Sender::new(Arc::clone(members)),
             status: watch::Sender::new(status),
-            ended: watch::Sender::new(None),
+            exit_status: watch::Sender::new(None),
             stopping: AtomicBool::new(false),
-            newest: AtomicBool::new(false),
-            room: AtomicU64::new(u64::MAX),
+            is_up_to_date: AtomicBool::new(false),
+            free_space: AtomicU64::new(u64::MAX),
             commit: AtomicU64::new(status.commit.get()),
             applied: AtomicU64::new(status.applied.get()),
         }
     }
 
-    fn publish(&self, status: StoreStatus, newest: bool, members: &Arc<Membership>) {
-        self.members.send_if_modified(|known| {
-            let changed = !Arc::ptr_eq(known, members) && known != members;
-            known.clone_from(members);
+    fn publish(&self, status: StoreStatus, is_up_to_date: bool, members: &Arc<Membership>) {
+        self.members.send_if_modified(|current| {
+            let changed = !Arc::ptr_eq(current, members) && current != members;
+            current.clone_from(members);
             changed
         });
         self.commit.store(status.commit.get(), Ordering::Release);
         self.applied.store(status.applied.get(), Ordering::Release);
-        self.newest.store(newest, Ordering::Release);
-        self.status.send_if_modified(|known| {
-            let changed =
-                (known.role, known.term, known.leader) != (status.role, status.term, status.leader);
-            *known = status;
+        self.is_up_to_date.store(is_up_to_date, Ordering::Release);
+        self.status.send_if_modified(|current| {
+            let changed = (current.role, current.term, current.leader)
+                != (status.role, status.term, status.leader);
+            *current = status;
             changed
         });
     }
 
-    fn end(&self, end: End) {
-        self.newest.store(false, Ordering::Release);
+    fn set_exited(&self, set_exited: ExitStatus) {
+        self.is_up_to_date.store(false, Ordering::Release);
         self.status.send_modify(|status| {
             status.role = RaftRole::Stopped;
             status.leader = None;
         });
-        self.ended.send_replace(Some(end));
+        self.exit_status.send_replace(Some(set_exited));
     }
 
     pub(crate) fn status(&self) -> StoreStatus {
@@ -105,7 +105,7 @@ impl Shared {
     }
 }
 
-/// The thread's own.
+/// The state owned by the consensus thread.
 #[derive(Debug)]
 pub(crate) struct Actor<S: StateMachine> {
     pub(crate) member: Member<S>,
@@ -117,31 +117,31 @@ pub(crate) struct Actor<S: StateMachine> {
 }
 
 impl<S: StateMachine> Actor<S> {
-    /// Starts the thread.
+    /// Starts the consensus thread.
     pub(crate) fn spawn(self) -> Result<thread::JoinHandle<()>, FatalError> {
         thread::Builder::new()
             .name("consensus".to_owned())
-            .spawn(move || self.live())
+            .spawn(move || self.run())
             .map_err(FatalError::Thread)
     }
 
-    fn live(mut self) {
-        // Should the loop panic, everybody who waits learns of it.
-        let guard = Guard {
+    fn run(mut self) {
+        // If the loop panics, the guard notifies all waiting callers.
+        let guard = PanicGuard {
             shared: Arc::clone(&self.shared),
             inbox: Arc::clone(&self.inbox),
         };
-        let end = match self.serve() {
-            Ok(()) => End::Stopped,
-            Err(error) => End::Failed(Arc::new(error)),
+        let exit = match self.serve() {
+            Ok(()) => ExitStatus::Stopped,
+            Err(error) => ExitStatus::Failed(Arc::new(error)),
         };
-        self.shared.end(end.clone());
-        let error = end.as_error();
-        self.member.end_all(&error);
+        self.shared.set_exited(exit.clone());
+        let error = exit.as_error();
+        self.member.fail_all(&error);
         for input in self.inbox.close() {
-            self.member.take(input);
+            self.member.handle(input);
         }
-        self.member.end_all(&error);
+        self.member.fail_all(&error);
         drop(guard);
     }
 
@@ -156,7 +156,7 @@ impl<S: StateMachine> Actor<S> {
                 next_tick = now + self.tick;
             }
             if let Some(input) = self.inbox.wait(next_tick.saturating_sub(now)) {
-                self.take_all(input);
+                self.handle_inputs(input);
             }
             self.round()?;
         }
@@ -164,39 +164,41 @@ impl<S: StateMachine> Actor<S> {
         Ok(())
     }
 
-    fn take_all(&mut self, first: Input<S::Outcome>) {
-        let mut room = self.member.take(first);
-        for _ in 1..MAX_INPUTS {
-            if !room {
+    fn handle_inputs(&mut self, first: Input<S::Outcome>) {
+        let mut has_capacity = self.member.handle(first);
+        for _ in 1..MAX_INPUTS_PER_ROUND {
+            if !has_capacity {
                 return;
             }
-            let Some(input) = self.inbox.take() else {
+            let Some(input) = self.inbox.try_pop() else {
                 return;
             };
-            room = self.member.take(input);
+            has_capacity = self.member.handle(input);
         }
     }
 
     fn round(&mut self) -> Result<(), FatalError> {
         self.member.run(self.clock.now())?;
-        let newest = self.member.is_newest();
+        let is_up_to_date = self.member.is_up_to_date();
         let members = self.member.members();
-        let room = self.member.room();
-        self.shared.room.store(room, Ordering::Release);
-        self.shared.publish(self.member.status(), newest, members);
+        let free_space = self.member.free_space();
+        self.shared.free_space.store(free_space, Ordering::Release);
+        self.shared
+            .publish(self.member.status(), is_up_to_date, members);
         Ok(())
     }
 }
 
-struct Guard<T> {
+struct PanicGuard<T> {
     shared: Arc<Shared>,
     inbox: Arc<Inbox<T>>,
 }
 
-impl<T> Drop for Guard<T> {
+impl<T> Drop for PanicGuard<T> {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.shared.end(End::Failed(Arc::new(FatalError::Panicked)));
+            self.shared
+                .set_exited(ExitStatus::Failed(Arc::new(FatalError::Panicked)));
             drop(self.inbox.close());
         }
     }

@@ -1,5 +1,5 @@
-//! A group of members stepped in one thread, for benchmarks: what agreement itself costs,
-//! without disks, threads and networks. Not for servers: nothing here lasts.
+//! A Raft group that is stepped on a single thread, for benchmarking consensus without disks,
+//! threads or a network. Not for production use: nothing is persisted.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 
 use super::member::{Input, Member, MemberDeps};
 use super::peer::Peer;
-use super::snapshot::InPlace;
-use super::{Envelope, MemberIdentity, MemberInfo, Membership, RaftTransport, Shipment};
+use super::snapshot::InlinePreparer;
+use super::{Envelope, MemberIdentity, MemberInfo, Membership, OutgoingSnapshot, RaftTransport};
 use crate::config::MetaConfig;
 use crate::engine::{EngineKind, MemEngine};
 use crate::error::FatalError;
@@ -22,41 +22,41 @@ use crate::namespace::Namespace;
 use crate::state_machine::StateMachine as _;
 use crate::store::RaftRole;
 
-/// Beats within which a group has a leader, however its timeouts fall.
-const ELECTION: usize = 1_000;
+/// Number of ticks within which a group elects a leader, whatever its random timeouts are.
+const MAX_ELECTION_TICKS: usize = 1_000;
 
-/// A group over engines in memory.
+/// A Raft group with in-memory engines that the caller steps manually.
 #[derive(Debug)]
-pub struct Stepped {
+pub struct SteppedGroup {
     members: Vec<Member<Namespace>>,
-    wire: Arc<Wire>,
+    transport: Arc<InMemoryTransport>,
     leader: usize,
     now: Duration,
     session: SessionId,
-    made: u64,
+    sequence: u64,
 }
 
-impl Stepped {
-    /// A group of so many members that has a leader, and a session; `None` if it could
-    /// not agree on them.
+impl SteppedGroup {
+    /// Creates a group of `size` members, elects a leader and opens a session. Returns `None` if no
+    /// leader was elected or the session could not be opened.
     pub fn new(size: u64) -> Result<Option<Self>, FatalError> {
-        let wire = Arc::new(Wire::default());
-        let members = (1..=size).map(|id| member(id, size, &wire));
+        let transport = Arc::new(InMemoryTransport::default());
+        let members = (1..=size).map(|id| new_member(id, size, &transport));
         let mut group = Self {
             members: members.collect::<Result<_, _>>()?,
-            wire,
+            transport,
             leader: 0,
             now: Duration::ZERO,
             session: SessionId::default(),
-            made: 0,
+            sequence: 0,
         };
         for member in &mut group.members {
             member.start()?;
         }
-        for _ in 0..ELECTION {
-            group.beat()?;
-            let leads = |member: &Member<Namespace>| member.status().role == RaftRole::Leader;
-            if let Some(leader) = group.members.iter().position(leads) {
+        for _ in 0..MAX_ELECTION_TICKS {
+            group.tick()?;
+            let is_leader = |member: &Member<Namespace>| member.status().role == RaftRole::Leader;
+            if let Some(leader) = group.members.iter().position(is_leader) {
                 group.leader = leader;
                 return Ok(group.open_session()?.then_some(group));
             }
@@ -64,8 +64,8 @@ impl Stepped {
         Ok(None)
     }
 
-    /// One beat of the clock for everybody, and what it makes them say.
-    pub fn beat(&mut self) -> Result<(), FatalError> {
+    /// Advances every member by one tick and delivers the resulting messages.
+    pub fn tick(&mut self) -> Result<(), FatalError> {
         self.now += Duration::from_millis(50);
         for member in &mut self.members {
             member.tick();
@@ -74,28 +74,29 @@ impl Stepped {
         self.deliver()
     }
 
-    /// Has so many directories made, proposed in one round; returns how many were.
+    /// Proposes `commands` mkdir commands in one round and returns the number of directories
+    /// created.
     pub fn propose(&mut self, commands: u64) -> Result<u64, FatalError> {
-        let payloads = (0..commands).map(|_| self.creation()).collect();
-        let outcomes = self.agree(payloads)?;
-        let made = |outcome: &&Outcome| matches!(outcome, Outcome::DirectoryCreated { .. });
-        Ok(outcomes.iter().filter(made).count() as u64)
+        let payloads = (0..commands).map(|_| self.next_mkdir()).collect();
+        let outcomes = self.replicate(payloads)?;
+        let is_created = |outcome: &&Outcome| matches!(outcome, Outcome::DirectoryCreated { .. });
+        Ok(outcomes.iter().filter(is_created).count() as u64)
     }
 
-    /// Proposes in one round; returns what came of those that were acknowledged.
-    fn agree(&mut self, payloads: Vec<Vec<u8>>) -> Result<Vec<Outcome>, FatalError> {
-        let mut answers = Vec::new();
+    /// Proposes all payloads in one round and returns the outcomes of those that were acknowledged.
+    fn replicate(&mut self, payloads: Vec<Vec<u8>>) -> Result<Vec<Outcome>, FatalError> {
+        let mut responses = Vec::new();
         let leader = &mut self.members[self.leader];
         for payload in payloads {
-            let (reply, answer) = oneshot::channel();
-            leader.take(Input::Propose(payload, reply));
-            answers.push(answer);
+            let (reply, response) = oneshot::channel();
+            leader.handle(Input::Propose(payload, reply));
+            responses.push(response);
         }
         leader.run(self.now)?;
         self.deliver()?;
-        let done = answers
+        let done = responses
             .iter_mut()
-            .filter_map(|answer| answer.try_recv().ok());
+            .filter_map(|response| response.try_recv().ok());
         Ok(done.flatten().map(|proposed| proposed.outcome).collect())
     }
 
@@ -105,7 +106,7 @@ impl Stepped {
             ttl: Duration::from_secs(24 * 3_600),
         };
         let payload = Namespace::encode(&RequestContext::default(), &open);
-        let outcomes = self.agree(vec![payload])?;
+        let outcomes = self.replicate(vec![payload])?;
         let Some(Outcome::SessionOpened { session }) = outcomes.first() else {
             return Ok(false);
         };
@@ -113,22 +114,22 @@ impl Stepped {
         Ok(true)
     }
 
-    fn creation(&mut self) -> Vec<u8> {
-        self.made += 1;
-        let path = format!("/entry-{:012}", self.made);
+    fn next_mkdir(&mut self) -> Vec<u8> {
+        self.sequence += 1;
+        let path = format!("/entry-{:012}", self.sequence);
         let command = Command::Mkdir {
             path: FsPath::new(&path).expect("it is a path"),
             parents: false,
             exist_ok: false,
-            write_id: WriteId::new(u128::from(self.made)),
+            write_id: WriteId::new(u128::from(self.sequence)),
             attributes: AttributeChange::default(),
             proofs: Vec::new(),
             guards: Vec::new(),
         };
         let id = RequestId {
             session: self.session,
-            sequence: self.made,
-            first_unacked: self.made,
+            sequence: self.sequence,
+            first_unacked: self.sequence,
         };
         let context = RequestContext {
             id,
@@ -139,14 +140,14 @@ impl Stepped {
 
     fn deliver(&mut self) -> Result<(), FatalError> {
         loop {
-            let messages = std::mem::take(&mut *self.wire.0.lock());
+            let messages = std::mem::take(&mut *self.transport.0.lock());
             if messages.is_empty() {
                 return Ok(());
             }
             for envelope in messages {
-                let at = usize::try_from(envelope.to.get() - 1).unwrap_or(usize::MAX);
-                if let Some(member) = self.members.get_mut(at) {
-                    member.take(Input::Step(envelope.bytes));
+                let index = usize::try_from(envelope.to.get() - 1).unwrap_or(usize::MAX);
+                if let Some(member) = self.members.get_mut(index) {
+                    member.handle(Input::Step(envelope.bytes));
                 }
             }
             for member in &mut self.members {
@@ -156,7 +157,11 @@ impl Stepped {
     }
 }
 
-fn member(id: u64, size: u64, wire: &Arc<Wire>) -> Result<Member<Namespace>, FatalError> {
+fn new_member(
+    id: u64,
+    size: u64,
+    transport: &Arc<InMemoryTransport>,
+) -> Result<Member<Namespace>, FatalError> {
     let identity = MemberIdentity {
         cluster: ClusterId::new(1),
         incarnation: Incarnation::new(1),
@@ -167,29 +172,29 @@ fn member(id: u64, size: u64, wire: &Arc<Wire>) -> Result<Member<Namespace>, Fat
     let state = Arc::new(MemEngine::new(EngineKind::State));
     let machine = Namespace::open(state, identity.cluster, identity.incarnation)?;
     let all = (1..=size).map(|id| (NodeId::new(id), MemberInfo::default()));
-    let founding = Membership::founding(all);
+    let initial_members = Membership::with_voters(all);
     let log = Arc::new(MemEngine::new(EngineKind::Log));
-    let peer = Peer::open(&config, identity, &founding, log, &machine, id)?;
+    let peer = Peer::open(&config, identity, &initial_members, log, &machine, id)?;
     let machine = Arc::new(RwLock::new(machine));
-    let around = MemberDeps {
-        transport: Arc::clone(wire) as Arc<dyn RaftTransport>,
-        workshop: Box::new(InPlace::new(&machine)),
-        folder: PathBuf::new(),
+    let deps = MemberDeps {
+        transport: Arc::clone(transport) as Arc<dyn RaftTransport>,
+        preparer: Box::new(InlinePreparer::new(&machine)),
+        snapshot_dir: PathBuf::new(),
         run: id,
     };
-    Ok(Member::new(&config, peer, machine, around))
+    Ok(Member::new(&config, peer, machine, deps))
 }
 
-/// What is on its way.
+/// A transport that collects sent messages until the group delivers them.
 #[derive(Debug, Default)]
-struct Wire(Mutex<Vec<Envelope>>);
+struct InMemoryTransport(Mutex<Vec<Envelope>>);
 
-impl RaftTransport for Wire {
+impl RaftTransport for InMemoryTransport {
     fn send(&self, envelope: Envelope) {
         self.0.lock().push(envelope);
     }
 
-    fn send_snapshot(&self, _: Shipment) {}
+    fn send_snapshot(&self, _: OutgoingSnapshot) {}
 
     fn members(&self, _: &Membership) {}
 }
@@ -199,10 +204,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_of_one_and_three_acknowledge_everything() {
+    fn groups_of_one_and_three_acknowledge_every_proposal() {
         for size in [1, 3] {
-            let mut group = Stepped::new(size).unwrap().unwrap();
-            group.beat().unwrap();
+            let mut group = SteppedGroup::new(size).unwrap().unwrap();
+            group.tick().unwrap();
             assert_eq!(group.propose(1).unwrap(), 1, "{size} members");
             assert_eq!(group.propose(16).unwrap(), 16, "{size} members");
         }

@@ -1,10 +1,10 @@
-//! The one file that knows the message encoding of the Raft library, and the records of
-//! the log engine.
+//! Encodes and decodes raft-rs messages and the records of the log engine. No other file depends on
+//! these encodings.
 //!
-//! The library speaks an older prost than the rest of the house, so its messages travel
-//! as opaque bytes. Every record on disk starts with the number of its format. Decoding
-//! returns errors and never panics; what arrives from the network is checked here for
-//! everything that would make the library panic.
+//! raft-rs uses an older prost than the rest of the workspace, so its messages are passed around as
+//! opaque bytes. Every record on disk starts with a format version. Decoding returns errors and
+//! never panics. Messages from the network are validated here against everything that would make
+//! raft-rs panic.
 
 use std::collections::BTreeSet;
 
@@ -17,68 +17,70 @@ use crate::consensus::membership::{MemberInfo, Membership, MembershipChange};
 use crate::error::FatalError;
 use crate::state_machine::{FeatureLevel, LogPosition, ReplicatedTime};
 
-/// The format of every record that this release writes, but for those that name a level.
+/// Format version of all records that this release writes, except those that carry a feature level.
 const FORMAT: u8 = 1;
-/// The format of changes and memberships in which a member knows more than the first rules.
-const LEVELS: u8 = 2;
+/// Format version of membership changes and memberships that carry a feature level above the first.
+const FORMAT_WITH_LEVELS: u8 = 2;
 
-/// First byte of a normal entry: a command of the state machine, after its stamp.
+/// First byte of a normal entry that holds a timestamp and a state machine command.
 const COMMAND: u8 = 1;
-/// First byte of a normal entry: a member is bound to its data folder.
+/// First byte of a normal entry that binds a member to its data directory.
 const BIND: u8 = 2;
-/// First byte of a normal entry: the same of releases whose sums had the words of refusals in them.
-/// There is nothing to compare any more.
-const OLD_CHECK: u8 = 3;
-/// First byte of a normal entry: the state that everybody should have.
-const CHECK: u8 = 4;
+/// First byte of a state checkpoint entry from older releases, whose state hash included the text
+/// of rejection messages. Its hash is no longer comparable and is ignored.
+const LEGACY_CHECKPOINT: u8 = 3;
+/// First byte of a state checkpoint entry, which carries the state hash that all members should
+/// have had at an earlier checkpoint.
+const CHECKPOINT: u8 = 4;
 
-/// Bytes of an entry's data before the command: kind and stamp.
-pub(crate) const COMMAND_HEADER: usize = 9;
+/// Size of the header before a command in an entry's data: the kind byte and the timestamp.
+pub(crate) const COMMAND_HEADER_BYTES: usize = 9;
 
-/// Names one proposal of one run of one process.
+/// A unique ID for a proposal or read request, which matches its result to the waiting caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Tag {
-    /// Random, minted when the process started.
+    /// A random ID generated when the process started.
     pub(crate) run: u64,
-    /// Counts the proposals of the run.
-    pub(crate) number: u64,
+    /// Sequence number within this run of the process.
+    pub(crate) sequence: u64,
 }
 
 impl Tag {
-    /// The tag of the next proposal, which is this one from now on.
+    /// Increments this tag's sequence number and returns the new tag.
     pub(crate) fn next(&mut self) -> Tag {
-        self.number += 1;
+        self.sequence += 1;
         *self
     }
 
     pub(crate) fn to_bytes(self) -> Vec<u8> {
-        [self.run.to_be_bytes(), self.number.to_be_bytes()].concat()
+        [self.run.to_be_bytes(), self.sequence.to_be_bytes()].concat()
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Tag> {
-        let (run, number) = bytes.split_first_chunk::<8>()?;
+        let (run, sequence) = bytes.split_first_chunk::<8>()?;
         Some(Tag {
             run: u64::from_be_bytes(*run),
-            number: u64::from_be_bytes(number.try_into().ok()?),
+            sequence: u64::from_be_bytes(sequence.try_into().ok()?),
         })
     }
 }
 
-/// What a normal entry of the log carries.
+/// The decoded data of a normal Raft log entry.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Payload<'a> {
-    /// Nothing: a new leader's first, or one that the library emptied.
+    /// No data: a new leader's first entry, or an entry that raft-rs replaced with an empty one.
     Empty,
-    /// The leader's stamp and a command of the state machine.
+    /// The leader's timestamp and an encoded state machine command.
     Command(ReplicatedTime, &'a [u8]),
-    /// A member is bound to its data folder.
+    /// A change that binds a member to its data directory.
     Bind(MembershipChange),
-    /// The sum over the state after the check at this index.
-    Check(LogIndex, u128),
+    /// A state checkpoint, with the index of an earlier checkpoint and the leader's state hash
+    /// there.
+    Checkpoint(LogIndex, u128),
 }
 
 pub(crate) fn encode_command(time: ReplicatedTime, payload: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(COMMAND_HEADER + payload.len());
+    let mut bytes = Vec::with_capacity(COMMAND_HEADER_BYTES + payload.len());
     bytes.push(COMMAND);
     bytes.extend_from_slice(&time.millis().to_be_bytes());
     bytes.extend_from_slice(payload);
@@ -89,9 +91,9 @@ pub(crate) fn encode_bind(change: &MembershipChange) -> Vec<u8> {
     [vec![BIND], encode_change(change)].concat()
 }
 
-pub(crate) fn encode_check(index: LogIndex, hash: u128) -> Vec<u8> {
+pub(crate) fn encode_checkpoint(index: LogIndex, hash: u128) -> Vec<u8> {
     let index = index.get().to_be_bytes();
-    [&[CHECK], &index[..], &hash.to_be_bytes()].concat()
+    [&[CHECKPOINT], &index[..], &hash.to_be_bytes()].concat()
 }
 
 pub(crate) fn decode_payload(bytes: &[u8]) -> Result<Payload<'_>, FatalError> {
@@ -100,28 +102,30 @@ pub(crate) fn decode_payload(bytes: &[u8]) -> Result<Payload<'_>, FatalError> {
     };
     match kind {
         COMMAND => {
-            let mut from = Fields::of("a command", rest);
-            let time = ReplicatedTime::from_millis(from.number()?);
-            Ok(Payload::Command(time, from.rest))
+            let mut reader = FieldReader::unversioned("a command", rest);
+            let time = ReplicatedTime::from_millis(reader.read_u64()?);
+            Ok(Payload::Command(time, reader.rest))
         }
         BIND => Ok(Payload::Bind(decode_change(rest)?)),
-        OLD_CHECK => Ok(Payload::Check(LogIndex::default(), 0)),
-        CHECK => {
-            let mut from = Fields::of("a check of the state", rest);
-            let check = Payload::Check(LogIndex::new(from.number()?), from.wide()?);
-            from.end()?;
-            Ok(check)
+        LEGACY_CHECKPOINT => Ok(Payload::Checkpoint(LogIndex::default(), 0)),
+        CHECKPOINT => {
+            let mut reader = FieldReader::unversioned("a check of the state", rest);
+            let checkpoint =
+                Payload::Checkpoint(LogIndex::new(reader.read_u64()?), reader.read_u128()?);
+            reader.end()?;
+            Ok(checkpoint)
         }
         0 => Err(corrupt("a log entry", "its kind is 0")),
         newer => Err(FatalError::NewerLog {
             what: "a log entry",
             found: newer.into(),
-            supported: CHECK.into(),
+            supported: CHECKPOINT.into(),
         }),
     }
 }
 
-/// A change of members, as the library's entry carries it beside its own words.
+/// Encodes a membership change, as stored in the context of a raft-rs `ConfChangeV2` or in a bind
+/// entry.
 pub(crate) fn encode_change(change: &MembershipChange) -> Vec<u8> {
     let mut level = FeatureLevel::FIRST;
     let (kind, id, other, instance, address) = match change {
@@ -132,36 +136,43 @@ pub(crate) fn encode_change(change: &MembershipChange) -> Vec<u8> {
             id,
             instance,
             address,
-            level: known,
+            level: supported,
         } => {
-            level = *known;
+            level = *supported;
             (4, *id, None, *instance, address.as_str())
         }
     };
-    let leveled = level > FeatureLevel::FIRST;
-    let mut bytes = vec![if leveled { LEVELS } else { FORMAT }, kind];
+    let has_levels = level > FeatureLevel::FIRST;
+    let mut bytes = vec![
+        if has_levels {
+            FORMAT_WITH_LEVELS
+        } else {
+            FORMAT
+        },
+        kind,
+    ];
     bytes.extend_from_slice(&id.get().to_be_bytes());
     bytes.extend_from_slice(&other.map_or(0, NodeId::get).to_be_bytes());
     bytes.extend_from_slice(&instance.to_be_bytes());
     put_text(&mut bytes, address);
-    if leveled {
+    if has_levels {
         put_level(&mut bytes, level);
     }
     bytes
 }
 
 pub(crate) fn decode_change(bytes: &[u8]) -> Result<MembershipChange, FatalError> {
-    let (leveled, mut from) = Fields::leveled("a change of members", bytes)?;
-    let kind = from.byte()?;
-    let id = from.id()?;
-    let other = from.id()?;
-    let instance = from.wide()?;
-    let address = from.text()?;
-    let level = match leveled {
-        true => from.level()?,
+    let (has_levels, mut reader) = FieldReader::with_optional_levels("a change of members", bytes)?;
+    let kind = reader.byte()?;
+    let id = reader.id()?;
+    let other = reader.id()?;
+    let instance = reader.read_u128()?;
+    let address = reader.text()?;
+    let level = match has_levels {
+        true => reader.level()?,
         false => FeatureLevel::FIRST,
     };
-    from.end()?;
+    reader.end()?;
     Ok(match kind {
         1 => MembershipChange::AddLearner { id, address },
         2 => MembershipChange::Promote {
@@ -175,19 +186,23 @@ pub(crate) fn decode_change(bytes: &[u8]) -> Result<MembershipChange, FatalError
             address,
             level,
         },
-        _ => return Err(from.corrupt("its kind is unknown")),
+        _ => return Err(reader.corrupt("its kind is unknown")),
     })
 }
 
-/// The library's words for a change of members.
+/// Decodes the raft-rs representation of a membership change.
 pub(crate) fn decode_conf_change(bytes: &[u8]) -> Result<ConfChangeV2, FatalError> {
     ConfChangeV2::decode(bytes).map_err(|error| corrupt("a change of members", &error.to_string()))
 }
 
 pub(crate) fn encode_membership(group: &Membership) -> Vec<u8> {
-    let mut known = group.levels.values().chain([&group.level]);
-    let leveled = known.any(|level| *level > FeatureLevel::FIRST);
-    let format = if leveled { LEVELS } else { FORMAT };
+    let mut supported = group.levels.values().chain([&group.level]);
+    let has_levels = supported.any(|level| *level > FeatureLevel::FIRST);
+    let format = if has_levels {
+        FORMAT_WITH_LEVELS
+    } else {
+        FORMAT
+    };
     let mut bytes = vec![format, u8::from(group.auto_leave)];
     let sets = [
         &group.voters,
@@ -208,50 +223,51 @@ pub(crate) fn encode_membership(group: &Membership) -> Vec<u8> {
         bytes.extend_from_slice(&info.instance.to_be_bytes());
         put_text(&mut bytes, &info.address);
     }
-    if leveled {
+    if has_levels {
         put_level(&mut bytes, group.level);
         for id in group.members.keys() {
-            put_level(&mut bytes, group.known_to(*id));
+            put_level(&mut bytes, group.supported_level(*id));
         }
     }
     bytes
 }
 
 pub(crate) fn decode_membership(bytes: &[u8]) -> Result<Membership, FatalError> {
-    let (leveled, mut from) = Fields::leveled("the membership", bytes)?;
+    let (has_levels, mut reader) = FieldReader::with_optional_levels("the membership", bytes)?;
     let mut group = Membership {
-        auto_leave: from.byte()? != 0,
-        voters: from.ids()?,
-        outgoing: from.ids()?,
-        learners: from.ids()?,
-        learners_next: from.ids()?,
-        removed: from.ids()?,
+        auto_leave: reader.byte()? != 0,
+        voters: reader.ids()?,
+        outgoing: reader.ids()?,
+        learners: reader.ids()?,
+        learners_next: reader.ids()?,
+        removed: reader.ids()?,
         ..Membership::default()
     };
-    for _ in 0..from.number()? {
-        let (id, instance) = (from.id()?, from.wide()?);
-        let address = from.text()?;
+    for _ in 0..reader.read_u64()? {
+        let (id, instance) = (reader.id()?, reader.read_u128()?);
+        let address = reader.text()?;
         let info = MemberInfo { address, instance };
         group.members.insert(id, info);
     }
-    if leveled {
-        group.level = from.level()?;
+    if has_levels {
+        group.level = reader.level()?;
         for id in group.members.keys() {
-            group.levels.insert(*id, from.level()?);
+            group.levels.insert(*id, reader.level()?);
         }
     }
-    from.end()?;
+    reader.end()?;
     Ok(group)
 }
 
-/// A position and the membership there: what an installation needs to be ended.
+/// Encodes a snapshot installation marker: the snapshot's position and membership, which are needed
+/// to complete the installation after a crash.
 pub(crate) fn encode_installation(position: LogPosition, group: &Membership) -> Vec<u8> {
     [encode_position(position), encode_membership(group)].concat()
 }
 
 pub(crate) fn decode_installation(bytes: &[u8]) -> Result<(LogPosition, Membership), FatalError> {
-    let mut from = Fields::new("the mark of an installation", bytes)?;
-    Ok((from.position()?, decode_membership(from.rest)?))
+    let mut reader = FieldReader::new("the mark of an installation", bytes)?;
+    Ok((reader.position()?, decode_membership(reader.rest)?))
 }
 
 pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
@@ -263,33 +279,33 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
 }
 
 pub(crate) fn decode_entry(bytes: &[u8]) -> Result<Entry, FatalError> {
-    let from = Fields::new("a log entry", bytes)?;
-    Entry::decode(from.rest).map_err(|error| from.corrupt(&error.to_string()))
+    let reader = FieldReader::new("a log entry", bytes)?;
+    Entry::decode(reader.rest).map_err(|error| reader.corrupt(&error.to_string()))
 }
 
 pub(crate) fn encode_hard_state(state: &HardState) -> Vec<u8> {
-    numbers(&[state.term, state.vote, state.commit])
+    encode_u64s(&[state.term, state.vote, state.commit])
 }
 
 pub(crate) fn decode_hard_state(bytes: &[u8]) -> Result<HardState, FatalError> {
-    let mut from = Fields::new("the hard state", bytes)?;
+    let mut reader = FieldReader::new("the hard state", bytes)?;
     let state = HardState {
-        term: from.number()?,
-        vote: from.number()?,
-        commit: from.number()?,
+        term: reader.read_u64()?,
+        vote: reader.read_u64()?,
+        commit: reader.read_u64()?,
     };
-    from.end()?;
+    reader.end()?;
     Ok(state)
 }
 
 pub(crate) fn encode_position(position: LogPosition) -> Vec<u8> {
-    numbers(&[position.index.get(), position.term])
+    encode_u64s(&[position.index.get(), position.term])
 }
 
 pub(crate) fn decode_position(bytes: &[u8]) -> Result<LogPosition, FatalError> {
-    let mut from = Fields::new("the start of the log", bytes)?;
-    let position = from.position()?;
-    from.end()?;
+    let mut reader = FieldReader::new("the start of the log", bytes)?;
+    let position = reader.position()?;
+    reader.end()?;
     Ok(position)
 }
 
@@ -302,13 +318,13 @@ pub(crate) fn encode_identity(identity: &MemberIdentity) -> Vec<u8> {
 }
 
 pub(crate) fn decode_identity(bytes: &[u8]) -> Result<MemberIdentity, FatalError> {
-    let mut from = Fields::new("the member's identity", bytes)?;
+    let mut reader = FieldReader::new("the member's identity", bytes)?;
     let identity = MemberIdentity {
-        cluster: ClusterId::new(from.wide()?),
-        incarnation: Incarnation::new(from.number()?),
-        member: from.id()?,
+        cluster: ClusterId::new(reader.read_u128()?),
+        incarnation: Incarnation::new(reader.read_u64()?),
+        member: reader.id()?,
     };
-    from.end()?;
+    reader.end()?;
     Ok(identity)
 }
 
@@ -316,18 +332,22 @@ pub(crate) fn encode_message(message: &Message) -> Vec<u8> {
     message.encode_to_vec()
 }
 
-/// A message from another member, or why it must not reach the library.
-pub(crate) fn decode_message(bytes: &[u8], me: NodeId) -> Result<Message, &'static str> {
-    let message = addressed(bytes, me)?;
+/// Decodes and validates a Raft message from another member. The error is the reason why the
+/// message must not be passed to raft-rs.
+pub(crate) fn decode_message(bytes: &[u8], local_id: NodeId) -> Result<Message, &'static str> {
+    let message = decode_and_validate(bytes, local_id)?;
     if message.msg_type == MessageType::MsgSnapshot as i32 {
         return Err("a snapshot is never one message");
     }
     Ok(message)
 }
 
-/// The message that goes with a snapshot whose folder has arrived.
-pub(crate) fn decode_snapshot_message(bytes: &[u8], me: NodeId) -> Result<Message, &'static str> {
-    let message = addressed(bytes, me)?;
+/// Decodes and validates the Raft message that accompanies a received snapshot directory.
+pub(crate) fn decode_snapshot_message(
+    bytes: &[u8],
+    local_id: NodeId,
+) -> Result<Message, &'static str> {
+    let message = decode_and_validate(bytes, local_id)?;
     if message.msg_type != MessageType::MsgSnapshot as i32 {
         return Err("it is no message of a snapshot");
     }
@@ -338,24 +358,24 @@ pub(crate) fn decode_snapshot_message(bytes: &[u8], me: NodeId) -> Result<Messag
     Ok(message)
 }
 
-fn addressed(bytes: &[u8], me: NodeId) -> Result<Message, &'static str> {
+fn decode_and_validate(bytes: &[u8], local_id: NodeId) -> Result<Message, &'static str> {
     let message = Message::decode(bytes).map_err(|_| "it is no Raft message")?;
-    if message.to != me.get() {
+    if message.to != local_id.get() {
         return Err("it is meant for another member");
     }
-    if message.from == 0 || message.from == me.get() {
+    if message.from == 0 || message.from == local_id.get() {
         return Err("its sender cannot be");
     }
     let Some(kind) = MessageType::from_i32(message.msg_type) else {
         return Err("its kind is unknown");
     };
-    // Without a term the library takes a message for its own. This kind alone travels so, since a
-    // follower passes it on.
+    // raft-rs treats a message without a term as local. Only `MsgReadIndex` is sent without a term,
+    // because followers forward it.
     if (message.term == 0) != (kind == MessageType::MsgReadIndex) {
         return Err("its kind and its term do not go together");
     }
     match kind {
-        MessageType::MsgAppend => follow_on(&message)?,
+        MessageType::MsgAppend => validate_append(&message)?,
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
             if message.entries.len() != 1 {
                 return Err("a read must carry one context");
@@ -381,8 +401,9 @@ fn addressed(bytes: &[u8], me: NodeId) -> Result<Message, &'static str> {
     Ok(message)
 }
 
-/// Indexes have no gaps, and terms never fall: from that of the entry before them to the sender's.
-fn follow_on(append: &Message) -> Result<(), &'static str> {
+/// Checks that the entries of an append message have consecutive indexes, and that their terms
+/// never decrease from the preceding entry's term to the sender's term.
+fn validate_append(append: &Message) -> Result<(), &'static str> {
     let (mut index, mut term) = (append.index, append.log_term.max(1));
     for entry in &append.entries {
         if index.checked_add(1) != Some(entry.index) || entry.term < term {
@@ -396,7 +417,7 @@ fn follow_on(append: &Message) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn numbers(values: &[u64]) -> Vec<u8> {
+fn encode_u64s(values: &[u64]) -> Vec<u8> {
     let mut bytes = vec![FORMAT];
     for value in values {
         bytes.extend_from_slice(&value.to_be_bytes());
@@ -413,18 +434,19 @@ fn put_level(bytes: &mut Vec<u8>, level: FeatureLevel) {
     bytes.extend_from_slice(&u64::from(level.get()).to_be_bytes());
 }
 
-/// The fields of a record, read one after the other; what is wrong with one is told of the record.
-struct Fields<'a> {
+/// Reads the fields of a record in order. Errors name the record as `what`.
+struct FieldReader<'a> {
     what: &'static str,
     rest: &'a [u8],
 }
 
-impl<'a> Fields<'a> {
-    fn of(what: &'static str, rest: &'a [u8]) -> Self {
+impl<'a> FieldReader<'a> {
+    fn unversioned(what: &'static str, rest: &'a [u8]) -> Self {
         Self { what, rest }
     }
 
-    /// Those behind the number of a format, which has to be the first.
+    /// Checks that `bytes` starts with format version `FORMAT`, and returns a reader for the fields
+    /// after it.
     fn new(what: &'static str, bytes: &'a [u8]) -> Result<Self, FatalError> {
         match bytes.split_first() {
             Some((&FORMAT, rest)) => Ok(Self { what, rest }),
@@ -438,10 +460,14 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Those of a record that may name levels, and whether it does.
-    fn leveled(what: &'static str, bytes: &'a [u8]) -> Result<(bool, Self), FatalError> {
+    /// Like `new`, but also accepts `FORMAT_WITH_LEVELS`. Returns whether the record carries
+    /// feature levels, and the reader.
+    fn with_optional_levels(
+        what: &'static str,
+        bytes: &'a [u8],
+    ) -> Result<(bool, Self), FatalError> {
         match bytes.split_first() {
-            Some((&LEVELS, rest)) => Ok((true, Self { what, rest })),
+            Some((&FORMAT_WITH_LEVELS, rest)) => Ok((true, Self { what, rest })),
             _ => Ok((false, Self::new(what, bytes)?)),
         }
     }
@@ -457,34 +483,34 @@ impl<'a> Fields<'a> {
         self.take().map(u8::from_be_bytes)
     }
 
-    fn number(&mut self) -> Result<u64, FatalError> {
+    fn read_u64(&mut self) -> Result<u64, FatalError> {
         self.take().map(u64::from_be_bytes)
     }
 
-    fn wide(&mut self) -> Result<u128, FatalError> {
+    fn read_u128(&mut self) -> Result<u128, FatalError> {
         self.take().map(u128::from_be_bytes)
     }
 
     fn id(&mut self) -> Result<NodeId, FatalError> {
-        self.number().map(NodeId::new)
+        self.read_u64().map(NodeId::new)
     }
 
     fn ids(&mut self) -> Result<BTreeSet<NodeId>, FatalError> {
-        (0..self.number()?).map(|_| self.id()).collect()
+        (0..self.read_u64()?).map(|_| self.id()).collect()
     }
 
     fn position(&mut self) -> Result<LogPosition, FatalError> {
-        Ok(LogPosition::new(self.number()?, self.number()?))
+        Ok(LogPosition::new(self.read_u64()?, self.read_u64()?))
     }
 
     fn level(&mut self) -> Result<FeatureLevel, FatalError> {
-        let number = u32::try_from(self.number()?);
+        let number = u32::try_from(self.read_u64()?);
         let number = number.map_err(|_| self.corrupt("its level is no level"))?;
         Ok(FeatureLevel::new(number))
     }
 
     fn text(&mut self) -> Result<String, FatalError> {
-        let length = usize::try_from(self.number()?).unwrap_or(usize::MAX);
+        let length = usize::try_from(self.read_u64()?).unwrap_or(usize::MAX);
         let text = self.rest.split_at_checked(length);
         let (text, rest) = text.ok_or_else(|| self.corrupt("it is cut short"))?;
         self.rest = rest;
@@ -493,7 +519,7 @@ impl<'a> Fields<'a> {
             .map_err(|_| self.corrupt("its text is not UTF-8"))
     }
 
-    /// Nothing may follow.
+    /// Checks that the whole record has been consumed.
     fn end(&self) -> Result<(), FatalError> {
         match self.rest {
             [] => Ok(()),
@@ -519,7 +545,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn records_of_format_1_are_read_for_ever() {
+    fn format_1_records_remain_readable() {
         let identity = MemberIdentity {
             cluster: ClusterId::new(0x0102),
             incarnation: Incarnation::new(3),
@@ -538,7 +564,11 @@ mod tests {
             term: 2,
             index: 3,
             data: encode_command(ReplicatedTime::from_millis(5), b"x"),
-            context: Tag { run: 6, number: 7 }.to_bytes(),
+            context: Tag {
+                run: 6,
+                sequence: 7,
+            }
+            .to_bytes(),
             ..Entry::default()
         };
         let golden = b"\x01\x10\x02\x18\x03\x22\x0a\x01\0\0\0\0\0\0\0\x05x\
@@ -557,12 +587,12 @@ mod tests {
         assert_eq!(encode_bind(&bind), golden);
         assert_eq!(decode_payload(golden).unwrap(), Payload::Bind(bind));
         let old = b"\x03\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x05";
-        let nothing = Payload::Check(LogIndex::default(), 0);
+        let nothing = Payload::Checkpoint(LogIndex::default(), 0);
         assert_eq!(decode_payload(old).unwrap(), nothing);
         let golden = b"\x04\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0\x05";
-        assert_eq!(encode_check(LogIndex::new(4), 5), golden);
-        let check = Payload::Check(LogIndex::new(4), 5);
-        assert_eq!(decode_payload(golden).unwrap(), check);
+        assert_eq!(encode_checkpoint(LogIndex::new(4), 5), golden);
+        let checkpoint = Payload::Checkpoint(LogIndex::new(4), 5);
+        assert_eq!(decode_payload(golden).unwrap(), checkpoint);
 
         let mut state = HardState::default();
         (state.term, state.vote, state.commit) = (1, 2, 3);
@@ -572,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_told_from_damage() {
+    fn newer_format_is_distinguished_from_corruption() {
         let newer = decode_hard_state(&[2, 0]).unwrap_err();
         assert!(matches!(newer, FatalError::NewerLog { found: 2, .. }));
         let damaged = decode_hard_state(&[1, 0]).unwrap_err();
@@ -581,7 +611,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_a_decoder_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn decoders_do_not_panic_on_arbitrary_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode_entry(&bytes);
             let _ = decode_membership(&bytes);
             let _ = decode_installation(&bytes);

@@ -1,9 +1,9 @@
-//! What waits for the consensus thread: two queues with room of their own.
+//! The consensus thread's inbox: two queues with separate capacities.
 //!
-//! Clients may ask for more than the thread can take, and are refused then. What members say
-//! to each other must not be refused with them: heartbeats that are lost depose a leader, and
-//! acknowledgements that are lost are sent again, which is the opposite of what a busy group
-//! needs. So it has a queue of its own, which is emptied first.
+//! Client requests are rejected when they arrive faster than the thread can handle them. That
+//! backpressure must not affect Raft messages: lost heartbeats depose the leader, and lost
+//! acknowledgments cause retransmissions, both of which make an overloaded group worse. Raft
+//! messages therefore have their own queue, which is drained first.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -11,39 +11,39 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Who says something.
+/// Selects one of the inbox's two queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// Other members, and whoever does this one's work.
+    /// The priority queue, for messages from other members and results of background work.
     Members,
-    /// Everybody else.
+    /// The queue for client requests.
     Clients,
 }
 
-/// Why something was not taken.
+/// The reason an item could not be added to the inbox.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Refused<T> {
-    /// There is no room in its lane for now.
+pub(crate) enum PushError<T> {
+    /// The item's queue is full. The item is returned to the caller.
     Full(T),
-    /// The thread has ended.
+    /// The consensus thread has exited.
     Closed,
 }
 
-/// Two bounded queues.
+/// A pair of bounded queues with a single consumer.
 pub(crate) struct Inbox<T> {
-    waiting: Mutex<Waiting<T>>,
-    filled: Condvar,
-    room: [usize; 2],
+    queues: Mutex<Queues<T>>,
+    not_empty: Condvar,
+    capacity: [usize; 2],
 }
 
-struct Waiting<T> {
+struct Queues<T> {
     lanes: [VecDeque<T>; 2],
-    /// The thread is to look up, though nothing waits.
+    /// Set by `wake` so that `wait` returns even though both queues are empty.
     woken: bool,
     closed: bool,
 }
 
-impl<T> Waiting<T> {
+impl<T> Queues<T> {
     fn pop(&mut self) -> Option<T> {
         self.lanes.iter_mut().find_map(VecDeque::pop_front)
     }
@@ -56,75 +56,75 @@ impl<T> fmt::Debug for Inbox<T> {
 }
 
 impl<T> Inbox<T> {
-    /// With room for so many of each.
+    /// Creates an inbox with the given capacities for the member queue and the client queue.
     pub(crate) fn new(members: usize, clients: usize) -> Self {
-        let waiting = Waiting {
+        let queues = Queues {
             lanes: [VecDeque::new(), VecDeque::new()],
             woken: false,
             closed: false,
         };
         Self {
-            waiting: Mutex::new(waiting),
-            filled: Condvar::new(),
-            room: [members, clients],
+            queues: Mutex::new(queues),
+            not_empty: Condvar::new(),
+            capacity: [members, clients],
         }
     }
 
-    /// Puts something into its lane, if there is room.
-    pub(crate) fn offer(&self, lane: Lane, item: T) -> Result<(), Refused<T>> {
-        let mut waiting = self.waiting.lock();
-        if waiting.closed {
-            return Err(Refused::Closed);
+    /// Adds `item` to the queue `lane`. Fails if that queue is full or the inbox is closed.
+    pub(crate) fn try_push(&self, lane: Lane, item: T) -> Result<(), PushError<T>> {
+        let mut queues = self.queues.lock();
+        if queues.closed {
+            return Err(PushError::Closed);
         }
-        let at = lane as usize;
-        if waiting.lanes[at].len() >= self.room[at] {
-            return Err(Refused::Full(item));
+        let index = lane as usize;
+        if queues.lanes[index].len() >= self.capacity[index] {
+            return Err(PushError::Full(item));
         }
-        waiting.lanes[at].push_back(item);
-        drop(waiting);
-        self.filled.notify_one();
+        queues.lanes[index].push_back(item);
+        drop(queues);
+        self.not_empty.notify_one();
         Ok(())
     }
 
-    /// Puts something into the members' lane, whatever waits there: for what comes once for each
-    /// thing that was begun, and must not be lost.
-    pub(crate) fn bring(&self, item: T) {
-        let mut waiting = self.waiting.lock();
-        if !waiting.closed {
-            waiting.lanes[Lane::Members as usize].push_back(item);
-            self.filled.notify_one();
+    /// Adds `item` to the member queue even if it is full. Use this for completion events, which
+    /// occur once per operation and must not be lost.
+    pub(crate) fn force_push(&self, item: T) {
+        let mut queues = self.queues.lock();
+        if !queues.closed {
+            queues.lanes[Lane::Members as usize].push_back(item);
+            self.not_empty.notify_one();
         }
     }
 
-    /// Has the thread look up.
+    /// Wakes the consensus thread without queuing an item.
     pub(crate) fn wake(&self) {
-        self.waiting.lock().woken = true;
-        self.filled.notify_one();
+        self.queues.lock().woken = true;
+        self.not_empty.notify_one();
     }
 
-    /// What waits, the members' first.
-    pub(crate) fn take(&self) -> Option<T> {
-        self.waiting.lock().pop()
+    /// Removes the next item, taking from the member queue first.
+    pub(crate) fn try_pop(&self) -> Option<T> {
+        self.queues.lock().pop()
     }
 
-    /// The same; where nothing does it waits for a while, or until it is woken.
-    pub(crate) fn wait(&self, most: Duration) -> Option<T> {
-        let mut waiting = self.waiting.lock();
-        if let Some(item) = waiting.pop() {
+    /// Removes the next item, blocking until one arrives, `timeout` elapses or `wake` is called.
+    pub(crate) fn wait(&self, timeout: Duration) -> Option<T> {
+        let mut queues = self.queues.lock();
+        if let Some(item) = queues.pop() {
             return Some(item);
         }
-        if !waiting.woken {
-            self.filled.wait_for(&mut waiting, most);
+        if !queues.woken {
+            self.not_empty.wait_for(&mut queues, timeout);
         }
-        waiting.woken = false;
-        waiting.pop()
+        queues.woken = false;
+        queues.pop()
     }
 
-    /// Takes nothing more, and gives out what waits.
+    /// Closes the inbox to new items and returns those that are still queued.
     pub(crate) fn close(&self) -> Vec<T> {
-        let mut waiting = self.waiting.lock();
-        waiting.closed = true;
-        waiting
+        let mut queues = self.queues.lock();
+        queues.closed = true;
+        queues
             .lanes
             .iter_mut()
             .flat_map(|lane| lane.drain(..))
@@ -137,34 +137,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_members_say_comes_first_and_has_room_when_clients_have_none() {
+    fn member_lane_has_priority_and_its_own_capacity() {
         let inbox = Inbox::new(2, 1);
-        assert_eq!(inbox.offer(Lane::Clients, "ask"), Ok(()));
+        assert_eq!(inbox.try_push(Lane::Clients, "ask"), Ok(()));
         assert_eq!(
-            inbox.offer(Lane::Clients, "more"),
-            Err(Refused::Full("more"))
+            inbox.try_push(Lane::Clients, "more"),
+            Err(PushError::Full("more"))
         );
-        assert_eq!(inbox.offer(Lane::Members, "beat"), Ok(()));
-        assert_eq!(inbox.offer(Lane::Members, "vote"), Ok(()));
+        assert_eq!(inbox.try_push(Lane::Members, "beat"), Ok(()));
+        assert_eq!(inbox.try_push(Lane::Members, "vote"), Ok(()));
         assert_eq!(
-            inbox.offer(Lane::Members, "late"),
-            Err(Refused::Full("late"))
+            inbox.try_push(Lane::Members, "late"),
+            Err(PushError::Full("late"))
         );
-        inbox.bring("done");
-        let taken = std::iter::from_fn(|| inbox.take()).collect::<Vec<_>>();
+        inbox.force_push("done");
+        let taken = std::iter::from_fn(|| inbox.try_pop()).collect::<Vec<_>>();
         assert_eq!(taken, ["beat", "vote", "done", "ask"]);
     }
 
     #[test]
-    fn who_waits_is_woken_and_what_was_not_taken_is_given_back() {
+    fn wake_interrupts_wait_and_close_returns_queued_items() {
         let inbox = Inbox::new(1, 1);
         let forever = Duration::from_secs(3_600);
         inbox.wake();
         assert_eq!(inbox.wait(forever), None);
-        inbox.offer(Lane::Clients, 1).unwrap();
+        inbox.try_push(Lane::Clients, 1).unwrap();
         assert_eq!(inbox.wait(forever), Some(1));
-        inbox.offer(Lane::Clients, 2).unwrap();
+        inbox.try_push(Lane::Clients, 2).unwrap();
         assert_eq!(inbox.close(), [2]);
-        assert_eq!(inbox.offer(Lane::Members, 3), Err(Refused::Closed));
+        assert_eq!(inbox.try_push(Lane::Members, 3), Err(PushError::Closed));
     }
 }

@@ -1,18 +1,17 @@
-//! The Raft log, the hard state and the identity of this member, over the log engine.
+//! Stores the Raft log, the hard state and this member's identity in the log engine.
 //!
-//! Entries lie in the family `log` by index; everything else in `meta`. One call of
-//! [`RaftLog::append`] is one engine batch. The newest entries are also kept in memory,
-//! because the library reads each entry again when it is committed. Compaction removes
-//! entries that the state machine has made durable; the position of the last removed one
-//! stays, for the library compares terms with it.
+//! Entries are in the `log` column family, keyed by index; everything else is in `meta`. Each call
+//! to [`RaftLog::append`] writes one batch. The newest entries are also cached in memory, because
+//! raft-rs reads each entry again when it is committed. Log compaction removes entries that the
+//! state machine has made durable. The position of the last removed entry is kept, because raft-rs
+//! compares terms against it.
 //!
-//! The log of a new group starts *after* index 1 of term 1, as if that had been compacted:
-//! the first membership is then part of the start and not of an entry. The log of a member
-//! that joins later starts at 0, before that, so that it needs a snapshot first and gets
-//! the membership with it.
+//! The log of a new group starts *after* index 1 of term 1, as if that entry had been compacted, so
+//! the initial membership needs no entry of its own. The log of a member that joins later starts at
+//! index 0. Such a member therefore always needs a snapshot first, and learns the membership from
+//! it.
 //!
-//! A snapshot that is being installed is marked here before the state is replaced; see
-//! `snapshot`.
+//! Before a snapshot replaces the state, an installation marker is written here; see `snapshot`.
 
 use std::cell::Cell;
 use std::cmp;
@@ -36,57 +35,57 @@ const MEMBERS: &[u8] = b"members";
 const TRUNCATED: &[u8] = b"truncated";
 const INSTALLING: &[u8] = b"installing";
 
-/// Where the log of a new group starts.
+/// The position after which the log of a new group starts.
 pub(crate) const START: LogPosition = LogPosition::new(1, 1);
 
-/// The identity that a log engine holds; `None` for an empty one.
+/// Reads the member identity stored in a log engine. Returns `None` if the engine is empty.
 pub(crate) fn read_identity(engine: &dyn KvEngine) -> Result<Option<MemberIdentity>, FatalError> {
     let bytes = engine.get(Family::Meta, IDENTITY)?;
     bytes.as_deref().map(codec::decode_identity).transpose()
 }
 
-/// The last entry that this member knew to be committed when its log was written, so that
-/// whoever looks at the state alone can tell whether it is behind. 0 in an empty engine.
+/// Returns the commit index stored in a log engine, or 0 if the engine is empty. A tool that reads
+/// the state engine directly can use it to determine whether that state is behind the log.
 pub fn committed(log: &dyn KvEngine) -> Result<LogIndex, FatalError> {
     let bytes = log.get(Family::Meta, HARD_STATE)?;
     let state = bytes.as_deref().map(codec::decode_hard_state).transpose()?;
     Ok(LogIndex::new(state.unwrap_or_default().commit))
 }
 
-/// The log of one member.
+/// The persistent Raft log of one member.
 #[derive(Debug)]
 pub(crate) struct RaftLog {
     engine: Arc<dyn KvEngine>,
     hard_state: HardState,
-    /// As of the start of the log, or of whatever the caller has set since.
+    /// The membership at the start of the log, unless `set_members` has replaced it.
     members: Membership,
     truncated: LogPosition,
     last: LogPosition,
-    tail: Tail,
-    /// What the entries take, roughly.
+    tail: TailCache,
+    /// Approximate total size of the entries, in bytes.
     bytes: u64,
-    /// The snapshot that can be shipped, and who belonged to the group then.
-    offered: Option<(LogPosition, Membership)>,
-    /// The library asked for a snapshot that there is not.
-    wanted: Cell<bool>,
+    /// Position and membership of the snapshot that is ready to be sent to other members.
+    offered_snapshot: Option<(LogPosition, Membership)>,
+    /// Whether raft-rs requested a snapshot when no suitable one was available.
+    snapshot_requested: Cell<bool>,
 }
 
 impl RaftLog {
-    /// Opens the log, or founds one if the engine is empty: that of a group of these
-    /// voters, or with none of a member that joins.
+    /// Opens the log, or creates it if the engine is empty. A new log bootstraps a group of
+    /// `initial_members`; if that has no voters, the member will join an existing group.
     pub(crate) fn open(
         engine: Arc<dyn KvEngine>,
         identity: MemberIdentity,
-        founding: &Membership,
+        initial_members: &Membership,
         cache_bytes: usize,
     ) -> Result<Self, FatalError> {
         match read_identity(engine.as_ref())? {
             None => {
-                let start = match founding.voters.is_empty() {
+                let start = match initial_members.voters.is_empty() {
                     true => LogPosition::default(),
                     false => START,
                 };
-                found(engine.as_ref(), identity, founding, start)?;
+                bootstrap(engine.as_ref(), identity, initial_members, start)?;
             }
             Some(found) if found == identity => {}
             Some(found) => {
@@ -111,24 +110,24 @@ impl RaftLog {
             members,
             truncated,
             last: truncated,
-            tail: Tail::new(cache_bytes),
+            tail: TailCache::new(cache_bytes),
             bytes: 0,
-            offered: None,
-            wanted: Cell::new(false),
+            offered_snapshot: None,
+            snapshot_requested: Cell::new(false),
         };
         log.load_tail()?;
         Ok(log)
     }
 
-    /// Ends or forgets an installation that a crash has interrupted, by how far the state
-    /// has come.
-    pub(crate) fn settle_installation(&mut self, applied: LogIndex) -> Result<(), FatalError> {
-        let Some(mark) = self.engine.get(Family::Meta, INSTALLING)? else {
+    /// Recovers from a crash during a snapshot installation. Completes the installation if
+    /// `applied` shows that the state was already replaced, and discards its marker otherwise.
+    pub(crate) fn recover_installation(&mut self, applied: LogIndex) -> Result<(), FatalError> {
+        let Some(marker) = self.engine.get(Family::Meta, INSTALLING)? else {
             return Ok(());
         };
-        let (position, members) = codec::decode_installation(&mark)?;
+        let (position, members) = codec::decode_installation(&marker)?;
         if applied >= position.index {
-            return self.restart(position, members, None);
+            return self.reset_to_snapshot(position, members, None);
         }
         let mut batch = Batch::new();
         batch.delete(Family::Meta, INSTALLING);
@@ -136,30 +135,30 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Marks that the state is about to be replaced by that of a later position.
-    pub(crate) fn announce_installation(
+    /// Durably records that the state is about to be replaced by the snapshot at `position`.
+    pub(crate) fn begin_installation(
         &self,
         position: LogPosition,
         members: &Membership,
     ) -> Result<(), FatalError> {
         let mut batch = Batch::new();
-        let mark = codec::encode_installation(position, members);
-        batch.put(Family::Meta, INSTALLING, mark);
+        let marker = codec::encode_installation(position, members);
+        batch.put(Family::Meta, INSTALLING, marker);
         self.engine.write(batch, Durability::Synced)?;
         Ok(())
     }
 
-    /// Starts the log anew after a position that the state has reached by a snapshot. What
-    /// this member voted for stays.
-    pub(crate) fn restart(
+    /// Discards all entries and restarts the log after `position`, where a snapshot was installed.
+    /// Keeps this member's term and vote.
+    pub(crate) fn reset_to_snapshot(
         &mut self,
         position: LogPosition,
         members: Membership,
         hard_state: Option<&HardState>,
     ) -> Result<(), FatalError> {
         let mut state = hard_state.unwrap_or(&self.hard_state).clone();
-        // Not what the round knows to be committed behind it: those entries are written next,
-        // and a crash in between must not leave a commit index beyond the log.
+        // Do not store the round's commit index, which may be higher. Those entries are written
+        // next, and a crash in between must not leave the commit index beyond the end of the log.
         state.commit = position.index.get();
         let mut batch = Batch::new();
         batch.delete_range(Family::Log, key(0), key(u64::MAX));
@@ -172,44 +171,44 @@ impl RaftLog {
         self.members = members;
         self.truncated = position;
         self.last = position;
-        self.tail = Tail::new(self.tail.limit);
+        self.tail = TailCache::new(self.tail.limit);
         self.bytes = 0;
-        self.offered = None;
+        self.offered_snapshot = None;
         Ok(())
     }
 
-    /// Who belongs to the group at the position from which the library starts.
+    /// Returns the membership with which raft-rs starts.
     pub(crate) fn members(&self) -> &Membership {
         &self.members
     }
 
-    /// The state knows the membership of its own position better.
+    /// Replaces the startup membership with the state machine's, which is current as of the applied
+    /// position.
     pub(crate) fn set_members(&mut self, members: Membership) {
         self.members = members;
     }
 
-    /// Bytes that are left on its disk.
-    pub(crate) fn room(&self) -> Result<u64, EngineError> {
-        self.engine.room()
+    /// Returns the free space on the log engine's disk, in bytes.
+    pub(crate) fn free_space(&self) -> Result<u64, EngineError> {
+        self.engine.free_space()
     }
 
-    /// What the entries take, roughly, in bytes.
+    /// Returns the approximate total size of the entries, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// A snapshot that can be shipped from now on; `None`: no more.
-    pub(crate) fn offer(&mut self, offered: Option<(LogPosition, Membership)>) {
-        self.offered = offered;
+    /// Sets the snapshot that raft-rs can send to other members. `None` withdraws it.
+    pub(crate) fn offer_snapshot(&mut self, snapshot: Option<(LogPosition, Membership)>) {
+        self.offered_snapshot = snapshot;
     }
 
-    /// Whether the library has asked for a snapshot that there was not, since the last
-    /// call.
-    pub(crate) fn take_wanted(&self) -> bool {
-        self.wanted.take()
+    /// Returns whether raft-rs has requested a snapshot that was unavailable since the last call.
+    pub(crate) fn take_snapshot_request(&self) -> bool {
+        self.snapshot_requested.take()
     }
 
-    /// Fills the cache with the newest entries and checks that they follow one another.
+    /// Loads the newest entries into the cache and checks that their indexes are consecutive.
     fn load_tail(&mut self) -> Result<(), FatalError> {
         let mut newest: Vec<Entry> = Vec::new();
         let mut bytes = 0;
@@ -228,14 +227,14 @@ impl RaftLog {
         newest.reverse();
         for pair in newest.windows(2) {
             if pair[0].index + 1 != pair[1].index {
-                return Err(gap(pair[0].index + 1));
+                return Err(missing_entry(pair[0].index + 1));
             }
         }
         if let Some(first) = newest.first()
             && bytes < limit
             && first.index != self.truncated.index.get() + 1
         {
-            return Err(gap(self.truncated.index.get() + 1));
+            return Err(missing_entry(self.truncated.index.get() + 1));
         }
         if let Some(last) = newest.last() {
             self.last = position(last);
@@ -252,12 +251,12 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Last entry, or where the log starts.
+    /// Returns the position of the last entry, or the log's start position if it is empty.
     pub(crate) fn last(&self) -> LogPosition {
         self.last
     }
 
-    /// The last entry that was compacted away.
+    /// Returns the position of the last entry removed by log compaction.
     pub(crate) fn truncated(&self) -> LogPosition {
         self.truncated
     }
@@ -266,8 +265,8 @@ impl RaftLog {
         &self.hard_state
     }
 
-    /// Writes entries and hard state as one batch. Entries that stood at or after the
-    /// first of the new ones are gone.
+    /// Writes `entries` and the hard state as one batch. Existing entries at or after the index of
+    /// the first new entry are deleted.
     pub(crate) fn append(
         &mut self,
         entries: &[Entry],
@@ -301,7 +300,7 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Records that everything up to `commit` is committed, without waiting for the disk.
+    /// Stores the commit index without syncing it to disk.
     pub(crate) fn set_commit(&mut self, commit: u64) -> Result<(), FatalError> {
         let state = HardState {
             commit,
@@ -310,7 +309,8 @@ impl RaftLog {
         self.append(&[], Some(&state), Durability::Buffered)
     }
 
-    /// Removes entries up to `index`, which the state machine has made durable.
+    /// Removes all entries up to and including `index`. The state machine must have made them
+    /// durable.
     pub(crate) fn compact(&mut self, index: LogIndex) -> Result<(), FatalError> {
         if index <= self.truncated.index {
             return Ok(());
@@ -318,19 +318,19 @@ impl RaftLog {
         let term = self.term_of(index.get())?;
         let truncated = LogPosition { index, term };
         let kept = self.last.index.get() - index.get();
-        let had = self.last.index.get() - self.truncated.index.get();
+        let total = self.last.index.get() - self.truncated.index.get();
         let mut batch = Batch::new();
         let first = key(self.truncated.index.get() + 1);
         batch.delete_range(Family::Log, first, key(index.get() + 1));
         batch.put(Family::Meta, TRUNCATED, codec::encode_position(truncated));
         self.engine.write(batch, Durability::Buffered)?;
         self.truncated = truncated;
-        self.bytes = self.bytes / had.max(1) * kept;
+        self.bytes = self.bytes / total.max(1) * kept;
         self.tail.drop_up_to(index.get());
         Ok(())
     }
 
-    /// Visits the entries after `after` in order.
+    /// Calls `visit` for each entry with an index greater than `after`, in order.
     pub(crate) fn visit_after(
         &self,
         after: u64,
@@ -343,7 +343,7 @@ impl RaftLog {
         })
     }
 
-    /// A stored entry; `None` outside the log.
+    /// Returns the entry at `index`, or `None` if it is not in the log.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn stored(&self, index: u64) -> Option<Entry> {
         if let Some(entry) = self.tail.get(index) {
@@ -366,7 +366,7 @@ impl RaftLog {
         }
         let key = key(index);
         let value = self.engine.get(Family::Log, &key)?;
-        let value = value.ok_or_else(|| gap(index))?;
+        let value = value.ok_or_else(|| missing_entry(index))?;
         Ok(entry_at(&key, &value)?.term)
     }
 
@@ -394,7 +394,7 @@ impl RaftLog {
         })?;
         match entries.first() {
             Some(first) if first.index == low => Ok(entries),
-            _ => Err(gap(low)),
+            _ => Err(missing_entry(low)),
         }
     }
 }
@@ -423,7 +423,8 @@ impl Storage for RaftLog {
         if low >= high {
             return Ok(Vec::new());
         }
-        self.read_entries(low, high, max_size.into()).map_err(other)
+        self.read_entries(low, high, max_size.into())
+            .map_err(storage_error)
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -433,7 +434,7 @@ impl Storage for RaftLog {
         if index > self.last.index.get() {
             return Err(StorageError::Unavailable.into());
         }
-        self.term_of(index).map_err(other)
+        self.term_of(index).map_err(storage_error)
     }
 
     fn first_index(&self) -> raft::Result<u64> {
@@ -444,15 +445,15 @@ impl Storage for RaftLog {
         Ok(self.last.index.get())
     }
 
-    /// Only says what a snapshot holds: the content travels on its own.
+    /// Returns only the snapshot's position and membership. Its data is transferred separately.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let at_least = cmp::max(request_index, self.truncated.index.get());
-        let fits = |offered: &&(LogPosition, Membership)| {
-            let (position, members) = *offered;
+        let fits = |offered_snapshot: &&(LogPosition, Membership)| {
+            let (position, members) = *offered_snapshot;
             position.index.get() >= at_least && members.contains(NodeId::new(to))
         };
-        let Some((position, members)) = self.offered.as_ref().filter(fits) else {
-            self.wanted.set(true);
+        let Some((position, members)) = self.offered_snapshot.as_ref().filter(fits) else {
+            self.snapshot_requested.set(true);
             return Err(StorageError::SnapshotTemporarilyUnavailable.into());
         };
         let mut snapshot = Snapshot {
@@ -468,15 +469,16 @@ impl Storage for RaftLog {
     }
 }
 
-/// The newest entries, contiguous, at most so many bytes of them (always the last one).
+/// A cache of the newest consecutive log entries, limited to `limit` bytes. It always keeps the
+/// last entry.
 #[derive(Debug)]
-struct Tail {
+struct TailCache {
     entries: VecDeque<Entry>,
     bytes: usize,
     limit: usize,
 }
 
-impl Tail {
+impl TailCache {
     fn new(limit: usize) -> Self {
         Self {
             entries: VecDeque::new(),
@@ -547,11 +549,11 @@ impl Tail {
     }
 }
 
-/// Writes an empty log that starts after a position.
-pub(crate) fn found(
+/// Initializes `engine` with an empty log that starts after `start`, and syncs it.
+pub(crate) fn bootstrap(
     engine: &dyn KvEngine,
     identity: MemberIdentity,
-    founding: &Membership,
+    initial_members: &Membership,
     start: LogPosition,
 ) -> Result<(), FatalError> {
     let state = HardState {
@@ -561,7 +563,7 @@ pub(crate) fn found(
     };
     let mut batch = Batch::new();
     batch.put(Family::Meta, IDENTITY, codec::encode_identity(&identity));
-    batch.put(Family::Meta, MEMBERS, founding.encode());
+    batch.put(Family::Meta, MEMBERS, initial_members.encode());
     batch.put(Family::Meta, HARD_STATE, codec::encode_hard_state(&state));
     batch.put(Family::Meta, TRUNCATED, codec::encode_position(start));
     engine.write(batch, Durability::Synced)?;
@@ -576,7 +578,7 @@ fn position(entry: &Entry) -> LogPosition {
     LogPosition::new(entry.index, entry.term)
 }
 
-/// What an entry counts for; a little more than its bytes.
+/// Returns the size of an entry for accounting: its data and context plus a fixed overhead.
 fn size(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + 32
 }
@@ -590,11 +592,11 @@ fn entry_at(key: &[u8], value: &[u8]) -> Result<Entry, FatalError> {
     Err(codec::corrupt("a log entry", &detail))
 }
 
-fn gap(index: u64) -> FatalError {
+fn missing_entry(index: u64) -> FatalError {
     codec::corrupt("a log entry", &format!("entry {index} is missing"))
 }
 
-fn other(error: FatalError) -> raft::Error {
+fn storage_error(error: FatalError) -> raft::Error {
     raft::Error::Store(StorageError::Other(Box::new(error)))
 }
 

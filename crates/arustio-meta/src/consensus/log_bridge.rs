@@ -1,13 +1,13 @@
-//! Records of the Raft library's logger, given to `tracing`.
+//! Forwards the log output of raft-rs to `tracing`.
 //!
-//! The library logs through slog; nothing else in the house does. Its *info* is about
-//! single messages and elections, which is *debug* by our promise of levels.
+//! raft-rs is the only user of slog in the workspace. Its *info* level covers individual messages
+//! and elections, which is *debug* by our conventions for log levels.
 
 use std::fmt::{self, Write as _};
 
 use slog::{Drain, KV as _, Level, Logger, Never, OwnedKVList, Record, o};
 
-/// A logger that ends in `tracing`.
+/// Returns a slog logger that forwards to `tracing`.
 pub(crate) fn logger() -> Logger {
     Logger::root(Bridge, o!())
 }
@@ -22,17 +22,17 @@ impl Drain for Bridge {
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
         match record.level() {
             Level::Critical | Level::Error => {
-                tracing::error!(target: "raft", "{}", text(record, values));
+                tracing::error!(target: "raft", "{}", format_record(record, values));
             }
-            Level::Warning => tracing::warn!(target: "raft", "{}", text(record, values)),
+            Level::Warning => tracing::warn!(target: "raft", "{}", format_record(record, values)),
             Level::Info => {
                 if tracing::enabled!(target: "raft", tracing::Level::DEBUG) {
-                    tracing::debug!(target: "raft", "{}", text(record, values));
+                    tracing::debug!(target: "raft", "{}", format_record(record, values));
                 }
             }
             Level::Debug | Level::Trace => {
                 if tracing::enabled!(target: "raft", tracing::Level::TRACE) {
-                    tracing::trace!(target: "raft", "{}", text(record, values));
+                    tracing::trace!(target: "raft", "{}", format_record(record, values));
                 }
             }
         }
@@ -40,9 +40,9 @@ impl Drain for Bridge {
     }
 }
 
-fn text(record: &Record<'_>, values: &OwnedKVList) -> String {
+fn format_record(record: &Record<'_>, values: &OwnedKVList) -> String {
     let mut line = Line(record.msg().to_string());
-    // Writing into a string cannot fail, and a value that cannot be shown is left out.
+    // Writing to a string cannot fail, and a value that cannot be formatted is omitted.
     let _ = record.kv().serialize(record, &mut line);
     let _ = values.serialize(record, &mut line);
     line.0

@@ -1,9 +1,9 @@
-//! A member without its thread: peer, state machine and everybody who waits.
+//! A Raft member without its thread: the peer, the state machine and all pending requests.
 //!
-//! The same value is driven by the consensus thread and, step by step, by tests that crash
-//! it at every write. An input only queues; [`Member::run`] does the rounds until nothing
-//! is left to do: one synced write for everything that has queued up, then one slice to
-//! apply, then the answers.
+//! The consensus thread drives this type, and so do tests that step it and crash it at every write.
+//! Handling an input only queues work. [`Member::run`] then runs rounds until nothing is left to
+//! do. Each round does one synced write for everything queued, applies one slice of committed
+//! entries, and sends the responses.
 
 use std::mem;
 use std::path::PathBuf;
@@ -16,65 +16,67 @@ use parking_lot::RwLock;
 use crate::config::CheckedMetaConfig;
 use crate::consensus::codec::Tag;
 use crate::consensus::membership::{Membership, MembershipChange};
-use crate::consensus::peer::{Begun, Committed, Meaning, Outgoing, Peer, Proposal, Refused};
+use crate::consensus::peer::{
+    CommittedEntry, EntryKind, Outgoing, Peer, Proposal, ProposeError, StartedRound,
+};
 use crate::consensus::proposal::Proposals;
 use crate::consensus::read::Reads;
-use crate::consensus::snapshot::{SnapshotFolder, SnapshotPreparer, StateCopy};
+use crate::consensus::snapshot::{SnapshotDir, SnapshotPreparer, StateCopy};
 use crate::consensus::transport::RaftTransport;
-use crate::consensus::{GroupStatus, Notice, StateMark};
+use crate::consensus::{GroupStatus, ReplySender, StateCheckpoint};
 use crate::error::{FatalError, StoreError};
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::{LogEntry, LogPosition, StateMachine, StateMachineError};
 use crate::store::{Proposed, RaftRole, StoreStatus};
 
 mod changes;
+mod checkpoints;
 mod compaction;
-mod marks;
 mod snapshots;
 
-use changes::Changes;
+use changes::PendingChanges;
+use checkpoints::StateCheckpoints;
 use compaction::Compaction;
-use marks::StateDigests;
 use snapshots::Snapshots;
 
-/// What can happen to a member.
+/// A request or event that a member handles.
 #[derive(Debug)]
 pub(crate) enum Input<O> {
-    /// A command, encoded.
-    Propose(Vec<u8>, Notice<Proposed<O>>),
-    /// Somebody wants to read what is newest now.
-    Read(Notice<()>),
-    /// Somebody wants to read at least a position.
-    ReadAt(LogIndex, Notice<()>),
-    /// A message from another member.
+    /// Proposes an encoded command.
+    Propose(Vec<u8>, ReplySender<Proposed<O>>),
+    /// Waits until the state is current enough for a linearizable read.
+    Read(ReplySender<()>),
+    /// Waits until the entry at the given index has been applied.
+    ReadAt(LogIndex, ReplySender<()>),
+    /// An encoded Raft message from another member.
     Step(Vec<u8>),
-    /// The group is to change.
-    MembershipChange(MembershipChange, Notice<Arc<Membership>>),
-    /// Leadership is to be handed over, to this voter or to the closest one.
-    Transfer(Option<NodeId>, Notice<NodeId>),
-    /// A snapshot is to be made, and the log below it dropped.
-    Snapshot(Notice<LogPosition>),
-    /// Somebody wants a copy of the state, to look into it.
-    Copy(Notice<StateCopy>),
-    /// Every member is to take down the sum over its state, at one new entry.
-    TakeMark(Notice<StateMark>),
-    /// Somebody wants to know what was taken down at an entry.
-    MarkAt(LogIndex, Notice<StateMark>),
-    /// Somebody wants to know how the group is.
-    Group(Notice<GroupStatus>),
-    /// The state is ready for a quick snapshot, or cannot be made so.
-    Settled(Result<(), StateMachineError>),
-    /// A snapshot has arrived: the message that goes with it, and its folder.
-    SnapshotReceived(Vec<u8>, SnapshotFolder),
-    /// A snapshot has arrived at a member, or not.
+    /// Proposes a membership change.
+    MembershipChange(MembershipChange, ReplySender<Arc<Membership>>),
+    /// Transfers leadership to the given voter, or to the most up-to-date voter for `None`.
+    Transfer(Option<NodeId>, ReplySender<NodeId>),
+    /// Creates a snapshot and compacts the log up to it.
+    Snapshot(ReplySender<LogPosition>),
+    /// Creates a point-in-time copy of the state for inspection.
+    Copy(ReplySender<StateCopy>),
+    /// Proposes a state checkpoint, a new entry at which every member records its state hash.
+    CreateCheckpoint(ReplySender<StateCheckpoint>),
+    /// Requests the state checkpoint that this member recorded at the given index.
+    CheckpointAt(LogIndex, ReplySender<StateCheckpoint>),
+    /// Requests the status of the Raft group.
+    Group(ReplySender<GroupStatus>),
+    /// The background flush that precedes a snapshot has finished, with this result.
+    Flushed(Result<(), StateMachineError>),
+    /// A snapshot was received: its encoded Raft message and its staged directory.
+    SnapshotReceived(Vec<u8>, SnapshotDir),
+    /// A snapshot transfer to the given member has ended. `true` means that the snapshot arrived.
     SnapshotSent(NodeId, bool),
-    /// A message could not be brought to a member.
+    /// A message could not be delivered to the given member.
     Unreachable(NodeId),
-    /// Another member says that this one was removed.
+    /// Another member reported that this member was removed from the group.
     Removed,
 }
 
-/// Peer, state machine and everybody who waits.
+/// A Raft member: the peer, the state machine and all pending requests.
 #[derive(Debug)]
 pub(crate) struct Member<S: StateMachine> {
     peer: Peer,
@@ -82,30 +84,30 @@ pub(crate) struct Member<S: StateMachine> {
     transport: Arc<dyn RaftTransport>,
     proposals: Proposals<S::Outcome>,
     reads: Reads,
-    /// Commands that the next round proposes, and their bytes.
+    /// Commands to propose in the next round. `queued_bytes` is their total size.
     queued: Vec<Proposal>,
     queued_bytes: usize,
     config: CheckedMetaConfig,
     applied: LogIndex,
-    led: bool,
-    changes: Changes,
+    was_leader: bool,
+    changes: PendingChanges,
     snapshots: Snapshots,
     compaction: Compaction,
-    /// Bytes that are left for the log on its disk.
-    room: u64,
-    marks: StateDigests,
+    /// Free space on the log engine's disk in bytes, as of the last tick.
+    free_space: u64,
+    checkpoints: StateCheckpoints,
     removed: bool,
-    rules: Mutations,
+    mutations: Mutations,
 }
 
-/// What a member needs beside its peer.
+/// The dependencies of a member other than its peer and state machine.
 #[derive(Debug)]
 pub(crate) struct MemberDeps {
     pub(crate) transport: Arc<dyn RaftTransport>,
-    pub(crate) workshop: Box<dyn SnapshotPreparer>,
-    /// Where snapshots are made.
-    pub(crate) folder: PathBuf,
-    /// Distinguishes this process from every other.
+    pub(crate) preparer: Box<dyn SnapshotPreparer>,
+    /// The directory in which snapshots are created.
+    pub(crate) snapshot_dir: PathBuf,
+    /// A random ID that distinguishes this run of the process from all others.
     pub(crate) run: u64,
 }
 
@@ -114,133 +116,135 @@ impl<S: StateMachine> Member<S> {
         config: &CheckedMetaConfig,
         peer: Peer,
         machine: Arc<RwLock<S>>,
-        around: MemberDeps,
+        deps: MemberDeps,
     ) -> Self {
         let applied = machine.read().applied().position.index;
-        around.transport.members(peer.members());
+        deps.transport.members(peer.members());
         Self {
-            room: peer.room(),
+            free_space: peer.free_space(),
             peer,
             machine,
-            transport: around.transport,
-            proposals: Proposals::new(around.run),
-            reads: Reads::new(around.run),
+            transport: deps.transport,
+            proposals: Proposals::new(deps.run),
+            reads: Reads::new(deps.run),
             queued: Vec::new(),
             queued_bytes: 0,
             config: config.clone(),
             applied,
-            led: false,
-            changes: Changes::new(around.run),
-            snapshots: Snapshots::new(around.workshop, around.folder),
+            was_leader: false,
+            changes: PendingChanges::new(deps.run),
+            snapshots: Snapshots::new(deps.preparer, deps.snapshot_dir),
             compaction: Compaction::default(),
-            marks: StateDigests::new(applied),
+            checkpoints: StateCheckpoints::new(applied),
             removed: false,
-            rules: Mutations::default(),
+            mutations: Mutations::default(),
         }
     }
 
-    /// Breaks a rule from now on.
+    /// Enables deliberate protocol bugs, for mutation testing.
     #[cfg(any(test, feature = "testing"))]
-    pub(crate) fn break_rules(&mut self, rules: Mutations) {
-        self.rules = rules;
-        self.peer.break_rules(rules);
+    pub(crate) fn set_mutations(&mut self, mutations: Mutations) {
+        self.mutations = mutations;
+        self.peer.set_mutations(mutations);
     }
 
-    /// The peer, to look at.
+    /// Returns the peer, for inspection by tests.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn peer(&self) -> &Peer {
         &self.peer
     }
 
-    /// A group of one need not wait for a clock to elect its only member.
+    /// Starts an election immediately if this member is the only voter, instead of waiting for the
+    /// election timeout.
     pub(crate) fn start(&mut self) -> Result<(), FatalError> {
-        match self.peer.is_alone() {
+        match self.peer.is_sole_voter() {
             true => self.peer.campaign(),
             false => Ok(()),
         }
     }
 
-    /// Takes an input. Returns whether there is room for more before the next round.
-    pub(crate) fn take(&mut self, input: Input<S::Outcome>) -> bool {
+    /// Handles an input. Returns `true` if the next round's batch has capacity for more commands.
+    pub(crate) fn handle(&mut self, input: Input<S::Outcome>) -> bool {
         match input {
             Input::Propose(_, reply) if self.is_full() => {
                 let _ = reply.send(Err(self.busy()));
             }
-            Input::Read(ready) | Input::ReadAt(_, ready) if self.is_full() => {
-                let _ = ready.send(Err(self.busy()));
+            Input::Read(reply) | Input::ReadAt(_, reply) if self.is_full() => {
+                let _ = reply.send(Err(self.busy()));
             }
-            Input::TakeMark(notice) | Input::MarkAt(_, notice) if self.is_full() => {
-                let _ = notice.send(Err(self.busy()));
+            Input::CreateCheckpoint(reply) | Input::CheckpointAt(_, reply) if self.is_full() => {
+                let _ = reply.send(Err(self.busy()));
             }
             Input::Propose(payload, reply) => {
-                let tag = self.proposals.wait(reply);
+                let tag = self.proposals.register(reply);
                 self.queued_bytes += payload.len();
                 self.queued.push(Proposal { tag, payload });
             }
-            Input::Read(ready) if self.rules.has(Mutation::ReadWithoutIndex) => {
-                let _ = ready.send(Ok(()));
+            Input::Read(reply) if self.mutations.has(Mutation::ReadWithoutIndex) => {
+                let _ = reply.send(Ok(()));
             }
-            Input::Read(ready) => self.reads.wait(ready),
-            Input::ReadAt(index, ready) => self.reads.wait_for(index, ready),
+            Input::Read(reply) => self.reads.wait(reply),
+            Input::ReadAt(index, reply) => self.reads.wait_for(index, reply),
             Input::Step(bytes) => {
                 if let Err(reason) = self.peer.step(&bytes) {
                     tracing::warn!(reason, "dropped a message from another member");
                 }
             }
-            Input::MembershipChange(change, notice) => self.change(&change, notice),
-            Input::Transfer(to, notice) => self.transfer(to, notice),
-            Input::Snapshot(notice) => self.snapshots.asked.push(notice),
-            Input::Copy(notice) => self.snapshots.copies.push(notice),
-            Input::TakeMark(notice) => self.take_mark(notice),
-            Input::MarkAt(index, notice) => self.mark_at(index, notice),
-            Input::Group(notice) => drop(notice.send(Ok(self.group()))),
-            Input::Settled(result) => self.snapshots.settled = Some(result),
-            Input::SnapshotReceived(bytes, folder) => {
-                self.snapshots.arrived = Some((bytes, folder));
+            Input::MembershipChange(change, reply) => self.propose_change(&change, reply),
+            Input::Transfer(to, reply) => self.transfer(to, reply),
+            Input::Snapshot(reply) => self.snapshots.snapshot_requests.push(reply),
+            Input::Copy(reply) => self.snapshots.copy_requests.push(reply),
+            Input::CreateCheckpoint(reply) => self.request_checkpoint(reply),
+            Input::CheckpointAt(index, reply) => self.checkpoint_at(index, reply),
+            Input::Group(reply) => drop(reply.send(Ok(self.group_status()))),
+            Input::Flushed(result) => self.snapshots.flush_result = Some(result),
+            Input::SnapshotReceived(bytes, dir) => {
+                self.snapshots.arrived = Some((bytes, dir));
             }
             Input::SnapshotSent(id, arrived) => self.peer.snapshot_sent(id, arrived),
-            Input::Unreachable(id) => self.peer.unreachable(id),
+            Input::Unreachable(id) => self.peer.report_unreachable(id),
             Input::Removed => self.removed = true,
         }
         (self.queued_bytes as u64) < self.config.max_batch.get()
     }
 
-    /// One beat of the group's clock.
+    /// Advances the Raft clock by one tick and runs periodic maintenance.
     pub(crate) fn tick(&mut self) {
         self.peer.tick();
         self.proposals.sweep();
         self.reads.sweep();
-        self.marks.sweep();
-        self.watch_transfer();
-        self.watch_followed();
-        self.room = self.peer.room();
-        let patience = self.config.election_ticks;
-        self.snapshots.release(&mut self.peer, patience);
+        self.checkpoints.sweep();
+        self.poll_transfer();
+        self.update_catch_up_progress();
+        self.free_space = self.peer.free_space();
+        let max_idle_ticks = self.config.election_ticks;
+        self.snapshots
+            .release_if_idle(&mut self.peer, max_idle_ticks);
         if let Some(tag) = self.reads.tick() {
-            self.peer.read(tag);
+            self.peer.request_read_index(tag);
         }
     }
 
-    /// Does everything that can be done now; `now` is the monotonic clock.
+    /// Runs rounds until no work is left. `now` is the current time of the monotonic clock.
     pub(crate) fn run(&mut self, now: Duration) -> Result<(), FatalError> {
         self.propose(now);
-        self.take_arrived();
+        self.step_arrived_snapshot();
         loop {
-            if let Some(tag) = self.reads.question() {
-                self.peer.read(tag);
+            if let Some(tag) = self.reads.next_request() {
+                self.peer.request_read_index(tag);
             }
-            while let Some(begun) = self.peer.begin() {
-                self.round(begun)?;
+            while let Some(started) = self.peer.begin() {
+                self.round(started)?;
             }
             self.reads.applied(self.applied);
-            self.ask_for_check();
-            // Readers that came while a question was out are asked for now.
-            if !self.peer.has_work() && !self.reads.has_question() {
+            self.propose_checkpoint_if_due();
+            // Loop again for reads that arrived while a ReadIndex request was in flight.
+            if !self.peer.has_work() && !self.reads.can_send_request() {
                 break;
             }
         }
         self.snapshots.received.clear();
-        self.make_snapshot()?;
+        self.create_snapshot_if_needed()?;
         self.compact()?;
         match self.removed {
             true => Err(FatalError::Removed {
@@ -250,13 +254,13 @@ impl<S: StateMachine> Member<S> {
         }
     }
 
-    fn round(&mut self, mut begun: Begun) -> Result<(), FatalError> {
-        self.dispatch(mem::take(&mut begun.send_now));
-        let installed = match &begun.install {
+    fn round(&mut self, mut started: StartedRound) -> Result<(), FatalError> {
+        self.dispatch(mem::take(&mut started.send_now));
+        let installed = match &started.install {
             Some(install) => Some(self.install(install)?),
             None => None,
         };
-        let effects = self.peer.finish(begun)?;
+        let effects = self.peer.finish(started)?;
         if let Some(index) = installed {
             self.peer.applied(index);
             self.members_changed(&Arc::clone(self.peer.members()));
@@ -264,9 +268,9 @@ impl<S: StateMachine> Member<S> {
         self.dispatch(effects.send);
         self.apply(&effects.committed)?;
         for (tag, index) in effects.reads {
-            self.reads.answered(tag, index);
+            self.reads.on_response(tag, index);
         }
-        self.note_leadership();
+        self.check_leadership_loss();
         Ok(())
     }
 
@@ -277,9 +281,9 @@ impl<S: StateMachine> Member<S> {
                 continue;
             };
             let to = envelope.to;
-            match self.snapshots.shipment(envelope, position) {
+            match self.snapshots.outgoing(envelope, position) {
                 Some(shipment) => {
-                    self.compaction.follow(to, position.index);
+                    self.compaction.track_catch_up(to, position.index);
                     self.transport.send_snapshot(shipment);
                 }
                 None => self.peer.snapshot_sent(to, false),
@@ -294,40 +298,41 @@ impl<S: StateMachine> Member<S> {
         let queued = mem::take(&mut self.queued);
         self.queued_bytes = 0;
         let tags: Vec<Tag> = queued.iter().map(|proposal| proposal.tag).collect();
-        let Err(refused) = self.peer.propose(queued, now) else {
+        let Err(rejection) = self.peer.propose(queued, now) else {
             return;
         };
-        let error = match refused {
-            Refused::NotLeader(leader) => StoreError::NotLeader { leader },
-            Refused::Busy => self.busy(),
+        let error = match rejection {
+            ProposeError::NotLeader(leader) => StoreError::NotLeader { leader },
+            ProposeError::Busy => self.busy(),
         };
         for tag in tags {
-            self.proposals.end(tag, Err(error.clone()));
+            self.proposals.complete(tag, Err(error.clone()));
         }
     }
 
-    /// Applies entries as one slice; a check of the state ends a slice, because a sum over
-    /// the state is known at the end of a slice only.
-    fn apply(&mut self, committed: &[Committed]) -> Result<(), FatalError> {
-        let is_check = |entry: &Committed| matches!(entry.meaning, Meaning::Check(..));
-        for slice in committed.split_inclusive(is_check) {
+    /// Applies committed entries in as few slices as possible. A state checkpoint ends a slice,
+    /// because the state hash is available only at the end of one.
+    fn apply(&mut self, committed: &[CommittedEntry]) -> Result<(), FatalError> {
+        let is_checkpoint =
+            |entry: &CommittedEntry| matches!(entry.kind, EntryKind::Checkpoint(..));
+        for slice in committed.split_inclusive(is_checkpoint) {
             self.apply_slice(slice)?;
-            if let Some(Committed {
-                meaning: Meaning::Check(index, hash),
+            if let Some(CommittedEntry {
+                kind: EntryKind::Checkpoint(index, hash),
                 ..
             }) = slice.last()
             {
-                self.compare(*index, *hash)?;
+                self.apply_checkpoint(*index, *hash)?;
             }
         }
         Ok(())
     }
 
-    fn apply_slice(&mut self, slice: &[Committed]) -> Result<(), FatalError> {
+    fn apply_slice(&mut self, slice: &[CommittedEntry]) -> Result<(), FatalError> {
         let Some(last) = slice.last() else {
             return Ok(());
         };
-        let members: Vec<_> = slice.iter().map(new_members).collect();
+        let members: Vec<_> = slice.iter().map(encode_new_membership).collect();
         let entries: Vec<LogEntry<'_>> = slice
             .iter()
             .zip(&members)
@@ -346,52 +351,54 @@ impl<S: StateMachine> Member<S> {
             if let (Some(tag), Some(outcome)) = (entry.tag, outcome) {
                 let position = entry.position;
                 let proposed = Proposed { outcome, position };
-                self.proposals.end(tag, Ok(proposed));
+                self.proposals.complete(tag, Ok(proposed));
             }
-            if let Meaning::Members(changed) = &entry.meaning {
+            if let EntryKind::Members(changed) = &entry.kind {
                 self.changed(entry.tag, changed);
             }
         }
         Ok(())
     }
 
-    /// Ends the writers of a leader that is none any more.
-    fn note_leadership(&mut self) {
-        let leads = self.peer.status().role == RaftRole::Leader;
-        if self.led && !leads {
-            self.proposals.end_all(&StoreError::LeadershipLost);
-            self.changes.end_all(&StoreError::LeadershipLost);
-            self.marks.end_wanted(&StoreError::LeadershipLost);
+    /// Fails all pending proposals, membership changes and checkpoint requests if this member has
+    /// just lost leadership.
+    fn check_leadership_loss(&mut self) {
+        let is_leader = self.peer.status().role == RaftRole::Leader;
+        if self.was_leader && !is_leader {
+            self.proposals.fail_all(&StoreError::LeadershipLost);
+            self.changes.fail_all(&StoreError::LeadershipLost);
+            self.checkpoints.fail_requested(&StoreError::LeadershipLost);
         }
-        self.led = leads;
+        self.was_leader = is_leader;
     }
 
-    /// Ends everybody who waits.
-    pub(crate) fn end_all(&mut self, error: &StoreError) {
-        self.proposals.end_all(error);
-        self.reads.end_all(error);
-        self.changes.end_all(error);
-        self.snapshots.end_all(error);
-        self.marks.end_all(error);
+    /// Fails all pending requests with `error`.
+    pub(crate) fn fail_all(&mut self, error: &StoreError) {
+        self.proposals.fail_all(error);
+        self.reads.fail_all(error);
+        self.changes.fail_all(error);
+        self.snapshots.fail_all(error);
+        self.checkpoints.fail_all(error);
     }
 
-    /// Refuses what only a leader does, unless this member is one.
-    fn if_leader<T>(&self, notice: Notice<T>) -> Option<Notice<T>> {
+    /// Returns `reply` if this member is the leader. Otherwise responds with `NotLeader` and
+    /// returns `None`.
+    fn require_leader<T>(&self, reply: ReplySender<T>) -> Option<ReplySender<T>> {
         let status = self.peer.status();
         if status.role == RaftRole::Leader {
-            return Some(notice);
+            return Some(reply);
         }
         let leader = status.leader;
-        let _ = notice.send(Err(StoreError::NotLeader { leader }));
+        let _ = reply.send(Err(StoreError::NotLeader { leader }));
         None
     }
 
-    /// Who belongs to the group.
+    /// Returns the group's current membership.
     pub(crate) fn members(&self) -> &Arc<Membership> {
         self.peer.members()
     }
 
-    fn group(&self) -> GroupStatus {
+    fn group_status(&self) -> GroupStatus {
         let (first, last, bytes) = self.peer.log_range();
         GroupStatus {
             status: self.status(),
@@ -410,36 +417,42 @@ impl<S: StateMachine> Member<S> {
         }
     }
 
-    /// Whether what is applied here is the newest there is, by membership alone.
-    pub(crate) fn is_newest(&self) -> bool {
-        self.peer.leads_alone() && self.applied == self.peer.status().commit
+    /// Returns whether the applied state is known to be the latest without contacting a quorum,
+    /// which holds only for a leader that is the sole voter.
+    pub(crate) fn is_up_to_date(&self) -> bool {
+        self.peer.is_sole_leader() && self.applied == self.peer.status().commit
     }
 
-    /// Bytes that are left for the log on its disk.
-    pub(crate) fn room(&self) -> u64 {
-        self.room
+    /// Returns the free space on the log engine's disk in bytes, as of the last tick.
+    pub(crate) fn free_space(&self) -> u64 {
+        self.free_space
     }
 
-    fn waiting(&self) -> usize {
-        self.proposals.len() + self.reads.len() + self.marks.len()
+    fn pending_requests(&self) -> usize {
+        self.proposals.len() + self.reads.len() + self.checkpoints.len()
     }
 
-    /// Without a leader or a majority nobody is answered, and the queue must not grow.
+    /// Returns whether the limit on pending requests has been reached. Requests do not complete
+    /// without a leader or a quorum, so they would otherwise pile up without bound.
     fn is_full(&self) -> bool {
-        self.waiting() >= self.config.queue
+        self.pending_requests() >= self.config.queue
     }
 
     fn busy(&self) -> StoreError {
         StoreError::Busy {
-            waiting: self.waiting(),
+            waiting: self.pending_requests(),
         }
     }
 }
 
-/// The record of a group that an entry makes.
-fn new_members(entry: &Committed) -> Option<Vec<u8>> {
-    match &entry.meaning {
-        Meaning::Members(Ok(members)) => Some(members.encode()),
-        Meaning::Members(Err(_)) | Meaning::Nothing | Meaning::Command | Meaning::Check(..) => None,
+/// Returns the encoded membership that results from `entry`, or `None` if the entry does not change
+/// it.
+fn encode_new_membership(entry: &CommittedEntry) -> Option<Vec<u8>> {
+    match &entry.kind {
+        EntryKind::Members(Ok(members)) => Some(members.encode()),
+        EntryKind::Members(Err(_))
+        | EntryKind::Noop
+        | EntryKind::Command
+        | EntryKind::Checkpoint(..) => None,
     }
 }

@@ -1,16 +1,18 @@
-//! Who belongs to the group, and how that changes.
+//! The membership of the Raft group, and the rules for changing it.
 //!
-//! A membership is part of the replicated state: every change of it is an entry of the
-//! log, and the state machine keeps the result, opaque, in the same batch as the position
-//! of that entry. A member that restarts or installs a snapshot therefore has the
-//! membership of exactly the position that it stands at.
+//! The membership is part of the replicated state. Every change is a log entry, and the state
+//! machine stores the result as opaque bytes in the same batch as that entry's position. After a
+//! restart or a snapshot installation, a member therefore has the membership for exactly its
+//! applied position.
 //!
-//! The way of a new member: *learner* (gets the log, has no vote), then *voter* once it is
-//! close to the end of the log. Replacing a voter promotes and removes in one step, through
-//! a joint configuration in which both majorities decide (Raft thesis, section 4.3). The
-//! number of a removed member is never given again, and a member is bound to the data
-//! folder that it first came with: one that comes with an empty folder has forgotten what
-//! it voted for, and must not take part under its old number.
+//! A new member starts as a *learner*, which receives the log but does not vote, and is promoted to
+//! *voter* once it has nearly caught up. Replacing a voter promotes one member and removes another
+//! in one step, through a joint configuration that requires a quorum of both the old and the new
+//! voters (Raft thesis, section 4.3).
+//!
+//! The ID of a removed member is never reused, and each member is bound to the data directory that
+//! it first joined with. A member that returns with an empty directory has lost its votes and must
+//! not participate under its old ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,84 +24,86 @@ use crate::error::FatalError;
 use super::codec;
 use crate::state_machine::FeatureLevel;
 
-/// How a member is reached and recognised.
+/// The network address and data directory identity of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MemberInfo {
-    /// `host:port` of its gRPC; empty where it is not known.
+    /// The member's gRPC address as `host:port`, or empty if unknown.
     pub address: String,
-    /// The nonce of its data folder; 0 until it is bound to one.
+    /// The random ID of the member's data directory, or 0 until the member is bound to one.
     pub instance: u128,
 }
 
-/// Who belongs to the group.
+/// The members of a Raft group and their roles.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Membership {
-    /// Members that vote.
+    /// The voting members.
     pub voters: BTreeSet<NodeId>,
-    /// Voters of the configuration that is being left; a majority of these has to agree
-    /// too for as long as there are any.
+    /// The voters of the old configuration during a joint configuration, and otherwise empty. While
+    /// there are any, a quorum of them must also agree.
     pub outgoing: BTreeSet<NodeId>,
-    /// Members that follow without a vote.
+    /// The learners, which receive the log but do not vote.
     pub learners: BTreeSet<NodeId>,
     /// Outgoing voters that become learners when the joint configuration is left.
     pub learners_next: BTreeSet<NodeId>,
-    /// The joint configuration is left as soon as it has been reached.
+    /// Whether the joint configuration is left automatically as soon as it has been entered.
     pub auto_leave: bool,
-    /// What is known of each member.
+    /// The address and data directory ID of each member.
     pub members: BTreeMap<NodeId, MemberInfo>,
-    /// Numbers that must not come back.
+    /// IDs of removed members, which must never be reused.
     pub removed: BTreeSet<NodeId>,
-    /// The newest rules that each member's release knows; who is not here knows the first.
+    /// The highest feature level that each member supports. A member without an entry supports only
+    /// the first level.
     pub levels: BTreeMap<NodeId, FeatureLevel>,
-    /// The rules by which the group applies entries: the newest that all members have known at once.
+    /// The feature level at which the group applies entries: the highest that all members have
+    /// supported at the same time.
     pub level: FeatureLevel,
 }
 
-/// A change of the group.
+/// A change to the membership of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// A new member starts to follow.
+    /// Adds a new member as a learner.
     AddLearner {
-        /// A number that was never used.
+        /// The new member's ID, which must never have been used before.
         id: NodeId,
-        /// `host:port` of its gRPC.
+        /// The new member's gRPC address as `host:port`.
         address: String,
     },
-    /// A learner gets a vote.
+    /// Promotes a learner to a voter.
     Promote {
-        /// Which.
+        /// The learner to promote.
         id: NodeId,
-        /// A voter that is removed in the same step.
+        /// A voter to remove in the same step.
         replacing: Option<NodeId>,
     },
-    /// A member leaves for good.
+    /// Removes a member permanently.
     Remove {
-        /// Which.
+        /// The member to remove.
         id: NodeId,
     },
-    /// A member is recognised by its data folder from now on, or is reached elsewhere.
+    /// Binds a member to its data directory, and updates its address and feature level.
     Bind {
-        /// Which.
+        /// The member to bind.
         id: NodeId,
-        /// The nonce of its data folder.
+        /// The random ID of the member's data directory.
         instance: u128,
-        /// `host:port` of its gRPC.
+        /// The member's gRPC address as `host:port`.
         address: String,
-        /// The newest rules that its release knows.
+        /// The highest feature level that the member supports.
         level: FeatureLevel,
     },
 }
 
-/// Why a change was not made.
+/// The reason a membership change was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Refusal {
-    /// What the caller should do about it.
+pub(crate) struct Rejection {
+    /// The error kind, which determines how the caller should react.
     pub(crate) kind: ErrorKind,
-    /// For people.
+    /// A human-readable explanation.
     pub(crate) reason: String,
 }
 
-impl Refusal {
+impl Rejection {
     pub(crate) fn new(kind: ErrorKind, reason: impl Into<String>) -> Self {
         Self {
             kind,
@@ -109,8 +113,8 @@ impl Refusal {
 }
 
 impl Membership {
-    /// A group of these voters.
-    pub fn founding(members: impl IntoIterator<Item = (NodeId, MemberInfo)>) -> Self {
+    /// Creates the initial membership of a new group, in which all `members` are voters.
+    pub fn with_voters(members: impl IntoIterator<Item = (NodeId, MemberInfo)>) -> Self {
         let members: BTreeMap<_, _> = members.into_iter().collect();
         Self {
             voters: members.keys().copied().collect(),
@@ -119,57 +123,62 @@ impl Membership {
         }
     }
 
-    /// Whether two configurations decide together.
+    /// Returns whether the group is in a joint configuration, which needs a quorum of both the old
+    /// and the new voters.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// Whether a member votes, in either configuration.
+    /// Returns whether `id` is a voter in the current or the outgoing configuration.
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.voters.contains(&id) || self.outgoing.contains(&id)
     }
 
-    /// Whether a member belongs to the group in any role.
+    /// Returns whether `id` is a voter or a learner in the group.
     pub fn contains(&self, id: NodeId) -> bool {
         self.is_voter(id) || self.learners.contains(&id)
     }
 
-    /// Everybody but this one, voters and learners.
-    pub fn others(&self, me: NodeId) -> impl Iterator<Item = NodeId> + '_ {
+    /// Returns all voters and learners except `local_id`.
+    pub fn others(&self, local_id: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         let all = self.voters.union(&self.outgoing).copied();
         let all: BTreeSet<_> = all.chain(self.learners.iter().copied()).collect();
-        all.into_iter().filter(move |id| *id != me)
+        all.into_iter().filter(move |id| *id != local_id)
     }
 
-    /// Where a member is reached.
+    /// Returns the gRPC address of member `id`, or `None` if it is unknown.
     pub fn address(&self, id: NodeId) -> Option<&str> {
         let info = self.members.get(&id)?;
         (!info.address.is_empty()).then_some(info.address.as_str())
     }
 
-    /// The newest rules that a member's release knows.
-    pub fn known_to(&self, id: NodeId) -> FeatureLevel {
+    /// Returns the highest feature level that member `id` supports.
+    pub fn supported_level(&self, id: NodeId) -> FeatureLevel {
         self.levels.get(&id).copied().unwrap_or_default()
     }
 
-    /// Moves the group to the rules that all members know by now. It never goes back: the state may
-    /// hold what older rules cannot say.
-    fn agree(&mut self) {
-        let known = self.members.keys().map(|id| self.known_to(*id)).min();
-        self.level = self.level.max(known.unwrap_or_default());
+    /// Raises the group's feature level to the highest that all members support. The level never
+    /// decreases, because the state may hold data that a lower level cannot represent.
+    fn raise_level(&mut self) {
+        let min_level = self
+            .members
+            .keys()
+            .map(|id| self.supported_level(*id))
+            .min();
+        self.level = self.level.max(min_level.unwrap_or_default());
     }
 
-    /// The record of it, for the state machine.
+    /// Encodes the membership for storage in the state machine.
     pub(crate) fn encode(&self) -> Vec<u8> {
         codec::encode_membership(self)
     }
 
-    /// From a record.
+    /// Decodes a membership written by `encode`.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, FatalError> {
         codec::decode_membership(bytes)
     }
 
-    /// What the Raft library calls it.
+    /// Converts the membership to a raft-rs `ConfState`.
     pub(crate) fn conf_state(&self) -> ConfState {
         let numbers = |set: &BTreeSet<NodeId>| set.iter().map(|id| id.get()).collect();
         ConfState {
@@ -181,8 +190,12 @@ impl Membership {
         }
     }
 
-    /// Takes over what the library made of a change.
-    pub(crate) fn follow(&mut self, state: &ConfState, change: Option<&MembershipChange>) {
+    /// Updates the membership to the `state` that raft-rs produced by applying `change`.
+    pub(crate) fn apply_conf_state(
+        &mut self,
+        state: &ConfState,
+        change: Option<&MembershipChange>,
+    ) {
         let set = |numbers: &[u64]| numbers.iter().map(|id| NodeId::new(*id)).collect();
         self.voters = set(&state.voters);
         self.outgoing = set(&state.voters_outgoing);
@@ -197,36 +210,38 @@ impl Membership {
             self.members.insert(*id, info);
         }
         let known = self.members.keys().copied();
-        let gone: Vec<_> = known.filter(|id| !self.contains(*id)).collect();
-        for id in gone {
+        let removed: Vec<_> = known.filter(|id| !self.contains(*id)).collect();
+        for id in removed {
             self.members.remove(&id);
             self.levels.remove(&id);
             self.removed.insert(id);
         }
-        self.agree();
+        self.raise_level();
     }
 
-    /// Binds a member to its data folder; says why not.
+    /// Binds a member to its data directory and updates its address and feature level. Fails if the
+    /// member is unknown, is bound to another directory, or does not support the group's feature
+    /// level.
     pub(crate) fn bind(
         &mut self,
         id: NodeId,
         instance: u128,
         address: &str,
         level: FeatureLevel,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.check_bind(id, instance, level)?;
         if let Some(info) = self.members.get_mut(&id) {
             info.instance = instance;
             address.clone_into(&mut info.address);
             self.levels.insert(id, level);
-            self.agree();
+            self.raise_level();
         }
         Ok(())
     }
 
-    /// Whether a change makes sense here; what only a leader knows (who is close, who
-    /// answers) is not looked at.
-    pub(crate) fn check(&self, change: &MembershipChange) -> Result<(), Refusal> {
+    /// Checks that `change` is valid for this membership. It does not check what only the leader
+    /// knows, namely which members are caught up and responding.
+    pub(crate) fn check(&self, change: &MembershipChange) -> Result<(), Rejection> {
         match change {
             MembershipChange::AddLearner { id, address } => self.check_add(*id, address),
             MembershipChange::Promote { id, replacing } => self.check_promote(*id, *replacing),
@@ -240,7 +255,7 @@ impl Membership {
         }
     }
 
-    fn check_add(&self, id: NodeId, address: &str) -> Result<(), Refusal> {
+    fn check_add(&self, id: NodeId, address: &str) -> Result<(), Rejection> {
         if id.get() == 0 {
             return Err(invalid("0 is no number of a member; choose another"));
         }
@@ -250,7 +265,7 @@ impl Membership {
             )));
         }
         if self.contains(id) {
-            return Err(Refusal::new(
+            return Err(Rejection::new(
                 ErrorKind::AlreadyExists,
                 format!("member {id} belongs to the group already"),
             ));
@@ -272,10 +287,10 @@ impl Membership {
         }
     }
 
-    fn check_promote(&self, id: NodeId, replacing: Option<NodeId>) -> Result<(), Refusal> {
+    fn check_promote(&self, id: NodeId, replacing: Option<NodeId>) -> Result<(), Rejection> {
         self.check_known(id)?;
         if self.is_voter(id) {
-            return Err(Refusal::new(
+            return Err(Rejection::new(
                 ErrorKind::AlreadyExists,
                 format!("member {id} is a voter already"),
             ));
@@ -288,10 +303,10 @@ impl Membership {
         }
     }
 
-    fn check_remove(&self, id: NodeId) -> Result<(), Refusal> {
+    fn check_remove(&self, id: NodeId) -> Result<(), Rejection> {
         self.check_known(id)?;
         if self.voters.len() == 1 && self.voters.contains(&id) {
-            return Err(Refusal::new(
+            return Err(Rejection::new(
                 ErrorKind::Conflict,
                 format!("member {id} is the only voter; promote another one first"),
             ));
@@ -299,10 +314,10 @@ impl Membership {
         Ok(())
     }
 
-    fn check_bind(&self, id: NodeId, instance: u128, level: FeatureLevel) -> Result<(), Refusal> {
+    fn check_bind(&self, id: NodeId, instance: u128, level: FeatureLevel) -> Result<(), Rejection> {
         self.check_known(id)?;
         if level < self.level {
-            return Err(Refusal::new(
+            return Err(Rejection::new(
                 ErrorKind::Conflict,
                 format!(
                     "the group follows rules {} of a newer release, and the release of member {id} \
@@ -312,11 +327,11 @@ impl Membership {
                 ),
             ));
         }
-        let known = self.members.get(&id).map_or(0, |info| info.instance);
-        if instance == 0 || known == 0 || known == instance {
+        let bound_instance = self.members.get(&id).map_or(0, |info| info.instance);
+        if instance == 0 || bound_instance == 0 || bound_instance == instance {
             return Ok(());
         }
-        Err(Refusal::new(
+        Err(Rejection::new(
             ErrorKind::Conflict,
             format!(
                 "member {id} came with another data folder before. A member that lost its folder \
@@ -327,9 +342,9 @@ impl Membership {
         ))
     }
 
-    fn check_known(&self, id: NodeId) -> Result<(), Refusal> {
+    fn check_known(&self, id: NodeId) -> Result<(), Rejection> {
         if self.removed.contains(&id) {
-            return Err(Refusal::new(
+            return Err(Rejection::new(
                 ErrorKind::NotFound,
                 format!("member {id} was removed from the group; add it under a new number"),
             ));
@@ -337,15 +352,15 @@ impl Membership {
         if self.contains(id) {
             return Ok(());
         }
-        Err(Refusal::new(
+        Err(Rejection::new(
             ErrorKind::NotFound,
             format!("no member {id} belongs to the group; see: arustio admin raft list"),
         ))
     }
 }
 
-fn invalid(reason: impl Into<String>) -> Refusal {
-    Refusal::new(ErrorKind::InvalidArgument, reason)
+fn invalid(reason: impl Into<String>) -> Rejection {
+    Rejection::new(ErrorKind::InvalidArgument, reason)
 }
 
 #[cfg(test)]
@@ -361,11 +376,11 @@ mod tests {
             address: format!("host{number}:1"),
             instance: u128::from(number),
         };
-        Membership::founding((1..=3).map(|number| (id(number), info(number))))
+        Membership::with_voters((1..=3).map(|number| (id(number), info(number))))
     }
 
     #[test]
-    fn a_record_of_it_is_read_again() {
+    fn membership_encoding_round_trips() {
         let mut group = group();
         group.removed.insert(id(9));
         group.learners.insert(id(4));
@@ -374,59 +389,62 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_number_never_comes_back() {
+    fn removed_member_id_cannot_be_reused() {
         let mut group = group();
         let mut state = group.conf_state();
         state.voters.retain(|voter| *voter != 3);
-        group.follow(&state, Some(&MembershipChange::Remove { id: id(3) }));
+        group.apply_conf_state(&state, Some(&MembershipChange::Remove { id: id(3) }));
         assert!(!group.contains(id(3)) && group.removed.contains(&id(3)));
         let address = "host9:1".to_owned();
         let again = MembershipChange::AddLearner { id: id(3), address };
-        let refusal = group.check(&again).unwrap_err();
-        assert!(refusal.reason.contains("never comes back"), "{refusal:?}");
+        let rejection = group.check(&again).unwrap_err();
+        assert!(
+            rejection.reason.contains("never comes back"),
+            "{rejection:?}"
+        );
     }
 
     #[test]
-    fn a_member_with_an_emptied_folder_is_told_what_to_do() {
+    fn binding_a_wiped_data_directory_fails_with_instructions() {
         let mut group = group();
         group
             .bind(id(2), 2, "elsewhere:1", FeatureLevel::FIRST)
             .unwrap();
         assert_eq!(group.address(id(2)), Some("elsewhere:1"));
-        let refusal = group
+        let rejection = group
             .bind(id(2), 77, "elsewhere:1", FeatureLevel::FIRST)
             .unwrap_err();
-        assert!(refusal.reason.contains("raft remove 2"), "{refusal:?}");
+        assert!(rejection.reason.contains("raft remove 2"), "{rejection:?}");
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_changes_are_rejected() {
         let group = group();
-        let refused = |change| group.check(&change).unwrap_err().kind;
+        let rejection_kind = |change| group.check(&change).unwrap_err().kind;
         let address = "host2:1".to_owned();
         assert_eq!(
-            refused(MembershipChange::AddLearner { id: id(4), address }),
+            rejection_kind(MembershipChange::AddLearner { id: id(4), address }),
             ErrorKind::InvalidArgument
         );
         let replacing = None;
         assert_eq!(
-            refused(MembershipChange::Promote {
+            rejection_kind(MembershipChange::Promote {
                 id: id(4),
                 replacing
             }),
             ErrorKind::NotFound
         );
         assert_eq!(
-            refused(MembershipChange::Promote {
+            rejection_kind(MembershipChange::Promote {
                 id: id(1),
                 replacing
             }),
             ErrorKind::AlreadyExists
         );
-        let alone = Membership::founding([(id(1), MemberInfo::default())]);
-        let refusal = alone
+        let single_member = Membership::with_voters([(id(1), MemberInfo::default())]);
+        let rejection = single_member
             .check(&MembershipChange::Remove { id: id(1) })
             .unwrap_err();
-        assert_eq!(refusal.kind, ErrorKind::Conflict);
+        assert_eq!(rejection.kind, ErrorKind::Conflict);
     }
 }

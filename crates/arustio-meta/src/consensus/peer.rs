@@ -1,40 +1,40 @@
-//! One member of the group as a synchronous value: step it, and it says what to do.
+//! A Raft peer as a synchronous state machine: the caller feeds it inputs, and it returns the work
+//! to do.
 //!
-//! The peer owns the Raft library's node and the log. Nothing in it waits, reads a clock
-//! or draws a random number that was not given to it, so a test can run thousands of
-//! schedules and repeat any of them.
+//! The peer owns the raft-rs node and the log. It never waits or reads a clock, and its only
+//! randomness comes from the seed it is given, so a test can run thousands of schedules and
+//! reproduce any of them.
 //!
-//! # The order of a round
+//! # Order of steps in a round
 //!
 //! ```text
-//! inputs: tick, step, propose, read, campaign
+//! inputs: tick, step, propose, request_read_index, campaign
 //!    |
 //!    v
-//! begin()  -> Begun.send_now        a leader's messages, sent while the disk works
-//!          -> Begun.install         a snapshot: announced in the log, then the state
-//!    |                              machine takes it, then the log starts anew
-//! finish() -> entries and hard state in ONE batch, synced if the library asks for it
-//!          -> commit index (which the library tells only now), not synced
-//!          -> Effects.send          promises: votes and acknowledgements
-//!          -> Effects.committed     to apply
-//!          -> Effects.reads         read positions that a majority confirmed
+//! begin()  -> StartedRound.send_now  a leader's messages, sent in parallel with the disk write
+//!          -> StartedRound.install   a snapshot: write the installation marker, install it
+//!    |                               in the state machine, then reset the log
+//! finish() -> entries and hard state in ONE batch, synced if raft-rs requires it
+//!          -> commit index (which raft-rs reports only now), not synced
+//!          -> RoundOutput.send       votes and acknowledgments, which require the write
+//!          -> RoundOutput.committed  entries to apply
+//!          -> RoundOutput.reads      read indexes confirmed by a quorum
 //!    |
-//! applied() after the state machine took the committed entries
+//! applied() after the state machine has applied the committed entries
 //! ```
 //!
-//! What breaks if it is changed: sending `Effects.send` before the sync promises entries
-//! and votes that a crash takes back. Applying before the commit index is written lets
-//! the state overtake the hard state. Calling any input between `begin` and `finish`
-//! breaks the library's bookkeeping; the borrow in [`Begun`] does not prevent it, the
-//! single caller does.
+//! The order matters. Sending `RoundOutput.send` before the sync would acknowledge entries and
+//! votes that a crash can lose. Applying entries before the commit index is written would let the
+//! state get ahead of the hard state. Passing any input between `begin` and `finish` would corrupt
+//! the bookkeeping of raft-rs; [`StartedRound`] does not prevent that, so the single caller must.
 
 mod activity;
 #[cfg(any(test, feature = "testing"))]
-mod early;
-mod group;
+mod early_apply;
 #[cfg(any(test, feature = "testing"))]
-pub(crate) mod look;
-mod stamps;
+pub(crate) mod inspect;
+mod membership_changes;
+mod timestamps;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ use rand::{Rng as _, SeedableRng as _};
 use crate::config::CheckedMetaConfig;
 use crate::consensus::codec::{self, Payload, Tag};
 use crate::consensus::log::{RaftLog, START};
-use crate::consensus::membership::{Membership, Refusal};
+use crate::consensus::membership::{Membership, Rejection};
 use crate::consensus::transport::Envelope;
 use crate::consensus::{MemberIdentity, log_bridge};
 use crate::engine::{Durability, KvEngine};
@@ -57,120 +57,124 @@ use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::{Applied, FeatureLevel, LogPosition, ReplicatedTime, StateMachine};
 use crate::store::{RaftRole, StoreStatus};
 
-/// No group has held so many elections that one of its members missed; and as many messages that
-/// each lead a term on by this would have to come until there is no next one.
-const FARTHEST_TERM: u64 = 1 << 32;
+/// Maximum amount by which a message's term may exceed this member's term. No real member misses
+/// this many elections, and it would take as many maximal jumps to overflow the term.
+const MAX_TERM_JUMP: u64 = 1 << 32;
 
-/// A command on its way into the log.
+/// An encoded command waiting to be appended to the log.
 #[derive(Debug, Clone)]
 pub(crate) struct Proposal {
     pub(crate) tag: Tag,
     pub(crate) payload: Vec<u8>,
 }
 
-/// Why proposals were not taken; none of them will ever be applied.
+/// The reason a batch of proposals was rejected. None of them will ever be applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refused {
-    /// Another member leads, or none.
+pub(crate) enum ProposeError {
+    /// This member is not the leader. Holds the current leader, if known.
     NotLeader(Option<NodeId>),
-    /// Too much is uncommitted, or leadership is being handed over.
+    /// Too much data is uncommitted, or a leadership transfer is in progress.
     Busy,
 }
 
-/// A message on its way out.
+/// A Raft message to send to another member.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) envelope: Envelope,
-    /// The snapshot that has to arrive before it.
+    /// Position of the snapshot that must be transferred before this message, if there is one.
     pub(crate) snapshot: Option<LogPosition>,
 }
 
-/// What to do before the disk is asked.
+/// The first half of a round: the work to do before writing to the log.
 #[derive(Debug)]
-pub(crate) struct Begun {
+pub(crate) struct StartedRound {
     pub(crate) send_now: Vec<Outgoing>,
-    /// The snapshot by which the state has to be replaced before the round goes on, and
-    /// who belongs to the group then.
+    /// Position and membership of a snapshot that must be installed before the round continues.
     pub(crate) install: Option<(LogPosition, Membership)>,
     ready: Ready,
 }
 
-/// What to do after the disk has answered.
+/// The second half of a round: the work to do after the log has been written.
 #[derive(Debug, Default)]
-pub(crate) struct Effects {
-    /// Promises; they were not allowed out before.
+pub(crate) struct RoundOutput {
+    /// Messages such as votes and acknowledgments, which may only be sent after the write.
     pub(crate) send: Vec<Outgoing>,
-    /// Entries to apply, in order.
-    pub(crate) committed: Vec<Committed>,
-    /// Reads that are answered at a position.
+    /// Committed entries to apply, in order.
+    pub(crate) committed: Vec<CommittedEntry>,
+    /// Completed ReadIndex requests, each with the index that must be applied before reading.
     pub(crate) reads: Vec<(Tag, LogIndex)>,
 }
 
-/// A committed entry, owned.
+/// A decoded, committed log entry that owns its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Committed {
+pub(crate) struct CommittedEntry {
     pub(crate) position: LogPosition,
     pub(crate) time: ReplicatedTime,
     pub(crate) level: FeatureLevel,
     pub(crate) tag: Option<Tag>,
-    pub(crate) meaning: Meaning,
+    pub(crate) kind: EntryKind,
     data: Vec<u8>,
 }
 
-/// What an entry does.
+/// The kind of a committed entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Meaning {
-    /// Nothing: it is of the protocol itself.
-    Nothing,
+pub(crate) enum EntryKind {
+    /// An entry internal to Raft that does not affect the state.
+    Noop,
     /// A command for the state machine.
     Command,
-    /// The group is another from here on, or a binding was refused.
-    Members(Result<Arc<Membership>, Refusal>),
-    /// The sum that the state had after the check at this index.
-    Check(LogIndex, u128),
+    /// A membership change: the new membership, or the reason a bind was rejected.
+    Members(Result<Arc<Membership>, Rejection>),
+    /// A state checkpoint, with the index of an earlier checkpoint and the leader's state hash
+    /// there.
+    Checkpoint(LogIndex, u128),
 }
 
-impl Committed {
-    /// The command; empty for every other entry.
+impl CommittedEntry {
+    /// Returns the encoded command, or an empty slice if the entry is not a command.
     pub(crate) fn payload(&self) -> &[u8] {
-        match self.meaning {
-            Meaning::Command => self.data.get(codec::COMMAND_HEADER..).unwrap_or_default(),
-            Meaning::Nothing | Meaning::Members(_) | Meaning::Check(..) => &[],
+        match self.kind {
+            EntryKind::Command => self
+                .data
+                .get(codec::COMMAND_HEADER_BYTES..)
+                .unwrap_or_default(),
+            EntryKind::Noop | EntryKind::Members(_) | EntryKind::Checkpoint(..) => &[],
         }
     }
 }
 
-/// How far another member is, as the leader sees it.
+/// The replication progress of another member, as tracked by the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberProgress {
-    /// Which.
+    /// The member's ID.
     pub id: NodeId,
-    /// The last entry that it certainly has.
+    /// Index of the last entry known to be replicated to the member.
     pub matched: LogIndex,
-    /// It is being sent a snapshot.
+    /// Whether the member is being sent a snapshot.
     pub snapshot: bool,
-    /// It has responded to the leader within the last two election timeouts.
+    /// Whether the member has responded to the leader within the last two election timeouts.
     pub active: bool,
 }
 
-/// One member of a group.
+/// The Raft protocol state of one member: a raft-rs node and its log.
 pub(crate) struct Peer {
     identity: MemberIdentity,
     node: RawNode<RaftLog>,
     rng: StdRng,
     election_ticks: usize,
-    /// The election timeout in force, and the view (term, role, leader) it was drawn for.
+    /// The current election timeout in ticks. `last_view` is the term, role and leader for which it
+    /// was drawn.
     timeout: usize,
-    seen: Option<(u64, StateRole, u64)>,
-    stamps: stamps::Stamps,
+    last_view: Option<(u64, StateRole, u64)>,
+    timestamps: timestamps::Timestamps,
     activity: activity::MemberActivity,
-    /// As of the last entry that was given out to be applied.
+    /// The membership as of the last entry returned for applying.
     members: Arc<Membership>,
     promote_lag: u64,
-    rules: Mutations,
-    /// The last entry that was given out to be applied, where a rule is broken.
+    mutations: Mutations,
+    /// Index of the last entry returned for applying. Used only for mutation testing.
     #[cfg(any(test, feature = "testing"))]
-    given: u64,
+    last_released: u64,
 }
 
 impl std::fmt::Debug for Peer {
@@ -182,26 +186,27 @@ impl std::fmt::Debug for Peer {
 }
 
 impl Peer {
-    /// Opens the member's log (or founds it with these members; with none it joins a group
-    /// later) and stands behind what the state machine has applied.
+    /// Opens the member's log and resumes from the state machine's applied position. If the log
+    /// does not exist, it is bootstrapped with `initial_members`, which is empty for a member that
+    /// joins later.
     pub(crate) fn open(
         config: &CheckedMetaConfig,
         identity: MemberIdentity,
-        founding: &Membership,
+        initial_members: &Membership,
         engine: Arc<dyn KvEngine>,
         state: &impl StateMachine,
         seed: u64,
     ) -> Result<Self, FatalError> {
         let cache = usize::try_from(config.log_cache.get()).unwrap_or(usize::MAX);
         let applied = state.applied();
-        let mut log = RaftLog::open(engine, identity, founding, cache)?;
-        log.settle_installation(applied.position.index)?;
+        let mut log = RaftLog::open(engine, identity, initial_members, cache)?;
+        log.recover_installation(applied.position.index)?;
         if let Some(members) = state.members()? {
             log.set_members(Membership::decode(&members)?);
         }
         let members = Arc::new(log.members().clone());
         let applied_index = reconcile(&mut log, applied)?;
-        let stamps = stamps::Stamps::open(&log, applied)?;
+        let timestamps = timestamps::Timestamps::open(&log, applied)?;
         let election_ticks = config.election_ticks as usize;
         let settings = raft::Config {
             id: identity.member.get(),
@@ -224,20 +229,20 @@ impl Peer {
             rng: StdRng::seed_from_u64(seed),
             election_ticks,
             timeout: election_ticks,
-            seen: None,
-            stamps,
+            last_view: None,
+            timestamps,
             activity: activity::MemberActivity::new(election_ticks),
             members,
             promote_lag: config.promote_lag,
-            rules: Mutations::default(),
+            mutations: Mutations::default(),
             #[cfg(any(test, feature = "testing"))]
-            given: 0,
+            last_released: 0,
         };
         peer.randomize_election_timeout();
         Ok(peer)
     }
 
-    /// One beat of the group's clock.
+    /// Advances the Raft clock by one tick.
     pub(crate) fn tick(&mut self) {
         self.node.tick();
         self.activity.tick();
@@ -245,8 +250,8 @@ impl Peer {
         self.randomize_election_timeout();
     }
 
-    /// The library leaves a joint configuration by itself, unless its leader has changed at
-    /// an unlucky moment.
+    /// Proposes leaving the joint configuration if the group is stuck in it. raft-rs normally does
+    /// this automatically, but can miss it if the leader changes at the wrong moment.
     fn leave_joint(&mut self) {
         let raft = &self.node.raft;
         let due = raft.state == StateRole::Leader
@@ -254,25 +259,25 @@ impl Peer {
             && raft.apply_to_current_term()
             && !raft.has_pending_conf();
         if due {
-            // Refused for now, it is tried at the next beat.
+            // If the proposal is rejected, the next tick retries it.
             let _ = self
                 .node
                 .propose_conf_change(Vec::new(), ConfChangeV2::default());
         }
     }
 
-    /// Asks to be elected, without waiting for the clock.
+    /// Starts an election without waiting for the election timeout.
     pub(crate) fn campaign(&mut self) -> Result<(), FatalError> {
         let result = self.node.campaign();
         self.randomize_election_timeout();
         result.map_err(|error| raft_error("campaign", &error))
     }
 
-    /// Takes a message from another member. Whatever is wrong with it is the sender's
-    /// problem: it is dropped and the reason given.
+    /// Processes a Raft message from another member. An invalid message is dropped without
+    /// affecting this member, and the error is the reason.
     pub(crate) fn step(&mut self, bytes: &[u8]) -> Result<(), &'static str> {
         let message = codec::decode_message(bytes, self.identity.member)?;
-        self.guard(&message)?;
+        self.validate(&message)?;
         let from = message.from;
         self.activity.observe(&message, self.node.raft.term);
         let result = self.node.step(message);
@@ -281,12 +286,13 @@ impl Peer {
         result.map_err(|_| "the library refused it")
     }
 
-    /// Takes the message of a snapshot whose content has arrived here. It is on the reader
-    /// of the next round to install it, or not, if nothing came of the message.
+    /// Processes the Raft message of a snapshot whose data has been received, and returns the
+    /// snapshot's position. If raft-rs accepts the snapshot, the next round tells the caller to
+    /// install it.
     pub(crate) fn step_snapshot(&mut self, bytes: &[u8]) -> Result<LogPosition, &'static str> {
         let mut message = codec::decode_snapshot_message(bytes, self.identity.member)?;
-        self.bring_up_to_date(&mut message);
-        self.guard(&message)?;
+        self.attribute_to_current_leader(&mut message);
+        self.validate(&message)?;
         let snapshot = message.get_snapshot();
         Membership::decode(&snapshot.data).map_err(|_| "its membership cannot be read")?;
         let metadata = snapshot.get_metadata();
@@ -297,9 +303,11 @@ impl Peer {
         Ok(position)
     }
 
-    /// A copy may travel for longer than its sender leads. What it holds was committed, and stays
-    /// so: it is taken as if the leader of now had sent it, who has every committed entry.
-    fn bring_up_to_date(&self, message: &mut Message) {
+    /// Rewrites a snapshot message from an earlier term as if the current leader had sent it.
+    ///
+    /// A transfer can outlast its sender's leadership. The rewrite is safe because a snapshot
+    /// contains only committed entries, and the current leader has all of those.
+    fn attribute_to_current_leader(&self, message: &mut Message) {
         let raft = &self.node.raft;
         if message.term < raft.term && raft.leader_id != 0 && raft.leader_id != raft.id {
             message.term = raft.term;
@@ -307,9 +315,9 @@ impl Peer {
         }
     }
 
-    /// Upholds what the library's leader forgets when a rejection arrives late while it
-    /// probes (tikv/raft-rs#557): the next entry for a member lies above what it has.
-    /// Otherwise entries that are acknowledged would be sent, and could be rejected, again.
+    /// Restores the invariant that the next index for member `from` is above its matched index. A
+    /// raft-rs leader breaks it when a rejection arrives late during probing (tikv/raft-rs#557). It
+    /// would then resend acknowledged entries, which could be rejected again.
     fn keep_next_above_matched(&mut self, from: u64) {
         if self.node.raft.state != StateRole::Leader {
             return;
@@ -321,13 +329,13 @@ impl Peer {
         }
     }
 
-    /// A message could not be brought to a member.
-    pub(crate) fn unreachable(&mut self, id: NodeId) {
+    /// Reports to raft-rs that a message could not be delivered to member `id`.
+    pub(crate) fn report_unreachable(&mut self, id: NodeId) {
         self.node.report_unreachable(id.get());
         self.randomize_election_timeout();
     }
 
-    /// What became of a snapshot that was shipped to a member.
+    /// Reports to raft-rs whether a snapshot sent to member `id` arrived.
     pub(crate) fn snapshot_sent(&mut self, id: NodeId, arrived: bool) {
         let status = match arrived {
             true => SnapshotStatus::Finish,
@@ -337,22 +345,23 @@ impl Peer {
         self.randomize_election_timeout();
     }
 
-    /// A snapshot that can be shipped; `None`: no more.
-    pub(crate) fn offer(&mut self, position: Option<LogPosition>) {
+    /// Makes the snapshot at `position` available for sending to other members. `None` withdraws
+    /// it.
+    pub(crate) fn offer_snapshot(&mut self, position: Option<LogPosition>) {
         let members = || Membership::clone(&self.members);
-        let offered = position.map(|position| (position, members()));
-        self.node.mut_store().offer(offered);
+        let snapshot = position.map(|position| (position, members()));
+        self.node.mut_store().offer_snapshot(snapshot);
     }
 
-    /// Whether a snapshot was asked for that there is not, since the last call.
-    pub(crate) fn take_wanted(&self) -> bool {
-        self.node.store().take_wanted()
+    /// Returns whether raft-rs has requested a snapshot that was unavailable since the last call.
+    pub(crate) fn take_snapshot_request(&self) -> bool {
+        self.node.store().take_snapshot_request()
     }
 
-    /// Refuses what would make the library end the process, now or at the next start.
-    fn guard(&self, message: &Message) -> Result<(), &'static str> {
+    /// Rejects a message that would make raft-rs panic, either now or at the next start.
+    fn validate(&self, message: &Message) -> Result<(), &'static str> {
         let last = self.node.raft.raft_log.last_index();
-        if message.term.saturating_sub(self.node.raft.term) > FARTHEST_TERM {
+        if message.term.saturating_sub(self.node.raft.term) > MAX_TERM_JUMP {
             return Err("its term is further ahead than elections can have brought it");
         }
         if message.msg_type == MessageType::MsgAppendResponse as i32 && message.index > last {
@@ -365,13 +374,13 @@ impl Peer {
             );
         }
         if message.msg_type == MessageType::MsgAppend as i32 {
-            self.guard_append(message)?;
+            self.validate_append(message)?;
         }
         Ok(())
     }
 
-    fn guard_append(&self, message: &Message) -> Result<(), &'static str> {
-        // Of an entry that is not there the library says that its term is 0.
+    fn validate_append(&self, message: &Message) -> Result<(), &'static str> {
+        // raft-rs reports term 0 for a missing entry, so an invalid position could appear to match.
         if (message.index == 0) != (message.log_term == 0) {
             return Err("its entries follow on one that cannot be");
         }
@@ -390,17 +399,17 @@ impl Peer {
         Ok(())
     }
 
-    /// Puts commands into the log of a leader, stamped with the replicated time that its
-    /// monotonic clock gives.
+    /// Appends commands to the leader's log, timestamped with the replicated time derived from the
+    /// monotonic clock reading `now`. Fails if this member is not the leader or is busy.
     pub(crate) fn propose(
         &mut self,
         proposals: Vec<Proposal>,
         now: Duration,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), ProposeError> {
         if self.node.raft.state != StateRole::Leader {
-            return Err(Refused::NotLeader(self.leader()));
+            return Err(ProposeError::NotLeader(self.leader()));
         }
-        let time = self.stamps.next(self.node.raft.term, now);
+        let time = self.timestamps.next(self.node.raft.term, now);
         let entries = proposals.into_iter().map(|proposal| Entry {
             data: codec::encode_command(time, &proposal.payload),
             context: proposal.tag.to_bytes(),
@@ -409,65 +418,70 @@ impl Peer {
         self.append(entries.collect())
     }
 
-    fn append(&mut self, entries: Vec<Entry>) -> Result<(), Refused> {
+    fn append(&mut self, entries: Vec<Entry>) -> Result<(), ProposeError> {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.identity.member.get();
         message.entries = entries;
         let result = self.node.raft.step(message);
         self.randomize_election_timeout();
-        result.map_err(|_| Refused::Busy)
+        result.map_err(|_| ProposeError::Busy)
     }
 
-    /// Puts the sum over the state at the last check into the log, for everybody to
-    /// compare. A leader's.
-    pub(crate) fn propose_check(&mut self, index: LogIndex, hash: u128) -> Result<(), Refused> {
-        let data = codec::encode_check(index, hash);
+    /// Appends a state checkpoint entry to the leader's log. It carries the leader's `hash` at the
+    /// earlier checkpoint `index`, for all members to compare with their own.
+    pub(crate) fn propose_checkpoint(
+        &mut self,
+        index: LogIndex,
+        hash: u128,
+    ) -> Result<(), ProposeError> {
+        let data = codec::encode_checkpoint(index, hash);
         self.append(vec![Entry {
             data,
             ..Entry::default()
         }])
     }
 
-    /// Asks for a position that is safe to read at. The library drops the question without
-    /// a word until it knows a leader that has committed in its term: ask again.
-    pub(crate) fn read(&mut self, tag: Tag) {
+    /// Starts a ReadIndex request for a linearizable read. raft-rs silently drops the request until
+    /// it knows a leader that has committed an entry in its term, so the caller must retry.
+    pub(crate) fn request_read_index(&mut self, tag: Tag) {
         self.node.read_index(tag.to_bytes());
         self.randomize_election_timeout();
     }
 
-    /// Whether a round has anything to do.
+    /// Returns whether raft-rs has work for another round.
     pub(crate) fn has_work(&self) -> bool {
         self.node.has_ready()
     }
 
-    /// Starts a round, if there is anything to do.
-    pub(crate) fn begin(&mut self) -> Option<Begun> {
+    /// Starts a round. Returns `None` if there is no work.
+    pub(crate) fn begin(&mut self) -> Option<StartedRound> {
         if !self.node.has_ready() {
             return None;
         }
         let mut ready = self.node.ready();
         let mut send_now = self.pack(ready.take_messages());
-        if self.rules.has(Mutation::PersistMessagesEarly) {
+        if self.mutations.has(Mutation::PersistMessagesEarly) {
             send_now.extend(self.pack(ready.take_persisted_messages()));
         }
         let install = installation(&ready);
-        Some(Begun {
+        Some(StartedRound {
             send_now,
             install,
             ready,
         })
     }
 
-    /// Marks in the log that the state is about to be replaced.
-    pub(crate) fn announce(&self, install: &(LogPosition, Membership)) -> Result<(), FatalError> {
-        self.node
-            .store()
-            .announce_installation(install.0, &install.1)
+    /// Records in the log that the state is about to be replaced by a snapshot.
+    pub(crate) fn begin_installation(
+        &self,
+        install: &(LogPosition, Membership),
+    ) -> Result<(), FatalError> {
+        self.node.store().begin_installation(install.0, &install.1)
     }
 
-    /// The state has been replaced by that of a snapshot: everything else starts from there.
-    /// Returns the hard state that the round still has to write.
+    /// Resets the log and the membership after a snapshot has replaced the state. Returns the hard
+    /// state that the round still has to write.
     fn restart(
         &mut self,
         install: (LogPosition, Membership),
@@ -476,99 +490,103 @@ impl Peer {
         let (position, members) = install;
         self.members = Arc::new(members.clone());
         let log = self.node.mut_store();
-        if self.rules.has(Mutation::InstallOverVote) {
-            let foreign = HardState {
+        if self.mutations.has(Mutation::InstallOverVote) {
+            let without_vote = HardState {
                 term: position.term,
                 vote: 0,
                 commit: position.index.get(),
             };
-            log.restart(position, members, Some(&foreign))?;
+            log.reset_to_snapshot(position, members, Some(&without_vote))?;
             return Ok(None);
         }
-        log.restart(position, members, hard_state.as_ref())?;
+        log.reset_to_snapshot(position, members, hard_state.as_ref())?;
         Ok(hard_state)
     }
 
-    /// The time that the state has reached by a snapshot.
+    /// Advances the replicated time to that of a snapshot that was just installed.
     pub(crate) fn installed(&mut self, applied: Applied) {
-        self.stamps.installed(applied.time);
+        self.timestamps.installed(applied.time);
     }
 
-    /// Writes what the round has to persist, and says what follows from it.
-    pub(crate) fn finish(&mut self, begun: Begun) -> Result<Effects, FatalError> {
-        let mut ready = begun.ready;
-        let must_sync = ready.must_sync() && !self.rules.has(Mutation::SkipSync);
+    /// Persists the round's entries and hard state. Returns the messages to send, the entries to
+    /// apply and the completed reads.
+    pub(crate) fn finish(&mut self, started: StartedRound) -> Result<RoundOutput, FatalError> {
+        let mut ready = started.ready;
+        let must_sync = ready.must_sync() && !self.mutations.has(Mutation::SkipSync);
         let durability = match must_sync {
             true => Durability::Synced,
             false => Durability::Buffered,
         };
         let mut hard_state = ready.hs().cloned();
-        if let Some(install) = begun.install {
+        if let Some(install) = started.install {
             hard_state = self.restart(install, hard_state)?;
         }
         let entries = ready.take_entries();
         for entry in &entries {
-            self.stamps.observe(entry)?;
+            self.timestamps.observe(entry)?;
         }
         let log = self.node.mut_store();
         log.append(&entries, hard_state.as_ref(), durability)?;
 
-        let promises = ready.take_persisted_messages();
+        let persisted_messages = ready.take_persisted_messages();
         let mut committed = ready.take_committed_entries();
-        let mut effects = Effects {
-            send: self.pack(promises),
+        let mut output = RoundOutput {
+            send: self.pack(persisted_messages),
             committed: Vec::new(),
             reads: ready
                 .take_read_states()
                 .into_iter()
-                .filter_map(read_done)
+                .filter_map(parse_read_state)
                 .collect(),
         };
-        let mut late = self.node.advance_append(ready);
-        if let Some(commit) = late.commit_index() {
+        let mut light_ready = self.node.advance_append(ready);
+        if let Some(commit) = light_ready.commit_index() {
             self.node.mut_store().set_commit(commit)?;
         }
-        effects.send.extend(self.pack(late.take_messages()));
-        committed.extend(late.take_committed_entries());
-        // Only now: a change of members is an input of the library.
+        output.send.extend(self.pack(light_ready.take_messages()));
+        committed.extend(light_ready.take_committed_entries());
+        // Decode the entries only now, because applying a membership change is an input to raft-rs.
         #[cfg(any(test, feature = "testing"))]
-        let committed = self.answer_early(&entries, committed);
-        let committed = committed.into_iter().map(|entry| self.take_entry(entry));
-        effects.committed = committed.collect::<Result<_, _>>()?;
+        let committed = self.entries_to_apply(&entries, committed);
+        let committed = committed
+            .into_iter()
+            .map(|entry| self.decode_committed(entry));
+        output.committed = committed.collect::<Result<_, _>>()?;
         self.randomize_election_timeout();
-        Ok(effects)
+        Ok(output)
     }
 
-    /// The state machine has taken everything up to here.
+    /// Notifies raft-rs that the state machine has applied all entries up to `index`.
     pub(crate) fn applied(&mut self, index: LogIndex) {
         #[cfg(any(test, feature = "testing"))]
-        let index = self.not_early(index);
+        let index = self.clamp_to_committed(index);
         self.node.advance_apply_to(index.get());
         self.randomize_election_timeout();
     }
 
-    /// Bytes that are left for the log on its disk; as many as there can be where that cannot
-    /// be told.
-    pub(crate) fn room(&self) -> u64 {
-        self.node.store().room().unwrap_or(u64::MAX)
+    /// Returns the free space on the log engine's disk in bytes, or `u64::MAX` if it cannot be
+    /// determined.
+    pub(crate) fn free_space(&self) -> u64 {
+        self.node.store().free_space().unwrap_or(u64::MAX)
     }
 
-    /// Removes log entries up to `index`, which the state machine has made durable.
+    /// Removes log entries up to and including `index`. The state machine must have made them
+    /// durable.
     pub(crate) fn compact(&mut self, index: LogIndex) -> Result<(), FatalError> {
         self.node.mut_store().compact(index)
     }
 
-    /// Whether this member leads, has committed in its term, and nobody else could be
-    /// elected: then whatever it has applied is the newest there is.
-    pub(crate) fn leads_alone(&self) -> bool {
+    /// Returns whether this member is the leader, is the only voter, and has committed an entry in
+    /// its term. If so, no other member can have newer state.
+    pub(crate) fn is_sole_leader(&self) -> bool {
         let raft = &self.node.raft;
         raft.state == StateRole::Leader
             && raft.prs().is_singleton()
             && raft.commit_to_current_term()
     }
 
-    /// Whether this member is the only voter.
-    pub(crate) fn is_alone(&self) -> bool {
+    /// Returns whether this member is the only voter.
+    pub(crate) fn is_sole_voter(&self) -> bool {
         self.node.raft.prs().is_singleton() && self.node.raft.promotable()
     }
 
@@ -594,14 +612,14 @@ impl Peer {
         (leader != 0).then(|| NodeId::new(leader))
     }
 
-    /// Puts our election timeout in the place of whatever the library has drawn, after
-    /// every input. Ours is drawn anew when term, role or leader have changed, which is
-    /// when the library draws; it does not depend on the library's generator.
+    /// Overrides the election timeout of raft-rs with one from the seeded RNG, to keep the peer
+    /// deterministic. Must be called after every input. A new timeout is drawn whenever the term,
+    /// role or leader changes, which is when raft-rs draws its own.
     fn randomize_election_timeout(&mut self) {
         let raft = &mut self.node.raft;
         let view = (raft.term, raft.state, raft.leader_id);
-        if self.seen != Some(view) {
-            self.seen = Some(view);
+        if self.last_view != Some(view) {
+            self.last_view = Some(view);
             let range = self.election_ticks..2 * self.election_ticks;
             self.timeout = self.rng.random_range(range);
         }
@@ -610,7 +628,7 @@ impl Peer {
 
     fn pack(&self, messages: Vec<Message>) -> Vec<Outgoing> {
         let pack = |message: Message| Outgoing {
-            snapshot: shipped(&message),
+            snapshot: snapshot_position(&message),
             envelope: Envelope {
                 from: self.identity,
                 to: NodeId::new(message.to),
@@ -620,33 +638,36 @@ impl Peer {
         messages.into_iter().map(pack).collect()
     }
 
-    fn take_entry(&mut self, entry: Entry) -> Result<Committed, FatalError> {
-        let (meaning, stamp) = self.meaning(&entry)?;
-        Ok(Committed {
+    fn decode_committed(&mut self, entry: Entry) -> Result<CommittedEntry, FatalError> {
+        let (kind, stamp) = self.interpret_entry(&entry)?;
+        Ok(CommittedEntry {
             position: LogPosition::new(entry.index, entry.term),
-            time: self.stamps.apply(stamp),
+            time: self.timestamps.apply(stamp),
             level: self.members.level,
             tag: Tag::from_bytes(&entry.context),
-            meaning,
+            kind,
             data: entry.data,
         })
     }
 
-    fn meaning(&mut self, entry: &Entry) -> Result<(Meaning, Option<ReplicatedTime>), FatalError> {
+    fn interpret_entry(
+        &mut self,
+        entry: &Entry,
+    ) -> Result<(EntryKind, Option<ReplicatedTime>), FatalError> {
         if entry.entry_type != EntryType::EntryNormal as i32 {
-            return Ok((Meaning::Members(Ok(self.change_members(entry)?)), None));
+            return Ok((EntryKind::Members(Ok(self.change_members(entry)?)), None));
         }
         Ok(match codec::decode_payload(&entry.data)? {
-            Payload::Empty => (Meaning::Nothing, None),
-            Payload::Command(time, _) => (Meaning::Command, Some(time)),
-            Payload::Check(index, hash) => (Meaning::Check(index, hash), None),
-            Payload::Bind(change) => (Meaning::Members(self.bind(&change)), None),
+            Payload::Empty => (EntryKind::Noop, None),
+            Payload::Command(time, _) => (EntryKind::Command, Some(time)),
+            Payload::Checkpoint(index, hash) => (EntryKind::Checkpoint(index, hash), None),
+            Payload::Bind(change) => (EntryKind::Members(self.bind(&change)), None),
         })
     }
 }
 
-/// The snapshot that has to arrive before a message.
-fn shipped(message: &Message) -> Option<LogPosition> {
+/// Returns the snapshot's position if `message` is a snapshot message.
+fn snapshot_position(message: &Message) -> Option<LogPosition> {
     if message.msg_type != MessageType::MsgSnapshot as i32 {
         return None;
     }
@@ -654,7 +675,7 @@ fn shipped(message: &Message) -> Option<LogPosition> {
     Some(LogPosition::new(metadata.index, metadata.term))
 }
 
-/// The snapshot that a round has to install.
+/// Returns the position and membership of the snapshot that this round must install, if any.
 fn installation(ready: &Ready) -> Option<(LogPosition, Membership)> {
     let snapshot = ready.snapshot();
     if snapshot.is_empty() {
@@ -662,13 +683,13 @@ fn installation(ready: &Ready) -> Option<(LogPosition, Membership)> {
     }
     let metadata = snapshot.get_metadata();
     let position = LogPosition::new(metadata.index, metadata.term);
-    // It was read before the message was let in.
+    // `step_snapshot` has already checked that this decodes.
     let members = Membership::decode(&snapshot.data).unwrap_or_default();
     Some((position, members))
 }
 
-/// Brings hard state and applied position together after a crash, and refuses folders
-/// that cannot belong together.
+/// Reconciles the commit index with the applied position after a crash, and returns the index to
+/// resume from. Fails if the log and the state cannot belong together.
 fn reconcile(log: &mut RaftLog, applied: Applied) -> Result<LogIndex, FatalError> {
     let applied = applied.position.index;
     let last = log.last().index;
@@ -682,15 +703,15 @@ fn reconcile(log: &mut RaftLog, applied: Applied) -> Result<LogIndex, FatalError
         }
         return Err(FatalError::StateBehindLog { truncated, applied });
     }
-    // The commit index is written without a sync, so it may be older than the state. What
-    // was applied was committed.
+    // The commit index is written without a sync, so it may be behind the state. Every applied
+    // entry was committed.
     if applied.get() > log.hard_state().commit {
         log.set_commit(applied.get())?;
     }
     Ok(applied)
 }
 
-fn read_done(state: raft::ReadState) -> Option<(Tag, LogIndex)> {
+fn parse_read_state(state: raft::ReadState) -> Option<(Tag, LogIndex)> {
     let tag = Tag::from_bytes(&state.request_ctx)?;
     Some((tag, LogIndex::new(state.index)))
 }

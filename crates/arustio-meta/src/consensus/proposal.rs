@@ -1,60 +1,60 @@
-//! Writers that wait for their command to be applied, and how their waiting ends.
+//! Tracks callers that are waiting for their proposed command to be applied.
 //!
-//! A writer is found by the tag of its entry, never by order: an entry that was proposed
-//! twice, or that a later leader commits, answers the writer that proposed it, and entries
-//! of other members answer nobody here. When leadership is lost every writer ends with
-//! [`StoreError::LeadershipLost`]: its entry may still be committed by the next leader, so
-//! its outcome is unknown and it repeats with the same request id.
+//! A caller is matched to its entry by tag, never by order. An entry that was proposed twice, or
+//! that a later leader commits, therefore reaches the caller that proposed it, and entries from
+//! other members match no caller here. When leadership is lost, every pending proposal fails with
+//! [`StoreError::LeadershipLost`]. The next leader may still commit the entry, so the outcome is
+//! unknown and the caller retries with the same request id.
 
 use std::collections::HashMap;
 
 use crate::consensus::codec::Tag;
-use crate::consensus::{Notice, refuse_all};
+use crate::consensus::{ReplySender, fail_all};
 use crate::error::StoreError;
 use crate::store::Proposed;
 
-/// The writers that wait.
+/// The pending proposals, indexed by tag.
 #[derive(Debug)]
 pub(crate) struct Proposals<O> {
-    last: Tag,
-    waiting: HashMap<Tag, Notice<Proposed<O>>>,
+    last_tag: Tag,
+    waiting: HashMap<Tag, ReplySender<Proposed<O>>>,
 }
 
 impl<O> Proposals<O> {
-    /// Nobody waits; `run` distinguishes this process from every other.
+    /// Creates an empty set of proposals. `run` distinguishes this process's tags from all others.
     pub(crate) fn new(run: u64) -> Self {
         Self {
-            last: Tag { run, number: 0 },
+            last_tag: Tag { run, sequence: 0 },
             waiting: HashMap::new(),
         }
     }
 
-    /// A writer waits; its entry must carry the tag.
-    pub(crate) fn wait(&mut self, reply: Notice<Proposed<O>>) -> Tag {
-        let tag = self.last.next();
+    /// Registers a waiting caller and returns the tag that its log entry must carry.
+    pub(crate) fn register(&mut self, reply: ReplySender<Proposed<O>>) -> Tag {
+        let tag = self.last_tag.next();
         self.waiting.insert(tag, reply);
         tag
     }
 
-    /// The entry was applied, or never taken.
-    pub(crate) fn end(&mut self, tag: Tag, result: Result<Proposed<O>, StoreError>) {
+    /// Sends `result` to the caller waiting on `tag`, after its entry was applied or rejected.
+    pub(crate) fn complete(&mut self, tag: Tag, result: Result<Proposed<O>, StoreError>) {
         if let Some(reply) = self.waiting.remove(&tag) {
-            // Whoever no longer listens has gone away by its own choice.
+            // A send fails only if the caller has stopped waiting.
             let _ = reply.send(result);
         }
     }
 
-    /// Nobody's outcome can be learned any more.
-    pub(crate) fn end_all(&mut self, error: &StoreError) {
-        refuse_all(self.waiting.drain().map(|(_, reply)| reply), error);
+    /// Fails all pending proposals with `error`, because their outcomes can no longer be observed.
+    pub(crate) fn fail_all(&mut self, error: &StoreError) {
+        fail_all(self.waiting.drain().map(|(_, reply)| reply), error);
     }
 
-    /// Forgets writers whose callers have gone.
+    /// Drops proposals whose callers have stopped waiting.
     pub(crate) fn sweep(&mut self) {
         self.waiting.retain(|_, reply| !reply.is_closed());
     }
 
-    /// How many wait.
+    /// Returns the number of pending proposals.
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }

@@ -1,123 +1,136 @@
-//! Readers that wait for a position that is safe to read at.
+//! Tracks readers that are waiting for the state to be current enough, using Raft's ReadIndex
+//! protocol.
 //!
-//! One question to the group serves everybody who waited when it was asked; whoever comes
-//! later waits for the next one. The library forgets a question without a word while it
-//! knows no leader that has committed in its term, so an unanswered question is asked
-//! again, with the same tag: an answer to any of its repetitions is an answer. An answered
-//! position is reached when the state machine has applied it.
+//! One ReadIndex request serves all readers that were waiting when it was sent; later readers wait
+//! for the next one. raft-rs silently drops a request while it knows no leader that has committed
+//! an entry in its term, so a request with no response is retried with the same tag. A response to
+//! any attempt counts. The readers proceed once the state machine has applied the returned index.
 
 use std::mem;
 
 use arustio_types::LogIndex;
 
 use crate::consensus::codec::Tag;
-use crate::consensus::{Notice, refuse_all};
+use crate::consensus::{ReplySender, fail_all};
 use crate::error::StoreError;
 
-/// Beats of the clock after which an unanswered question is asked again.
-const ASK_AGAIN_TICKS: u32 = 2;
+/// Number of ticks after which a ReadIndex request with no response is retried.
+const READ_INDEX_RETRY_TICKS: u32 = 2;
 
-/// The readers that wait.
+/// The pending reads, grouped by what they are waiting for.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    last: Tag,
-    /// Came after the question that is out.
-    waiting: Vec<Notice<()>>,
-    /// The question that is out, who waits for it, and since how many beats.
-    asked: Option<(Tag, Vec<Notice<()>>, u32)>,
-    /// Wait for a position to be applied.
-    placed: Vec<(LogIndex, Notice<()>)>,
+    last_tag: Tag,
+    /// Readers waiting for the next ReadIndex request to be sent.
+    waiting: Vec<ReplySender<()>>,
+    /// The ReadIndex request in flight: its tag, its readers and its age in ticks.
+    in_flight: Option<(Tag, Vec<ReplySender<()>>, u32)>,
+    /// Readers waiting for the given index to be applied.
+    awaiting_apply: Vec<(LogIndex, ReplySender<()>)>,
 }
 
 impl Reads {
-    /// Nobody waits; `run` distinguishes this process from every other.
+    /// Creates an empty set of reads. `run` distinguishes this process's tags from all others.
     pub(crate) fn new(run: u64) -> Self {
         Self {
-            last: Tag { run, number: 0 },
+            last_tag: Tag { run, sequence: 0 },
             waiting: Vec::new(),
-            asked: None,
-            placed: Vec::new(),
+            in_flight: None,
+            awaiting_apply: Vec::new(),
         }
     }
 
-    /// A reader wants what is newest now.
-    pub(crate) fn wait(&mut self, ready: Notice<()>) {
-        self.waiting.push(ready);
+    /// Queues a linearizable read.
+    pub(crate) fn wait(&mut self, reply: ReplySender<()>) {
+        self.waiting.push(reply);
     }
 
-    /// A reader wants at least a position.
-    pub(crate) fn wait_for(&mut self, index: LogIndex, ready: Notice<()>) {
-        self.placed.push((index, ready));
+    /// Queues a read that can proceed once `index` has been applied.
+    pub(crate) fn wait_for(&mut self, index: LogIndex, reply: ReplySender<()>) {
+        self.awaiting_apply.push((index, reply));
     }
 
-    /// The question to ask now, if somebody waits and none is out.
-    pub(crate) fn question(&mut self) -> Option<Tag> {
-        if !self.has_question() {
+    /// Returns the tag of a new ReadIndex request to send, if readers are waiting and no request is
+    /// in flight.
+    pub(crate) fn next_request(&mut self) -> Option<Tag> {
+        if !self.can_send_request() {
             return None;
         }
-        let tag = self.last.next();
-        self.asked = Some((tag, mem::take(&mut self.waiting), 0));
+        let tag = self.last_tag.next();
+        self.in_flight = Some((tag, mem::take(&mut self.waiting), 0));
         Some(tag)
     }
 
-    /// Whether a question can be asked now.
-    pub(crate) fn has_question(&self) -> bool {
-        self.asked.is_none() && !self.waiting.is_empty()
+    /// Returns whether readers are waiting and no ReadIndex request is in flight.
+    pub(crate) fn can_send_request(&self) -> bool {
+        self.in_flight.is_none() && !self.waiting.is_empty()
     }
 
-    /// A beat has passed: the question to repeat, if it is time.
+    /// Advances by one tick. Returns the tag of the ReadIndex request in flight if it is due for a
+    /// retry.
     pub(crate) fn tick(&mut self) -> Option<Tag> {
-        let (tag, _, ticks) = self.asked.as_mut()?;
+        let (tag, _, ticks) = self.in_flight.as_mut()?;
         *ticks += 1;
-        (*ticks % ASK_AGAIN_TICKS == 0).then_some(*tag)
+        (*ticks % READ_INDEX_RETRY_TICKS == 0).then_some(*tag)
     }
 
-    /// The group has answered a question with a position.
-    pub(crate) fn answered(&mut self, tag: Tag, index: LogIndex) {
-        if let Some((_, readers, _)) = self.asked.take_if(|(asked, ..)| *asked == tag) {
-            let placed = readers.into_iter().map(|reader| (index, reader));
-            self.placed.extend(placed);
+    /// Handles the response to ReadIndex request `tag`. Its readers now wait for `index` to be
+    /// applied.
+    pub(crate) fn on_response(&mut self, tag: Tag, index: LogIndex) {
+        if let Some((_, readers, _)) = self
+            .in_flight
+            .take_if(|(in_flight_tag, ..)| *in_flight_tag == tag)
+        {
+            let awaiting_apply = readers.into_iter().map(|reader| (index, reader));
+            self.awaiting_apply.extend(awaiting_apply);
         }
     }
 
-    /// The state machine has applied a position.
+    /// Wakes all readers that are waiting for an index up to `applied`.
     pub(crate) fn applied(&mut self, applied: LogIndex) {
-        for (index, reader) in mem::take(&mut self.placed) {
+        for (index, reader) in mem::take(&mut self.awaiting_apply) {
             if index > applied {
-                self.placed.push((index, reader));
+                self.awaiting_apply.push((index, reader));
             } else {
                 let _ = reader.send(Ok(()));
             }
         }
     }
 
-    /// Nobody can be answered any more.
-    pub(crate) fn end_all(&mut self, error: &StoreError) {
-        let asked = self
-            .asked
+    /// Fails all pending reads with `error`.
+    pub(crate) fn fail_all(&mut self, error: &StoreError) {
+        let in_flight = self
+            .in_flight
             .take()
             .into_iter()
             .flat_map(|(_, readers, _)| readers);
-        let placed = self.placed.drain(..).map(|(_, reader)| reader);
-        refuse_all(self.waiting.drain(..).chain(asked).chain(placed), error);
+        let awaiting_apply = self.awaiting_apply.drain(..).map(|(_, reader)| reader);
+        fail_all(
+            self.waiting
+                .drain(..)
+                .chain(in_flight)
+                .chain(awaiting_apply),
+            error,
+        );
     }
 
-    /// Forgets readers whose callers have gone.
+    /// Drops reads whose callers have stopped waiting.
     pub(crate) fn sweep(&mut self) {
         self.waiting.retain(|reader| !reader.is_closed());
-        self.placed.retain(|(_, reader)| !reader.is_closed());
-        if let Some((_, readers, _)) = &mut self.asked {
+        self.awaiting_apply
+            .retain(|(_, reader)| !reader.is_closed());
+        if let Some((_, readers, _)) = &mut self.in_flight {
             readers.retain(|reader| !reader.is_closed());
         }
-        self.asked.take_if(|(_, readers, _)| readers.is_empty());
+        self.in_flight.take_if(|(_, readers, _)| readers.is_empty());
     }
 
-    /// How many wait.
+    /// Returns the number of pending reads.
     pub(crate) fn len(&self) -> usize {
-        let asked = self
-            .asked
+        let in_flight = self
+            .in_flight
             .as_ref()
             .map_or(0, |(_, readers, _)| readers.len());
-        self.waiting.len() + asked + self.placed.len()
+        self.waiting.len() + in_flight + self.awaiting_apply.len()
     }
 }

@@ -1,19 +1,19 @@
-//! Snapshots on their way: made here, shipped, received, installed.
+//! Types for creating, sending, receiving and installing Raft snapshots.
 //!
-//! A snapshot is a checkpoint of the state engine alone: a folder. It never travels inside
-//! a message of the Raft library; that message is small and is delivered to the receiver's
-//! library only after the folder has arrived whole, was checked and synced.
+//! A snapshot is a directory that holds a checkpoint of the state engine only. Its data is never
+//! embedded in a Raft message. The message is small, and is passed to raft-rs on the receiver only
+//! after the whole directory has been received, verified and synced.
 //!
 //! ```text
-//! leader   library wants one -> settle (another thread) -> checkpoint -> offer
-//!          library sends its message -> Shipment to the transport -> folder and message
-//! follower folder staged and synced -> message stepped -> round with an installation:
-//!          mark in the log engine (synced) -> state engine swaps by one rename
-//!          -> log starts anew at the position, own term and vote kept (synced)
+//! leader   raft-rs requests a snapshot -> flush (background thread) -> checkpoint -> offer
+//!          raft-rs emits its message -> OutgoingSnapshot -> transport sends directory and message
+//! follower directory staged and synced -> message stepped -> round with an installation:
+//!          marker written to the log engine (synced) -> state engine swapped by one rename
+//!          -> log reset to the snapshot's position, keeping term and vote (synced)
 //! ```
 //!
-//! A crash anywhere in an installation leaves either the old state and log, or the new
-//! state and a mark by which the log is started anew when the member opens.
+//! A crash during an installation leaves either the old state and log, or the new state and a
+//! marker that causes the log to be reset at the next start.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -27,28 +27,28 @@ use crate::consensus::transport::Envelope;
 use crate::state_machine::StateMachine;
 use crate::state_machine::{Applied, LogPosition, StateMachineError};
 
-/// A folder that is removed when nobody needs it any more.
-pub struct SnapshotFolder(PathBuf);
+/// A snapshot directory that is deleted when this value is dropped.
+pub struct SnapshotDir(PathBuf);
 
-impl SnapshotFolder {
-    /// Takes charge of a folder.
+impl SnapshotDir {
+    /// Takes ownership of the directory at `path`.
     pub fn new(path: PathBuf) -> Self {
         Self(path)
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.0
     }
 }
 
-impl fmt::Debug for SnapshotFolder {
+impl fmt::Debug for SnapshotDir {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.0, f)
     }
 }
 
-impl Drop for SnapshotFolder {
+impl Drop for SnapshotDir {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0)
             && error.kind() != std::io::ErrorKind::NotFound
@@ -59,74 +59,75 @@ impl Drop for SnapshotFolder {
     }
 }
 
-/// A snapshot for another member: the folder first, then the message.
+/// A snapshot to send to another member. The directory must be delivered before the message.
 #[derive(Debug, Clone)]
-pub struct Shipment {
-    /// The library's message, to be given to the receiver together with the folder.
+pub struct OutgoingSnapshot {
+    /// The Raft message to deliver to the receiver together with the directory.
     pub envelope: Envelope,
-    /// The state at the position; it stays until the last clone is dropped.
-    pub folder: Arc<SnapshotFolder>,
-    /// What it holds.
+    /// The directory with the snapshot's data. It is deleted when the last reference is dropped.
+    pub dir: Arc<SnapshotDir>,
+    /// Position of the last log entry that the snapshot includes.
     pub position: LogPosition,
 }
 
-/// A copy of the state as it was at a position, for whoever looks into it. The folder is
-/// removed when the last clone is dropped.
+/// A point-in-time copy of the state, for inspection. Its directory is deleted when the last clone
+/// is dropped.
 #[derive(Debug, Clone)]
 pub struct StateCopy {
-    /// What a state machine's `snapshot` has made.
-    pub folder: Arc<SnapshotFolder>,
-    /// What it holds.
+    /// The directory written by the state machine's `snapshot` method.
+    pub dir: Arc<SnapshotDir>,
+    /// Position and time of the last log entry that the copy includes.
     pub applied: Applied,
 }
 
-/// Does what takes long beside the consensus thread.
+/// Runs slow flushes and syncs of the state off the consensus thread.
 ///
 /// # Contract
-/// Called by the consensus thread, never blocks. An error means that the work was not begun.
+/// Called by the consensus thread and never blocks. An error means that the work was not started.
 pub(crate) trait SnapshotPreparer: Send + Sync + fmt::Debug {
-    /// Prepares the state for a snapshot, so that making it takes no time. Answered once, at
-    /// any later time, by the member's input `Settled`.
-    fn settle(&self) -> Result<(), StateMachineError>;
+    /// Starts flushing the state so that a subsequent snapshot is fast. The result is delivered
+    /// exactly once, at any later time, as the member's `Flushed` input.
+    fn start_flush(&self) -> Result<(), StateMachineError>;
 
-    /// Makes everything that is applied now survive a crash. One at a time.
-    fn sync(&self) -> Result<(), StateMachineError>;
+    /// Starts making all applied entries durable. Only one sync may run at a time.
+    fn start_sync(&self) -> Result<(), StateMachineError>;
 
-    /// What came of the last `sync`, once, when it is over; the member looks at each round.
-    fn synced(&self) -> Option<Result<(), StateMachineError>>;
+    /// Takes the result of the last `start_sync`. Returns `None` if the sync is still running or
+    /// its result was already taken. The member polls this in every round.
+    fn take_sync_result(&self) -> Option<Result<(), StateMachineError>>;
 }
 
-/// Does everything at once, on the thread that asks, and leaves the answer to `settle` to
-/// whoever steps the member.
+/// A [`SnapshotPreparer`] for tests that syncs immediately on the calling thread. The code that
+/// steps the member must deliver the result of `start_flush` itself.
 #[cfg(any(test, feature = "testing"))]
 #[derive(Debug)]
-pub(crate) struct InPlace<S> {
+pub(crate) struct InlinePreparer<S> {
     machine: Arc<RwLock<S>>,
-    synced: Mutex<Option<Result<(), StateMachineError>>>,
+    sync_result: Mutex<Option<Result<(), StateMachineError>>>,
 }
 
 #[cfg(any(test, feature = "testing"))]
-impl<S> InPlace<S> {
+impl<S> InlinePreparer<S> {
     pub(crate) fn new(machine: &Arc<RwLock<S>>) -> Self {
         Self {
             machine: Arc::clone(machine),
-            synced: Mutex::default(),
+            sync_result: Mutex::default(),
         }
     }
 }
 
 #[cfg(any(test, feature = "testing"))]
-impl<S: StateMachine> SnapshotPreparer for InPlace<S> {
-    fn settle(&self) -> Result<(), StateMachineError> {
+impl<S: StateMachine> SnapshotPreparer for InlinePreparer<S> {
+    fn start_flush(&self) -> Result<(), StateMachineError> {
         Ok(())
     }
 
-    fn sync(&self) -> Result<(), StateMachineError> {
-        *self.synced.lock() = Some(self.machine.read().make_durable());
+    fn start_sync(&self) -> Result<(), StateMachineError> {
+        *self.sync_result.lock() = Some(self.machine.read().make_durable());
         Ok(())
     }
 
-    fn synced(&self) -> Option<Result<(), StateMachineError>> {
-        self.synced.lock().take()
+    fn take_sync_result(&self) -> Option<Result<(), StateMachineError>> {
+        self.sync_result.lock().take()
     }
 }

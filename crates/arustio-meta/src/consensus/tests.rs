@@ -1,11 +1,12 @@
-//! The consensus as a whole: crashes at every write, three members by hand, the thread.
+//! Tests of the consensus layer: crashes at every write, manually stepped three-member groups, and
+//! the consensus thread.
 
+mod checkpoints;
 mod crash;
 mod group;
+mod invalid_messages;
 mod live;
-mod marks;
 mod network;
-mod strange;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use tokio::sync::oneshot;
 
 use super::member::{Input, Member, MemberDeps};
 use super::peer::Peer;
-use super::snapshot::InPlace;
+use super::snapshot::InlinePreparer;
 use super::transport::RaftTransport;
 use super::{MemberIdentity, MemberInfo, Membership, NullTransport};
 use crate::config::{CheckedMetaConfig, MetaConfig};
@@ -28,7 +29,8 @@ use crate::state_machine::StateMachine as _;
 use crate::store::Proposed;
 use crate::testing::register::{Append, Register};
 
-/// Compacts early, so that every test of one member does.
+/// Returns a configuration with a low compaction threshold, so that every single-member test
+/// compacts the log.
 fn config() -> CheckedMetaConfig {
     let config = MetaConfig {
         compact_after: ByteSize(20 * 70),
@@ -57,26 +59,27 @@ fn context(session: u64, sequence: u64) -> RequestContext {
     }
 }
 
-type Answer = oneshot::Receiver<Result<Proposed<u64>, StoreError>>;
+type ProposalReceiver = oneshot::Receiver<Result<Proposed<u64>, StoreError>>;
 
-fn propose(member: &mut Member<Register>, session: u64, sequence: u64) -> Answer {
-    let (reply, answer) = oneshot::channel();
+fn propose(member: &mut Member<Register>, session: u64, sequence: u64) -> ProposalReceiver {
+    let (reply, response) = oneshot::channel();
     let command = Append {
         list: 0,
         number: sequence,
     };
     let payload = Register::encode(&context(session, sequence), &command);
-    member.take(Input::Propose(payload, reply));
-    answer
+    member.handle(Input::Propose(payload, reply));
+    response
 }
 
-/// Who founds a group of these; nobody: a member that joins.
-fn founders(ids: &[u64]) -> Membership {
+/// Returns the initial membership with the voters `ids`. An empty list is for a member that joins
+/// later.
+fn membership_of(ids: &[u64]) -> Membership {
     let info = |id: u64| MemberInfo {
         address: format!("host{id}:1"),
         instance: u128::from(id),
     };
-    Membership::founding(ids.iter().map(|id| (NodeId::new(*id), info(*id))))
+    Membership::with_voters(ids.iter().map(|id| (NodeId::new(*id), info(*id))))
 }
 
 #[expect(
@@ -85,35 +88,35 @@ fn founders(ids: &[u64]) -> Membership {
 )]
 fn open(
     id: u64,
-    founding: &[u64],
+    initial_members: &[u64],
     config: &CheckedMetaConfig,
     log: Arc<dyn KvEngine>,
     state: Arc<dyn KvEngine>,
     transport: Arc<dyn RaftTransport>,
-    folder: PathBuf,
+    dir: PathBuf,
     seed: u64,
 ) -> Result<(Member<Register>, Arc<RwLock<Register>>), FatalError> {
     let machine = Register::open(state)?;
-    let founding = founders(founding);
-    let peer = Peer::open(config, identity(id), &founding, log, &machine, seed)?;
+    let initial_members = membership_of(initial_members);
+    let peer = Peer::open(config, identity(id), &initial_members, log, &machine, seed)?;
     let machine = Arc::new(RwLock::new(machine));
-    let around = MemberDeps {
+    let deps = MemberDeps {
         transport,
-        workshop: Box::new(InPlace::new(&machine)),
-        folder,
+        preparer: Box::new(InlinePreparer::new(&machine)),
+        snapshot_dir: dir,
         run: seed,
     };
-    let member = Member::new(config, peer, Arc::clone(&machine), around);
+    let member = Member::new(config, peer, Arc::clone(&machine), deps);
     Ok((member, machine))
 }
 
-fn open_alone(
+fn open_single_member(
     log: Arc<dyn KvEngine>,
     state: Arc<dyn KvEngine>,
     seed: u64,
 ) -> Result<(Member<Register>, Arc<RwLock<Register>>), FatalError> {
-    let nowhere = (Arc::new(NullTransport), PathBuf::new());
-    let (mut member, machine) = open(1, &[1], &config(), log, state, nowhere.0, nowhere.1, seed)?;
+    let no_peers = (Arc::new(NullTransport), PathBuf::new());
+    let (mut member, machine) = open(1, &[1], &config(), log, state, no_peers.0, no_peers.1, seed)?;
     member.start()?;
     member.run(Duration::ZERO)?;
     Ok((member, machine))

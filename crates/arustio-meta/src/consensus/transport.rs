@@ -1,8 +1,8 @@
-//! How members reach one another: an envelope and a trait that cannot fail.
+//! The transport between Raft members: a message envelope and an infallible trait for sending it.
 //!
-//! A message of the Raft library is opaque bytes here and on the wire. The envelope says
-//! whom it is for and from which life of which cluster it comes, so that a member of a
-//! restored or a foreign cluster is refused before its bytes are looked at.
+//! Raft messages are opaque bytes here and on the wire. The envelope identifies the recipient and
+//! the sender's cluster and incarnation, so that a message from a restored or foreign cluster is
+//! rejected before it is decoded.
 
 use std::fmt;
 
@@ -10,16 +10,16 @@ use arustio_types::NodeId;
 
 use crate::consensus::MemberIdentity;
 use crate::consensus::membership::Membership;
-use crate::consensus::snapshot::Shipment;
+use crate::consensus::snapshot::OutgoingSnapshot;
 
-/// A message to another member.
+/// An encoded Raft message with its sender and recipient.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// Who sends it.
+    /// The sender's cluster, incarnation and member ID.
     pub from: MemberIdentity,
-    /// For whom it is.
+    /// The recipient's member ID.
     pub to: NodeId,
-    /// The message.
+    /// The encoded Raft message.
     pub bytes: Vec<u8>,
 }
 
@@ -33,27 +33,25 @@ impl fmt::Debug for Envelope {
     }
 }
 
-/// Carries envelopes to other members.
+/// Sends Raft messages and snapshots to other members.
 ///
 /// # Contract
-/// Called by the consensus thread. Never blocks: what does not fit into its queue is
-/// dropped. May lose, duplicate, delay and reorder. Cannot fail: whatever goes wrong is
-/// the transport's to handle, and the group's protocol to survive.
+/// Called by the consensus thread. Never blocks: a message that does not fit in the send queue is
+/// dropped. Messages may be lost, duplicated, delayed or reordered. The methods cannot fail: the
+/// transport handles its own errors, and Raft tolerates the consequences.
 pub trait RaftTransport: Send + Sync + fmt::Debug {
-    /// Takes an envelope on its way, perhaps.
+    /// Sends a message on a best-effort basis.
     fn send(&self, envelope: Envelope);
 
-    /// Brings a folder and then its message to another member, and reports by
-    /// [`Consensus::snapshot_sent`](super::Consensus::snapshot_sent) what became of it,
-    /// exactly once.
-    fn send_snapshot(&self, shipment: Shipment);
+    /// Sends a snapshot's directory and then its message to another member. Must report the result
+    /// exactly once through [`Consensus::snapshot_sent`](super::Consensus::snapshot_sent).
+    fn send_snapshot(&self, snapshot: OutgoingSnapshot);
 
-    /// Who belongs to the group from now on, and where they are reached. Called before the
-    /// first message.
+    /// Updates the group's members and their addresses. Called before the first message is sent.
     fn members(&self, members: &Membership);
 }
 
-/// The transport of a group of one: there is nobody to reach.
+/// A transport that drops every message, for a single-member group.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NullTransport;
 
@@ -62,8 +60,8 @@ impl RaftTransport for NullTransport {
         tracing::debug!(?envelope, "dropped: this group has no other member");
     }
 
-    fn send_snapshot(&self, shipment: Shipment) {
-        tracing::debug!(?shipment, "dropped: this group has no other member");
+    fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
+        tracing::debug!(?snapshot, "dropped: this group has no other member");
     }
 
     fn members(&self, _: &Membership) {}

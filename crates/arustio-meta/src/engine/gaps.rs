@@ -1,14 +1,14 @@
-//! An engine that remembers where nothing is.
+//! An engine wrapper that caches empty key ranges, so that scans can skip tombstones.
 //!
-//! Some families hold what comes and goes: sessions that are renewed, work that is owed and
-//! done. An engine on a disk keeps a mark for each key that was deleted until it has rewritten
-//! its tables, and a scan passes all of them: to learn that nothing is owed costs more the more
-//! was done lately. Here the ranges without any key are remembered in memory, and a scan begins
-//! behind the one in which it starts. They are learned by scans, kept right by every write, and
-//! forgotten with the process: what is read is the same with and without them.
+//! Some column families hold short-lived records, such as sessions that are renewed and pending
+//! operations that complete. RocksDB keeps a tombstone for each deleted key until compaction
+//! removes it, and a scan has to step over all of them. Finding out that no operation is pending
+//! therefore gets slower as more operations complete. This wrapper remembers empty ranges in
+//! memory, and a scan that starts inside one skips to its end. Ranges are discovered by scans, kept
+//! accurate by every write, and never persisted. They do not affect the results of reads.
 //!
-//! Between two keys there is at most one such range, so there are hardly more of them than keys;
-//! beyond a bound none is added.
+//! There is at most one empty range between two keys, so there are hardly more ranges than keys. No
+//! range is added beyond a fixed limit.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -21,38 +21,40 @@ use super::{
     Batch, Direction, Durability, EngineError, EngineKind, Family, KvEngine, Op, Scan, Visit,
 };
 
-/// Most ranges that are remembered: a few MiB.
-const MOST: usize = 1 << 15;
-/// Behind every key of these families, which begin with a small number.
-const END: &[u8] = &[0xff];
+/// Maximum number of empty ranges cached, which amounts to a few MiB.
+const MAX_RANGES: usize = 1 << 15;
+/// A key greater than every key in the tracked column families, whose keys all start with a small
+/// tag byte.
+const END_KEY: &[u8] = &[0xff];
 
-/// Through which things only pass.
-const fn is_passage(family: Family) -> bool {
+/// Returns whether `family` holds short-lived records and therefore accumulates tombstones.
+const fn is_high_churn(family: Family) -> bool {
     matches!(
         family,
         Family::Intents | Family::Effects | Family::Sessions | Family::Jobs
     )
 }
 
-/// An engine above another one.
+/// Wraps an engine and skips known empty key ranges when scanning.
 #[derive(Debug)]
-pub(crate) struct Gaps {
+pub(crate) struct GapCachingEngine {
     inner: Arc<dyn KvEngine>,
-    known: Mutex<Known>,
+    empty_ranges: Mutex<EmptyRanges>,
 }
 
-impl Gaps {
+impl GapCachingEngine {
     pub(crate) fn new(inner: Arc<dyn KvEngine>) -> Self {
         Self {
             inner,
-            known: Mutex::default(),
+            empty_ranges: Mutex::default(),
         }
     }
 
-    /// The next key from `start` on, whatever range it lies in.
+    /// Returns the first key at or after `start` in the whole column family, or `END_KEY` if there
+    /// is none.
     fn next_key(&self, family: Family, start: &[u8]) -> Result<Vec<u8>, EngineError> {
-        let start = self.known.lock().behind(family, start);
-        let mut next = END.to_vec();
+        let start = self.empty_ranges.lock().skip_gap(family, start);
+        let mut next = END_KEY.to_vec();
         let scan = Scan::range(&start, None).limit(1);
         self.inner.scan(family, scan, &mut |key, _| {
             next = key.to_vec();
@@ -62,81 +64,82 @@ impl Gaps {
     }
 }
 
-/// Ranges without a key.
+/// Key ranges that are known to contain no keys.
 #[derive(Debug, Default)]
-struct Known {
-    /// From the first key that is not there to the first that may be.
+struct EmptyRanges {
+    /// Maps the column family and inclusive start of each empty range to its exclusive end.
     ranges: BTreeMap<(Family, Vec<u8>), Vec<u8>>,
-    /// Grows before and after each write; odd during one.
+    /// A sequence counter that is incremented before and after each write, so it is odd during one.
     writes: u64,
 }
 
-impl Known {
-    /// The range that holds a key, or ends there.
-    fn around(&self, family: Family, key: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
-        let upto = (Bound::Unbounded, Bound::Included((family, key.to_vec())));
-        let ((own, start), end) = self.ranges.range(upto).next_back()?;
-        (*own == family && key <= end.as_slice()).then(|| (start.clone(), end.clone()))
+impl EmptyRanges {
+    /// Returns the start and end of the empty range that contains `key` or ends exactly at it.
+    fn range_at(&self, family: Family, key: &[u8]) -> Option<(Vec<u8>, Vec<u8>)> {
+        let up_to = (Bound::Unbounded, Bound::Included((family, key.to_vec())));
+        let ((range_family, start), end) = self.ranges.range(up_to).next_back()?;
+        (*range_family == family && key <= end.as_slice()).then(|| (start.clone(), end.clone()))
     }
 
-    /// Where a scan from `start` on may begin.
-    fn behind(&self, family: Family, start: &[u8]) -> Vec<u8> {
-        self.around(family, start)
+    /// Returns the key at which a scan from `start` can begin: the end of the empty range at
+    /// `start`, or else `start` itself.
+    fn skip_gap(&self, family: Family, start: &[u8]) -> Vec<u8> {
+        self.range_at(family, start)
             .map_or_else(|| start.to_vec(), |(_, end)| end)
     }
 
-    fn learn(&mut self, family: Family, start: &[u8], end: &[u8]) {
+    fn insert_range(&mut self, family: Family, start: &[u8], end: &[u8]) {
         let (mut start, mut end) = (start.to_vec(), end.to_vec());
-        if let Some(before) = self.around(family, &start) {
+        if let Some(before) = self.range_at(family, &start) {
             start = before.0;
             end = end.max(before.1);
         }
         let within = (family, start.clone())..=(family, end.clone());
-        let swallowed: Vec<_> = self
+        let merged: Vec<_> = self
             .ranges
             .range(within)
             .map(|(at, _)| at.clone())
             .collect();
-        for at in swallowed {
+        for at in merged {
             end = self.ranges.remove(&at).unwrap_or_default().max(end);
         }
-        if start < end && self.ranges.len() < MOST {
+        if start < end && self.ranges.len() < MAX_RANGES {
             self.ranges.insert((family, start), end);
         }
     }
 
-    /// There is a key now.
-    fn put(&mut self, family: Family, key: &[u8]) {
+    /// Splits the empty range that contains `key`, which now exists.
+    fn on_put(&mut self, family: Family, key: &[u8]) {
         let Some((start, end)) = self
-            .around(family, key)
+            .range_at(family, key)
             .filter(|(_, end)| key < end.as_slice())
         else {
             return;
         };
         self.ranges.remove(&(family, start.clone()));
-        self.learn(family, &after(key), &end);
-        if start.as_slice() < key && self.ranges.len() < MOST {
+        self.insert_range(family, &successor(key), &end);
+        if start.as_slice() < key && self.ranges.len() < MAX_RANGES {
             self.ranges.insert((family, start), key.to_vec());
         }
     }
 
-    /// There is none any more: the ranges beside it become one.
-    fn deleted(&mut self, family: Family, key: &[u8]) {
-        let behind = after(key);
-        let beside = self.ranges.contains_key(&(family, behind.clone()));
-        if beside || self.around(family, key).is_some() {
-            self.learn(family, key, &behind);
+    /// Merges the deleted `key` into the adjacent empty ranges, if there are any.
+    fn on_delete(&mut self, family: Family, key: &[u8]) {
+        let next = successor(key);
+        let is_adjacent = self.ranges.contains_key(&(family, next.clone()));
+        if is_adjacent || self.range_at(family, key).is_some() {
+            self.insert_range(family, key, &next);
         }
     }
 }
 
-/// The first key behind another one.
-fn after(key: &[u8]) -> Vec<u8> {
+/// Returns the smallest key greater than `key`.
+fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
 #[deny(clippy::missing_trait_methods)]
-impl KvEngine for Gaps {
+impl KvEngine for GapCachingEngine {
     fn kind(&self) -> EngineKind {
         self.inner.kind()
     }
@@ -159,12 +162,15 @@ impl KvEngine for Gaps {
         scan: Scan<'_>,
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError> {
-        if !is_passage(family) || scan.direction == Direction::Backward || scan.is_empty() {
+        if !is_high_churn(family) || scan.direction == Direction::Backward || scan.is_empty() {
             return self.inner.scan(family, scan, visit);
         }
         let (writes, start) = {
-            let known = self.known.lock();
-            (known.writes, known.behind(family, scan.start))
+            let empty_ranges = self.empty_ranges.lock();
+            (
+                empty_ranges.writes,
+                empty_ranges.skip_gap(family, scan.start),
+            )
         };
         let rest = Scan {
             start: &start,
@@ -181,36 +187,39 @@ impl KvEngine for Gaps {
             (Some(first), _) => first,
             (None, Some(end)) if start.as_slice() < end => self.next_key(family, end)?,
             (None, Some(_)) => return Ok(()),
-            (None, None) => END.to_vec(),
+            (None, None) => END_KEY.to_vec(),
         };
-        let mut known = self.known.lock();
-        // What was read during a write may be from before it.
-        if known.writes == writes && writes.is_multiple_of(2) && scan.start < first.as_slice() {
-            known.learn(family, scan.start, &first);
+        let mut empty_ranges = self.empty_ranges.lock();
+        // A scan that overlapped a write may have missed its keys, so do not cache the range then.
+        if empty_ranges.writes == writes
+            && writes.is_multiple_of(2)
+            && scan.start < first.as_slice()
+        {
+            empty_ranges.insert_range(family, scan.start, &first);
         }
         Ok(())
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
-        let passing = batch.ops().iter().filter(|op| is_passage(op.family()));
-        let passing: Vec<Op> = passing.cloned().collect();
+        let tracked_ops = batch.ops().iter().filter(|op| is_high_churn(op.family()));
+        let tracked_ops: Vec<Op> = tracked_ops.cloned().collect();
         {
-            let mut known = self.known.lock();
-            known.writes += 1;
-            for op in &passing {
+            let mut empty_ranges = self.empty_ranges.lock();
+            empty_ranges.writes += 1;
+            for op in &tracked_ops {
                 if let Op::Put { family, key, .. } = op {
-                    known.put(*family, key);
+                    empty_ranges.on_put(*family, key);
                 }
             }
         }
         let written = self.inner.write(batch, durability);
-        let mut known = self.known.lock();
-        known.writes += 1;
+        let mut empty_ranges = self.empty_ranges.lock();
+        empty_ranges.writes += 1;
         let written = written?;
-        for op in &passing {
+        for op in &tracked_ops {
             match op {
-                Op::Put { family, key, .. } => known.put(*family, key),
-                Op::Delete { family, key } => known.deleted(*family, key),
+                Op::Put { family, key, .. } => empty_ranges.on_put(*family, key),
+                Op::Delete { family, key } => empty_ranges.on_delete(*family, key),
                 Op::DeleteRange { .. } => {}
             }
         }
@@ -225,8 +234,8 @@ impl KvEngine for Gaps {
         self.inner.durable_index()
     }
 
-    fn settle(&self) -> Result<(), EngineError> {
-        self.inner.settle()
+    fn flush(&self) -> Result<(), EngineError> {
+        self.inner.flush()
     }
 
     fn checkpoint(&self, into: &Path) -> Result<(), EngineError> {
@@ -234,7 +243,7 @@ impl KvEngine for Gaps {
     }
 
     fn restore(&self, from: &Path) -> Result<(), EngineError> {
-        *self.known.lock() = Known::default();
+        *self.empty_ranges.lock() = EmptyRanges::default();
         self.inner.restore(from)
     }
 
@@ -242,8 +251,8 @@ impl KvEngine for Gaps {
         self.inner.open_copy(from)
     }
 
-    fn room(&self) -> Result<u64, EngineError> {
-        self.inner.room()
+    fn free_space(&self) -> Result<u64, EngineError> {
+        self.inner.free_space()
     }
 
     fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {
@@ -261,7 +270,7 @@ mod tests {
     #[derive(Debug, Clone)]
     enum Step {
         Write(Vec<(u8, bool)>),
-        Look(u8, Option<u8>, usize),
+        Read(u8, Option<u8>, usize),
     }
 
     fn step() -> impl Strategy<Value = Step> {
@@ -269,26 +278,26 @@ mod tests {
         prop_oneof![
             prop::collection::vec((key.clone(), any::<bool>()), 1..5).prop_map(Step::Write),
             (key.clone(), prop::option::of(key), 1..4_usize)
-                .prop_map(|(start, end, limit)| Step::Look(start, end, limit)),
+                .prop_map(|(start, end, limit)| Step::Read(start, end, limit)),
         ]
     }
 
     proptest! {
-        /// And no range is remembered that holds a key.
+        /// Also checks that no cached range contains a key.
         #[test]
-        fn what_is_read_is_the_same_with_and_without_it(steps in prop::collection::vec(step(), 1..60)) {
+        fn scans_match_the_underlying_engine(steps in prop::collection::vec(step(), 1..60)) {
             let plain = Arc::new(MemEngine::new(EngineKind::State));
-            let gaps = Gaps::new(Arc::<MemEngine>::clone(&plain));
+            let gaps = GapCachingEngine::new(Arc::<MemEngine>::clone(&plain));
             for step in steps {
                 match step {
                     Step::Write(changes) => {
                         let mut batch = Batch::new();
-                        for (key, there) in changes {
-                            batch.set(Family::Jobs, vec![key], there.then(Vec::new));
+                        for (key, present) in changes {
+                            batch.set(Family::Jobs, vec![key], present.then(Vec::new));
                         }
                         gaps.write(batch, Durability::Buffered).unwrap();
                     }
-                    Step::Look(start, end, limit) => {
+                    Step::Read(start, end, limit) => {
                         let (start, end) = ([start], end.map(|end| [end]));
                         let end = end.as_ref().map(|end| &end[..]);
                         let scan = Scan::range(&start, end).limit(limit);
@@ -296,7 +305,7 @@ mod tests {
                         prop_assert_eq!(found, plain.scan_to_vec(Family::Jobs, scan).unwrap());
                     }
                 }
-                for ((family, start), end) in &gaps.known.lock().ranges {
+                for ((family, start), end) in &gaps.empty_ranges.lock().ranges {
                     let held = plain.scan_to_vec(*family, Scan::range(start, Some(end))).unwrap();
                     prop_assert!(held.is_empty(), "{start:?} to {end:?} holds {held:?}");
                 }

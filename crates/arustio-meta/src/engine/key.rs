@@ -1,15 +1,18 @@
-//! The keys of every family, in the order that scans rely on.
+//! The key layout of every column family, including the ordering that scans rely on.
 //!
-//! Numbers are big-endian, so that key order is number order. A family that holds more
-//! than one kind of entry starts each key with a tag. Keys of a UFS end with a NUL in
-//! secondary indexes: no path has one, so that `a` never runs into `ab`. What a key means
-//! never changes; a new meaning gets a new tag.
+//! Integers are big-endian, so keys sort in numeric order. In a column family with more than one
+//! kind of entry, each key starts with a tag byte. In secondary indexes, an object key is
+//! terminated by a NUL, which no path contains, so that a lookup of `a` never matches `ab`. The
+//! meaning of a key never changes; a new meaning gets a new tag.
+//!
+//! The documentation of each item starts with the column families that it applies to.
 
 use arustio_types::{InodeId, LogIndex, MountId, NodeId, SessionId, UfsKey};
 
 const RECORD: u8 = 0;
-/// `intents`, `effects`, `sessions`, `nodes` and `jobs`: every record starts with this, and no other
-/// entry does. Those of `jobs` are trees that no name leads to and nobody needs.
+/// `intents`, `effects`, `sessions`, `nodes` and `jobs`: the key prefix of all primary records, as
+/// opposed to index entries. In `jobs`, these records are unlinked trees awaiting garbage
+/// collection.
 pub const RECORDS: &[u8] = &[RECORD];
 const BY_KEY: u8 = 1;
 const BY_TREE: u8 = 2;
@@ -23,31 +26,40 @@ const NODE_INSTANCE: u8 = 1;
 
 const REMOVAL: u8 = 1;
 const REMOVAL_BY_INDEX: u8 = 2;
-/// `jobs`: every removal by its index starts with this, the oldest first.
+/// `jobs`: the key prefix of the index that lists removed directory entries by log index, oldest
+/// first.
 pub const REMOVALS_BY_INDEX: &[u8] = &[REMOVAL_BY_INDEX];
 const DETACHED: u8 = 3;
 
-/// `meta`: what has been applied.
+/// `meta`: the key of the position and time of the last applied log entry.
 pub const APPLIED: &[u8] = b"applied";
-/// `meta`: the next number of each kind.
+/// `meta`: the key of the counters from which IDs are allocated.
 pub const COUNTERS: &[u8] = b"counters";
-/// `meta`: the sum over all records.
+/// `meta`: the key of the state hash, which covers all records.
 pub const STATE_HASH: &[u8] = b"hash";
-/// `meta`: the cluster and its incarnation.
+/// `meta`: the key of the cluster ID and incarnation.
 pub const IDENTITY: &[u8] = b"identity";
-/// `meta`: the last removal of a name that is no longer remembered.
-pub const FORGOTTEN: &[u8] = b"forgotten";
-/// `meta`: the last removal of a name.
-pub const REMOVED: &[u8] = b"removed";
-/// `meta`: who belongs to the group of metadata servers, as consensus encodes it.
+/// `meta`: the key of the log index of the newest entry removal whose tombstone has been discarded.
+pub const LAST_PRUNED_REMOVAL: &[u8] = b"forgotten";
+/// `meta`: the key of the log index of the most recent removal of a directory entry.
+pub const LAST_REMOVAL: &[u8] = b"removed";
+/// `meta`: the key of the Raft group's membership, as encoded by the consensus layer.
 pub const MEMBERS: &[u8] = b"members";
-/// `meta`: the inode of `/`.
+/// `meta`: the key of the root directory's inode ID.
 pub const ROOT: &[u8] = b"root";
-/// `meta`: present once every directory record has a parent pointer.
+/// `meta`: a key that is present once every directory record has a parent pointer.
 pub const PARENTS: &[u8] = b"parents";
-/// `meta`: everything that can be there.
+/// `meta`: all valid keys of this column family.
 pub const ALL_META: &[&[u8]] = &[
-    APPLIED, COUNTERS, STATE_HASH, IDENTITY, FORGOTTEN, REMOVED, MEMBERS, ROOT, PARENTS,
+    APPLIED,
+    COUNTERS,
+    STATE_HASH,
+    IDENTITY,
+    LAST_PRUNED_REMOVAL,
+    LAST_REMOVAL,
+    MEMBERS,
+    ROOT,
+    PARENTS,
 ];
 
 fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
@@ -60,73 +72,79 @@ fn tagged(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     key
 }
 
-/// `dentries`: a name in a directory.
+/// `dentries`: returns the key of the entry `name` in the directory `parent`.
 pub fn dentry(parent: InodeId, name: &str) -> Vec<u8> {
     [&parent.get().to_be_bytes()[..], name.as_bytes()].concat()
 }
 
-/// `dentries`: every name of a directory starts with this.
+/// `dentries`: returns the key prefix of all entries in the directory `parent`.
 pub fn dentries_of(parent: InodeId) -> Vec<u8> {
     parent.get().to_be_bytes().to_vec()
 }
 
-/// The name in a key of `dentries`; `None` when it is no such key.
+/// `dentries`: returns the entry name in `key`, or `None` if the key is malformed.
 pub fn name_of_dentry(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key.get(8..)?).ok()
 }
 
-/// The directory in a key of `dentries`.
+/// `dentries`: returns the parent directory in `key`, or `None` if the key is too short.
 pub fn parent_of_dentry(key: &[u8]) -> Option<InodeId> {
     number(key).map(InodeId::new)
 }
 
-/// `inodes`: a record.
+/// `inodes`: returns the key of an inode record.
 pub fn inode(id: InodeId) -> Vec<u8> {
     id.get().to_be_bytes().to_vec()
 }
 
-/// `mounts` and `credentials`: a mount.
+/// `mounts` and `credentials`: returns the key of a mount's record or credential.
 pub fn mount(id: MountId) -> Vec<u8> {
     id.get().to_be_bytes().to_vec()
 }
 
-/// `intents` and `effects`: a record.
-pub fn owed(id: u64) -> Vec<u8> {
+/// `intents` and `effects`: returns the key of a pending operation's record.
+pub fn pending_op(id: u64) -> Vec<u8> {
     tagged(RECORD, &[&id.to_be_bytes()])
 }
 
-/// `intents` and `effects`: which one lies on a key.
-pub fn owed_on(mount: MountId, key: &UfsKey, id: u64) -> Vec<u8> {
+/// `intents` and `effects`: returns the index key that links an object key to the pending operation
+/// `id`.
+pub fn pending_op_by_key(mount: MountId, key: &UfsKey, id: u64) -> Vec<u8> {
     let (mount, id) = (mount.get().to_be_bytes(), id.to_be_bytes());
     tagged(BY_KEY, &[&mount, key.as_str().as_bytes(), &[0], &id])
 }
 
-/// `intents` and `effects`: those that lie on exactly this key start so.
-pub fn owed_exactly_on(mount: MountId, key: &str) -> Vec<u8> {
+/// `intents` and `effects`: returns the index prefix of all pending operations on exactly this
+/// object key.
+pub fn pending_ops_on_key(mount: MountId, key: &str) -> Vec<u8> {
     tagged(BY_KEY, &[&mount.get().to_be_bytes(), key.as_bytes(), &[0]])
 }
 
-/// `intents` and `effects`: those that lie on a key with this prefix start so.
-pub fn owed_below(mount: MountId, prefix: &str) -> Vec<u8> {
+/// `intents` and `effects`: returns the index prefix of all pending operations on object keys that
+/// start with `prefix`.
+pub fn pending_ops_under(mount: MountId, prefix: &str) -> Vec<u8> {
     tagged(BY_KEY, &[&mount.get().to_be_bytes(), prefix.as_bytes()])
 }
 
-/// `effects`: which one removes a tree.
-pub fn tree_on(mount: MountId, prefix: &UfsKey, id: u64) -> Vec<u8> {
+/// `effects`: returns the index key that links an object key prefix to the effect `id`, which
+/// deletes or renames the tree at that prefix.
+pub fn tree_op_by_prefix(mount: MountId, prefix: &UfsKey, id: u64) -> Vec<u8> {
     let (mount, id) = (mount.get().to_be_bytes(), id.to_be_bytes());
     tagged(BY_TREE, &[&mount, prefix.as_str().as_bytes(), &[0], &id])
 }
 
-/// `effects`: those that remove exactly this tree start so.
-pub fn tree_exactly_on(mount: MountId, prefix: &str) -> Vec<u8> {
+/// `effects`: returns the index prefix of all effects that delete or rename the tree at exactly
+/// `prefix`.
+pub fn tree_ops_on_prefix(mount: MountId, prefix: &str) -> Vec<u8> {
     tagged(
         BY_TREE,
         &[&mount.get().to_be_bytes(), prefix.as_bytes(), &[0]],
     )
 }
 
-/// `effects`: those that remove a tree below this prefix start so.
-pub fn trees_below(mount: MountId, prefix: &str) -> Vec<u8> {
+/// `effects`: returns the index prefix of all effects that delete or rename a tree at or under
+/// `prefix`.
+pub fn tree_ops_under(mount: MountId, prefix: &str) -> Vec<u8> {
     tagged(BY_TREE, &[&mount.get().to_be_bytes(), prefix.as_bytes()])
 }
 
@@ -140,28 +158,30 @@ pub fn lost_files(mount: MountId) -> Vec<u8> {
     tagged(LOST_FILE, &[&mount.get().to_be_bytes()])
 }
 
-/// The number at the end of an index key.
+/// Returns the big-endian `u64` in the last 8 bytes of an index key, or `None` if the key is too
+/// short.
 pub fn last_number(key: &[u8]) -> Option<u64> {
     let tail = key.len().checked_sub(8)?;
     number(&key[tail..])
 }
 
-/// The number that follows the tag.
+/// Returns the big-endian `u64` after a key's tag byte, or `None` if the key is too short.
 pub fn tagged_number(key: &[u8]) -> Option<u64> {
     number(key.get(1..)?)
 }
 
-/// The number at the beginning: a key of `inodes`, `mounts` or `credentials`, or a value that is one.
+/// Returns the big-endian `u64` at the start of `bytes`, or `None` if it is too short. Use it for
+/// keys of `inodes`, `mounts` and `credentials`, and for values that are a single integer.
 pub fn number(bytes: &[u8]) -> Option<u64> {
     bytes.first_chunk::<8>().map(|raw| u64::from_be_bytes(*raw))
 }
 
-/// `sessions`: a record.
+/// `sessions`: returns the key of a session record.
 pub fn session(id: SessionId) -> Vec<u8> {
     tagged(RECORD, &[&id.get().to_be_bytes()])
 }
 
-/// `sessions`: the outcome of a request.
+/// `sessions`: returns the key of the recorded outcome of a session's request.
 pub fn outcome(session: SessionId, sequence: u64) -> Vec<u8> {
     tagged(
         SESSION_OUTCOME,
@@ -169,12 +189,12 @@ pub fn outcome(session: SessionId, sequence: u64) -> Vec<u8> {
     )
 }
 
-/// `sessions`: whether a key is that of an outcome.
+/// `sessions`: returns whether `key` is the key of a recorded outcome.
 pub fn is_outcome(key: &[u8]) -> bool {
     key.first() == Some(&SESSION_OUTCOME)
 }
 
-/// `sessions`: which session a nonce opened.
+/// `sessions`: returns the index key that maps a client's nonce to the session opened with it.
 pub fn session_nonce(nonce: u128) -> Vec<u8> {
     tagged(SESSION_NONCE, &[&nonce.to_be_bytes()])
 }
@@ -184,7 +204,8 @@ pub fn client_sessions(client: arustio_types::ClientId) -> Vec<u8> {
     tagged(SESSION_NONCE, &[&client.get().to_be_bytes()])
 }
 
-/// `sessions`: by the replicated millisecond at which they expire.
+/// `sessions`: returns the index key that orders a session by its expiry, in milliseconds of
+/// replicated time.
 pub fn session_expiry(expires_at: u64, id: SessionId) -> Vec<u8> {
     tagged(
         SESSION_EXPIRY,
@@ -192,20 +213,20 @@ pub fn session_expiry(expires_at: u64, id: SessionId) -> Vec<u8> {
     )
 }
 
-/// What a key of `sessions` stands for.
+/// A parsed key of the `sessions` column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SessionEntry {
-    /// A session.
+    /// The key of a session record.
     Record(SessionId),
-    /// The outcome of one of its requests.
+    /// The key of a request's recorded outcome, with its session and sequence number.
     Outcome(SessionId, u64),
-    /// Which session a nonce opened.
+    /// An index key that maps a nonce to its session.
     Nonce,
-    /// When a session expires.
+    /// An expiry index key, with the expiry in milliseconds of replicated time and the session.
     Expiry(u64, SessionId),
 }
 
-/// `sessions`: what a key stands for; `None` when it is no such key.
+/// `sessions`: parses `key`. Returns `None` if it is malformed.
 pub fn session_entry(key: &[u8]) -> Option<SessionEntry> {
     let (tag, rest) = key.split_first()?;
     let first = number(rest);
@@ -219,43 +240,47 @@ pub fn session_entry(key: &[u8]) -> Option<SessionEntry> {
     })
 }
 
-/// `nodes`: a record.
+/// `nodes`: returns the key of a block node's record.
 pub fn node(id: NodeId) -> Vec<u8> {
     tagged(RECORD, &[&id.get().to_be_bytes()])
 }
 
-/// `nodes`: which node has this data directory.
+/// `nodes`: returns the index key that maps a data directory's ID to its block node.
 pub fn node_instance(instance: u128) -> Vec<u8> {
     tagged(NODE_INSTANCE, &[&instance.to_be_bytes()])
 }
 
-/// `jobs`: a tree that no name leads to and nobody needs.
+/// `jobs`: returns the key that queues the unlinked tree at `root` for garbage collection.
 pub fn garbage(root: InodeId) -> Vec<u8> {
     tagged(RECORD, &[&root.get().to_be_bytes()])
 }
 
-/// `jobs`: what is noted of a tree that no name leads to.
+/// `jobs`: returns the key of the bookkeeping record for the unlinked tree at `root`.
 pub fn detached(root: InodeId) -> Vec<u8> {
     tagged(DETACHED, &[&root.get().to_be_bytes()])
 }
 
-/// `jobs`: when a name of a directory went.
+/// `jobs`: returns the key of the tombstone that records when the entry `name` was removed from
+/// `dir`.
 pub fn removal(dir: InodeId, name: &str) -> Vec<u8> {
     tagged(REMOVAL, &[&dir.get().to_be_bytes(), name.as_bytes()])
 }
 
-/// `jobs`: the same by the entry of the log that removed it.
-pub fn removal_by_index(at: LogIndex, dir: InodeId, name: &str) -> Vec<u8> {
-    let (at, dir) = (at.get().to_be_bytes(), dir.get().to_be_bytes());
-    tagged(REMOVAL_BY_INDEX, &[&at, &dir, name.as_bytes()])
+/// `jobs`: returns the index key that orders the tombstone of a removed entry by the log index of
+/// its removal.
+pub fn removal_by_index(index: LogIndex, dir: InodeId, name: &str) -> Vec<u8> {
+    let (index, dir) = (index.get().to_be_bytes(), dir.get().to_be_bytes());
+    tagged(REMOVAL_BY_INDEX, &[&index, &dir, name.as_bytes()])
 }
 
-/// `jobs`: where the removals since an entry begin.
-pub fn removals_since(at: LogIndex) -> Vec<u8> {
-    tagged(REMOVAL_BY_INDEX, &[&at.get().to_be_bytes()])
+/// `jobs`: returns the index key at which to start a scan of entries removed at or after log index
+/// `index`.
+pub fn removals_since(index: LogIndex) -> Vec<u8> {
+    tagged(REMOVAL_BY_INDEX, &[&index.get().to_be_bytes()])
 }
 
-/// `jobs`: which entry removed a name, and the key that says when that name went.
+/// `jobs`: parses a [`removal_by_index`] key into the log index of the removal and the tombstone's
+/// [`removal`] key. Returns `None` for any other key.
 pub fn removal_of_index(key: &[u8]) -> Option<(LogIndex, Vec<u8>)> {
     let rest = key.strip_prefix(&[REMOVAL_BY_INDEX])?;
     let dir_and_name = rest.get(8..).filter(|rest| rest.len() > 8)?;
@@ -265,18 +290,18 @@ pub fn removal_of_index(key: &[u8]) -> Option<(LogIndex, Vec<u8>)> {
     ))
 }
 
-/// What a key of `jobs` stands for.
+/// A parsed key of the `jobs` column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JobEntry {
-    /// A tree to be freed.
+    /// An unlinked tree awaiting garbage collection, identified by its root.
     Garbage(InodeId),
-    /// A name that went, by its directory or by the entry that removed it.
+    /// The tombstone of a removed directory entry, or its index entry.
     Removal,
-    /// What is noted of a tree that no name leads to.
+    /// The bookkeeping record of an unlinked tree, identified by its root.
     Detached(InodeId),
 }
 
-/// `jobs`: what a key stands for; `None` when it is no such key.
+/// `jobs`: parses `key`. Returns `None` if it is malformed.
 pub fn job_entry(key: &[u8]) -> Option<JobEntry> {
     let (tag, rest) = key.split_first()?;
     let first = number(rest).map(InodeId::new);
@@ -293,13 +318,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_keep_the_order_of_numbers_and_never_run_into_each_other() {
+    fn keys_sort_numerically_and_prefixes_do_not_collide() {
         assert!(inode(InodeId::new(2)) < inode(InodeId::new(256)));
         let mount = MountId::new(1);
-        let on_a = owed_on(mount, &UfsKey::new("a"), 7);
-        assert!(on_a.starts_with(&owed_exactly_on(mount, "a")));
-        assert!(!owed_on(mount, &UfsKey::new("ab"), 7).starts_with(&owed_exactly_on(mount, "a")));
-        assert!(owed_on(mount, &UfsKey::new("a/b"), 7).starts_with(&owed_below(mount, "a/")));
+        let on_a = pending_op_by_key(mount, &UfsKey::new("a"), 7);
+        assert!(on_a.starts_with(&pending_ops_on_key(mount, "a")));
+        assert!(
+            !pending_op_by_key(mount, &UfsKey::new("ab"), 7)
+                .starts_with(&pending_ops_on_key(mount, "a"))
+        );
+        assert!(
+            pending_op_by_key(mount, &UfsKey::new("a/b"), 7)
+                .starts_with(&pending_ops_under(mount, "a/"))
+        );
         assert_eq!(last_number(&on_a), Some(7));
         let key = dentry(InodeId::new(3), "x");
         assert_eq!(name_of_dentry(&key), Some("x"));

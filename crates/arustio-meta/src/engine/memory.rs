@@ -1,8 +1,8 @@
-//! The engine in memory: ordered maps, with crashes on demand.
+//! An in-memory key/value engine built on ordered maps, with simulated crashes.
 //!
-//! It is the fake of every test above the seam, and the only engine of builds without
-//! RocksDB. [`MemEngine::crashing`] remembers which batches no sync has covered, so that a
-//! test can forget any suffix of them, as a machine that lost power would.
+//! It is the fake used by all tests of code above the engine interface, and the only engine in
+//! builds without RocksDB. [`MemEngine::crashing`] tracks unsynced batches, so that a test can
+//! discard any suffix of them, as a power loss would.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,73 +18,73 @@ use super::{
     Batch, Direction, Durability, EngineError, EngineKind, Family, KvEngine, Op, Scan, Visit,
 };
 
-/// Checkpoints that lie in memory and not in files, by the path that they were given: what a
-/// simulated disk holds.
+/// A simulated disk that stores checkpoints in memory, keyed by path.
 #[derive(Debug, Default)]
 pub struct MemFiles(Mutex<BTreeMap<PathBuf, Vec<u8>>>);
 
 impl MemFiles {
-    /// Copies a checkpoint, as a transport does; says whether there is one.
+    /// Copies the checkpoint at `from` to `to`, as a snapshot transfer would. Returns `false` if
+    /// there is none at `from`.
     pub fn copy(&self, from: &Path, to: &Path) -> bool {
-        let mut shelf = self.0.lock();
-        let copy = shelf.get(from).cloned();
-        let copied = copy.map(|bytes| shelf.insert(to.to_owned(), bytes));
+        let mut files = self.0.lock();
+        let copy = files.get(from).cloned();
+        let copied = copy.map(|bytes| files.insert(to.to_owned(), bytes));
         copied.is_some()
     }
 
-    /// Forgets every checkpoint below a folder.
-    pub fn clear(&self, folder: &Path) {
-        self.0.lock().retain(|path, _| !path.starts_with(folder));
+    /// Deletes all checkpoints under `dir`.
+    pub fn clear(&self, dir: &Path) {
+        self.0.lock().retain(|path, _| !path.starts_with(dir));
     }
 }
 
 type Maps = BTreeMap<Family, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// Name of the one file of a checkpoint.
-const CHECKPOINT: &str = "memory.checkpoint";
-/// First bytes of that file: what it is, and its format.
+/// Name of the only file in a checkpoint directory.
+const CHECKPOINT_FILE: &str = "memory.checkpoint";
+/// Magic bytes at the start of a checkpoint file, including the format version.
 const MAGIC: &[u8; 8] = b"ARUMEM\x00\x01";
 
-/// An ordered map for each family.
+/// An in-memory [`KvEngine`] with one ordered map per column family.
 #[derive(Debug)]
 pub struct MemEngine {
     kind: EngineKind,
-    /// Read recursively, because a visitor of a scan may read other keys.
+    /// Readers lock this recursively, because a scan's visitor may read other keys.
     inner: RwLock<Inner>,
-    /// Where checkpoints go instead of into files.
-    shelf: Option<Arc<MemFiles>>,
-    /// What it says is left on its disk.
-    room: AtomicU64,
+    /// The simulated disk for checkpoints. If `None`, they are written to real files.
+    files: Option<Arc<MemFiles>>,
+    /// The free disk space that the engine reports, in bytes.
+    free_space: AtomicU64,
 }
 
 #[derive(Debug, Clone)]
 struct Inner {
     maps: Maps,
-    /// What a crash would leave, and the batches after it; absent where nobody crashes.
-    crash: Option<Crash>,
+    /// The durable contents and the unsynced batches. `None` if crashes are not simulated.
+    crash: Option<CrashState>,
     written: u64,
     durable: u64,
 }
 
 #[derive(Debug, Clone)]
-struct Crash {
+struct CrashState {
     durable: Maps,
     unsynced: Vec<Batch>,
 }
 
 impl MemEngine {
-    /// An empty engine that never crashes.
+    /// Creates an empty engine without crash simulation.
     pub fn new(kind: EngineKind) -> Self {
         Self::with(kind, empty(kind), false)
     }
 
-    /// An empty engine that can lose what was not synced.
+    /// Creates an empty engine that tracks unsynced batches, so that `after_crash` can drop them.
     pub fn crashing(kind: EngineKind) -> Self {
         Self::with(kind, empty(kind), true)
     }
 
     fn with(kind: EngineKind, maps: Maps, crashes: bool) -> Self {
-        let crash = crashes.then(|| Crash {
+        let crash = crashes.then(|| CrashState {
             durable: maps.clone(),
             unsynced: Vec::new(),
         });
@@ -97,34 +97,32 @@ impl MemEngine {
         Self {
             kind,
             inner: RwLock::new(inner),
-            shelf: None,
-            room: AtomicU64::new(u64::MAX),
+            files: None,
+            free_space: AtomicU64::new(u64::MAX),
         }
     }
 
-    /// Says from now on that so much is left on its disk. It stores what it is given all the
-    /// same.
-    pub fn set_room(&self, bytes: u64) {
-        self.room.store(bytes, Ordering::Relaxed);
+    /// Sets the free disk space that the engine reports. Writes succeed regardless of this value.
+    pub fn set_free_space(&self, bytes: u64) {
+        self.free_space.store(bytes, Ordering::Relaxed);
     }
 
-    /// The same engine, with its checkpoints on a shelf.
-    pub fn on_shelf(self, shelf: Arc<MemFiles>) -> Self {
+    /// Makes the engine store its checkpoints in `files` instead of on disk.
+    pub fn with_files(self, files: Arc<MemFiles>) -> Self {
         Self {
-            shelf: Some(shelf),
+            files: Some(files),
             ..self
         }
     }
 
-    /// Number of batches that no sync has covered.
+    /// Returns the number of batches written since the last sync, or 0 without crash simulation.
     pub fn unsynced(&self) -> usize {
         let inner = self.inner.read_recursive();
         inner.crash.as_ref().map_or(0, |crash| crash.unsynced.len())
     }
 
-    /// A new engine with what a machine would find after losing power now, if the first
-    /// `kept` unsynced batches had reached the disk by themselves. Without crash
-    /// simulation everything survives.
+    /// Returns a new engine with the contents that would survive a power loss now, if the first
+    /// `kept` unsynced batches had reached the disk. Without crash simulation, everything survives.
     pub fn after_crash(&self, kept: usize) -> MemEngine {
         let inner = self.inner.read_recursive();
         let maps = match &inner.crash {
@@ -137,12 +135,12 @@ impl MemEngine {
             }
         };
         Self {
-            shelf: self.shelf.clone(),
+            files: self.files.clone(),
             ..Self::with(self.kind, maps, inner.crash.is_some())
         }
     }
 
-    /// A number that is equal for equal contents, for traces of deterministic tests.
+    /// Returns a checksum of the engine's contents, for comparing runs of deterministic tests.
     pub fn fingerprint(&self) -> u32 {
         crc32c::crc32c(&encode(&self.inner.read().maps))
     }
@@ -158,10 +156,10 @@ impl MemEngine {
     }
 
     fn read_copy(&self, from: &Path) -> Result<Maps, EngineError> {
-        let path = from.join(CHECKPOINT);
-        let bytes = match &self.shelf {
-            Some(shelf) => {
-                let bytes = shelf.0.lock().get(from).cloned();
+        let path = from.join(CHECKPOINT_FILE);
+        let bytes = match &self.files {
+            Some(files) => {
+                let bytes = files.0.lock().get(from).cloned();
                 bytes.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
             }
             None => fs::read(&path),
@@ -171,10 +169,10 @@ impl MemEngine {
             path: path.clone(),
             source,
         })?;
-        decode(self.kind, &bytes).map_err(|detail| self.damaged(&path, detail))
+        decode(self.kind, &bytes).map_err(|detail| self.corruption_error(&path, detail))
     }
 
-    fn damaged(&self, path: &Path, detail: &str) -> EngineError {
+    fn corruption_error(&self, path: &Path, detail: &str) -> EngineError {
         EngineError::Corrupt {
             kind: self.kind,
             path: path.to_owned(),
@@ -272,14 +270,14 @@ impl KvEngine for MemEngine {
         self.inner.read().durable
     }
 
-    fn settle(&self) -> Result<(), EngineError> {
+    fn flush(&self) -> Result<(), EngineError> {
         Ok(())
     }
 
     fn checkpoint(&self, into: &Path) -> Result<(), EngineError> {
         let bytes = encode(&self.inner.read().maps);
-        if let Some(shelf) = &self.shelf {
-            shelf.0.lock().insert(into.to_owned(), bytes);
+        if let Some(files) = &self.files {
+            files.0.lock().insert(into.to_owned(), bytes);
             return Ok(());
         }
         let failed = |action| {
@@ -291,8 +289,8 @@ impl KvEngine for MemEngine {
             }
         };
         fs::create_dir(into).map_err(failed("create the folder of a checkpoint"))?;
-        let mut file =
-            fs::File::create_new(into.join(CHECKPOINT)).map_err(failed("create a checkpoint"))?;
+        let mut file = fs::File::create_new(into.join(CHECKPOINT_FILE))
+            .map_err(failed("create a checkpoint"))?;
         file.write_all(&bytes)
             .and_then(|()| file.sync_all())
             .map_err(failed("write a checkpoint"))
@@ -315,8 +313,8 @@ impl KvEngine for MemEngine {
         Ok(Box::new(Self::with(self.kind, maps, false)))
     }
 
-    fn room(&self) -> Result<u64, EngineError> {
-        Ok(self.room.load(Ordering::Relaxed))
+    fn free_space(&self) -> Result<u64, EngineError> {
+        Ok(self.free_space.load(Ordering::Relaxed))
     }
 
     fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {
@@ -347,11 +345,11 @@ fn apply(maps: &mut Maps, batch: &Batch) {
             Op::DeleteRange { start, end, .. } => {
                 if start < end {
                     let bounds = (Bound::Included(start), Bound::Excluded(end));
-                    let doomed: Vec<_> = map
+                    let keys: Vec<_> = map
                         .range::<Vec<u8>, _>(bounds)
                         .map(|(key, _)| key.clone())
                         .collect();
-                    for key in doomed {
+                    for key in keys {
                         map.remove(&key);
                     }
                 }
@@ -360,8 +358,8 @@ fn apply(maps: &mut Maps, batch: &Batch) {
     }
 }
 
-/// Magic, then family name, key and value of each pair, each with its length, then the
-/// checksum of everything before.
+/// Encodes a checkpoint: the magic bytes, then the length-prefixed column family name, key and
+/// value of each pair, then a CRC-32C of all preceding bytes.
 fn encode(maps: &Maps) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     for (family, map) in maps {
@@ -415,24 +413,24 @@ mod tests {
     impl EngineFactory for Memory {
         type Engine = MemEngine;
 
-        fn fresh(&self, kind: EngineKind, _folder: &Path) -> MemEngine {
+        fn fresh(&self, kind: EngineKind, _dir: &Path) -> MemEngine {
             MemEngine::crashing(kind)
         }
 
-        fn reopen(&self, engine: MemEngine, _folder: &Path) -> Option<MemEngine> {
+        fn reopen(&self, engine: MemEngine, _dir: &Path) -> Option<MemEngine> {
             let kept = engine.unsynced();
             Some(engine.after_crash(kept))
         }
     }
 
     #[test]
-    fn it_conforms() {
+    fn passes_the_engine_conformance_suite() {
         let scratch = tempfile::tempdir().unwrap();
         run(&Memory, scratch.path());
     }
 
     #[test]
-    fn a_crash_keeps_a_prefix_that_holds_everything_synced() {
+    fn crash_keeps_a_prefix_that_includes_all_synced_batches() {
         let engine = MemEngine::crashing(EngineKind::State);
         for number in 0..6u8 {
             let mut batch = Batch::new();
@@ -453,14 +451,14 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_checkpoint_is_refused() {
+    fn corrupt_checkpoint_is_rejected() {
         let scratch = tempfile::tempdir().unwrap();
         let engine = MemEngine::new(EngineKind::State);
         let copy = scratch.path().join("copy");
         engine.checkpoint(&copy).unwrap();
-        let mut bytes = fs::read(copy.join(CHECKPOINT)).unwrap();
+        let mut bytes = fs::read(copy.join(CHECKPOINT_FILE)).unwrap();
         bytes[3] ^= 1;
-        fs::write(copy.join(CHECKPOINT), bytes).unwrap();
+        fs::write(copy.join(CHECKPOINT_FILE), bytes).unwrap();
         let error = engine.restore(&copy).unwrap_err();
         assert!(matches!(error, EngineError::Corrupt { .. }));
     }

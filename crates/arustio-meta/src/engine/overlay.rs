@@ -1,12 +1,12 @@
-//! A batch in the making that reads its own writes.
+//! A write batch that can read its own writes.
 //!
-//! Applying a slice of log entries is one engine batch, and a later entry must see what
-//! an earlier one of the same slice did. An overlay keeps the pending changes in ordered
-//! maps above the engine, answers reads from both, and ends as a [`Batch`]. It may remember
-//! what the engine answered: the commands of one slice read the same directories, and who
-//! ends it may want to know what each change replaces.
+//! A slice of log entries is applied as one engine batch, and each entry must see the changes of
+//! earlier entries in the slice. An overlay holds the pending changes in ordered maps on top of the
+//! engine, serves reads from both, and is finally converted to a [`Batch`]. It can also cache the
+//! engine's values, because commands in a slice tend to read the same directories, and the caller
+//! may need the value that each change replaces.
 //!
-//! Range deletes are not offered: the state machine deletes keys that it has read.
+//! Range deletes are not supported: the state machine only deletes keys that it has read.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
@@ -15,44 +15,45 @@ use std::ops::{Bound, ControlFlow};
 use super::{Batch, Direction, EngineError, Family, KvEngine, Scan, Visit};
 
 type Pending = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
-type Seen = HashMap<Vec<u8>, Option<Vec<u8>>>;
+type ReadCache = HashMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// What was pending for a key before a change: nothing, or a value or removal.
-type Before = (Family, Vec<u8>, Option<Option<Vec<u8>>>);
+/// A column family, a key, and the key's pending state before a change: `None` for no change,
+/// `Some(None)` for a deletion, or a value.
+type UndoEntry = (Family, Vec<u8>, Option<Option<Vec<u8>>>);
 
-/// Pending changes above an engine. Nothing reaches the engine before the batch from
+/// Pending changes layered over an engine. The engine is not modified until the batch from
 /// [`Overlay::into_batch`] is written.
 #[derive(Debug)]
 pub struct Overlay<'e> {
     engine: &'e dyn KvEngine,
     pending: BTreeMap<Family, Pending>,
-    /// What the engine answered, where that is remembered.
-    seen: Option<RefCell<BTreeMap<Family, Seen>>>,
-    /// Changes since the savepoint, in order.
-    journal: Vec<Before>,
+    /// Values already read from the engine, or `None` if read caching is disabled.
+    read_cache: Option<RefCell<BTreeMap<Family, ReadCache>>>,
+    /// Undo entries for the changes since the last savepoint, oldest first.
+    undo_log: Vec<UndoEntry>,
 }
 
 impl<'e> Overlay<'e> {
-    /// No change yet.
+    /// Creates an overlay with no pending changes.
     pub fn new(engine: &'e dyn KvEngine) -> Self {
         Self {
             engine,
             pending: BTreeMap::new(),
-            seen: None,
-            journal: Vec::new(),
+            read_cache: None,
+            undo_log: Vec::new(),
         }
     }
 
-    /// The same; what the engine answers is asked once and kept. For a bounded number of
-    /// reads, while nobody else writes.
-    pub fn remembering(engine: &'e dyn KvEngine) -> Self {
+    /// Creates an overlay that caches the values it reads from the engine. Use it only for a
+    /// bounded number of reads, and only while there is no other writer.
+    pub fn with_read_cache(engine: &'e dyn KvEngine) -> Self {
         Self {
-            seen: Some(RefCell::default()),
+            read_cache: Some(RefCell::default()),
             ..Self::new(engine)
         }
     }
 
-    /// The value of a key, pending changes included.
+    /// Returns the value of `key`, taking pending changes into account.
     pub fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
         match self.pending.get(&family).and_then(|map| map.get(key)) {
             Some(pending) => Ok(pending.clone()),
@@ -60,22 +61,23 @@ impl<'e> Overlay<'e> {
         }
     }
 
-    /// The value of a key without pending changes.
+    /// Returns the engine's value for `key`, ignoring pending changes.
     fn stored(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        let Some(seen) = &self.seen else {
+        let Some(read_cache) = &self.read_cache else {
             return self.engine.get(family, key);
         };
-        let mut seen = seen.borrow_mut();
-        let known = seen.entry(family).or_default();
-        if let Some(value) = known.get(key) {
+        let mut read_cache = read_cache.borrow_mut();
+        let cached = read_cache.entry(family).or_default();
+        if let Some(value) = cached.get(key) {
             return Ok(value.clone());
         }
         let value = self.engine.get(family, key)?;
-        known.insert(key.to_vec(), value.clone());
+        cached.insert(key.to_vec(), value.clone());
         Ok(value)
     }
 
-    /// The values of keys that ascend, in their order, pending changes included.
+    /// Returns the values of `keys`, which must be in ascending order, taking pending changes into
+    /// account.
     pub fn get_many(
         &self,
         family: Family,
@@ -93,12 +95,12 @@ impl<'e> Overlay<'e> {
         Ok(values)
     }
 
-    /// Sets a key.
+    /// Sets `key` to `value` in the overlay.
     pub fn put(&mut self, family: Family, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
         self.change(family, key.into(), Some(value.into()));
     }
 
-    /// Removes a key; absent is fine.
+    /// Deletes `key` in the overlay. It is not an error if the key does not exist.
     pub fn delete(&mut self, family: Family, key: impl Into<Vec<u8>>) {
         self.change(family, key.into(), None);
     }
@@ -106,17 +108,17 @@ impl<'e> Overlay<'e> {
     fn change(&mut self, family: Family, key: Vec<u8>, value: Option<Vec<u8>>) {
         let map = self.pending.entry(family).or_default();
         let before = map.insert(key.clone(), value);
-        self.journal.push((family, key, before));
+        self.undo_log.push((family, key, before));
     }
 
-    /// Keeps every change so far: a later [`Overlay::rollback`] returns to here.
+    /// Sets a savepoint. A later [`Overlay::rollback`] keeps all changes made before it.
     pub fn savepoint(&mut self) {
-        self.journal.clear();
+        self.undo_log.clear();
     }
 
-    /// Forgets the changes since the last savepoint.
+    /// Undoes all changes since the last savepoint.
     pub fn rollback(&mut self) {
-        while let Some((family, key, before)) = self.journal.pop() {
+        while let Some((family, key, before)) = self.undo_log.pop() {
             let map = self.pending.entry(family).or_default();
             match before {
                 Some(value) => map.insert(key, value),
@@ -125,7 +127,8 @@ impl<'e> Overlay<'e> {
         }
     }
 
-    /// Visits pairs of a range in key order, pending changes included.
+    /// Calls `visit` for each key/value pair in the range, in the scan's order, taking pending
+    /// changes into account.
     pub fn scan(
         &self,
         family: Family,
@@ -154,69 +157,71 @@ impl<'e> Overlay<'e> {
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError> {
         let mut pending = pending.peekable();
-        let mut left = scan.limit;
-        let mut ended = false;
+        let mut remaining = scan.limit;
+        let mut done = false;
         let earlier = |a: &[u8], b: &[u8]| match scan.direction {
             Direction::Forward => a < b,
             Direction::Backward => a > b,
         };
-        let mut emit = |key: &[u8], value: &[u8], ended: &mut bool| {
-            left -= 1;
-            *ended = visit(key, value).is_break() || left == 0;
+        let mut emit = |key: &[u8], value: &[u8], done: &mut bool| {
+            remaining -= 1;
+            *done = visit(key, value).is_break() || remaining == 0;
         };
-        // Deleted keys hide stored ones, so the stored side is not limited by count.
+        // Pending deletions hide stored keys, so the limit cannot be applied to the engine's scan.
         let stored = Scan {
             limit: usize::MAX,
             ..scan
         };
         self.engine.scan(family, stored, &mut |key, value| {
-            while let Some((ours, new)) = pending.next_if(|(ours, _)| earlier(ours, key)) {
+            while let Some((pending_key, new)) =
+                pending.next_if(|(pending_key, _)| earlier(pending_key, key))
+            {
                 if let Some(new) = new {
-                    emit(ours, new, &mut ended);
+                    emit(pending_key, new, &mut done);
                 }
-                if ended {
+                if done {
                     return ControlFlow::Break(());
                 }
             }
-            match pending.next_if(|(ours, _)| ours.as_slice() == key) {
-                Some((_, Some(new))) => emit(key, new, &mut ended),
+            match pending.next_if(|(pending_key, _)| pending_key.as_slice() == key) {
+                Some((_, Some(new))) => emit(key, new, &mut done),
                 Some((_, None)) => {}
-                None => emit(key, value, &mut ended),
+                None => emit(key, value, &mut done),
             }
-            if ended {
+            if done {
                 return ControlFlow::Break(());
             }
             ControlFlow::Continue(())
         })?;
         for (key, value) in pending {
-            if ended {
+            if done {
                 break;
             }
             if let Some(value) = value {
-                emit(key, value, &mut ended);
+                emit(key, value, &mut done);
             }
         }
         Ok(())
     }
 
-    /// Whether nothing would change.
+    /// Returns whether the overlay has no pending changes.
     pub fn is_empty(&self) -> bool {
         self.pending.values().all(BTreeMap::is_empty)
     }
 
-    /// Every key that has another value now, with both values, in the order of families
-    /// and keys.
+    /// Returns every key whose value has changed, with its old and new values, ordered by column
+    /// family and key.
     pub fn into_changes(self) -> Result<Vec<Change>, EngineError> {
-        let mut seen = self.seen.map(RefCell::into_inner).unwrap_or_default();
+        let mut read_cache = self.read_cache.map(RefCell::into_inner).unwrap_or_default();
         let mut changes = Vec::new();
         for (family, pending) in self.pending {
-            let known = seen.remove(&family).unwrap_or_default();
-            changes_of(self.engine, family, pending, known, &mut changes)?;
+            let cached = read_cache.remove(&family).unwrap_or_default();
+            changes_of(self.engine, family, pending, cached, &mut changes)?;
         }
         Ok(changes)
     }
 
-    /// Every change, as one batch.
+    /// Converts all pending changes into one write batch.
     pub fn into_batch(self) -> Batch {
         let mut batch = Batch::new();
         for (family, map) in self.pending {
@@ -228,16 +233,16 @@ impl<'e> Overlay<'e> {
     }
 }
 
-/// A key and what it was and is.
+/// A changed key with its old and new values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// Where.
+    /// The column family of the key.
     pub family: Family,
-    /// Which.
+    /// The key that changed.
     pub key: Vec<u8>,
-    /// Before; `None` where there was nothing.
+    /// The previous value, or `None` if the key did not exist.
     pub old: Option<Vec<u8>>,
-    /// After; `None` where there is nothing.
+    /// The new value, or `None` if the key was deleted.
     pub new: Option<Vec<u8>>,
 }
 
@@ -245,15 +250,15 @@ fn changes_of(
     engine: &dyn KvEngine,
     family: Family,
     pending: Pending,
-    mut known: Seen,
+    mut cached: ReadCache,
     changes: &mut Vec<Change>,
 ) -> Result<(), EngineError> {
-    let unknown = pending.keys().filter(|key| !known.contains_key(*key));
-    let unknown: Vec<Vec<u8>> = unknown.cloned().collect();
-    let values = engine.get_many(family, &unknown)?;
-    known.extend(unknown.into_iter().zip(values));
+    let uncached = pending.keys().filter(|key| !cached.contains_key(*key));
+    let uncached: Vec<Vec<u8>> = uncached.cloned().collect();
+    let values = engine.get_many(family, &uncached)?;
+    cached.extend(uncached.into_iter().zip(values));
     for (key, new) in pending {
-        let old = known.remove(&key).flatten();
+        let old = cached.remove(&key).flatten();
         if old != new {
             changes.push(Change {
                 family,
@@ -319,14 +324,14 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_told_with_what_they_replace() {
+    fn changes_include_the_values_they_replace() {
         let engine = MemEngine::new(EngineKind::State);
         let mut batch = Batch::new();
         for key in ["a", "b", "c"] {
             batch.put(Family::Inodes, key, "1");
         }
         engine.write(batch, Durability::Buffered).unwrap();
-        for mut overlay in [Overlay::new(&engine), Overlay::remembering(&engine)] {
+        for mut overlay in [Overlay::new(&engine), Overlay::with_read_cache(&engine)] {
             assert_eq!(
                 overlay.get(Family::Inodes, b"b").unwrap(),
                 Some(b"1".to_vec())
@@ -336,16 +341,16 @@ mod tests {
             overlay.delete(Family::Inodes, "c");
             overlay.delete(Family::Inodes, "d");
             overlay.put(Family::Dentries, "a", "3");
-            let told = overlay.into_changes().unwrap();
+            let changes = overlay.into_changes().unwrap();
             let text =
                 |value: &Option<Vec<u8>>| value.clone().map(|v| String::from_utf8(v).unwrap());
-            let told: Vec<_> = told
+            let changes: Vec<_> = changes
                 .iter()
                 .map(|change| (change.family, text(&change.old), text(&change.new)))
                 .collect();
             let one = || Some("1".to_owned());
             assert_eq!(
-                told,
+                changes,
                 [
                     (Family::Dentries, None, Some("3".to_owned())),
                     (Family::Inodes, one(), Some("2".to_owned())),

@@ -1,67 +1,66 @@
-//! Records as bytes: compact, versioned, readable for ever.
+//! The compact, versioned binary encoding of stored records.
 //!
-//! A record is one format byte, then its fields: numbers as variable-length integers,
-//! text and bytes with their length in front, what is absent or usual left out by a flag.
-//! Every released format stays readable; samples of each are kept in `testdata` and read
-//! by a test. Decoding never panics, never allocates more than what it was given, and
-//! refuses what it does not consume to the last byte.
+//! A record is one format version byte followed by its fields. Integers are varints, strings and
+//! byte arrays are length-prefixed, and absent or default values are omitted by means of flags.
+//! Every released format remains readable; a test decodes samples of each from `testdata`. Decoding
+//! never panics, never allocates more than the input size, and rejects trailing bytes.
 
 pub mod inode;
 pub mod mount;
-pub mod owed;
+pub mod pending_ops;
 pub mod session;
 
 use crate::error::StateMachineError;
 
 pub use inode::{
-    Attributes, AttributesView, DentryRecord, DirRecord, Direct, FileRecord, FileView, InodeRecord,
-    InodeView, Loaded, Marker, Parent, VersionView,
+    Attributes, AttributesView, ChildTotals, DentryRecord, DirRecord, FileRecord, FileView,
+    InodeRecord, InodeView, Loaded, Marker, Parent, VersionView,
 };
-pub use mount::{Decided, NodeRecord};
+pub use mount::{NodeOverrides, NodeRecord};
 pub use session::{Counters, IdentityRecord, SessionRecord};
 
-/// Why bytes are no record.
+/// An error from decoding a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// They end too early.
+    /// The input ended before the last field.
     #[error("it is cut short")]
-    Short,
-    /// They go on after the last field.
+    Truncated,
+    /// This many bytes remain after the last field.
     #[error("{0} bytes follow its last field")]
     Trailing(usize),
-    /// A number is out of its range.
+    /// The named field has a value outside its valid range.
     #[error("{0} is out of range")]
     Range(&'static str),
-    /// Text is not UTF-8.
+    /// The named string field is not valid UTF-8.
     #[error("{0} is not UTF-8")]
     NotUtf8(&'static str),
-    /// Written by a later release.
+    /// The record has this format version, which only a newer release can read.
     #[error("it has format {0}")]
     Newer(u8),
 }
 
-/// Something that is stored.
+/// A type with a versioned binary encoding for storage.
 ///
 /// # Contract
-/// `read` accepts every format up to `VERSION` and gives back what `write` took.
+/// `read` accepts every format up to `VERSION`, and returns the value that `write` encoded.
 pub trait Record: Sized {
-    /// What it is, in messages.
+    /// A description of the record type for error messages, such as "an inode".
     const WHAT: &'static str;
-    /// The newest format that is written and read.
+    /// The newest format version that this release reads and writes.
     const VERSION: u8 = 1;
 
-    /// The format that this record is written in: the oldest that can hold it.
+    /// Returns the format version in which to write this record: the oldest that can represent it.
     fn version(&self) -> u8 {
         Self::VERSION
     }
 
-    /// Writes the fields.
+    /// Writes the record's fields, without the format version byte.
     fn write(&self, to: &mut Writer);
 
-    /// Reads the fields of one format.
+    /// Reads the record's fields in the given format version.
     fn read(from: &mut Reader<'_>, version: u8) -> Result<Self, RecordError>;
 
-    /// The record as bytes.
+    /// Encodes the record, including its format version byte.
     fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
         writer.byte(self.version());
@@ -69,26 +68,28 @@ pub trait Record: Sized {
         writer.0
     }
 
-    /// The record in these bytes, all of them.
+    /// Decodes a record from `bytes`. Fails if it is malformed, has a newer format or has trailing
+    /// bytes.
     fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         decode_all(bytes, Self::VERSION, Self::read)
     }
 
-    /// The record in stored bytes; what cannot be read ends this replica.
+    /// Decodes a record that was read from the engine. A decoding failure is a
+    /// [`StateMachineError`], which is fatal for this replica.
     fn decode_stored(bytes: &[u8]) -> Result<Self, StateMachineError> {
-        Self::decode(bytes).map_err(|error| unreadable(Self::WHAT, Self::VERSION, error))
+        Self::decode(bytes).map_err(|error| decode_error(Self::WHAT, Self::VERSION, error))
     }
 }
 
-/// Reads what stands behind the format byte, to the last byte.
+/// Checks the format version byte, decodes the rest with `read`, and checks that no bytes remain.
 fn decode_all<'a, T>(
     bytes: &'a [u8],
-    newest: u8,
+    max_version: u8,
     read: impl FnOnce(&mut Reader<'a>, u8) -> Result<T, RecordError>,
 ) -> Result<T, RecordError> {
     let mut reader = Reader::new(bytes);
     let version = reader.byte()?;
-    if version > newest {
+    if version > max_version {
         return Err(RecordError::Newer(version));
     }
     let record = read(&mut reader, version)?;
@@ -98,12 +99,12 @@ fn decode_all<'a, T>(
     }
 }
 
-fn unreadable(what: &'static str, newest: u8, error: RecordError) -> StateMachineError {
+fn decode_error(what: &'static str, max_version: u8, error: RecordError) -> StateMachineError {
     match error {
         RecordError::Newer(found) => StateMachineError::NewerFormat {
             what,
             found: u32::from(found),
-            supported: u32::from(newest),
+            supported: u32::from(max_version),
         },
         other => StateMachineError::Corrupt {
             what,
@@ -112,33 +113,33 @@ fn unreadable(what: &'static str, newest: u8, error: RecordError) -> StateMachin
     }
 }
 
-/// Bytes in the making.
+/// A buffer into which the fields of a record are encoded.
 #[derive(Debug, Default)]
 pub struct Writer(Vec<u8>);
 
 impl Writer {
-    /// What was written.
+    /// Returns the encoded bytes.
     pub fn into_bytes(self) -> Vec<u8> {
         self.0
     }
 
-    /// Bytes so far.
+    /// Returns the number of bytes written so far.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether nothing was written.
+    /// Returns whether nothing has been written yet.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// One byte.
+    /// Writes one byte.
     pub fn byte(&mut self, value: u8) {
         self.0.push(value);
     }
 
-    /// A number; small ones take one byte.
-    pub fn number(&mut self, mut value: u64) {
+    /// Writes an unsigned integer as a LEB128 varint.
+    pub fn varint(&mut self, mut value: u64) {
         while value >= 0x80 {
             self.0.push((value as u8 & 0x7f) | 0x80);
             value >>= 7;
@@ -146,33 +147,33 @@ impl Writer {
         self.0.push(value as u8);
     }
 
-    /// A number with a sign.
+    /// Writes a signed integer as a zigzag-encoded varint.
     pub fn signed(&mut self, value: i64) {
-        self.number(((value << 1) ^ (value >> 63)) as u64);
+        self.varint(((value << 1) ^ (value >> 63)) as u64);
     }
 
-    /// 128 bits.
-    pub fn bits(&mut self, value: u128) {
+    /// Writes a 128-bit integer as 16 big-endian bytes.
+    pub fn fixed128(&mut self, value: u128) {
         self.0.extend_from_slice(&value.to_be_bytes());
     }
 
-    /// Yes or no.
+    /// Writes a boolean as one byte.
     pub fn flag(&mut self, value: bool) {
         self.0.push(u8::from(value));
     }
 
-    /// Bytes with their length.
+    /// Writes a length-prefixed byte string.
     pub fn bytes(&mut self, value: &[u8]) {
-        self.number(value.len() as u64);
+        self.varint(value.len() as u64);
         self.0.extend_from_slice(value);
     }
 
-    /// Text with its length.
+    /// Writes a length-prefixed UTF-8 string.
     pub fn text(&mut self, value: &str) {
         self.bytes(value.as_bytes());
     }
 
-    /// Something that may be absent.
+    /// Writes a presence flag, followed by the value if there is one.
     pub fn option<T>(&mut self, value: Option<&T>, write: impl FnOnce(&mut Self, &T)) {
         self.flag(value.is_some());
         if let Some(value) = value {
@@ -180,45 +181,45 @@ impl Writer {
         }
     }
 
-    /// Many, with their number.
+    /// Writes the number of values, followed by each value.
     pub fn list<'t, T: 't>(
         &mut self,
         values: impl ExactSizeIterator<Item = &'t T>,
         mut write: impl FnMut(&mut Self, &T),
     ) {
-        self.number(values.len() as u64);
+        self.varint(values.len() as u64);
         for value in values {
             write(self, value);
         }
     }
 }
 
-/// Bytes being read.
+/// A cursor that decodes the fields of a record from a byte slice.
 #[derive(Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    /// From the first byte.
+    /// Creates a reader positioned at the start of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes }
     }
 
-    /// What was not read yet.
+    /// Returns the bytes that have not been read yet.
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// One byte.
+    /// Reads one byte.
     pub fn byte(&mut self) -> Result<u8, RecordError> {
-        let (first, rest) = self.rest.split_first().ok_or(RecordError::Short)?;
+        let (first, rest) = self.rest.split_first().ok_or(RecordError::Truncated)?;
         self.rest = rest;
         Ok(*first)
     }
 
-    /// A number.
-    pub fn number(&mut self) -> Result<u64, RecordError> {
+    /// Reads an unsigned LEB128 varint. Fails if it is truncated or exceeds 64 bits.
+    pub fn varint(&mut self) -> Result<u64, RecordError> {
         let mut value = 0_u64;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
@@ -234,28 +235,28 @@ impl<'a> Reader<'a> {
         Err(RecordError::Range("a number"))
     }
 
-    /// A number of at most 32 bits.
-    pub fn number32(&mut self) -> Result<u32, RecordError> {
-        u32::try_from(self.number()?).map_err(|_| RecordError::Range("a 32-bit number"))
+    /// Reads an unsigned LEB128 varint. Fails if it is truncated or exceeds 32 bits.
+    pub fn varint32(&mut self) -> Result<u32, RecordError> {
+        u32::try_from(self.varint()?).map_err(|_| RecordError::Range("a 32-bit number"))
     }
 
-    /// A number with a sign.
+    /// Reads a zigzag-encoded signed varint.
     pub fn signed(&mut self) -> Result<i64, RecordError> {
-        let raw = self.number()?;
+        let raw = self.varint()?;
         Ok(((raw >> 1) as i64) ^ -((raw & 1) as i64))
     }
 
-    /// 128 bits.
-    pub fn bits(&mut self) -> Result<u128, RecordError> {
+    /// Reads a 128-bit integer from 16 big-endian bytes.
+    pub fn fixed128(&mut self) -> Result<u128, RecordError> {
         let (raw, rest) = self
             .rest
             .split_first_chunk::<16>()
-            .ok_or(RecordError::Short)?;
+            .ok_or(RecordError::Truncated)?;
         self.rest = rest;
         Ok(u128::from_be_bytes(*raw))
     }
 
-    /// Yes or no.
+    /// Reads a boolean. Fails if the byte is neither 0 nor 1.
     pub fn flag(&mut self) -> Result<bool, RecordError> {
         match self.byte()? {
             0 => Ok(false),
@@ -264,23 +265,24 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Bytes with their length.
+    /// Reads a length-prefixed byte string.
     pub fn bytes(&mut self) -> Result<&'a [u8], RecordError> {
-        let length = usize::try_from(self.number()?).map_err(|_| RecordError::Short)?;
+        let length = usize::try_from(self.varint()?).map_err(|_| RecordError::Truncated)?;
         let (part, rest) = self
             .rest
             .split_at_checked(length)
-            .ok_or(RecordError::Short)?;
+            .ok_or(RecordError::Truncated)?;
         self.rest = rest;
         Ok(part)
     }
 
-    /// Text with its length.
+    /// Reads a length-prefixed string. Fails with an error that names the field `what` if it is not
+    /// valid UTF-8.
     pub fn text(&mut self, what: &'static str) -> Result<&'a str, RecordError> {
         std::str::from_utf8(self.bytes()?).map_err(|_| RecordError::NotUtf8(what))
     }
 
-    /// Something that may be absent.
+    /// Reads a presence flag, followed by the value if the flag is set.
     pub fn option<T>(
         &mut self,
         read: impl FnOnce(&mut Self) -> Result<T, RecordError>,
@@ -291,21 +293,21 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Many, with their number: each takes at least a byte, so that a false number fails
-    /// before it costs memory.
+    /// Reads a count followed by that many values. Each value takes at least one byte, so a count
+    /// larger than the remaining input is rejected before anything is allocated.
     pub fn list<T>(
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, RecordError>,
     ) -> Result<Vec<T>, RecordError> {
-        let count = usize::try_from(self.number()?).map_err(|_| RecordError::Short)?;
+        let count = usize::try_from(self.varint()?).map_err(|_| RecordError::Truncated)?;
         if count > self.rest.len() {
-            return Err(RecordError::Short);
+            return Err(RecordError::Truncated);
         }
-        let mut found = Vec::new();
+        let mut items = Vec::new();
         for _ in 0..count {
-            found.push(read(self)?);
+            items.push(read(self)?);
         }
-        Ok(found)
+        Ok(items)
     }
 }
 

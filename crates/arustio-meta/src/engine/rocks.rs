@@ -1,23 +1,23 @@
-//! The durable engine: RocksDB, named in this file only.
+//! The durable key/value engine, backed by RocksDB. No other file uses RocksDB directly.
 //!
-//! A family is a column family, a batch a write batch, and the write-ahead log is always
-//! on: all families share it, so that after a crash they are one prefix together. The
-//! *state* engine is tuned for point reads and ordered scans under a bounded cache; the
-//! *log* engine for appending, reading back little and deleting ranges.
+//! A [`Family`] is a column family and a [`Batch`] is a write batch. The write-ahead log (WAL) is
+//! always enabled and shared by all column families, so after a crash they recover to the same
+//! prefix of the writes. The *state* engine is tuned for point reads and ordered scans with a
+//! bounded cache. The *log* engine is tuned for appends, few reads and range deletes.
 //!
-//! # A folder
+//! # Directory layout
 //!
 //! ```text
-//! LOCK      held while the engine is open
-//! ENGINE    what this is and in which format; written last when a folder is founded
-//! db/       RocksDB
-//! db.new/   a restore in the making; complete once db/ has been moved away
-//! db.old/   what a restore replaces
+//! LOCK      locked while the engine is open
+//! ENGINE    the engine's kind and format version; written last when the directory is created
+//! db/       the RocksDB database
+//! db.new/   a checkpoint being staged for a restore; complete once db/ has been moved away
+//! db.old/   the database that a restore is replacing
 //! ```
 //!
-//! Recovery reads the write-ahead log up to the first record that is not whole: what a
-//! lost power leaves behind the last sync is noise. Whether something *synced* was lost is
-//! found by whoever compares the two engines (the applied position against the log).
+//! Recovery replays the WAL up to the first incomplete record, because a power loss can leave
+//! garbage after the last sync. The loss of *synced* data is detected by comparing the two engines:
+//! the applied position against the Raft log.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -40,31 +40,33 @@ use super::{
     Batch, Direction, Durability, EngineError, EngineKind, Family, KvEngine, Op, Scan, Visit,
 };
 
-/// The format of the folder, the families and their tuning.
+/// Format version of the engine directory, its column families and their tuning.
 const FORMAT: u32 = 1;
-/// The format of tables that RocksDB reads since 6.6; the one after it only since 8.6.
+/// The SST format version to write. RocksDB reads it since 6.6, but reads the next version only
+/// since 8.6.
 const TABLE_FORMAT: i32 = 5;
-/// Last word of a table.
-const TABLE_MARK: u64 = 0x88e2_41b7_85f4_cff7;
-/// First word of the file that names the engine.
-const MARK: &str = "arustio-engine";
+/// The magic number in the last 8 bytes of an SST file.
+const SST_MAGIC: u64 = 0x88e2_41b7_85f4_cff7;
+/// The first word of the `ENGINE` file, which identifies an engine directory.
+const ENGINE_FILE_MAGIC: &str = "arustio-engine";
 
 /// Settings of a RocksDB engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RocksConfig {
-    /// Memory for blocks, indexes and filters that were read from disk.
+    /// Size of the block cache, which holds data blocks, indexes and filters read from disk.
     pub block_cache: ByteSize,
-    /// Memory for what is not yet in tables, all families together.
+    /// Memory limit for memtables (writes not yet flushed to SST files), across all column
+    /// families.
     pub write_buffer: ByteSize,
-    /// Most bytes of write-ahead logs; a restart replays at most these.
+    /// Maximum total size of the write-ahead log. This bounds how much a restart has to replay.
     pub max_wal: ByteSize,
-    /// Most table files that are kept open.
+    /// Maximum number of SST files kept open.
     pub max_open_files: u32,
 }
 
 impl RocksConfig {
-    /// What suits an engine of this kind where nobody says otherwise.
+    /// Returns the default settings for an engine of the given kind.
     pub const fn default_for(kind: EngineKind) -> Self {
         match kind {
             EngineKind::State => Self {
@@ -83,8 +85,8 @@ impl RocksConfig {
     }
 }
 
-/// What suits a copy that is read once from its beginning to its end.
-const COPY: RocksConfig = RocksConfig {
+/// Settings for opening a checkpoint that is scanned once from start to end.
+const CHECKPOINT_CONFIG: RocksConfig = RocksConfig {
     block_cache: ByteSize::mib(16),
     write_buffer: ByteSize::mib(8),
     max_wal: ByteSize::mib(8),
@@ -97,21 +99,21 @@ impl Default for RocksConfig {
     }
 }
 
-/// An engine in a folder.
+/// A [`KvEngine`] backed by a RocksDB database in a directory.
 pub struct RocksEngine {
     kind: EngineKind,
     path: PathBuf,
     config: RocksConfig,
-    /// `None` after a restore that failed half-way.
+    /// The open database, or `None` after a restore failed partway.
     db: RwLock<Option<Arc<DB>>>,
     written: AtomicU64,
     durable: AtomicU64,
-    /// One flush, checkpoint or restore at a time.
+    /// Serializes flushes, checkpoints and restores.
     exclusive: Mutex<()>,
-    /// One sync at a time; a restore waits for it. Taken after `exclusive`.
+    /// Serializes syncs, and makes a restore wait for a running sync. Lock it after `exclusive`.
     syncing: Mutex<()>,
-    /// Holds the folder against other processes until it is dropped; `None` for a copy, of
-    /// which nobody else knows.
+    /// The lock file that keeps other processes out of the directory. `None` for a read-only
+    /// checkpoint, which no other process knows about.
     lock: Option<File>,
 }
 
@@ -125,18 +127,22 @@ impl std::fmt::Debug for RocksEngine {
 }
 
 impl RocksEngine {
-    /// Opens the engine in a folder, which is made if it does not exist.
+    /// Opens the engine in the directory `path`, creating it if it does not exist.
+    ///
+    /// # Errors
+    /// Fails if another process has the directory locked, if it holds a different kind of engine or
+    /// a newer format, if the database is corrupt, or on an I/O error.
     pub fn open(kind: EngineKind, path: &Path, config: RocksConfig) -> Result<Self, EngineError> {
-        let folder = Folder { kind, path };
-        folder.make()?;
-        let lock = folder.lock()?;
-        let known = folder.check_mark()?;
-        folder.finish_restore()?;
+        let dir = EngineDir { kind, path };
+        dir.create()?;
+        let lock = dir.lock()?;
+        let initialized = dir.check_engine_file()?;
+        dir.finish_restore()?;
         // Scan first: an open database compacts in the background and deletes tables.
         let table_format = newest_table_format(&path.join("db"))?;
-        let db = open_db(kind, path, &config, !known)?;
-        if !known {
-            folder.write_mark()?;
+        let db = open_db(kind, path, &config, !initialized)?;
+        if !initialized {
+            dir.write_engine_file()?;
         }
         let engine = Self::with(kind, path, config, db, Some(lock));
         if table_format > TABLE_FORMAT {
@@ -165,8 +171,8 @@ impl RocksEngine {
         }
     }
 
-    /// Brings tables of earlier releases of ours into a format that every engine reads (ADR 0022). An engine
-    /// that does not know theirs refuses them here.
+    /// Rewrites SST files from earlier Arustio releases in a format that every supported RocksDB
+    /// version reads (ADR 0022). Fails if the linked RocksDB cannot read the existing files.
     fn rewrite_tables(&self) -> Result<(), EngineError> {
         let db = self.db()?;
         for family in self.kind.families() {
@@ -183,10 +189,11 @@ impl RocksEngine {
         self.compact()
     }
 
-    /// Rewrites every family as one level without what was replaced or deleted. Blocks for
-    /// as long as that takes; for tools and measurements, never for a server at work.
+    /// Runs a full compaction of every column family, which drops overwritten values and
+    /// tombstones. Blocks until done. Meant for tools and benchmarks, never for a server that is
+    /// handling requests.
     pub fn compact(&self) -> Result<(), EngineError> {
-        self.settle()?;
+        self.flush()?;
         let db = self.db()?;
         let mut options = CompactOptions::default();
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
@@ -214,20 +221,17 @@ impl RocksEngine {
     }
 
     fn failed(&self, action: &'static str, error: &rocksdb::Error) -> EngineError {
-        translate(self.kind, &self.path, action, error)
+        convert_error(self.kind, &self.path, action, error)
     }
 
-    /// Moves a staged copy into the place of the database, which nobody holds any more.
+    /// Replaces the database, which must be closed, with the staged checkpoint and opens it. Rolls
+    /// back if opening fails.
     fn swap(&self) -> Result<DB, EngineError> {
-        let folder = self.folder();
-        let (db, new, old) = (
-            folder.part("db"),
-            folder.part("db.new"),
-            folder.part("db.old"),
-        );
+        let dir = self.dir();
+        let (db, new, old) = (dir.join("db"), dir.join("db.new"), dir.join("db.old"));
         rename(&db, &old)?;
         rename(&new, &db)?;
-        sync_folder(&self.path)?;
+        sync_dir(&self.path)?;
         match self.reopen() {
             Ok(opened) => {
                 remove(&old)?;
@@ -236,7 +240,7 @@ impl RocksEngine {
             Err(error) => {
                 remove(&db)?;
                 rename(&old, &db)?;
-                sync_folder(&self.path)?;
+                sync_dir(&self.path)?;
                 Err(error)
             }
         }
@@ -246,8 +250,8 @@ impl RocksEngine {
         open_db(self.kind, &self.path, &self.config, false)
     }
 
-    fn folder(&self) -> Folder<'_> {
-        Folder {
+    fn dir(&self) -> EngineDir<'_> {
+        EngineDir {
             kind: self.kind,
             path: &self.path,
         }
@@ -345,7 +349,7 @@ impl KvEngine for RocksEngine {
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
-        let _one = self.syncing.lock();
+        let _guard = self.syncing.lock();
         let written = self.written.load(Ordering::Acquire);
         self.db()?
             .flush_wal(true)
@@ -358,9 +362,9 @@ impl KvEngine for RocksEngine {
         self.durable.load(Ordering::Acquire)
     }
 
-    fn settle(&self) -> Result<(), EngineError> {
-        // A restore waits for it, since it needs the database for itself.
-        let _one = self.exclusive.lock();
+    fn flush(&self) -> Result<(), EngineError> {
+        // A restore needs exclusive access to the database, so make it wait for this flush.
+        let _guard = self.exclusive.lock();
         let db = self.db()?;
         for family in self.kind.families() {
             db.flush_cf(self.family(&db, *family)?)
@@ -370,7 +374,7 @@ impl KvEngine for RocksEngine {
     }
 
     fn checkpoint(&self, into: &Path) -> Result<(), EngineError> {
-        let _one = self.exclusive.lock();
+        let _guard = self.exclusive.lock();
         let db = self.db()?;
         let failed = |error| self.failed("make a checkpoint", &error);
         let checkpoint = Checkpoint::new(db.as_ref()).map_err(failed)?;
@@ -378,32 +382,32 @@ impl KvEngine for RocksEngine {
     }
 
     fn restore(&self, from: &Path) -> Result<(), EngineError> {
-        let _one = self.exclusive.lock();
-        let refused = |detail: &str| EngineError::Backend {
+        let _guard = self.exclusive.lock();
+        let rejected = |detail: &str| EngineError::Backend {
             kind: self.kind,
             path: self.path.clone(),
             action: "restore",
             detail: detail.to_owned(),
         };
         if self.lock.is_none() {
-            return Err(refused("it is a copy, which is only read"));
+            return Err(rejected("it is a copy, which is only read"));
         }
-        self.folder().stage(from)?;
-        let _no_sync = self.syncing.lock();
+        self.dir().stage(from)?;
+        let _sync_guard = self.syncing.lock();
         let mut slot = self.db.write();
         if let Some(db) = slot.take() {
             match Arc::try_unwrap(db) {
                 Ok(db) => drop(db),
                 Err(db) => {
                     *slot = Some(db);
-                    return Err(refused("it is being read or written"));
+                    return Err(rejected("it is being read or written"));
                 }
             }
         }
         let (opened, result) = match self.swap() {
             Ok(db) => (Some(db), Ok(())),
             Err(error) => {
-                let recovered = self.folder().finish_restore();
+                let recovered = self.dir().finish_restore();
                 (recovered.and_then(|()| self.reopen()).ok(), Err(error))
             }
         };
@@ -414,14 +418,20 @@ impl KvEngine for RocksEngine {
     }
 
     fn open_copy(&self, from: &Path) -> Result<Box<dyn KvEngine>, EngineError> {
-        let options = db_options(self.kind, &COPY);
-        let families = descriptors(self.kind, &COPY);
+        let options = db_options(self.kind, &CHECKPOINT_CONFIG);
+        let families = descriptors(self.kind, &CHECKPOINT_CONFIG);
         let db = DB::open_cf_descriptors_read_only(&options, from, families, false)
-            .map_err(|error| translate(self.kind, from, "open", &error))?;
-        Ok(Box::new(Self::with(self.kind, from, COPY, db, None)))
+            .map_err(|error| convert_error(self.kind, from, "open", &error))?;
+        Ok(Box::new(Self::with(
+            self.kind,
+            from,
+            CHECKPOINT_CONFIG,
+            db,
+            None,
+        )))
     }
 
-    fn room(&self) -> Result<u64, EngineError> {
+    fn free_space(&self) -> Result<u64, EngineError> {
         let failed =
             |error: rustix::io::Errno| io_error("measure the disk", &self.path)(error.into());
         let disk = rustix::fs::statvfs(&self.path).map_err(failed)?;
@@ -442,8 +452,8 @@ impl KvEngine for RocksEngine {
     }
 }
 
-/// Opens `db/` with every family of the kind. One that should be there and is not is never
-/// replaced by an empty one.
+/// Opens `db/` with all column families of `kind`. A missing database is created only if `create`
+/// is set, so a lost one is never silently replaced with an empty one.
 fn open_db(
     kind: EngineKind,
     path: &Path,
@@ -453,10 +463,10 @@ fn open_db(
     let db_path = path.join("db");
     let mut options = db_options(kind, config);
     options.create_if_missing(create);
-    let failed = |error: &rocksdb::Error| translate(kind, path, "open", error);
+    let failed = |error: &rocksdb::Error| convert_error(kind, path, "open", error);
     if db_path.join("CURRENT").exists() {
-        let known = DB::list_cf(&options, &db_path).map_err(|error| failed(&error))?;
-        let foreign = known.iter().find(|name| {
+        let existing = DB::list_cf(&options, &db_path).map_err(|error| failed(&error))?;
+        let foreign = existing.iter().find(|name| {
             let family = Family::from_name(name);
             *name != "default" && family.is_none_or(|family| !kind.families().contains(&family))
         });
@@ -486,25 +496,25 @@ fn db_options(kind: EngineKind, config: &RocksConfig) -> Options {
     options.create_missing_column_families(true);
     options.set_paranoid_checks(true);
     options.set_wal_recovery_mode(match kind {
-        // Whatever is whole was promised to others: only a last write that a crash cut off
-        // may be missing, and damage before the end is no end.
+        // Complete records may have been acknowledged to other members. Only a last write torn by a
+        // crash may be dropped; corruption before the end of the WAL is an error.
         EngineKind::Log => DBRecoveryMode::TolerateCorruptedTailRecords,
-        // What is missing is applied once more from the log.
+        // Lost writes are applied again from the Raft log.
         EngineKind::State => DBRecoveryMode::PointInTime,
     });
     options.set_max_total_wal_size(config.max_wal.get());
     options.set_db_write_buffer_size(bytes(config.write_buffer));
     options.set_max_open_files(i32::try_from(config.max_open_files).unwrap_or(i32::MAX));
     options.set_max_background_jobs(2);
-    // What is written in one go is also written back in steps, so that a sync finds
-    // little left to do: tables and write-ahead logs each have a setting of their own.
+    // Write dirty data back incrementally, so that a sync has little left to do. SST files and the
+    // WAL have separate settings.
     options.set_bytes_per_sync(1 << 20);
     options.set_wal_bytes_per_sync(1 << 20);
     options.set_stats_dump_period_sec(0);
     options.set_log_level(LogLevel::Warn);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(4 << 20);
-    // One thread writes; the machinery for several only costs.
+    // There is only one writer thread, so support for concurrent writes is pure overhead.
     options.set_enable_pipelined_write(false);
     options.set_allow_concurrent_memtable_write(false);
     if kind == EngineKind::State {
@@ -517,8 +527,8 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(cache);
     table.set_format_version(TABLE_FORMAT);
-    // Indexes and filters count against the cache: memory is bounded by the settings and
-    // not by the number of files.
+    // Charge index and filter blocks to the block cache, so that memory use is bounded by the
+    // settings and does not grow with the number of files.
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
     if family != Family::Log {
@@ -529,21 +539,24 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Option
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_size(bytes(config.write_buffer));
     options.set_level_compaction_dynamic_level_bytes(true);
-    // The last level holds nine tenths of the data; above it, and in the log, which is
-    // deleted before it gets there, compression would cost more than it saves.
+    // Compress only the bottommost level, which holds 90% of the data. In higher levels, and in the
+    // Raft log, whose entries are deleted before they reach the bottom, compression would cost more
+    // than it saves.
     options.set_compression_type(DBCompressionType::None);
     if family != Family::Log {
         options.set_bottommost_compression_type(DBCompressionType::Zstd);
-        // A command mostly looks for what is not there yet: that its name is free, what its records replace.
+        // Use a memtable Bloom filter, because commands mostly look up keys that do not exist yet:
+        // to check that a name is free, or to find the records that they replace.
         options.set_memtable_whole_key_filtering(true);
         options.set_memtable_prefix_bloom_ratio(0.02);
     }
     options
 }
 
-/// Returns the highest format among the tables of a closed database, or 0 if it has no tables.
+/// Returns the highest format version among the SST files of a closed database, or 0 if it has
+/// none.
 ///
-/// A table ends with its format and a word that makes it known as one, whatever its release.
+/// In every RocksDB release, an SST file ends with its format version and a magic number.
 fn newest_table_format(db: &Path) -> Result<i32, EngineError> {
     let entries = match fs::read_dir(db) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
@@ -563,8 +576,8 @@ fn newest_table_format(db: &Path) -> Result<i32, EngineError> {
         }
         file.seek(SeekFrom::End(-12)).map_err(failed())?;
         file.read_exact(&mut end).map_err(failed())?;
-        let [a, b, c, d, mark @ ..] = end;
-        if u64::from_le_bytes(mark) == TABLE_MARK {
+        let [a, b, c, d, magic @ ..] = end;
+        if u64::from_le_bytes(magic) == SST_MAGIC {
             newest = newest.max(i32::from_le_bytes([a, b, c, d]));
         }
     }
@@ -575,7 +588,7 @@ fn bytes(size: ByteSize) -> usize {
     usize::try_from(size.get()).unwrap_or(usize::MAX)
 }
 
-fn translate(
+fn convert_error(
     kind: EngineKind,
     path: &Path,
     action: &'static str,
@@ -585,7 +598,8 @@ fn translate(
     let detail = error.to_string();
     let path = path.to_owned();
     match error.kind() {
-        // What RocksDB says of a table whose format it does not know, when it is read and when it is opened.
+        // RocksDB reports an unsupported SST format with these messages, when reading and when
+        // opening.
         Native::Corruption
             if detail.contains("format_version") || detail.contains("Footer version") =>
         {
@@ -620,29 +634,29 @@ fn translate(
     }
 }
 
-/// The folder around the database.
+/// The engine directory, which contains the database, the lock file and the `ENGINE` file.
 #[derive(Debug, Clone, Copy)]
-struct Folder<'a> {
+struct EngineDir<'a> {
     kind: EngineKind,
     path: &'a Path,
 }
 
-impl Folder<'_> {
-    fn part(&self, name: &str) -> PathBuf {
+impl EngineDir<'_> {
+    fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
-    fn make(&self) -> Result<(), EngineError> {
+    fn create(&self) -> Result<(), EngineError> {
         if self.path.is_dir() {
             return Ok(());
         }
-        let made = fs::create_dir_all(self.path);
-        made.map_err(io_error("create the folder", self.path))?;
-        self.path.parent().map_or(Ok(()), sync_folder)
+        let created = fs::create_dir_all(self.path);
+        created.map_err(io_error("create the folder", self.path))?;
+        self.path.parent().map_or(Ok(()), sync_dir)
     }
 
     fn lock(&self) -> Result<File, EngineError> {
-        let path = self.part("LOCK");
+        let path = self.join("LOCK");
         let file = File::options()
             .create(true)
             .truncate(false)
@@ -659,29 +673,30 @@ impl Folder<'_> {
         }
     }
 
-    /// Whether the folder is already an engine of this kind and of a format that we read.
-    fn check_mark(&self) -> Result<bool, EngineError> {
-        let path = self.part("ENGINE");
+    /// Returns `true` if the `ENGINE` file exists and `false` if it does not. Fails if it is
+    /// malformed, or specifies another kind of engine or a newer format.
+    fn check_engine_file(&self) -> Result<bool, EngineError> {
+        let path = self.join("ENGINE");
         let text = match fs::read(&path) {
             Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(error) => return Err(io_error("read the mark", &path)(error)),
         };
-        let words: Vec<&str> = text.split_whitespace().collect();
-        let not_ours = |found: String| EngineError::NotAnEngine {
+        let fields: Vec<&str> = text.split_whitespace().collect();
+        let wrong_engine = |found: String| EngineError::NotAnEngine {
             expected: self.kind,
             path: self.path.to_owned(),
             found,
         };
-        let [MARK, kind, "format", format] = words.as_slice() else {
-            return Err(not_ours("its file ENGINE cannot be read".to_owned()));
+        let [ENGINE_FILE_MAGIC, kind, "format", format] = fields.as_slice() else {
+            return Err(wrong_engine("its file ENGINE cannot be read".to_owned()));
         };
         if *kind != self.kind.name() {
-            return Err(not_ours(format!("it is a {kind} engine")));
+            return Err(wrong_engine(format!("it is a {kind} engine")));
         }
         let format: u32 = format
             .parse()
-            .map_err(|_| not_ours("its format is no number".to_owned()))?;
+            .map_err(|_| wrong_engine("its format is no number".to_owned()))?;
         if format > FORMAT {
             return Err(EngineError::NewerFormat {
                 kind: self.kind,
@@ -693,31 +708,32 @@ impl Folder<'_> {
         Ok(true)
     }
 
-    fn write_mark(&self) -> Result<(), EngineError> {
-        let (draft, path) = (self.part("ENGINE.new"), self.part("ENGINE"));
-        let text = format!("{MARK} {} format {FORMAT}\n", self.kind.name());
-        fs::write(&draft, text)
-            .and_then(|()| File::open(&draft)?.sync_all())
-            .map_err(io_error("write the mark", &draft))?;
-        rename(&draft, &path)?;
-        sync_folder(self.path)
+    fn write_engine_file(&self) -> Result<(), EngineError> {
+        let (staging, path) = (self.join("ENGINE.new"), self.join("ENGINE"));
+        let text = format!("{ENGINE_FILE_MAGIC} {} format {FORMAT}\n", self.kind.name());
+        fs::write(&staging, text)
+            .and_then(|()| File::open(&staging)?.sync_all())
+            .map_err(io_error("write the mark", &staging))?;
+        rename(&staging, &path)?;
+        sync_dir(self.path)
     }
 
-    /// Ends what a crash in the middle of a restore left.
+    /// Completes or rolls back a restore that was interrupted by a crash, and removes its
+    /// leftovers.
     fn finish_restore(&self) -> Result<(), EngineError> {
-        let (db, new, old) = (self.part("db"), self.part("db.new"), self.part("db.old"));
+        let (db, new, old) = (self.join("db"), self.join("db.new"), self.join("db.old"));
         if !db.exists() && old.exists() {
-            // The copy was complete before the old content was moved away.
+            // `db.new` was complete before the old database was moved away.
             rename(if new.exists() { &new } else { &old }, &db)?;
-            sync_folder(self.path)?;
+            sync_dir(self.path)?;
         }
         remove(&new)?;
         remove(&old)
     }
 
-    /// Copies a checkpoint to where the next step moves it from.
+    /// Copies the checkpoint at `from` to `db.new` and syncs it, ready to be swapped in.
     fn stage(&self, from: &Path) -> Result<(), EngineError> {
-        let new = self.part("db.new");
+        let new = self.join("db.new");
         let failed = |action| io_error(action, from);
         if !from.join("CURRENT").exists() {
             return Err(EngineError::NotAnEngine {
@@ -731,7 +747,7 @@ impl Folder<'_> {
         for entry in fs::read_dir(from).map_err(failed("list a checkpoint"))? {
             let entry = entry.map_err(failed("list a checkpoint"))?;
             let (source, target) = (entry.path(), new.join(entry.file_name()));
-            // Tables never change, so a second name for them will do.
+            // SST files are immutable, so a hard link is enough.
             let table = source.extension().is_some_and(|ext| ext == "sst");
             if table && fs::hard_link(&source, &target).is_ok() {
                 continue;
@@ -740,8 +756,8 @@ impl Folder<'_> {
                 .and_then(|_| File::open(&target)?.sync_all())
                 .map_err(io_error("copy a checkpoint", &target))?;
         }
-        sync_folder(&new)?;
-        sync_folder(self.path)
+        sync_dir(&new)?;
+        sync_dir(self.path)
     }
 }
 
@@ -758,9 +774,9 @@ fn remove(path: &Path) -> Result<(), EngineError> {
     }
 }
 
-fn sync_folder(path: &Path) -> Result<(), EngineError> {
+fn sync_dir(path: &Path) -> Result<(), EngineError> {
     File::open(path)
-        .and_then(|folder| folder.sync_all())
+        .and_then(|dir| dir.sync_all())
         .map_err(io_error("sync the folder", path))
 }
 

@@ -218,8 +218,8 @@ fn directory(dir: &DirRecord) -> Value {
     });
     json!({
         "names": dir.children,
-        "directories": dir.direct.map(|direct| direct.directories),
-        "bytes": dir.direct.map(|direct| direct.bytes),
+        "directories": dir.child_totals.map(|direct| direct.directories),
+        "bytes": dir.child_totals.map(|direct| direct.bytes),
         "loaded": loaded,
         "listed_since": dir.listed_since.get(),
         "origin": dir.origin.as_ref().map(|origin| origin.as_str()),
@@ -353,9 +353,9 @@ fn node(at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
         "node": node.id.get(),
         "instance": format!("{:032x}", node.instance),
         "address": node.address,
-        "weight": node.share(),
-        "draining": node.decided.draining,
-        "removed": node.decided.removed,
+        "weight": node.effective_weight(),
+        "draining": node.overrides.draining,
+        "removed": node.overrides.removed,
         "frames": node.data.frames,
         "socket": node.data.socket,
         "host": node.data.host,

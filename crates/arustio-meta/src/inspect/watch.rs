@@ -100,8 +100,8 @@ impl KvEngine for Watched<'_> {
         self.engine.durable_index()
     }
 
-    fn settle(&self) -> Result<(), EngineError> {
-        self.engine.settle()
+    fn flush(&self) -> Result<(), EngineError> {
+        self.engine.flush()
     }
 
     fn checkpoint(&self, into: &Path) -> Result<(), EngineError> {
@@ -116,8 +116,8 @@ impl KvEngine for Watched<'_> {
         self.engine.open_copy(from)
     }
 
-    fn room(&self) -> Result<u64, EngineError> {
-        self.engine.room()
+    fn free_space(&self) -> Result<u64, EngineError> {
+        self.engine.free_space()
     }
 
     fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {

@@ -16,7 +16,7 @@ use super::txn::{Context, Read, Txn};
 use super::{inode, removals};
 use crate::engine::Family;
 use crate::engine::key;
-use crate::engine::record::{DentryRecord, DirRecord, Direct, InodeRecord, Parent};
+use crate::engine::record::{ChildTotals, DentryRecord, DirRecord, InodeRecord, Parent};
 use crate::error::StateMachineError;
 
 /// The record of a directory.
@@ -58,7 +58,7 @@ pub(crate) fn link(
             );
         }
     }
-    let share = Direct::of(inode);
+    let share = ChildTotals::of(inode);
     if before != Some(share) {
         let mut dir = dir_record(txn, parent)?;
         count(&mut dir, before, Some(share));
@@ -86,26 +86,28 @@ pub(crate) fn entries_changed(txn: &mut Txn<'_>, ctx: &Context, directory: Inode
 }
 
 /// What a name adds to its directory; `None` where there is no such name.
-fn share_of_name(txn: &Txn<'_>, parent: InodeId, name: &str) -> Read<Option<Direct>> {
+fn share_of_name(txn: &Txn<'_>, parent: InodeId, name: &str) -> Read<Option<ChildTotals>> {
     match txn.dentry(parent, name)? {
-        Some(entry) => Ok(Some(Direct::of(&txn.named_inode(entry.child)?))),
+        Some(entry) => Ok(Some(ChildTotals::of(&txn.named_inode(entry.child)?))),
         None => Ok(None),
     }
 }
 
 /// Counts one name of a directory as what it is now instead of what it was.
-fn count(dir: &mut DirRecord, before: Option<Direct>, after: Option<Direct>) {
+fn count(dir: &mut DirRecord, before: Option<ChildTotals>, after: Option<ChildTotals>) {
     if dir.children == 0 {
         // Nothing was missed by whoever did not count.
-        dir.direct = Some(Direct::default());
+        dir.child_totals = Some(ChildTotals::default());
     }
     if let Some(before) = before {
         dir.children = dir.children.saturating_sub(1);
-        dir.direct.iter_mut().for_each(|sum| sum.remove(before));
+        dir.child_totals
+            .iter_mut()
+            .for_each(|sum| sum.remove(before));
     }
     if let Some(after) = after {
         dir.children += 1;
-        dir.direct.iter_mut().for_each(|sum| sum.add(after));
+        dir.child_totals.iter_mut().for_each(|sum| sum.add(after));
     }
 }
 

@@ -13,7 +13,7 @@ use arustio_types::{
 use super::resolve::{self, MountContext, Place};
 use super::txn::{Context, Step, Txn};
 use super::{permission, settings};
-use crate::engine::record::{Attributes, DirRecord, Direct, FileRecord, InodeRecord, Loaded};
+use crate::engine::record::{Attributes, ChildTotals, DirRecord, FileRecord, InodeRecord, Loaded};
 
 /// Permission bits of a file of which nothing else is known.
 pub(crate) const FILE_MODE: u32 = 0o644;
@@ -65,7 +65,7 @@ pub(crate) fn new_dir(attributes: Attributes, at: LogIndex, loaded: Loaded) -> D
         origin: None,
         marker: None,
         mount: None,
-        direct: Some(Direct::default()),
+        child_totals: Some(ChildTotals::default()),
         parent: None,
     }
 }

@@ -39,16 +39,16 @@ pub(crate) fn register(
         None => txn.next(|next| &mut next.node)?,
     });
     let before: Option<NodeRecord> = txn.get(Family::Nodes, &key::node(id))?;
-    let decided = before.as_ref().map(|before| before.decided);
+    let decided = before.as_ref().map(|before| before.overrides);
     let record = NodeRecord {
         id,
         instance,
         address: address.to_owned(),
         weight,
         data: data.clone(),
-        decided: decided.unwrap_or_default(),
+        overrides: decided.unwrap_or_default(),
     };
-    if record.decided.removed {
+    if record.overrides.removed {
         return Err(gone(id).into());
     }
     if before.as_ref() == Some(&record) {
@@ -80,8 +80,8 @@ pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<
     };
     let mut record = before.clone();
     match change {
-        NodeChange::Remove => record.decided.removed = true,
-        NodeChange::Weight(_) | NodeChange::Draining(_) if before.decided.removed => {
+        NodeChange::Remove => record.overrides.removed = true,
+        NodeChange::Weight(_) | NodeChange::Draining(_) if before.overrides.removed => {
             let message = format!(
                 "block node {id} was removed, and its number never comes back; see: arustio \
                  admin node list"
@@ -93,8 +93,8 @@ pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<
                 format!("a weight is at most {MAX_WEIGHT}; 100 is what a node begins with");
             return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
         }
-        NodeChange::Weight(weight) => record.decided.weight = Some(weight),
-        NodeChange::Draining(draining) => record.decided.draining = draining,
+        NodeChange::Weight(weight) => record.overrides.weight = Some(weight),
+        NodeChange::Draining(draining) => record.overrides.draining = draining,
     }
     if record != before {
         put(txn, &record)?;
@@ -117,12 +117,12 @@ pub(crate) fn entries(txn: &Txn<'_>) -> Read<Vec<NodeEntry>> {
     let records: Vec<NodeRecord> = txn.records(Family::Nodes, all, all, MAX_NODES)?;
     let entry = |record: NodeRecord| NodeEntry {
         instance: record.instance,
-        removed: record.decided.removed,
+        removed: record.overrides.removed,
         node: NodeInfo {
             id: record.id,
-            weight: record.share(),
+            weight: record.effective_weight(),
             address: record.address,
-            draining: record.decided.draining,
+            draining: record.overrides.draining,
             data: record.data,
         },
     };

@@ -26,15 +26,18 @@ const MAX_UNANSWERED: Duration = Duration::from_secs(20 * 60);
 
 pub(crate) fn put_intent(txn: &mut Txn<'_>, intent: &Intent) {
     let id = intent.id.get();
-    txn.put(Family::Intents, key::owed(id), intent);
-    let at = key::owed_on(intent.mount, &intent.key, id);
+    txn.put(Family::Intents, key::pending_op(id), intent);
+    let at = key::pending_op_by_key(intent.mount, &intent.key, id);
     txn.put_raw(Family::Intents, at, Vec::new());
 }
 
 pub(crate) fn delete_intent(txn: &mut Txn<'_>, intent: &Intent) {
     let id = intent.id.get();
-    txn.delete(Family::Intents, key::owed(id));
-    txn.delete(Family::Intents, key::owed_on(intent.mount, &intent.key, id));
+    txn.delete(Family::Intents, key::pending_op(id));
+    txn.delete(
+        Family::Intents,
+        key::pending_op_by_key(intent.mount, &intent.key, id),
+    );
 }
 
 /// Records work that the caller owes from now on (P1).
@@ -93,14 +96,14 @@ pub(crate) fn report_lost_file(
 }
 
 pub(crate) fn put_effect(txn: &mut Txn<'_>, effect: &Effect) {
-    txn.put(Family::Effects, key::owed(effect.id.get()), effect);
+    txn.put(Family::Effects, key::pending_op(effect.id.get()), effect);
     for at in index_keys(effect) {
         txn.put_raw(Family::Effects, at, Vec::new());
     }
 }
 
 pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
-    txn.delete(Family::Effects, key::owed(effect.id.get()));
+    txn.delete(Family::Effects, key::pending_op(effect.id.get()));
     for at in index_keys(effect) {
         txn.delete(Family::Effects, at);
     }
@@ -111,16 +114,19 @@ pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
     let (mount, id) = (effect.mount, effect.id.get());
     match &effect.kind {
         EffectKind::Delete { key, .. } | EffectKind::PutMarker { key, .. } => {
-            vec![key::owed_on(mount, key, id)]
+            vec![key::pending_op_by_key(mount, key, id)]
         }
         EffectKind::LostFile { .. } => vec![key::lost_file(mount, id)],
-        EffectKind::DeleteTree { prefix, .. } => vec![key::tree_on(mount, prefix, id)],
+        EffectKind::DeleteTree { prefix, .. } => vec![key::tree_op_by_prefix(mount, prefix, id)],
         EffectKind::RenameTree(tree) => vec![
-            key::tree_on(mount, &tree.from, id),
-            key::tree_on(mount, &tree.to, id),
+            key::tree_op_by_prefix(mount, &tree.from, id),
+            key::tree_op_by_prefix(mount, &tree.to, id),
         ],
         EffectKind::Rename { from, to, .. } => {
-            vec![key::owed_on(mount, from, id), key::owed_on(mount, to, id)]
+            vec![
+                key::pending_op_by_key(mount, from, id),
+                key::pending_op_by_key(mount, to, id),
+            ]
         }
     }
 }
@@ -138,7 +144,7 @@ pub(crate) fn on_name(
     let mount = under.id();
     let keys = [relative.to_owned(), format!("{relative}/")];
     for exact in &keys {
-        let prefix = key::owed_exactly_on(mount, exact);
+        let prefix = key::pending_ops_on_key(mount, exact);
         if let Some(id) = first(txn, Family::Intents, &prefix)? {
             return Ok(Some(PendingOp::Intent(IntentId::new(id))));
         }
@@ -151,7 +157,7 @@ pub(crate) fn on_name(
 
 /// Whether an effect lies on exactly this key.
 pub(crate) fn has_effect(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<bool> {
-    let prefix = key::owed_exactly_on(mount, key.as_str());
+    let prefix = key::pending_ops_on_key(mount, key.as_str());
     Ok(first(txn, Family::Effects, &prefix)?.is_some())
 }
 
@@ -170,7 +176,7 @@ pub(crate) fn tree_around(
     let key = under.dir_key(path);
     let (mount, key) = (under.id(), key.as_str());
     for (at, _) in key.match_indices('/') {
-        let prefix = key::tree_exactly_on(mount, &key[..=at]);
+        let prefix = key::tree_ops_on_prefix(mount, &key[..=at]);
         if let Some(id) = first(txn, Family::Effects, &prefix)? {
             return Ok(Some(PendingOp::Effect(EffectId::new(id))));
         }
@@ -182,12 +188,12 @@ pub(crate) fn tree_around(
 pub(crate) fn below(txn: &Txn<'_>, under: &MountContext, dir: &FsPath) -> Read<Option<PendingOp>> {
     let prefix = under.dir_key(dir);
     let (mount, prefix) = (under.id(), prefix.as_str());
-    if let Some(id) = first(txn, Family::Intents, &key::owed_below(mount, prefix))? {
+    if let Some(id) = first(txn, Family::Intents, &key::pending_ops_under(mount, prefix))? {
         return Ok(Some(PendingOp::Intent(IntentId::new(id))));
     }
     for index in [
-        key::owed_below(mount, prefix),
-        key::trees_below(mount, prefix),
+        key::pending_ops_under(mount, prefix),
+        key::tree_ops_under(mount, prefix),
     ] {
         if let Some(id) = first(txn, Family::Effects, &index)? {
             return Ok(Some(PendingOp::Effect(EffectId::new(id))));
@@ -203,7 +209,7 @@ pub(crate) fn effects_below(
     prefix: &UfsKey,
     limit: usize,
 ) -> Read<Vec<Effect>> {
-    let index = key::owed_below(mount, prefix.as_str());
+    let index = key::pending_ops_under(mount, prefix.as_str());
     let found = txn.keys(Family::Effects, &index, limit)?;
     let ids = found.iter().filter_map(|at| key::last_number(at));
     ids.filter_map(|id| txn.effect(EffectId::new(id)).transpose())
@@ -410,7 +416,7 @@ pub(crate) fn of_mount(
     mount: MountId,
     limit: usize,
 ) -> Read<(Vec<Intent>, Vec<Effect>)> {
-    let index = key::owed_below(mount, "");
+    let index = key::pending_ops_under(mount, "");
     let numbers = |keys: Vec<Vec<u8>>| -> std::collections::BTreeSet<u64> {
         keys.iter().filter_map(|at| key::last_number(at)).collect()
     };
@@ -421,7 +427,7 @@ pub(crate) fn of_mount(
     let mut ids = numbers(txn.keys(Family::Effects, &index, limit)?);
     ids.extend(numbers(txn.keys(
         Family::Effects,
-        &key::trees_below(mount, ""),
+        &key::tree_ops_under(mount, ""),
         limit,
     )?));
     ids.extend(numbers(txn.keys(

@@ -161,7 +161,7 @@ fn pending(view: &View<'_>, after: Option<PendingOp>, limit: usize) -> Read<Quer
 
 fn page_of<R: Record>(view: &View<'_>, family: Family, start: u64, limit: usize) -> Read<Vec<R>> {
     let txn = &view.txn;
-    txn.records(family, key::RECORDS, &key::owed(start), limit)
+    txn.records(family, key::RECORDS, &key::pending_op(start), limit)
 }
 
 /// Objects of a detached tree, those in a directory before its marker, the root's last.

@@ -25,7 +25,7 @@ pub(crate) fn note(txn: &mut Txn<'_>, ctx: &Context, dir: InodeId, name: &str) {
     let time = ctx.time.to_be_bytes().to_vec();
     txn.put_raw(Family::Jobs, key::removal_by_index(ctx.at, dir, name), time);
     let newest = ctx.at.get().to_be_bytes().to_vec();
-    txn.put_raw(Family::Meta, key::REMOVED.to_vec(), newest);
+    txn.put_raw(Family::Meta, key::LAST_REMOVAL.to_vec(), newest);
 }
 
 /// What is remembered of one directory.
@@ -42,7 +42,7 @@ impl Removals {
     pub(crate) fn of(txn: &Txn<'_>, dir: InodeId) -> Read<Self> {
         Ok(Self {
             dir,
-            newest: number(txn, Family::Meta, key::REMOVED).map(LogIndex::new)?,
+            newest: number(txn, Family::Meta, key::LAST_REMOVAL).map(LogIndex::new)?,
             forgotten: forgotten(txn)?,
         })
     }
@@ -62,7 +62,7 @@ impl Removals {
 }
 
 fn forgotten(txn: &Txn<'_>) -> Read<LogIndex> {
-    number(txn, Family::Meta, key::FORGOTTEN).map(LogIndex::new)
+    number(txn, Family::Meta, key::LAST_PRUNED_REMOVAL).map(LogIndex::new)
 }
 
 /// A stored number; 0 where there is none.
@@ -108,7 +108,7 @@ pub(crate) fn forget(txn: &mut Txn<'_>, ctx: &Context) -> Read<()> {
             txn.delete(Family::Jobs, removal);
         }
         let mark = index.get().to_be_bytes().to_vec();
-        txn.put_raw(Family::Meta, key::FORGOTTEN.to_vec(), mark);
+        txn.put_raw(Family::Meta, key::LAST_PRUNED_REMOVAL.to_vec(), mark);
     }
     Ok(())
 }

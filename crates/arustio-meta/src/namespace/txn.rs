@@ -86,7 +86,7 @@ impl<'e> Txn<'e> {
     /// For a slice of entries: what is read once is remembered.
     pub(crate) fn of_slice(engine: &'e dyn KvEngine) -> Self {
         Self {
-            overlay: Overlay::remembering(engine),
+            overlay: Overlay::with_read_cache(engine),
             settings: None,
         }
     }
@@ -357,11 +357,11 @@ impl<'e> Txn<'e> {
     }
 
     pub(crate) fn intent(&self, id: IntentId) -> Read<Option<Intent>> {
-        self.get(Family::Intents, &key::owed(id.get()))
+        self.get(Family::Intents, &key::pending_op(id.get()))
     }
 
     pub(crate) fn effect(&self, id: EffectId) -> Read<Option<Effect>> {
-        self.get(Family::Effects, &key::owed(id.get()))
+        self.get(Family::Effects, &key::pending_op(id.get()))
     }
 
     pub(crate) fn counters(&self) -> Read<Counters> {

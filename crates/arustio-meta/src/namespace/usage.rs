@@ -11,7 +11,7 @@ use arustio_types::{FsPath, InodeId};
 use super::resolve::{self, Place};
 use super::tree::NamePages;
 use super::txn::{Read, Txn};
-use crate::engine::record::{Direct, InodeRecord, Loaded};
+use crate::engine::record::{ChildTotals, InodeRecord, Loaded};
 
 /// Names that one answer looks at.
 const MOST_NAMES: usize = 4_000;
@@ -55,7 +55,7 @@ impl Walk<'_, '_> {
     fn enter(&mut self, place: Place) {
         let Some(dir) = place.dir() else { return };
         self.part.directories += 1;
-        if let Some(direct) = dir.direct {
+        if let Some(direct) = dir.child_totals {
             self.part.files += dir.children.saturating_sub(direct.directories);
             self.part.bytes = self.part.bytes.wrapping_add(direct.bytes);
         }
@@ -67,7 +67,7 @@ impl Walk<'_, '_> {
     }
 
     fn look_into(&mut self, place: Place, start: String) {
-        let direct = place.dir().and_then(|dir| dir.direct);
+        let direct = place.dir().and_then(|dir| dir.child_totals);
         if direct.is_some_and(|direct| direct.directories == 0) {
             return;
         }
@@ -126,7 +126,7 @@ impl Walk<'_, '_> {
     }
 
     fn count_file(&mut self, id: InodeId) -> Read<()> {
-        let share = Direct::of(&self.txn.named_inode(id)?);
+        let share = ChildTotals::of(&self.txn.named_inode(id)?);
         self.part.files += 1;
         self.part.bytes = self.part.bytes.wrapping_add(share.bytes);
         Ok(())

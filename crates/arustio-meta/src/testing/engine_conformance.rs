@@ -231,7 +231,7 @@ fn checkpoints<B: EngineFactory>(bench: &B, folder: &Path) {
 fn copies<B: EngineFactory>(bench: &B, folder: &Path) {
     let engine = bench.fresh(EngineKind::State, &folder.join("e"));
     put(&engine, Family::Inodes, &[("a", "1"), ("b", "1")]);
-    engine.settle().expect("it settles");
+    engine.flush().expect("it settles");
     put(&engine, Family::Meta, &[("applied", "1")]);
     let path = folder.join("copy");
     engine.checkpoint(&path).expect("a checkpoint is made");

@@ -123,7 +123,7 @@ impl StateMachine for Register {
         decode_list(&value.unwrap_or_default())
     }
 
-    fn syncer(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
+    fn sync_job(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
         let engine = Arc::clone(&self.engine);
         Box::new(move || Ok(engine.make_durable()?))
     }
@@ -144,9 +144,9 @@ impl StateMachine for Register {
         hashed.ok().map(|()| hash.digest128())
     }
 
-    fn settler(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
+    fn flush_job(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
         let engine = Arc::clone(&self.engine);
-        Box::new(move || Ok(engine.settle()?))
+        Box::new(move || Ok(engine.flush()?))
     }
 
     fn snapshot(&self, into: &Path) -> Result<Applied, StateMachineError> {

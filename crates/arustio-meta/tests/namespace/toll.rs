@@ -125,8 +125,8 @@ impl KvEngine for Toll {
         self.inner.durable_index()
     }
 
-    fn settle(&self) -> Result<(), EngineError> {
-        self.inner.settle()
+    fn flush(&self) -> Result<(), EngineError> {
+        self.inner.flush()
     }
 
     fn checkpoint(&self, into: &Path) -> Result<(), EngineError> {
@@ -141,8 +141,8 @@ impl KvEngine for Toll {
         self.inner.open_copy(from)
     }
 
-    fn room(&self) -> Result<u64, EngineError> {
-        self.inner.room()
+    fn free_space(&self) -> Result<u64, EngineError> {
+        self.inner.free_space()
     }
 
     fn approximate_size(&self, family: Family) -> Result<u64, EngineError> {

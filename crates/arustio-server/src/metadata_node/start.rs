@@ -168,8 +168,8 @@ impl MetadataNodeStarter {
                 false => belonging.founding.founders.clone().into_iter().collect(),
             };
             let store = ConsensusBuilder::new(raft, identity, log, namespace, seed)
-                .founding(founders)
-                .snapshots(data.snapshots())
+                .initial_members(founders)
+                .snapshot_dir(data.snapshots())
                 .transport(sends)
                 .start()?;
             if !belonging.started {
@@ -186,7 +186,7 @@ impl MetadataNodeStarter {
         transport.attach(&store);
         if store.membership().removed.contains(&identity.member) {
             // It had learnt of that before it ended, and has nobody to tell it again.
-            store.removed();
+            store.report_removed();
         }
         self.metrics.watch_metadata(store.watch());
         let liveness = Arc::new(Liveness::new(nodes.expiry, Arc::new(SystemClock)));
@@ -259,7 +259,7 @@ async fn keep_bound(opened: &MetadataNode, introduction: &Introduction) -> JoinE
     loop {
         let unbound = members.wait_for(|members| {
             let known = members.members.get(&me.member);
-            let older = members.known_to(me.member) != Limits::NEWEST;
+            let older = members.supported_level(me.member) != Limits::NEWEST;
             known.is_some_and(|known| *known != wanted || older)
         });
         if unbound.await.is_err() {
@@ -281,7 +281,7 @@ async fn bind(opened: &MetadataNode, introduction: &Introduction) -> Result<(), 
         address: me.address.clone(),
         level: Limits::NEWEST,
     };
-    let (kind, reason) = match opened.store.change(change, CHANGE).await {
+    let (kind, reason) = match opened.store.change_membership(change, CHANGE).await {
         Ok(_) => return Ok(()),
         Err(StoreError::NotLeader {
             leader: Some(leader),
@@ -295,7 +295,7 @@ async fn bind(opened: &MetadataNode, introduction: &Introduction) -> Result<(), 
                 Err(failure) => (failure.kind, failure.message),
             }
         }
-        Err(StoreError::ChangeRefused { kind, reason }) => (kind, reason),
+        Err(StoreError::ChangeRejected { kind, reason }) => (kind, reason),
         Err(_) => return Ok(()),
     };
     match kind {
@@ -337,7 +337,7 @@ async fn watch_leader(opened: &MetadataNode, introduction: &Introduction) {
             );
             patience = REMIND;
             if is_removed(opened, introduction).await {
-                opened.store.removed();
+                opened.store.report_removed();
             }
         }
     }

@@ -94,7 +94,7 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>) {
                 End::Moved => {}
                 End::Removed => {
                     if let Some(member) = inner.member().await {
-                        member.removed();
+                        member.report_removed();
                     }
                     tokio::time::sleep(REMOVED).await;
                 }
@@ -121,7 +121,7 @@ async fn broken(inner: &Inner, link: &Link, address: String, why: String) {
     }
     link.queue.clear();
     if let Some(own) = inner.member().await {
-        own.unreachable(member);
+        own.report_unreachable(member);
     }
 }
 
@@ -191,7 +191,7 @@ fn requests(
             if link.queue.has_dropped()
                 && let Some(own) = inner.member().await
             {
-                own.unreachable(link.to);
+                own.report_unreachable(link.to);
             }
             let batch = wire::MessagesRequest {
                 messages,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arustio_client::pace::Pace;
-use arustio_meta::consensus::Shipment;
+use arustio_meta::consensus::OutgoingSnapshot;
 use arustio_meta::store::{MetadataStore as _, RaftRole};
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1 as wire;
@@ -36,7 +36,7 @@ const TRIES: u32 = 6;
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// Brings a snapshot to its member; says whether it has arrived.
-pub(super) async fn ship(inner: &Arc<Inner>, shipment: Shipment) -> bool {
+pub(super) async fn ship(inner: &Arc<Inner>, shipment: OutgoingSnapshot) -> bool {
     let to = shipment.envelope.to;
     let stop = inner.stopping();
     let work = async {
@@ -81,9 +81,13 @@ fn disk(path: &Path) -> impl Fn(io::Error) -> Failure {
     }
 }
 
-async fn attempt(inner: &Arc<Inner>, shipment: &Shipment, failures: u32) -> Result<(), Failure> {
+async fn attempt(
+    inner: &Arc<Inner>,
+    shipment: &OutgoingSnapshot,
+    failures: u32,
+) -> Result<(), Failure> {
     let to = shipment.envelope.to;
-    let folder = shipment.folder.path().to_owned();
+    let folder = shipment.dir.path().to_owned();
     let listed = folder.clone();
     let files = blocking(move || list(&listed)).await?;
     let address = Inner::link(inner, to).map(|link| link.address(failures));

@@ -35,7 +35,7 @@ fn group(members: &[(u64, &str)]) -> Membership {
         let instance = 1;
         (id(*number), MemberInfo { address, instance })
     };
-    Membership::founding(members.iter().map(member))
+    Membership::with_voters(members.iter().map(member))
 }
 
 fn addresses(transport: &GrpcTransport, number: u64) -> Vec<String> {

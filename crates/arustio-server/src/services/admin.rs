@@ -72,7 +72,7 @@ impl AdminService for Admin {
         }
         let work = async {
             let store = self.store()?;
-            Ok(group(&from_store(store, store.group().await)?))
+            Ok(group(&from_store(store, store.group_status().await)?))
         };
         answer(&self.metrics, "get_group", work).await
     }
@@ -92,9 +92,9 @@ impl AdminService for Admin {
             let change = change(request.change)?;
             let deadline = bounded(request.deadline_millis);
             let store = self.store()?;
-            let members = from_store(store, store.change(change, deadline).await)?;
+            let members = from_store(store, store.change_membership(change, deadline).await)?;
             // The change is made; who belongs to the group is known in any case.
-            let group = match store.group().await {
+            let group = match store.group_status().await {
                 Ok(found) => group(&found),
                 Err(_) => wire::GetGroupResponse {
                     answered_by: store.identity().member.get(),
@@ -122,7 +122,7 @@ impl AdminService for Admin {
         let work = async {
             let deadline = bounded(request.deadline_millis);
             let store = self.store()?;
-            let leads = store.transfer(given(request.to), deadline).await;
+            let leads = store.transfer_leadership(given(request.to), deadline).await;
             let leader = from_store(store, leads)?.get();
             Ok(wire::TransferLeadershipResponse { leader })
         };

@@ -156,7 +156,7 @@ impl Raft {
             level: FeatureLevel::new(request.level),
         };
         let store = &opened.store;
-        let changing = async { from_store(store, store.change(change, CHANGE).await) };
+        let changing = async { from_store(store, store.change_membership(change, CHANGE).await) };
         unless_stopped(&self.stop, store, changing).await?;
         Ok(wire::BindResponse {})
     }
@@ -221,7 +221,7 @@ impl Raft {
             to: opened.store.identity().member,
             bytes: header.message.to_vec(),
         };
-        let root = opened.store.snapshot_folder().to_owned();
+        let root = opened.store.snapshot_dir().to_owned();
         let arrivals = Arc::clone(&self.arrivals);
         let arrival = blocking(move || arrivals.begin(&root, &header, free_space)).await?;
         let parts = arrival.have();

@@ -32,7 +32,7 @@ async fn elect(cluster: &TestCluster, index: usize) {
     let target = Some(member_id(cluster, index));
     eventually("all servers know the new leader", async || {
         let leader = cluster.servers[cluster.leader().await].metadata();
-        leader.transfer(target, LIMIT).await.ok()?;
+        leader.transfer_leadership(target, LIMIT).await.ok()?;
         let mut servers = cluster.servers.iter();
         let agreed = servers.all(|server| server.metadata().status().leader == target);
         agreed.then_some(())

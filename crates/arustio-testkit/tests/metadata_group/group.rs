@@ -53,14 +53,18 @@ async fn a_member_that_was_away_for_too_long_gets_a_snapshot() {
     let leader = cluster.leader().await;
     let first = cluster.servers[leader]
         .metadata()
-        .group()
+        .group_status()
         .await
         .unwrap()
         .log_first;
     assert!(first.get() > 100, "the log was not compacted: {first}");
     cluster.servers[away].start().await;
     sees(&cluster.servers[away], "/while-away/299").await;
-    let group = cluster.servers[away].metadata().group().await.unwrap();
+    let group = cluster.servers[away]
+        .metadata()
+        .group_status()
+        .await
+        .unwrap();
     assert!(group.log_first.get() > 100, "it came without a snapshot");
     client.mkdir("/after").await;
     sees(&cluster.servers[away], "/after").await;
@@ -103,7 +107,7 @@ async fn a_leader_that_stops_sends_away_at_once_who_waits_in_it() {
     eventually("it leads", async || {
         let store = cluster.servers[cluster.leader().await].metadata();
         let leads = store.status().member == own;
-        (leads || store.transfer(Some(own), LIMIT).await.is_ok()).then_some(())
+        (leads || store.transfer_leadership(Some(own), LIMIT).await.is_ok()).then_some(())
     })
     .await;
 

@@ -15,9 +15,9 @@ const CHANGE: Duration = Duration::from_secs(5);
 async fn change(cluster: &TestCluster, change: MembershipChange) {
     eventually("the group changes", async || {
         let store = cluster.servers[cluster.leader().await].metadata();
-        match store.change(change.clone(), CHANGE).await {
+        match store.change_membership(change.clone(), CHANGE).await {
             Ok(_) => Some(()),
-            Err(StoreError::ChangeRefused {
+            Err(StoreError::ChangeRejected {
                 kind: ErrorKind::AlreadyExists | ErrorKind::NotFound,
                 ..
             }) => Some(()),

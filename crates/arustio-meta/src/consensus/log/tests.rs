@@ -1,11 +1,11 @@
-//! The Raft log over an engine: appending, truncating, compacting, reopening.
+//! Tests of appending to, truncating, compacting and reopening the Raft log.
 
 use super::*;
 use crate::engine::{EngineKind, MemEngine};
 use arustio_types::{ClusterId, Incarnation};
 
-fn founder(id: u64) -> Membership {
-    Membership::founding([(NodeId::new(id), crate::consensus::MemberInfo::default())])
+fn single_member(id: u64) -> Membership {
+    Membership::with_voters([(NodeId::new(id), crate::consensus::MemberInfo::default())])
 }
 
 fn identity() -> MemberIdentity {
@@ -17,7 +17,7 @@ fn identity() -> MemberIdentity {
 }
 
 fn open(engine: &Arc<dyn KvEngine>, cache: usize) -> RaftLog {
-    RaftLog::open(Arc::clone(engine), identity(), &founder(1), cache).unwrap()
+    RaftLog::open(Arc::clone(engine), identity(), &single_member(1), cache).unwrap()
 }
 
 fn entry(index: u64, term: u64) -> Entry {
@@ -37,7 +37,7 @@ fn indexes(log: &RaftLog, low: u64, high: u64, max: u64) -> Vec<u64> {
 }
 
 #[test]
-fn what_was_appended_is_there_after_reopening_whatever_is_cached() {
+fn appended_entries_survive_reopening_with_any_cache_size() {
     for cache in [0, 250, 1 << 20] {
         let engine: Arc<dyn KvEngine> = Arc::new(MemEngine::new(EngineKind::Log));
         let mut log = open(&engine, cache);
@@ -60,7 +60,7 @@ fn what_was_appended_is_there_after_reopening_whatever_is_cached() {
 }
 
 #[test]
-fn a_new_leader_replaces_the_end_and_compaction_keeps_the_term() {
+fn new_leader_overwrites_the_tail_and_compaction_keeps_the_term() {
     let engine: Arc<dyn KvEngine> = Arc::new(MemEngine::new(EngineKind::Log));
     let mut log = open(&engine, 1 << 20);
     let entries: Vec<_> = (2..12).map(|index| entry(index, 1)).collect();
@@ -80,19 +80,19 @@ fn a_new_leader_replaces_the_end_and_compaction_keeps_the_term() {
 }
 
 #[test]
-fn a_folder_of_somebody_else_is_refused() {
+fn log_of_another_member_is_rejected() {
     let engine: Arc<dyn KvEngine> = Arc::new(MemEngine::new(EngineKind::Log));
     open(&engine, 0);
     let other = MemberIdentity {
         member: NodeId::new(2),
         ..identity()
     };
-    let error = RaftLog::open(engine, other, &founder(2), 0).unwrap_err();
+    let error = RaftLog::open(engine, other, &single_member(2), 0).unwrap_err();
     assert!(matches!(error, FatalError::WrongIdentity { .. }));
 }
 
 #[test]
-fn a_missing_entry_is_found_when_the_log_is_opened() {
+fn open_detects_a_missing_entry() {
     let engine: Arc<dyn KvEngine> = Arc::new(MemEngine::new(EngineKind::Log));
     let mut log = open(&engine, 1 << 20);
     let entries: Vec<_> = (2..6).map(|index| entry(index, 1)).collect();

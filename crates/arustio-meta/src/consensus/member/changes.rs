@@ -1,4 +1,4 @@
-//! Changes of the group, and leadership that is handed over: who waits for them.
+//! Tracks membership changes and leadership transfers until they complete.
 
 use std::mem;
 use std::sync::Arc;
@@ -7,72 +7,88 @@ use arustio_types::{ErrorKind, NodeId};
 
 use super::Member;
 use crate::consensus::codec::Tag;
-use crate::consensus::membership::{Membership, MembershipChange, Refusal};
-use crate::consensus::{Notice, refuse_all};
+use crate::consensus::membership::{Membership, MembershipChange, Rejection};
+use crate::consensus::{ReplySender, fail_all};
 use crate::error::StoreError;
 use crate::state_machine::StateMachine;
 use crate::store::RaftRole;
 
-/// Numbers of changes start here, so that they are never taken for those of writers.
-const FIRST: u64 = 1 << 63;
+/// First sequence number for the tags of membership changes, chosen so that they never collide with
+/// the tags of commands.
+const FIRST_CHANGE_SEQUENCE: u64 = 1 << 63;
 
-/// Those who wait for a change.
+/// Callers waiting for a membership change or a leadership transfer.
 #[derive(Debug)]
-pub(super) struct Changes {
-    last: Tag,
-    waiting: Vec<(Tag, Notice<Arc<Membership>>)>,
-    /// Applied, but the group is still between two configurations.
-    between: Vec<Notice<Arc<Membership>>>,
-    transfer: Option<(NodeId, Notice<NodeId>)>,
+pub(super) struct PendingChanges {
+    last_tag: Tag,
+    waiting: Vec<(Tag, ReplySender<Arc<Membership>>)>,
+    /// Callers whose change is applied, and who wait for the group to leave the joint
+    /// configuration.
+    in_joint_config: Vec<ReplySender<Arc<Membership>>>,
+    transfer: Option<(NodeId, ReplySender<NodeId>)>,
 }
 
-impl Changes {
+impl PendingChanges {
     pub(super) fn new(run: u64) -> Self {
         Self {
-            last: Tag { run, number: FIRST },
+            last_tag: Tag {
+                run,
+                sequence: FIRST_CHANGE_SEQUENCE,
+            },
             waiting: Vec::new(),
-            between: Vec::new(),
+            in_joint_config: Vec::new(),
             transfer: None,
         }
     }
 
-    /// Nobody learns any more what became of a change.
-    pub(super) fn end_all(&mut self, error: &StoreError) {
-        let waiting = self.waiting.drain(..).map(|(_, notice)| notice);
-        refuse_all(waiting.chain(self.between.drain(..)), error);
+    /// Fails all pending membership changes with `error`, because their outcome can no longer be
+    /// observed.
+    pub(super) fn fail_all(&mut self, error: &StoreError) {
+        let waiting = self.waiting.drain(..).map(|(_, reply)| reply);
+        fail_all(waiting.chain(self.in_joint_config.drain(..)), error);
     }
 }
 
 impl<S: StateMachine> Member<S> {
-    pub(super) fn change(&mut self, change: &MembershipChange, notice: Notice<Arc<Membership>>) {
-        let Some(notice) = self.if_leader(notice) else {
+    pub(super) fn propose_change(
+        &mut self,
+        propose_change: &MembershipChange,
+        reply: ReplySender<Arc<Membership>>,
+    ) {
+        let Some(reply) = self.require_leader(reply) else {
             return;
         };
-        let tag = self.changes.last.next();
-        match self.peer.propose_change(change, tag) {
-            Ok(()) => self.changes.waiting.push((tag, notice)),
-            Err(refusal) => drop(notice.send(Err(refused(refusal)))),
+        let tag = self.changes.last_tag.next();
+        match self.peer.propose_change(propose_change, tag) {
+            Ok(()) => self.changes.waiting.push((tag, reply)),
+            Err(rejection) => drop(reply.send(Err(to_store_error(rejection)))),
         }
     }
 
-    /// An entry has changed the group, or was refused to.
-    pub(super) fn changed(&mut self, tag: Option<Tag>, changed: &Result<Arc<Membership>, Refusal>) {
-        let waits = |(known, _): &mut (Tag, _)| Some(*known) == tag;
-        let notice = self.changes.waiting.extract_if(.., waits).next();
-        let notice = notice.map(|(_, notice)| notice);
+    /// Handles the result of applying a membership change entry, which is the new membership or a
+    /// rejection.
+    pub(super) fn changed(
+        &mut self,
+        tag: Option<Tag>,
+        changed: &Result<Arc<Membership>, Rejection>,
+    ) {
+        let has_tag = |(waiting_tag, _): &mut (Tag, _)| Some(*waiting_tag) == tag;
+        let reply = self.changes.waiting.extract_if(.., has_tag).next();
+        let reply = reply.map(|(_, reply)| reply);
         match changed {
             Ok(members) => {
-                self.changes.between.extend(notice);
+                self.changes.in_joint_config.extend(reply);
                 self.members_changed(members);
             }
-            Err(refusal) => {
-                let refusal = refused(refusal.clone());
-                notice.map(|notice| notice.send(Err(refusal)));
+            Err(rejection) => {
+                let rejection = to_store_error(rejection.clone());
+                reply.map(|reply| reply.send(Err(rejection)));
             }
         }
     }
 
-    /// The group is another from now on.
+    /// Notifies the transport of a new membership, and responds to the waiting callers unless it is
+    /// a joint configuration.
     pub(super) fn members_changed(&mut self, members: &Arc<Membership>) {
         tracing::info!(
             voters = ?members.voters,
@@ -85,36 +101,37 @@ impl<S: StateMachine> Member<S> {
         if members.is_joint() {
             return;
         }
-        for notice in mem::take(&mut self.changes.between) {
-            let _ = notice.send(Ok(Arc::clone(members)));
+        for reply in mem::take(&mut self.changes.in_joint_config) {
+            let _ = reply.send(Ok(Arc::clone(members)));
         }
     }
 
-    pub(super) fn transfer(&mut self, to: Option<NodeId>, notice: Notice<NodeId>) {
-        let Some(notice) = self.if_leader(notice) else {
+    pub(super) fn transfer(&mut self, to: Option<NodeId>, reply: ReplySender<NodeId>) {
+        let Some(reply) = self.require_leader(reply) else {
             return;
         };
         match self.peer.transfer(to) {
-            Ok(to) if to == self.peer.status().member => drop(notice.send(Ok(to))),
-            Ok(to) => self.changes.transfer = Some((to, notice)),
-            Err(refusal) => drop(notice.send(Err(refused(refusal)))),
+            Ok(to) if to == self.peer.status().member => drop(reply.send(Ok(to))),
+            Ok(to) => self.changes.transfer = Some((to, reply)),
+            Err(rejection) => drop(reply.send(Err(to_store_error(rejection)))),
         }
     }
 
-    /// Tells whoever handed leadership over what became of it; called at each beat.
-    pub(super) fn watch_transfer(&mut self) {
+    /// Responds to a pending leadership transfer if it has completed or was aborted. Called on
+    /// every tick.
+    pub(super) fn poll_transfer(&mut self) {
         let status = self.peer.status();
         let transferring = self.peer.is_transferring();
-        let over = |(to, _): &mut (NodeId, Notice<NodeId>)| {
-            let given_up = status.role == RaftRole::Leader && !transferring;
-            status.leader == Some(*to) || given_up
+        let is_finished = |(to, _): &mut (NodeId, ReplySender<NodeId>)| {
+            let aborted = status.role == RaftRole::Leader && !transferring;
+            status.leader == Some(*to) || aborted
         };
-        let Some((to, notice)) = self.changes.transfer.take_if(over) else {
+        let Some((to, reply)) = self.changes.transfer.take_if(is_finished) else {
             return;
         };
-        let answer = match status.leader {
+        let result = match status.leader {
             Some(leader) if leader == to => Ok(to),
-            _ => Err(StoreError::ChangeRefused {
+            _ => Err(StoreError::ChangeRejected {
                 kind: ErrorKind::Unavailable,
                 reason: format!(
                     "member {to} did not take over in time, so member {} still leads; is {to} \
@@ -123,13 +140,13 @@ impl<S: StateMachine> Member<S> {
                 ),
             }),
         };
-        let _ = notice.send(answer);
+        let _ = reply.send(result);
     }
 }
 
-fn refused(refusal: Refusal) -> StoreError {
-    StoreError::ChangeRefused {
-        kind: refusal.kind,
-        reason: refusal.reason,
+fn to_store_error(rejection: Rejection) -> StoreError {
+    StoreError::ChangeRejected {
+        kind: rejection.kind,
+        reason: rejection.reason,
     }
 }

@@ -1,4 +1,4 @@
-//! Snapshots that a member makes, ships and installs; how they travel is in `snapshot`.
+//! Creates, sends and installs a member's snapshots. See `snapshot` for the transfer protocol.
 
 use std::mem;
 use std::path::PathBuf;
@@ -9,208 +9,226 @@ use arustio_types::LogIndex;
 use super::Member;
 use crate::consensus::membership::Membership;
 use crate::consensus::peer::Peer;
-use crate::consensus::snapshot::{Shipment, SnapshotFolder, SnapshotPreparer, StateCopy};
+use crate::consensus::snapshot::{OutgoingSnapshot, SnapshotDir, SnapshotPreparer, StateCopy};
 use crate::consensus::transport::Envelope;
-use crate::consensus::{Notice, refuse_all};
+use crate::consensus::{ReplySender, fail_all};
 use crate::error::{FatalError, StoreError};
 use crate::state_machine::{LogPosition, StateMachine, StateMachineError};
 
-/// What is being made, what is made, what has arrived.
+/// A member's local and received snapshots, and the pending requests for them.
 #[derive(Debug)]
 pub(super) struct Snapshots {
-    pub(super) workshop: Box<dyn SnapshotPreparer>,
-    folder: PathBuf,
-    /// Names the folders of this process.
-    number: u64,
-    made: Option<(LogPosition, Arc<SnapshotFolder>)>,
-    /// Beats since anybody needed it.
-    idle: u32,
-    settling: bool,
-    pub(super) settled: Option<Result<(), StateMachineError>>,
-    /// One is made as soon as the state has settled.
-    making: bool,
-    /// Want one to be made.
-    pub(super) asked: Vec<Notice<LogPosition>>,
-    /// Want a copy of their own, which no other member is ever sent.
-    pub(super) copies: Vec<Notice<StateCopy>>,
-    /// What has arrived, and goes at the end of the round if it was not needed.
-    pub(super) received: Vec<(LogPosition, SnapshotFolder)>,
-    /// Has arrived, with its message; the library was not told yet. An earlier one that nobody
-    /// wanted yet goes.
-    pub(super) arrived: Option<(Vec<u8>, SnapshotFolder)>,
+    pub(super) preparer: Box<dyn SnapshotPreparer>,
+    dir: PathBuf,
+    /// Counter that gives each snapshot directory of this process a unique name.
+    dir_counter: u64,
+    current: Option<(LogPosition, Arc<SnapshotDir>)>,
+    /// Number of ticks since the current snapshot was last needed.
+    idle_ticks: u32,
+    flushing: bool,
+    pub(super) flush_result: Option<Result<(), StateMachineError>>,
+    /// Whether to create a snapshot as soon as the state has been flushed.
+    should_create: bool,
+    /// Callers waiting for a snapshot to be created.
+    pub(super) snapshot_requests: Vec<ReplySender<LogPosition>>,
+    /// Callers waiting for a private copy of the state, which is never sent to another member.
+    pub(super) copy_requests: Vec<ReplySender<StateCopy>>,
+    /// Received snapshots whose message was passed to raft-rs. They are deleted at the end of the
+    /// round, whether or not they were installed.
+    pub(super) received: Vec<(LogPosition, SnapshotDir)>,
+    /// A received snapshot whose message has not been passed to raft-rs yet. A later one replaces
+    /// it.
+    pub(super) arrived: Option<(Vec<u8>, SnapshotDir)>,
 }
 
 impl Snapshots {
-    pub(super) fn new(workshop: Box<dyn SnapshotPreparer>, folder: PathBuf) -> Self {
+    pub(super) fn new(preparer: Box<dyn SnapshotPreparer>, dir: PathBuf) -> Self {
         Self {
-            workshop,
-            folder,
-            number: 0,
-            made: None,
-            idle: 0,
-            settling: false,
-            settled: None,
-            making: false,
-            asked: Vec::new(),
-            copies: Vec::new(),
+            preparer,
+            dir,
+            dir_counter: 0,
+            current: None,
+            idle_ticks: 0,
+            flushing: false,
+            flush_result: None,
+            should_create: false,
+            snapshot_requests: Vec::new(),
+            copy_requests: Vec::new(),
             received: Vec::new(),
             arrived: None,
         }
     }
 
-    /// The one at a position, for another member.
-    pub(super) fn shipment(&self, envelope: Envelope, position: LogPosition) -> Option<Shipment> {
-        let (_, folder) = self.made.as_ref().filter(|(made, _)| *made == position)?;
-        Some(Shipment {
+    /// Pairs `envelope` with the current snapshot for sending. Returns `None` if there is no
+    /// snapshot at `position`.
+    pub(super) fn outgoing(
+        &self,
+        envelope: Envelope,
+        position: LogPosition,
+    ) -> Option<OutgoingSnapshot> {
+        let (_, dir) = self
+            .current
+            .as_ref()
+            .filter(|(snapshot, _)| *snapshot == position)?;
+        Some(OutgoingSnapshot {
             envelope,
-            folder: Arc::clone(folder),
+            dir: Arc::clone(dir),
             position,
         })
     }
 
-    /// The position of one that somebody is being sent.
+    /// Returns the index of the current snapshot if it is being sent to a member.
     pub(super) fn in_use(&self) -> Option<LogIndex> {
-        let used = |made: &&(LogPosition, Arc<SnapshotFolder>)| Arc::strong_count(&made.1) > 1;
-        self.made.as_ref().filter(used).map(|(made, _)| made.index)
+        let used = |snapshot: &&(LogPosition, Arc<SnapshotDir>)| Arc::strong_count(&snapshot.1) > 1;
+        self.current
+            .as_ref()
+            .filter(used)
+            .map(|(snapshot, _)| snapshot.index)
     }
 
-    /// Drops what nobody is being sent and nobody has waited for during so many beats. The
-    /// library asks again only when the member that lags answers a heartbeat: what is
-    /// dropped before would be made again and again, and never be sent.
-    pub(super) fn release(&mut self, peer: &mut Peer, patience: u32) {
+    /// Deletes the current snapshot once it has not been needed for more than `max_idle_ticks`.
+    ///
+    /// raft-rs requests a snapshot again only when the lagging member responds to a heartbeat. A
+    /// snapshot deleted before then would be recreated over and over and never sent.
+    pub(super) fn release_if_idle(&mut self, peer: &mut Peer, max_idle_ticks: u32) {
         let needed = self.in_use().is_some() || peer.progress().iter().any(|other| other.snapshot);
-        self.idle = match needed {
+        self.idle_ticks = match needed {
             true => 0,
-            false => self.idle.saturating_add(1),
+            false => self.idle_ticks.saturating_add(1),
         };
-        if self.idle > patience && self.made.take().is_some() {
-            peer.offer(None);
+        if self.idle_ticks > max_idle_ticks && self.current.take().is_some() {
+            peer.offer_snapshot(None);
         }
     }
 
-    pub(super) fn end_all(&mut self, error: &StoreError) {
-        refuse_all(self.asked.drain(..), error);
-        refuse_all(self.copies.drain(..), error);
+    pub(super) fn fail_all(&mut self, error: &StoreError) {
+        fail_all(self.snapshot_requests.drain(..), error);
+        fail_all(self.copy_requests.drain(..), error);
     }
 
-    fn next_folder(&mut self, name: &str) -> PathBuf {
-        self.number += 1;
-        self.folder.join(format!("{name}-{}", self.number))
+    fn next_dir(&mut self, name: &str) -> PathBuf {
+        self.dir_counter += 1;
+        self.dir.join(format!("{name}-{}", self.dir_counter))
     }
 }
 
 impl<S: StateMachine> Member<S> {
-    /// Makes a snapshot or a copy where one is wanted: first the state settles, beside this
-    /// thread.
-    pub(super) fn make_snapshot(&mut self) -> Result<(), FatalError> {
-        let wanted = self.peer.take_wanted() || !self.snapshots.asked.is_empty();
-        self.snapshots.making |= wanted && self.snapshots.in_use().is_none();
-        let due = self.snapshots.making || !self.snapshots.copies.is_empty();
-        if due && !self.snapshots.settling {
-            self.snapshots.settling = true;
-            if let Err(error) = self.snapshots.workshop.settle() {
-                self.snapshots.settled = Some(Err(error));
+    /// Creates a snapshot or a copy of the state if one was requested. The state is first flushed
+    /// on a background thread, so a later call completes the work.
+    pub(super) fn create_snapshot_if_needed(&mut self) -> Result<(), FatalError> {
+        let wanted =
+            self.peer.take_snapshot_request() || !self.snapshots.snapshot_requests.is_empty();
+        self.snapshots.should_create |= wanted && self.snapshots.in_use().is_none();
+        let due = self.snapshots.should_create || !self.snapshots.copy_requests.is_empty();
+        if due && !self.snapshots.flushing {
+            self.snapshots.flushing = true;
+            if let Err(error) = self.snapshots.preparer.start_flush() {
+                self.snapshots.flush_result = Some(Err(error));
             }
         }
-        let Some(settled) = self.snapshots.settled.take() else {
+        let Some(flush_result) = self.snapshots.flush_result.take() else {
             return Ok(());
         };
-        self.snapshots.settling = false;
-        let making = mem::take(&mut self.snapshots.making);
-        let made = settled.and_then(|()| {
-            self.make_copy();
-            making.then(|| self.make_settled()).transpose()
+        self.snapshots.flushing = false;
+        let should_create = mem::take(&mut self.snapshots.should_create);
+        let created = flush_result.and_then(|()| {
+            self.create_copy();
+            should_create.then(|| self.create_snapshot()).transpose()
         });
-        match made {
-            Ok(Some(position)) => self.snapshot_made(position),
+        match created {
+            Ok(Some(position)) => self.finish_snapshot_requests(position),
             Ok(None) => Ok(()),
-            // A full disk must not end a member that can do without a snapshot.
+            // A full disk must not stop a member that can keep running without a snapshot.
             Err(error) => {
                 tracing::warn!("cannot make a snapshot: {error}");
                 let failed = StoreError::Query(Arc::new(error));
-                self.snapshots.end_all(&failed);
+                self.snapshots.fail_all(&failed);
                 Ok(())
             }
         }
     }
 
-    fn make_settled(&mut self) -> Result<LogPosition, StateMachineError> {
-        let path = self.snapshots.next_folder("made");
-        let folder = Arc::new(SnapshotFolder::new(path));
-        let position = self.machine.read().snapshot(folder.path())?.position;
+    fn create_snapshot(&mut self) -> Result<LogPosition, StateMachineError> {
+        let path = self.snapshots.next_dir("made");
+        let dir = Arc::new(SnapshotDir::new(path));
+        let position = self.machine.read().snapshot(dir.path())?.position;
         tracing::info!(index = %position.index, "made a snapshot");
-        self.snapshots.made = Some((position, folder));
-        self.snapshots.idle = 0;
-        self.peer.offer(Some(position));
+        self.snapshots.current = Some((position, dir));
+        self.snapshots.idle_ticks = 0;
+        self.peer.offer_snapshot(Some(position));
         Ok(position)
     }
 
-    /// One copy serves everybody who waits for one.
-    fn make_copy(&mut self) {
-        let mut waiting = mem::take(&mut self.snapshots.copies);
-        waiting.retain(|notice| !notice.is_closed());
+    /// Creates one copy of the state and shares it among all callers waiting for one.
+    fn create_copy(&mut self) {
+        let mut waiting = mem::take(&mut self.snapshots.copy_requests);
+        waiting.retain(|reply| !reply.is_closed());
         let Some(last) = waiting.pop() else {
             return;
         };
-        let path = self.snapshots.next_folder("copy");
-        let folder = Arc::new(SnapshotFolder::new(path));
-        let made = self.machine.read().snapshot(folder.path());
-        let copy = made.map(|applied| StateCopy { folder, applied });
+        let path = self.snapshots.next_dir("copy");
+        let dir = Arc::new(SnapshotDir::new(path));
+        let created = self.machine.read().snapshot(dir.path());
+        let copy = created.map(|applied| StateCopy { dir, applied });
         let copy = copy.map_err(|error| {
             tracing::warn!("cannot make a copy of the state: {error}");
             StoreError::Query(Arc::new(error))
         });
-        for notice in waiting {
-            let _ = notice.send(copy.clone());
+        for reply in waiting {
+            let _ = reply.send(copy.clone());
         }
-        // Nothing is kept here: the folder goes with the last reader, on his thread.
+        // Keep no reference here, so that the last reader deletes the directory on its own thread.
         let _ = last.send(copy);
     }
 
-    fn snapshot_made(&mut self, position: LogPosition) -> Result<(), FatalError> {
-        let asked = mem::take(&mut self.snapshots.asked);
-        if asked.is_empty() {
+    fn finish_snapshot_requests(&mut self, position: LogPosition) -> Result<(), FatalError> {
+        let snapshot_requests = mem::take(&mut self.snapshots.snapshot_requests);
+        if snapshot_requests.is_empty() {
             return Ok(());
         }
         self.machine.read().make_durable()?;
         self.peer.compact(position.index)?;
-        for notice in asked {
-            let _ = notice.send(Ok(position));
+        for reply in snapshot_requests {
+            let _ = reply.send(Ok(position));
         }
         Ok(())
     }
 
-    /// A folder has arrived: its message goes to the library, which decides, as soon as it is
-    /// known who leads now.
-    pub(super) fn take_arrived(&mut self) {
+    /// Passes the message of a received snapshot to raft-rs, which decides whether to install it.
+    /// Does nothing until the current leader is known.
+    pub(super) fn step_arrived_snapshot(&mut self) {
         if self.peer.status().leader.is_none() {
             return;
         }
-        let Some((bytes, folder)) = self.snapshots.arrived.take() else {
+        let Some((bytes, dir)) = self.snapshots.arrived.take() else {
             return;
         };
         match self.peer.step_snapshot(&bytes) {
-            Ok(position) => self.snapshots.received.push((position, folder)),
+            Ok(position) => self.snapshots.received.push((position, dir)),
             Err(reason) => tracing::warn!(reason, "dropped a snapshot from another member"),
         }
     }
 
-    /// Replaces the state by a snapshot; says what it has applied then.
+    /// Replaces the state with a received snapshot and returns the new applied index.
     pub(super) fn install(
         &mut self,
         install: &(LogPosition, Membership),
     ) -> Result<LogIndex, FatalError> {
         let position = install.0;
-        let at = |(known, _): &(LogPosition, SnapshotFolder)| *known == position;
-        let found = self.snapshots.received.iter().find(|known| at(known));
-        let Some((_, folder)) = found else {
+        let has_position = |(known, _): &(LogPosition, SnapshotDir)| *known == position;
+        let found = self
+            .snapshots
+            .received
+            .iter()
+            .find(|known| has_position(known));
+        let Some((_, dir)) = found else {
             return Err(FatalError::WrongSnapshot {
                 expected: position.index,
                 found: LogIndex::default(),
             });
         };
-        self.peer.announce(install)?;
-        let applied = self.machine.write().install(folder.path())?;
+        self.peer.begin_installation(install)?;
+        let applied = self.machine.write().install(dir.path())?;
         if applied.position != position {
             return Err(FatalError::WrongSnapshot {
                 expected: position.index,
@@ -220,7 +238,7 @@ impl<S: StateMachine> Member<S> {
         tracing::info!(index = %position.index, "installed a snapshot");
         self.peer.installed(applied);
         self.applied = position.index;
-        self.marks.replaced(self.applied);
+        self.checkpoints.reset(self.applied);
         Ok(position.index)
     }
 }

@@ -1,20 +1,21 @@
-//! A member that loses power at every write, with every prefix that the disk may have kept.
+//! Simulates a power loss at every write of a member, with every prefix of unsynced writes that the
+//! disk may have kept.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use super::{open_alone, propose};
+use super::{open_single_member, propose};
 use crate::engine::{EngineKind, MemEngine};
 use crate::error::FatalError;
 use crate::state_machine::StateMachine as _;
 use crate::testing::faulty::{FaultPlan, FaultyEngine, WriteFault};
 use crate::testing::register::Register;
 
-/// Requests in groups, so that group commit and compaction both happen.
-const GROUPS: u64 = 16;
-const GROUP: u64 = 3;
+/// Number of request batches. Batching exercises both group commit and log compaction.
+const BATCHES: u64 = 16;
+const BATCH_SIZE: u64 = 3;
 
 struct Disk {
     log: Arc<MemEngine>,
@@ -31,7 +32,7 @@ impl Disk {
 
     fn open(&self) -> Result<Arc<RwLock<Register>>, FatalError> {
         let (log, state) = (Arc::clone(&self.log), Arc::clone(&self.state));
-        open_alone(log, state, 1).map(|(_, machine)| machine)
+        open_single_member(log, state, 1).map(|(_, machine)| machine)
     }
 
     fn crash(&self, kept_log: usize, kept_state: usize) -> Self {
@@ -42,66 +43,70 @@ impl Disk {
     }
 }
 
-/// What the client knows: numbers up to `acknowledged` are in, the next group may be.
+/// The client's view: all numbers up to `acknowledged` are committed, and the next batch may be.
 #[derive(Debug, Default, Clone, Copy)]
-struct Known {
+struct ClientProgress {
     acknowledged: u64,
     trace: u64,
 }
 
-/// Appends the numbers after `known.acknowledged` until all are in or the member dies.
-fn work(disk: &Disk, faults: &Arc<FaultPlan>, mut known: Known) -> Known {
+/// Appends the numbers after `progress.acknowledged` until all are committed or the member fails.
+fn run_workload(
+    disk: &Disk,
+    faults: &Arc<FaultPlan>,
+    mut progress: ClientProgress,
+) -> ClientProgress {
     let log = Arc::new(FaultyEngine::new(Arc::clone(&disk.log), Arc::clone(faults)));
     let state = Arc::new(FaultyEngine::new(
         Arc::clone(&disk.state),
         Arc::clone(faults),
     ));
-    let Ok((mut member, machine)) = open_alone(log, state, 42) else {
-        return known;
+    let Ok((mut member, machine)) = open_single_member(log, state, 42) else {
+        return progress;
     };
-    while known.acknowledged < GROUPS * GROUP {
-        let first = known.acknowledged + 1;
-        let answers: Vec<_> = (first..first + GROUP)
+    while progress.acknowledged < BATCHES * BATCH_SIZE {
+        let first = progress.acknowledged + 1;
+        let responses: Vec<_> = (first..first + BATCH_SIZE)
             .map(|sequence| propose(&mut member, 9, sequence))
             .collect();
-        let ran = member.run(Duration::from_millis(first));
-        for (sequence, mut answer) in (first..).zip(answers) {
-            let Ok(Ok(proposed)) = answer.try_recv() else {
+        let result = member.run(Duration::from_millis(first));
+        for (sequence, mut response) in (first..).zip(responses) {
+            let Ok(Ok(proposed)) = response.try_recv() else {
                 continue;
             };
             assert_eq!(
                 proposed.outcome, sequence,
                 "the list is as long as its last number"
             );
-            known.acknowledged = sequence;
-            known.trace = known.trace.rotate_left(5) ^ proposed.position.index.get();
+            progress.acknowledged = sequence;
+            progress.trace = progress.trace.rotate_left(5) ^ proposed.position.index.get();
         }
-        if ran.is_err() {
-            return known;
+        if result.is_err() {
+            return progress;
         }
     }
     let time = machine.read().applied().time.millis();
-    known.trace = known.trace.rotate_left(5) ^ time;
-    known
+    progress.trace = progress.trace.rotate_left(5) ^ time;
+    progress
 }
 
 fn check(disk: &Disk) {
     let machine = disk.open().unwrap();
     let list = machine.read().query(0).unwrap();
-    let expected: Vec<u64> = (1..=GROUPS * GROUP).collect();
+    let expected: Vec<u64> = (1..=BATCHES * BATCH_SIZE).collect();
     assert_eq!(list, expected, "everything once and in order");
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_and_nothing_is_applied_twice() {
-    let whole = Arc::new(FaultPlan::default());
+fn crash_never_loses_or_duplicates_an_acknowledged_write() {
+    let no_faults = Arc::new(FaultPlan::default());
     let disk = Disk::new();
-    let known = work(&disk, &whole, Known::default());
-    assert_eq!(known.acknowledged, GROUPS * GROUP);
+    let progress = run_workload(&disk, &no_faults, ClientProgress::default());
+    assert_eq!(progress.acknowledged, BATCHES * BATCH_SIZE);
     check(&disk);
 
     let mut crashes = 0;
-    for write in 1..=whole.writes() {
+    for write in 1..=no_faults.writes() {
         for fault in [WriteFault::Before, WriteFault::After] {
             crashes += crash_at(write, fault);
         }
@@ -109,40 +114,41 @@ fn nothing_acknowledged_is_lost_and_nothing_is_applied_twice() {
     assert!(crashes > 200, "only {crashes} crashes were tried");
 }
 
-/// Dies at one write, then goes on from everything that the disk may have kept.
+/// Crashes at the given write, then resumes from each state that the disk may have kept. Returns
+/// the number of states tested.
 fn crash_at(write: u64, fault: WriteFault) -> u32 {
     let faults = Arc::new(FaultPlan::default());
     faults.fail_at(write, fault);
     let disk = Disk::new();
-    let known = work(&disk, &faults, Known::default());
-    let mut tried = 0;
+    let progress = run_workload(&disk, &faults, ClientProgress::default());
+    let mut attempts = 0;
     for kept_log in 0..=disk.log.unsynced() {
-        for kept_state in some_of(disk.state.unsynced()) {
+        for kept_state in sample_counts(disk.state.unsynced()) {
             let after = disk.crash(kept_log, kept_state);
             let list = recovered(&after);
             assert!(
-                list.len() as u64 >= known.acknowledged,
+                list.len() as u64 >= progress.acknowledged,
                 "write {write} {fault:?}: {} acknowledged, {} found",
-                known.acknowledged,
+                progress.acknowledged,
                 list.len(),
             );
-            // The client repeats what was not answered, with the same ids.
-            let whole = work(&after, &Arc::new(FaultPlan::default()), known);
-            assert_eq!(whole.acknowledged, GROUPS * GROUP);
+            // The client retries the unacknowledged requests with the same request ids.
+            let finished = run_workload(&after, &Arc::new(FaultPlan::default()), progress);
+            assert_eq!(finished.acknowledged, BATCHES * BATCH_SIZE);
             check(&after);
-            tried += 1;
+            attempts += 1;
         }
     }
-    tried
+    attempts
 }
 
-/// None, one, the middle, all but one, all.
-fn some_of(count: usize) -> Vec<usize> {
-    let mut some = vec![0, 1, count / 2, count.saturating_sub(1), count];
-    some.retain(|kept| *kept <= count);
-    some.sort_unstable();
-    some.dedup();
-    some
+/// Returns representative values up to `count`: 0, 1, half, all but one, and all.
+fn sample_counts(count: usize) -> Vec<usize> {
+    let mut counts = vec![0, 1, count / 2, count.saturating_sub(1), count];
+    counts.retain(|kept| *kept <= count);
+    counts.sort_unstable();
+    counts.dedup();
+    counts
 }
 
 fn recovered(disk: &Disk) -> Vec<u64> {
@@ -152,12 +158,16 @@ fn recovered(disk: &Disk) -> Vec<u64> {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace_and_the_same_bytes() {
+fn same_seed_produces_the_same_trace_and_stored_bytes() {
     let run = || {
         let disk = Disk::new();
-        let known = work(&disk, &Arc::new(FaultPlan::default()), Known::default());
+        let progress = run_workload(
+            &disk,
+            &Arc::new(FaultPlan::default()),
+            ClientProgress::default(),
+        );
         (
-            known.trace,
+            progress.trace,
             disk.log.fingerprint(),
             disk.state.fingerprint(),
         )
@@ -166,27 +176,31 @@ fn the_same_seed_gives_the_same_trace_and_the_same_bytes() {
 }
 
 #[test]
-fn replicated_time_follows_the_clock_of_a_leader_and_never_goes_back() {
+fn replicated_time_follows_the_leaders_clock_and_never_decreases() {
     let disk = Disk::new();
     let time_after = |clocks: [u64; 3]| {
         let (log, state) = (Arc::clone(&disk.log), Arc::clone(&disk.state));
-        let (mut member, machine) = open_alone(log, state, 1).unwrap();
+        let (mut member, machine) = open_single_member(log, state, 1).unwrap();
         clocks.map(|clock| {
-            let _answer = propose(&mut member, 0, 0);
+            let _response = propose(&mut member, 0, 0);
             member.run(Duration::from_millis(clock)).unwrap();
             machine.read().applied().time.millis()
         })
     };
-    // The clock of a process starts anywhere; what counts is how far it goes.
+    // A process's clock starts at an arbitrary value; only the elapsed time matters.
     assert_eq!(time_after([500, 600, 550]), [0, 100, 100]);
     assert_eq!(time_after([7, 10, 1_007]), [100, 103, 1_100]);
     assert_eq!(time_after([0, 0, 1]), [1_100, 1_100, 1_101]);
 }
 
 #[test]
-fn a_log_that_lost_what_the_state_has_applied_is_refused() {
+fn mismatched_log_and_state_are_rejected() {
     let disk = Disk::new();
-    work(&disk, &Arc::new(FaultPlan::default()), Known::default());
+    run_workload(
+        &disk,
+        &Arc::new(FaultPlan::default()),
+        ClientProgress::default(),
+    );
     let without_log = Disk {
         state: Arc::clone(&disk.state),
         ..Disk::new()

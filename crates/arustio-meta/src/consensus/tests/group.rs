@@ -1,11 +1,11 @@
-//! Groups that change, and members that get a snapshot, stepped by hand.
+//! Tests of membership changes and snapshot transfers in manually stepped groups.
 
 use std::sync::Arc;
 
 use arustio_types::{ByteSize, ErrorKind, NodeId};
 use tokio::sync::oneshot;
 
-use super::network::{World, answer};
+use super::network::{World, try_outcome};
 use super::propose;
 use crate::config::MetaConfig;
 use crate::consensus::member::Input;
@@ -14,10 +14,11 @@ use crate::error::{FatalError, StoreError};
 use crate::state_machine::{FeatureLevel, StateMachine as _};
 use crate::store::RaftRole;
 
-type Changed = oneshot::Receiver<Result<Arc<Membership>, StoreError>>;
+type ChangeReceiver = oneshot::Receiver<Result<Arc<Membership>, StoreError>>;
 
-/// Compacts early and keeps little, so that whoever was away needs a snapshot.
-fn forgetful() -> MetaConfig {
+/// Returns a configuration that compacts early and retains few entries, so that a partitioned
+/// member needs a snapshot.
+fn aggressive_compaction() -> MetaConfig {
     MetaConfig {
         compact_after: ByteSize(500),
         compact_keep: 2,
@@ -29,15 +30,15 @@ fn id(number: u64) -> NodeId {
     NodeId::new(number)
 }
 
-fn change(world: &mut World, change: MembershipChange) -> Changed {
+fn change(world: &mut World, change: MembershipChange) -> ChangeReceiver {
     let leader = world.await_leader();
-    // It has applied an entry of its term.
-    world.beats(20);
-    let (notice, changed) = oneshot::channel();
+    // Let the leader apply an entry of its own term.
+    world.ticks(20);
+    let (reply, changed) = oneshot::channel();
     let member = &mut world.nodes[leader].member;
-    member.take(Input::MembershipChange(change, notice));
+    member.handle(Input::MembershipChange(change, reply));
     member.run(world.now).unwrap();
-    world.beats(8);
+    world.ticks(8);
     changed
 }
 
@@ -55,74 +56,78 @@ fn promote(number: u64, replacing: Option<u64>) -> MembershipChange {
     }
 }
 
-fn refusal(mut changed: Changed) -> (ErrorKind, String) {
+fn rejection_of(mut changed: ChangeReceiver) -> (ErrorKind, String) {
     match changed.try_recv().unwrap().unwrap_err() {
-        StoreError::ChangeRefused { kind, reason } => (kind, reason),
+        StoreError::ChangeRejected { kind, reason } => (kind, reason),
         other => panic!("{other}"),
     }
 }
 
-/// Writes numbers at the leader, each with its own round.
+/// Proposes each of `numbers` on the leader in its own round, and checks that it is acknowledged.
 fn write(world: &mut World, numbers: std::ops::RangeInclusive<u64>) {
     let leader = world.await_leader();
     for number in numbers {
         let mut written = propose(&mut world.nodes[leader].member, 1, number);
-        world.beat();
-        world.beat();
-        assert_eq!(answer(&mut written), Some(number));
+        world.tick();
+        world.tick();
+        assert_eq!(try_outcome(&mut written), Some(number));
     }
 }
 
 #[test]
-fn who_was_away_for_too_long_gets_a_snapshot_and_keeps_its_vote() {
-    let mut world = World::with(11, forgetful());
+fn lagging_member_receives_a_snapshot_and_keeps_its_vote() {
+    let mut world = World::with(11, aggressive_compaction());
     let leader = world.await_leader();
-    let away = (leader + 1) % 3;
+    let lagging = (leader + 1) % 3;
     write(&mut world, 1..=3);
-    world.cut_off.push(away);
+    world.partitioned.push(lagging);
     write(&mut world, 4..=60);
-    let term = world.nodes[away].member.status().term;
-    world.cut_off.clear();
-    world.beats(40);
+    let term = world.nodes[lagging].member.status().term;
+    world.partitioned.clear();
+    world.ticks(40);
     write(&mut world, 61..=62);
-    world.beats(4);
+    world.ticks(4);
     let expected: Vec<u64> = (1..=62).collect();
     assert!(world.lists().iter().all(|list| *list == expected));
-    assert!(world.nodes[away].member.status().term >= term);
-    world.crash(away);
-    world.beats(20);
+    assert!(world.nodes[lagging].member.status().term >= term);
+    world.crash(lagging);
+    world.ticks(20);
     assert!(world.lists().iter().all(|list| *list == expected));
 }
 
-/// A leader, and a member that it is sending a copy of the state.
-fn shipping(seed: u64) -> (World, usize, usize) {
-    let mut world = World::with(seed, forgetful());
+/// Returns a world in which a snapshot transfer is in flight, with the indexes of the leader and
+/// the receiver.
+fn start_snapshot_transfer(seed: u64) -> (World, usize, usize) {
+    let mut world = World::with(seed, aggressive_compaction());
     let leader = world.await_leader();
-    let away = (leader + 1) % 3;
-    world.cut_off.push(away);
+    let lagging = (leader + 1) % 3;
+    world.partitioned.push(lagging);
     write(&mut world, 1..=60);
-    world.slow = true;
-    world.cut_off.clear();
+    world.hold_snapshots = true;
+    world.partitioned.clear();
     for _ in 0..100 {
-        world.beat();
-        if world.is_shipping() {
-            return (world, leader, away);
+        world.tick();
+        if world.has_snapshot_in_flight() {
+            return (world, leader, lagging);
         }
     }
     panic!("no copy is sent");
 }
 
 #[test]
-fn a_member_catches_up_with_one_copy_however_much_is_written_meanwhile() {
-    let (mut world, _, away) = shipping(18);
-    // Ten times what the log may have for the sake of members that only lag.
+fn member_catches_up_with_one_snapshot_despite_concurrent_writes() {
+    let (mut world, _, lagging) = start_snapshot_transfer(18);
+    // Write ten times what the log would retain for a member that is merely lagging.
     write(&mut world, 61..=360);
-    world.slow = false;
-    world.beats(40);
+    world.hold_snapshots = false;
+    world.ticks(40);
     let expected: Vec<u64> = (1..=360).collect();
-    assert_eq!(world.nodes[away].machine.read().query(0).unwrap(), expected);
-    assert_eq!(world.shipped, 1);
-    // Then the log is cut again.
+    assert_eq!(
+        world.nodes[lagging].machine.read().query(0).unwrap(),
+        expected
+    );
+    assert_eq!(world.snapshots_delivered, 1);
+    // Log compaction resumes once the member has caught up.
     write(&mut world, 361..=400);
     let leader = world.await_leader();
     let (_, _, bytes) = world.nodes[leader].member.peer().log_range();
@@ -130,107 +135,107 @@ fn a_member_catches_up_with_one_copy_however_much_is_written_meanwhile() {
 }
 
 #[test]
-fn a_copy_that_travelled_through_an_election_is_taken() {
-    let (mut world, leader, away) = shipping(19);
-    // Who was sent it hears nothing of the new leader but that there is one.
-    world.cut_off.push(away);
-    let next = 3 - leader - away;
-    let (notice, _transferred) = oneshot::channel();
+fn snapshot_in_flight_during_an_election_is_installed() {
+    let (mut world, leader, lagging) = start_snapshot_transfer(19);
+    // The snapshot's receiver learns who the new leader is, but gets no entries from it.
+    world.partitioned.push(lagging);
+    let next = 3 - leader - lagging;
+    let (reply, _transferred) = oneshot::channel();
     let to = Some(id(next as u64 + 1));
     let member = &mut world.nodes[leader].member;
-    member.take(Input::Transfer(to, notice));
+    member.handle(Input::Transfer(to, reply));
     member.run(world.now).unwrap();
-    world.beats(6);
+    world.ticks(6);
     assert_eq!(world.leader(), Some(next));
     let term = world.nodes[next].member.status().term;
-    world.cut_off.clear();
+    world.partitioned.clear();
     for _ in 0..100 {
-        let status = world.nodes[away].member.status();
+        let status = world.nodes[lagging].member.status();
         if (status.term, status.leader) == (term, to) {
             break;
         }
-        world.beat();
+        world.tick();
     }
-    let before = world.nodes[away].machine.read().applied();
-    world.ship_first();
-    assert!(world.nodes[away].machine.read().applied() > before);
-    world.slow = false;
-    world.beats(20);
+    let before = world.nodes[lagging].machine.read().applied();
+    world.deliver_oldest_snapshot();
+    assert!(world.nodes[lagging].machine.read().applied() > before);
+    world.hold_snapshots = false;
+    world.ticks(20);
     write(&mut world, 61..=62);
-    world.beats(4);
+    world.ticks(4);
     let expected: Vec<u64> = (1..=62).collect();
     assert!(world.lists().iter().all(|list| *list == expected));
 }
 
 #[test]
-fn a_new_member_learns_votes_and_replaces_another() {
-    let mut world = World::with(12, forgetful());
+fn learner_catches_up_and_replaces_a_voter() {
+    let mut world = World::with(12, aggressive_compaction());
     write(&mut world, 1..=30);
     let leader = world.await_leader();
     let new = world.add(&[]);
     let members = change(&mut world, add(new)).try_recv().unwrap().unwrap();
     assert!(members.learners.contains(&id(new)));
-    world.beats(20);
+    world.ticks(20);
     let old = ((leader + 1) % 3) as u64 + 1;
     let mut changed = change(&mut world, promote(new, Some(old)));
-    world.beats(10);
+    world.ticks(10);
     let members = changed.try_recv().unwrap().unwrap();
     assert!(!members.is_joint() && members.voters.contains(&id(new)));
     assert!(!members.contains(id(old)) && members.removed.contains(&id(old)));
-    world.cut_off.push(old as usize - 1);
+    world.partitioned.push(old as usize - 1);
     write(&mut world, 31..=33);
-    world.beats(4);
+    world.ticks(4);
     let list = world.nodes[new as usize - 1]
         .machine
         .read()
         .query(0)
         .unwrap();
     assert_eq!(list, (1..=33).collect::<Vec<_>>());
-    // Its number is gone for ever.
-    let (kind, reason) = refusal(change(&mut world, add(old)));
+    // The removed member's ID can never be reused.
+    let (kind, reason) = rejection_of(change(&mut world, add(old)));
     assert_eq!(kind, ErrorKind::InvalidArgument);
     assert!(reason.contains("never comes back"), "{reason}");
 }
 
 #[test]
-fn a_member_that_learns_of_its_removal_ends() {
+fn member_stops_when_notified_of_its_removal() {
     let mut world = World::new(13);
     let leader = world.await_leader();
     write(&mut world, 1..=2);
-    let gone = (leader + 1) % 3;
+    let target = (leader + 1) % 3;
     let removed = MembershipChange::Remove {
-        id: id(gone as u64 + 1),
+        id: id(target as u64 + 1),
     };
-    let (notice, _changed) = oneshot::channel();
+    let (reply, _changed) = oneshot::channel();
     let member = &mut world.nodes[leader].member;
-    member.take(Input::MembershipChange(removed, notice));
+    member.handle(Input::MembershipChange(removed, reply));
     member.run(world.now).unwrap();
-    world.cut_off.push(gone);
-    world.beats(10);
-    let member = &mut world.nodes[gone].member;
-    member.take(Input::Removed);
+    world.partitioned.push(target);
+    world.ticks(10);
+    let member = &mut world.nodes[target].member;
+    member.handle(Input::Removed);
     let error = member.run(world.now).unwrap_err();
     assert!(matches!(error, FatalError::Removed { .. }), "{error}");
-    world.cut_off.clear();
+    world.partitioned.clear();
     let left = world.nodes[leader].member.members();
     assert_eq!(left.voters.len(), 2);
 }
 
 #[test]
-fn what_would_stop_the_group_is_refused() {
+fn changes_that_would_stall_the_group_are_rejected() {
     let mut world = World::new(14);
     let leader = world.await_leader();
     let leader_id = leader as u64 + 1;
-    let (kind, reason) = refusal(change(
+    let (kind, reason) = rejection_of(change(
         &mut world,
         MembershipChange::Remove { id: id(leader_id) },
     ));
     assert_eq!(kind, ErrorKind::Conflict);
     assert!(reason.contains("raft transfer"), "{reason}");
     let new = world.add(&[]);
-    world.cut_off.push(new as usize - 1);
+    world.partitioned.push(new as usize - 1);
     change(&mut world, add(new)).try_recv().unwrap().unwrap();
-    let (kind, reason) = refusal(change(&mut world, promote(new, None)));
+    let (kind, reason) = rejection_of(change(&mut world, promote(new, None)));
     assert_eq!(kind, ErrorKind::Unavailable);
     assert!(reason.contains("does not answer"), "{reason}");
 }
@@ -252,20 +257,20 @@ fn tick_leader(world: &mut World, leader: usize) {
 fn a_member_is_reported_active_until_it_stops_responding() {
     let mut world = World::new(20);
     let leader = world.await_leader();
-    world.beats(4);
+    world.ticks(4);
     let election_ticks = world.config.election_ticks as usize;
     for tick in 0..3 * election_ticks {
         tick_leader(&mut world, leader);
         assert_eq!(active_members(&world, leader), 2, "tick {tick}");
         if tick % 5 == 0 {
-            world.beat();
+            world.tick();
         }
     }
-    world.cut_off.push((leader + 1) % 3);
-    world.beats(2 * election_ticks);
+    world.partitioned.push((leader + 1) % 3);
+    world.ticks(2 * election_ticks);
     assert_eq!(active_members(&world, leader), 1);
-    world.cut_off.clear();
-    world.beats(4);
+    world.partitioned.clear();
+    world.ticks(4);
     assert_eq!(active_members(&world, leader), 2);
 }
 
@@ -280,33 +285,33 @@ fn promote_and_remove_succeed_at_every_phase_of_the_quorum_check() {
                 .try_recv()
                 .unwrap()
                 .unwrap();
-            world.beats(20 + phase);
+            world.ticks(20 + phase);
             tick_leader(&mut world, leader);
             let follower = id(((leader + 1) % 3) as u64 + 1);
             let request = match promotes {
                 true => promote(learner, None),
                 false => MembershipChange::Remove { id: follower },
             };
-            let (notice, mut changed) = oneshot::channel();
+            let (reply, mut changed) = oneshot::channel();
             let member = &mut world.nodes[leader].member;
-            member.take(Input::MembershipChange(request, notice));
+            member.handle(Input::MembershipChange(request, reply));
             member.run(world.now).unwrap();
-            world.beats(8);
+            world.ticks(8);
             changed.try_recv().unwrap().unwrap();
         }
     }
 }
 
 #[test]
-fn leadership_is_handed_over() {
+fn leadership_can_be_transferred() {
     let mut world = World::new(15);
     let leader = world.await_leader();
-    world.beats(20);
-    let (notice, mut transferred) = oneshot::channel();
+    world.ticks(20);
+    let (reply, mut transferred) = oneshot::channel();
     let member = &mut world.nodes[leader].member;
-    member.take(Input::Transfer(None, notice));
+    member.handle(Input::Transfer(None, reply));
     member.run(world.now).unwrap();
-    world.beats(6);
+    world.ticks(6);
     let to = transferred.try_recv().unwrap().unwrap();
     assert_eq!(world.leader(), Some(to.get() as usize - 1));
     assert_ne!(to, id(leader as u64 + 1));
@@ -314,27 +319,27 @@ fn leadership_is_handed_over() {
 }
 
 #[test]
-fn a_snapshot_that_was_asked_for_drops_the_log_below_it() {
+fn requested_snapshot_compacts_the_log() {
     let mut world = World::new(16);
     let leader = world.await_leader();
     write(&mut world, 1..=10);
-    let (notice, mut made) = oneshot::channel();
-    world.nodes[leader].member.take(Input::Snapshot(notice));
-    world.beats(2);
-    let position = made.try_recv().unwrap().unwrap();
-    let (notice, mut group) = oneshot::channel();
-    world.nodes[leader].member.take(Input::Group(notice));
+    let (reply, mut created) = oneshot::channel();
+    world.nodes[leader].member.handle(Input::Snapshot(reply));
+    world.ticks(2);
+    let position = created.try_recv().unwrap().unwrap();
+    let (reply, mut group) = oneshot::channel();
+    world.nodes[leader].member.handle(Input::Group(reply));
     let group = group.try_recv().unwrap().unwrap();
     assert_eq!(group.log_first.get(), position.index.get() + 1);
     assert_eq!(group.progress.len(), 2);
     world.crash(leader);
     world.await_leader();
-    world.beats(20);
+    world.ticks(20);
     write(&mut world, 11..=12);
 }
 
 #[test]
-fn a_member_bound_to_a_folder_cannot_come_with_another() {
+fn bound_member_cannot_rejoin_with_another_data_directory() {
     let mut world = World::new(17);
     let bind = |instance| MembershipChange::Bind {
         id: id(2),
@@ -344,14 +349,14 @@ fn a_member_bound_to_a_folder_cannot_come_with_another() {
     };
     let members = change(&mut world, bind(2)).try_recv().unwrap().unwrap();
     assert_eq!(members.address(id(2)), Some("elsewhere:2"));
-    let (kind, reason) = refusal(change(&mut world, bind(77)));
+    let (kind, reason) = rejection_of(change(&mut world, bind(77)));
     assert_eq!(kind, ErrorKind::Conflict);
     assert!(reason.contains("raft remove 2"), "{reason}");
 }
 
-/// The program of one server after the other is replaced, and members compare their states all the time.
+/// Simulates a rolling upgrade while the members compare their state hashes frequently.
 #[test]
-fn a_new_rule_holds_from_the_entry_on_at_which_all_members_know_it() {
+fn feature_level_rises_at_the_entry_where_all_members_support_it() {
     let config = MetaConfig {
         check_every: 4,
         ..MetaConfig::default()
@@ -373,13 +378,13 @@ fn a_new_rule_holds_from_the_entry_on_at_which_all_members_know_it() {
         assert_eq!(level == new, number == 3, "{level:?} with {number} of 3");
         write(&mut world, 4 * number + 1..=4 * number + 4);
     }
-    world.beats(8);
+    world.ticks(8);
     let old = 1..=12;
     let expected: Vec<u64> = old.chain((13..=16).map(|number| number * 10)).collect();
     assert!(world.lists().iter().all(|list| *list == expected));
-    assert!(world.ended.is_empty());
-    // Somebody installs the release before.
-    let (kind, reason) = refusal(change(&mut world, bind(2, FeatureLevel::FIRST)));
+    assert!(world.stopped.is_empty());
+    // Downgrading a member to the previous release is rejected.
+    let (kind, reason) = rejection_of(change(&mut world, bind(2, FeatureLevel::FIRST)));
     assert_eq!(kind, ErrorKind::Conflict);
     assert!(reason.contains("install on it"), "{reason}");
 }

@@ -1,4 +1,4 @@
-//! The thread and its handle.
+//! Tests of the consensus thread through its `Consensus` handle.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,7 @@ fn number(number: u64) -> Append {
 }
 
 #[tokio::test]
-async fn what_was_proposed_is_read_and_survives_a_restart() {
+async fn proposed_commands_are_readable_and_survive_a_restart() {
     let (log, state) = engines();
     let store = start(
         Arc::<MemEngine>::clone(&log),
@@ -69,13 +69,13 @@ async fn what_was_proposed_is_read_and_survives_a_restart() {
     let store = start(log, state);
     let list = store.query(0, ReadOptions::default()).await.unwrap();
     assert_eq!(list.len(), 50);
-    let repeated = store.propose(context(1, 7), number(7)).await.unwrap();
-    assert_eq!(repeated.outcome, 7);
+    let retried = store.propose(context(1, 7), number(7)).await.unwrap();
+    assert_eq!(retried.outcome, 7);
     store.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_at_once_all_get_their_own_answer() {
+async fn concurrent_writers_each_receive_their_own_outcome() {
     let (log, state) = engines();
     let store = Arc::new(start(log, state));
     let writers: Vec<_> = (0..64u8)
@@ -104,7 +104,7 @@ async fn many_writers_at_once_all_get_their_own_answer() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_ends_everything_and_acknowledges_nothing() {
+async fn failed_sync_stops_the_member_without_acknowledging() {
     let (log, state) = engines();
     let faults = Arc::new(FaultPlan::default());
     let log = Arc::new(FaultyEngine::new(log, Arc::clone(&faults)));
@@ -113,7 +113,7 @@ async fn a_failed_sync_ends_everything_and_acknowledges_nothing() {
     faults.fail_at(faults.writes() + 1, WriteFault::After);
     let error = store.propose(context(1, 2), number(2)).await.unwrap_err();
     assert!(matches!(error, StoreError::Failed(_)), "{error}");
-    let fatal = store.ended().await.unwrap_err();
+    let fatal = store.wait_for_exit().await.unwrap_err();
     assert!(fatal.to_string().contains("log engine failed"), "{fatal}");
     assert_eq!(store.status().role, RaftRole::Stopped);
     let error = store.propose(context(1, 3), number(3)).await.unwrap_err();
@@ -122,7 +122,7 @@ async fn a_failed_sync_ends_everything_and_acknowledges_nothing() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_dropped_stops() {
+async fn dropping_the_handle_stops_the_member() {
     let (log, state) = engines();
     let store = start(log, state);
     store.propose(context(1, 1), number(1)).await.unwrap();
@@ -135,7 +135,7 @@ async fn a_member_that_is_dropped_stops() {
 }
 
 #[tokio::test]
-async fn a_leader_without_room_takes_only_what_makes_some() {
+async fn leader_with_a_full_disk_accepts_only_commands_that_free_space() {
     let (log, state) = engines();
     let machine = Namespace::open(state, ClusterId::new(7), Incarnation::new(1)).unwrap();
     let engine = Arc::<MemEngine>::clone(&log);
@@ -146,7 +146,7 @@ async fn a_leader_without_room_takes_only_what_makes_some() {
         nonce: 1,
         ttl: Duration::from_secs(60),
     };
-    let make = Command::Mkdir {
+    let mkdir = Command::Mkdir {
         path: path.clone(),
         parents: false,
         exist_ok: true,
@@ -170,30 +170,31 @@ async fn a_leader_without_room_takes_only_what_makes_some() {
             session: SessionId::new(1)
         }
     );
-    store.propose(context(1, 1), make.clone()).await.unwrap();
+    store.propose(context(1, 1), mkdir.clone()).await.unwrap();
 
-    log.set_room(ByteSize::mib(100).get());
-    // It looks at each beat.
+    log.set_free_space(ByteSize::mib(100).get());
+    // The member checks its free space on every tick.
     let mut sequence = 2;
-    let refused = loop {
-        // A request that was taken is answered as it was, however little room there is.
-        if let Err(error) = store.propose(context(1, sequence), make.clone()).await {
+    let error = loop {
+        // A retry of an accepted request returns its recorded outcome even if the disk is full, so
+        // use a new sequence number each time.
+        if let Err(error) = store.propose(context(1, sequence), mkdir.clone()).await {
             break error;
         }
         sequence += 1;
         tokio::task::yield_now().await;
     };
-    assert!(matches!(refused, StoreError::NoSpace { .. }), "{refused}");
-    assert_eq!(refused.kind(), ErrorKind::NoSpace);
+    assert!(matches!(error, StoreError::NoSpace { .. }), "{error}");
+    assert_eq!(error.kind(), ErrorKind::NoSpace);
     let removed = store
         .propose(context(1, sequence + 1), remove)
         .await
         .unwrap();
     assert!(matches!(removed.outcome, Outcome::Deleted { names: 1, .. }));
 
-    log.set_room(u64::MAX);
+    log.set_free_space(u64::MAX);
     while store
-        .propose(context(1, sequence + 2), make.clone())
+        .propose(context(1, sequence + 2), mkdir.clone())
         .await
         .is_err()
     {
@@ -203,7 +204,7 @@ async fn a_leader_without_room_takes_only_what_makes_some() {
 }
 
 #[tokio::test]
-async fn a_request_for_another_cluster_or_too_large_is_refused() {
+async fn oversized_or_wrong_cluster_request_is_rejected() {
     let (log, state) = engines();
     let config = MetaConfig {
         max_command: ByteSize(20),
@@ -234,7 +235,7 @@ async fn a_request_for_another_cluster_or_too_large_is_refused() {
 }
 
 #[tokio::test]
-async fn a_read_of_the_future_waits_until_its_deadline() {
+async fn read_at_an_unapplied_index_waits_until_its_deadline() {
     let (log, state) = engines();
     let store = start(log, state);
     let options = ReadOptions {
@@ -247,14 +248,14 @@ async fn a_read_of_the_future_waits_until_its_deadline() {
         "{error}"
     );
     let proposed = store.propose(context(1, 1), number(1)).await.unwrap();
-    let here = Consistency::AtLeast(proposed.position.index);
-    assert_eq!(store.query(0, here.into()).await.unwrap(), [1]);
+    let at_least_written = Consistency::AtLeast(proposed.position.index);
+    assert_eq!(store.query(0, at_least_written.into()).await.unwrap(), [1]);
     assert!(store.with_state(|state| state.applied().position.index) >= proposed.position.index);
     store.close().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_change_of_role_is_seen_by_watchers() {
+async fn watchers_observe_role_changes() {
     let (log, state) = engines();
     let store = start(log, state);
     let mut watch = store.watch();

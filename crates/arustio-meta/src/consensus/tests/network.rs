@@ -1,5 +1,5 @@
-//! Three members stepped by hand, by the beat, over a network from which some are cut off.
-//! A network that loses, doubles and reorders is played by [`crate::testing::sim`].
+//! A three-member group that tests step tick by tick, over a network that can partition members.
+//! For a network that drops, duplicates and reorders messages, see [`crate::testing::sim`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::oneshot;
 
-use super::{Answer, open, propose};
+use super::{ProposalReceiver, open, propose};
 use crate::config::{CheckedMetaConfig, MetaConfig};
 use crate::consensus::member::{Input, Member};
 use crate::consensus::transport::{Envelope, RaftTransport};
-use crate::consensus::{Membership, Shipment, SnapshotFolder};
+use crate::consensus::{Membership, OutgoingSnapshot, SnapshotDir};
 use crate::engine::{EngineKind, MemEngine};
 use crate::error::{FatalError, StoreError};
 use crate::state_machine::StateMachine as _;
@@ -22,18 +22,18 @@ use crate::store::RaftRole;
 use crate::testing::register::Register;
 
 #[derive(Debug, Default)]
-pub(super) struct Wire {
+pub(super) struct TestTransport {
     messages: Mutex<Vec<Envelope>>,
-    shipments: Mutex<Vec<Shipment>>,
+    snapshots: Mutex<Vec<OutgoingSnapshot>>,
 }
 
-impl RaftTransport for Wire {
+impl RaftTransport for TestTransport {
     fn send(&self, envelope: Envelope) {
         self.messages.lock().push(envelope);
     }
 
-    fn send_snapshot(&self, shipment: Shipment) {
-        self.shipments.lock().push(shipment);
+    fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
+        self.snapshots.lock().push(snapshot);
     }
 
     fn members(&self, _: &Membership) {}
@@ -47,18 +47,18 @@ pub(super) struct Node {
 }
 
 pub(super) struct World {
-    wire: Arc<Wire>,
+    transport: Arc<TestTransport>,
     pub(super) nodes: Vec<Node>,
-    /// Does not hear and is not heard.
-    pub(super) cut_off: Vec<usize>,
-    /// Found itself removed, or other than the leader.
-    pub(super) ended: Vec<usize>,
-    /// Copies of the state stay on the wire.
-    pub(super) slow: bool,
-    /// How many have arrived.
-    pub(super) shipped: u32,
+    /// Indexes of nodes that can neither send nor receive messages.
+    pub(super) partitioned: Vec<usize>,
+    /// Indexes of nodes that stopped because they were removed or diverged from the leader.
+    pub(super) stopped: Vec<usize>,
+    /// Whether snapshots stay in flight instead of being delivered.
+    pub(super) hold_snapshots: bool,
+    /// Number of snapshots delivered so far.
+    pub(super) snapshots_delivered: u32,
     pub(super) config: CheckedMetaConfig,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     staged: u64,
     rng: StdRng,
     pub(super) now: Duration,
@@ -71,14 +71,14 @@ impl World {
 
     pub(super) fn with(seed: u64, config: MetaConfig) -> Self {
         let mut world = Self {
-            wire: Arc::new(Wire::default()),
+            transport: Arc::new(TestTransport::default()),
             nodes: Vec::new(),
-            cut_off: Vec::new(),
-            ended: Vec::new(),
-            slow: false,
-            shipped: 0,
+            partitioned: Vec::new(),
+            stopped: Vec::new(),
+            hold_snapshots: false,
+            snapshots_delivered: 0,
             config: config.validate().unwrap(),
-            folder: tempfile::tempdir().unwrap(),
+            dir: tempfile::tempdir().unwrap(),
             staged: 0,
             rng: StdRng::seed_from_u64(seed),
             now: Duration::ZERO,
@@ -89,12 +89,13 @@ impl World {
         world
     }
 
-    /// A server more, with empty engines; founding nobody, it joins.
-    pub(super) fn add(&mut self, founding: &[u64]) -> u64 {
+    /// Adds a node with empty engines and returns its member ID. If `initial_members` is empty, the
+    /// node joins the existing group.
+    pub(super) fn add(&mut self, initial_members: &[u64]) -> u64 {
         let id = self.nodes.len() as u64 + 1;
         let log = Arc::new(MemEngine::crashing(EngineKind::Log));
         let state = Arc::new(MemEngine::crashing(EngineKind::State));
-        let node = self.boot(id, founding, log, state);
+        let node = self.boot(id, initial_members, log, state);
         self.nodes.push(node);
         id
     }
@@ -102,18 +103,25 @@ impl World {
     fn boot(
         &mut self,
         id: u64,
-        founding: &[u64],
+        initial_members: &[u64],
         log: Arc<MemEngine>,
         state: Arc<MemEngine>,
     ) -> Node {
         let seed = self.rng.random();
-        let wire = Arc::clone(&self.wire) as Arc<dyn RaftTransport>;
+        let transport = Arc::clone(&self.transport) as Arc<dyn RaftTransport>;
         let (held_log, held_state) = (Arc::clone(&log), Arc::clone(&state));
-        let folder = self.folder.path().join(format!("{id}-{seed:x}"));
-        std::fs::create_dir(&folder).unwrap();
+        let dir = self.dir.path().join(format!("{id}-{seed:x}"));
+        std::fs::create_dir(&dir).unwrap();
         let config = self.config.clone();
         let opened = open(
-            id, founding, &config, held_log, held_state, wire, folder, seed,
+            id,
+            initial_members,
+            &config,
+            held_log,
+            held_state,
+            transport,
+            dir,
+            seed,
         );
         let (member, machine) = opened.unwrap();
         Node {
@@ -124,114 +132,116 @@ impl World {
         }
     }
 
-    /// Loses power at one node; some of what it had not synced may survive.
-    pub(super) fn crash(&mut self, at: usize) {
-        let node = &self.nodes[at];
+    /// Simulates a power loss on one node and restarts it. Some of its unsynced writes may survive.
+    pub(super) fn crash(&mut self, index: usize) {
+        let node = &self.nodes[index];
         let (log, state) = (node.log.unsynced(), node.state.unsynced());
         let log = node.log.after_crash(self.rng.random_range(0..=log));
         let state = node.state.after_crash(self.rng.random_range(0..=state));
-        let id = at as u64 + 1;
-        self.nodes[at] = self.boot(id, &[1, 2, 3], Arc::new(log), Arc::new(state));
+        let id = index as u64 + 1;
+        self.nodes[index] = self.boot(id, &[1, 2, 3], Arc::new(log), Arc::new(state));
     }
 
-    /// One beat for everybody, and everything that is on the wire.
-    pub(super) fn beat(&mut self) {
+    /// Advances every node by one tick and delivers the messages in flight.
+    pub(super) fn tick(&mut self) {
         self.now += Duration::from_millis(50);
-        for at in 0..self.nodes.len() {
-            self.nodes[at].member.tick();
-            self.hand(at, Input::Settled(Ok(())));
+        for index in 0..self.nodes.len() {
+            self.nodes[index].member.tick();
+            self.send_input(index, Input::Flushed(Ok(())));
         }
         for _ in 0..4 {
             self.deliver();
-            self.ship();
+            self.deliver_snapshots();
         }
     }
 
-    /// Hands over an input; a member that ends as it should is heard no more.
-    fn hand(&mut self, at: usize, input: Input<u64>) {
-        if self.ended.contains(&at) {
+    /// Passes an input to a node and runs it. A node that stops because it was removed or diverged
+    /// is partitioned from then on.
+    fn send_input(&mut self, index: usize, input: Input<u64>) {
+        if self.stopped.contains(&index) {
             return;
         }
-        let member = &mut self.nodes[at].member;
-        member.take(input);
+        let member = &mut self.nodes[index].member;
+        member.handle(input);
         match member.run(self.now) {
             Err(FatalError::Removed { .. } | FatalError::Diverged { .. }) => {
-                self.ended.push(at);
-                self.cut_off.push(at);
+                self.stopped.push(index);
+                self.partitioned.push(index);
             }
-            ran => ran.unwrap(),
+            result => result.unwrap(),
         }
     }
 
-    /// Whether a copy of the state is on the wire.
-    pub(super) fn is_shipping(&self) -> bool {
-        !self.wire.shipments.lock().is_empty()
+    /// Returns whether a snapshot is waiting to be delivered.
+    pub(super) fn has_snapshot_in_flight(&self) -> bool {
+        !self.transport.snapshots.lock().is_empty()
     }
 
-    pub(super) fn beats(&mut self, count: usize) {
-        (0..count).for_each(|_| self.beat());
+    pub(super) fn ticks(&mut self, count: usize) {
+        (0..count).for_each(|_| self.tick());
     }
 
-    fn reaches(&self, envelope: &Envelope) -> bool {
-        let at = |id: NodeId| id.get() as usize - 1;
-        let ends = [at(envelope.from.member), at(envelope.to)];
+    fn is_deliverable(&self, envelope: &Envelope) -> bool {
+        let index = |id: NodeId| id.get() as usize - 1;
+        let ends = [index(envelope.from.member), index(envelope.to)];
         ends.iter()
-            .all(|end| *end < self.nodes.len() && !self.cut_off.contains(end))
+            .all(|end| *end < self.nodes.len() && !self.partitioned.contains(end))
     }
 
-    /// Brings folders as a transport does: a copy, then the message, then the report.
-    fn ship(&mut self) {
-        if self.slow {
+    /// Delivers snapshots as a real transport does: copies the directory, passes the message, then
+    /// reports to the sender.
+    fn deliver_snapshots(&mut self) {
+        if self.hold_snapshots {
             return;
         }
-        while self.is_shipping() {
-            self.ship_first();
+        while self.has_snapshot_in_flight() {
+            self.deliver_oldest_snapshot();
         }
     }
 
-    /// The one that has been on the wire for longest.
-    pub(super) fn ship_first(&mut self) {
-        let shipment = self.wire.shipments.lock().remove(0);
-        let from = shipment.envelope.from.member.get() as usize - 1;
-        let to = shipment.envelope.to;
-        let arrives = self.reaches(&shipment.envelope);
+    /// Delivers the snapshot that has been in flight the longest.
+    pub(super) fn deliver_oldest_snapshot(&mut self) {
+        let snapshot = self.transport.snapshots.lock().remove(0);
+        let from = snapshot.envelope.from.member.get() as usize - 1;
+        let to = snapshot.envelope.to;
+        let arrives = self.is_deliverable(&snapshot.envelope);
         if arrives {
-            self.shipped += 1;
-            let folder = self.stage(shipment.folder.path());
-            let bytes = shipment.envelope.bytes;
-            let received = Input::SnapshotReceived(bytes, folder);
-            self.hand(to.get() as usize - 1, received);
+            self.snapshots_delivered += 1;
+            let dir = self.stage(snapshot.dir.path());
+            let bytes = snapshot.envelope.bytes;
+            let received = Input::SnapshotReceived(bytes, dir);
+            self.send_input(to.get() as usize - 1, received);
         }
-        self.hand(from, Input::SnapshotSent(to, arrives));
+        self.send_input(from, Input::SnapshotSent(to, arrives));
     }
 
-    fn stage(&mut self, made: &std::path::Path) -> SnapshotFolder {
+    fn stage(&mut self, source: &std::path::Path) -> SnapshotDir {
         self.staged += 1;
-        let staged = self.folder.path().join(format!("staged-{}", self.staged));
+        let staged = self.dir.path().join(format!("staged-{}", self.staged));
         std::fs::create_dir(&staged).unwrap();
-        for file in std::fs::read_dir(made).unwrap() {
+        for file in std::fs::read_dir(source).unwrap() {
             let file = file.unwrap();
             std::fs::copy(file.path(), staged.join(file.file_name())).unwrap();
         }
-        SnapshotFolder::new(staged)
+        SnapshotDir::new(staged)
     }
 
     fn deliver(&mut self) {
-        let messages = std::mem::take(&mut *self.wire.messages.lock());
+        let messages = std::mem::take(&mut *self.transport.messages.lock());
         for envelope in messages {
-            if self.reaches(&envelope) {
-                let at = envelope.to.get() as usize - 1;
-                self.hand(at, Input::Step(envelope.bytes));
+            if self.is_deliverable(&envelope) {
+                let index = envelope.to.get() as usize - 1;
+                self.send_input(index, Input::Step(envelope.bytes));
             }
         }
     }
 
     pub(super) fn leader(&self) -> Option<usize> {
-        let leads = |node: &Node| node.member.status().role == RaftRole::Leader;
-        let term = |at: &usize| self.nodes[*at].member.status().term;
+        let is_leader = |node: &Node| node.member.status().role == RaftRole::Leader;
+        let term = |index: &usize| self.nodes[*index].member.status().term;
         (0..self.nodes.len())
-            .filter(|at| !self.cut_off.contains(at))
-            .filter(|at| leads(&self.nodes[*at]))
+            .filter(|index| !self.partitioned.contains(index))
+            .filter(|index| is_leader(&self.nodes[*index]))
             .max_by_key(term)
     }
 
@@ -240,7 +250,7 @@ impl World {
             if let Some(leader) = self.leader() {
                 return leader;
             }
-            self.beat();
+            self.tick();
         }
         panic!("no leader in 20 seconds");
     }
@@ -251,7 +261,7 @@ impl World {
     }
 }
 
-pub(super) fn answer(receiver: &mut Answer) -> Option<u64> {
+pub(super) fn try_outcome(receiver: &mut ProposalReceiver) -> Option<u64> {
     receiver
         .try_recv()
         .ok()?
@@ -260,55 +270,55 @@ pub(super) fn answer(receiver: &mut Answer) -> Option<u64> {
 }
 
 #[test]
-fn three_members_elect_and_agree() {
+fn three_members_elect_a_leader_and_replicate() {
     let mut world = World::new(1);
     let leader = world.await_leader();
-    let mut answers: Vec<_> = (1..=5)
+    let mut responses: Vec<_> = (1..=5)
         .map(|sequence| propose(&mut world.nodes[leader].member, 1, sequence))
         .collect();
     for _ in 0..6 {
-        world.beat();
+        world.tick();
     }
-    let outcomes: Vec<_> = answers.iter_mut().filter_map(answer).collect();
+    let outcomes: Vec<_> = responses.iter_mut().filter_map(try_outcome).collect();
     assert_eq!(outcomes, [1, 2, 3, 4, 5]);
     assert!(world.lists().iter().all(|list| *list == [1, 2, 3, 4, 5]));
 }
 
 #[test]
-fn a_follower_refuses_to_propose_and_answers_reads() {
+fn follower_rejects_proposals_and_serves_reads() {
     let mut world = World::new(2);
     let leader = world.await_leader();
     let follower = (leader + 1) % 3;
     for _ in 0..4 {
-        world.beat();
+        world.tick();
     }
-    let mut refused = propose(&mut world.nodes[follower].member, 1, 1);
-    let mut taken = propose(&mut world.nodes[leader].member, 1, 1);
+    let mut rejected = propose(&mut world.nodes[follower].member, 1, 1);
+    let mut accepted = propose(&mut world.nodes[leader].member, 1, 1);
     let (ready, mut read) = oneshot::channel();
-    world.beat();
-    let error = refused.try_recv().unwrap().unwrap_err().to_string();
+    world.tick();
+    let error = rejected.try_recv().unwrap().unwrap_err().to_string();
     assert!(
         error.contains(&format!("server {} is", leader + 1)),
         "{error}"
     );
-    assert_eq!(answer(&mut taken), Some(1));
-    world.nodes[follower].member.take(Input::Read(ready));
+    assert_eq!(try_outcome(&mut accepted), Some(1));
+    world.nodes[follower].member.handle(Input::Read(ready));
     for _ in 0..6 {
-        world.beat();
+        world.tick();
     }
     read.try_recv().unwrap().unwrap();
     assert_eq!(world.nodes[follower].machine.read().query(0).unwrap(), [1]);
 }
 
 #[test]
-fn a_read_that_the_library_dropped_is_asked_again_until_there_is_a_leader() {
+fn dropped_read_index_request_is_retried_until_there_is_a_leader() {
     let mut world = World::new(5);
     let mut reads: Vec<_> = world
         .nodes
         .iter_mut()
         .map(|node| {
             let (ready, read) = oneshot::channel();
-            node.member.take(Input::Read(ready));
+            node.member.handle(Input::Read(ready));
             node.member.run(Duration::ZERO).unwrap();
             read
         })
@@ -316,7 +326,7 @@ fn a_read_that_the_library_dropped_is_asked_again_until_there_is_a_leader() {
     assert!(reads.iter_mut().all(|read| read.try_recv().is_err()));
     world.await_leader();
     for _ in 0..20 {
-        world.beat();
+        world.tick();
     }
     for read in &mut reads {
         read.try_recv().unwrap().unwrap();
@@ -324,7 +334,7 @@ fn a_read_that_the_library_dropped_is_asked_again_until_there_is_a_leader() {
 }
 
 #[test]
-fn messages_of_strangers_and_noise_are_dropped() {
+fn malformed_messages_are_dropped() {
     let mut world = World::new(3);
     world.await_leader();
     let envelope = Envelope {
@@ -332,27 +342,27 @@ fn messages_of_strangers_and_noise_are_dropped() {
         to: NodeId::new(2),
         bytes: vec![0xff; 40],
     };
-    world.wire.send(envelope);
-    world.beat();
+    world.transport.send(envelope);
+    world.tick();
 }
 
 #[test]
-fn without_a_majority_requests_are_refused_as_busy_and_not_heaped_up() {
+fn without_a_quorum_excess_requests_are_rejected_as_busy() {
     let mut world = World::new(4);
     let leader = world.await_leader();
     let member = &mut world.nodes[leader].member;
-    let mut answers: Vec<_> = (1..=5_000)
+    let mut responses: Vec<_> = (1..=5_000)
         .map(|sequence| {
-            let answer = propose(member, 1, sequence);
+            let response = propose(member, 1, sequence);
             if sequence % 100 == 0 {
                 member.run(world.now).unwrap();
             }
-            answer
+            response
         })
         .collect();
     let mut busy = 0;
-    for answer in &mut answers {
-        if let Ok(Err(error)) = answer.try_recv() {
+    for response in &mut responses {
+        if let Ok(Err(error)) = response.try_recv() {
             assert!(
                 matches!(error, StoreError::Busy { waiting: 4096 }),
                 "{error}"

@@ -1,8 +1,9 @@
-//! Names, files and directories as they are stored.
+//! The stored records of directory entries, files and directories.
 //!
-//! A record holds what cannot be derived. A file's source key follows from its path and
-//! its content id from the key and the version; both are stored only while they differ
-//! (a rename that is not settled, a content that a writer named).
+//! A record holds only what cannot be derived. A file's object key is derived from its path, and
+//! its content id from that key and the object version. Each is stored only while it differs from
+//! the derived value: the key during a pending rename, and the content id when a writer generated
+//! it.
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::status::Persistence;
@@ -13,14 +14,14 @@ use arustio_types::{
 use super::{Reader, Record, RecordError, Writer};
 use crate::error::StateMachineError;
 
-/// A name in a directory.
+/// A stored directory entry, which maps a name to an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DentryRecord {
-    /// What it names.
+    /// The inode that the entry refers to.
     pub child: InodeId,
-    /// File or directory.
+    /// Whether the inode is a file or a directory.
     pub kind: FileKind,
-    /// Log index of the last change of this name (L2).
+    /// Log index of the last change to this entry (L2).
     pub changed_at: LogIndex,
 }
 
@@ -32,8 +33,8 @@ impl Record for DentryRecord {
             FileKind::File => 0,
             FileKind::Directory => 1,
         });
-        to.number(self.child.get());
-        to.number(self.changed_at.get());
+        to.varint(self.child.get());
+        to.varint(self.changed_at.get());
     }
 
     fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
@@ -44,45 +45,46 @@ impl Record for DentryRecord {
         };
         Ok(Self {
             kind,
-            child: InodeId::new(from.number()?),
-            changed_at: LogIndex::new(from.number()?),
+            child: InodeId::new(from.varint()?),
+            changed_at: LogIndex::new(from.varint()?),
         })
     }
 }
 
-/// What files and directories have alike.
+/// The attributes that both files and directories have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attributes {
-    /// Permission bits.
+    /// The POSIX permission bits.
     pub mode: u32,
-    /// Owner's name; empty where unknown.
+    /// The owner's user name, or empty if unknown.
     pub owner: String,
-    /// Group's name; empty where unknown.
+    /// The group name, or empty if unknown.
     pub group: String,
-    /// Last change of the content.
+    /// The time of the last change to the contents (mtime).
     pub modified: Timestamp,
     /// The ctime. Stored only if it differs from `modified`.
     pub changed: Timestamp,
 }
 
-/// A file.
+/// The stored inode of a file or symbolic link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileRecord {
-    /// Mode, owner, group, time.
+    /// The file's mode, owner, group and timestamps.
     pub attributes: Attributes,
-    /// Bytes.
+    /// The file's size in bytes.
     pub size: u64,
-    /// The object version that holds the bytes; `None` while no UFS has them.
+    /// The version of the object that holds the file's data, or `None` if the data is not in a
+    /// store.
     pub version: Option<ObjectVersion>,
-    /// The key of the source, where it does not follow from the path.
+    /// The key of the object that holds the file's data, if it cannot be derived from the path.
     pub key: Option<UfsKey>,
-    /// The content id, where it is not the derived one.
+    /// The content id, if it differs from the one derived from the object's key and version.
     pub content: Option<ContentId>,
-    /// The cut of the content, where its writer fixed it.
+    /// The block size of the content, if its writer chose one.
     pub block_size: Option<BlockSize>,
-    /// Whether a UFS has the bytes.
+    /// Whether the file's data has been persisted to a store.
     pub persistence: Persistence,
-    /// Where a symbolic link leads.
+    /// The link target, if the file is a symbolic link.
     pub target: Option<String>,
     /// The file id, if it is not the inode number.
     pub id: Option<FileId>,
@@ -90,48 +92,51 @@ pub struct FileRecord {
     pub maybe_link: bool,
 }
 
-/// How much of a directory's listing is in the namespace, in key order (L1).
+/// How much of a directory's listing has been loaded from the store into the namespace. Listings
+/// are loaded in key order (L1).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Loaded {
-    /// Nothing.
+    /// No part of the listing has been loaded.
     #[default]
     None,
-    /// Every child key below this one.
+    /// All children whose keys sort before this bound have been loaded.
     Below(String),
-    /// Everything.
+    /// The whole listing has been loaded.
     Complete,
 }
 
-/// The object that keeps an empty directory alive in the UFS (U2).
+/// A directory marker: the object that represents an empty directory in the store (U2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Marker {
-    /// Its version.
+    /// The version of the marker object.
     pub version: ObjectVersion,
-    /// Its key, where it does not follow from the path.
+    /// The key of the marker object, if it cannot be derived from the path.
     pub key: Option<UfsKey>,
 }
 
-/// A directory.
+/// The stored inode of a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirRecord {
-    /// Mode, owner, group, time.
+    /// The directory's mode, owner, group and timestamps.
     pub attributes: Attributes,
-    /// Number of names in it.
+    /// Number of entries in the directory.
     pub children: u64,
-    /// What of the UFS is here.
+    /// How much of the store's listing has been loaded into this directory.
     pub loaded: Loaded,
-    /// What a listing from before this log index says of new names is not believed: its birth, or
-    /// in records of earlier releases the last removal of a name (L2).
+    /// Log index before which a store listing is too old to add entries to this directory (L2). It
+    /// is the index at which the directory was created or, in records from earlier releases, of the
+    /// last removal of an entry.
     pub listed_since: LogIndex,
-    /// Where descendants find their sources until they are settled; not used yet.
+    /// The key prefix under which the objects of descendants are found until their pending
+    /// operations complete. Not used yet.
     pub origin: Option<UfsKey>,
-    /// Its marker, where one is known.
+    /// The directory's marker object in the store, if one is known.
     pub marker: Option<Marker>,
-    /// The mount that stands on it.
+    /// The mount whose mount point is this directory, if any.
     pub mount: Option<MountId>,
-    /// What the names in it add up to; `None` where a release that did not count wrote
-    /// the record and names were in it.
-    pub direct: Option<Direct>,
+    /// Totals over the directory's immediate children. `None` if the directory was non-empty when a
+    /// release that did not keep totals wrote the record.
+    pub child_totals: Option<ChildTotals>,
     /// The entry that names this directory; `None` for the root. It is not cleared when the
     /// directory is deleted as part of a tree, so a reader must check that the entry still exists.
     pub parent: Option<Parent>,
@@ -146,18 +151,18 @@ pub struct Parent {
     pub name: String,
 }
 
-/// What the names of one directory add up to, nothing below them counted. Files are the
-/// other names.
+/// Totals over the immediate children of a directory, excluding deeper descendants. Every child
+/// that is not counted in `directories` is a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Direct {
-    /// Directories.
+pub struct ChildTotals {
+    /// Number of immediate subdirectories.
     pub directories: u64,
-    /// Bytes of the files; past 2^64 it starts again at 0.
+    /// Total size of the directory's files in bytes, wrapping at 2^64.
     pub bytes: u64,
 }
 
-impl Direct {
-    /// What one name adds.
+impl ChildTotals {
+    /// Returns the amount that `inode` contributes to its parent's totals.
     pub fn of(inode: &InodeRecord) -> Self {
         match inode {
             InodeRecord::File(file) => Self {
@@ -171,25 +176,25 @@ impl Direct {
         }
     }
 
-    /// Adds what a name adds.
-    pub fn add(&mut self, more: Self) {
-        self.directories = self.directories.wrapping_add(more.directories);
-        self.bytes = self.bytes.wrapping_add(more.bytes);
+    /// Adds a child's contribution to the totals.
+    pub fn add(&mut self, other: Self) {
+        self.directories = self.directories.wrapping_add(other.directories);
+        self.bytes = self.bytes.wrapping_add(other.bytes);
     }
 
-    /// Takes away what a name added.
-    pub fn remove(&mut self, less: Self) {
-        self.directories = self.directories.wrapping_sub(less.directories);
-        self.bytes = self.bytes.wrapping_sub(less.bytes);
+    /// Subtracts a child's contribution from the totals.
+    pub fn remove(&mut self, other: Self) {
+        self.directories = self.directories.wrapping_sub(other.directories);
+        self.bytes = self.bytes.wrapping_sub(other.bytes);
     }
 }
 
-/// A file or a directory.
+/// A stored inode, which is a file or a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InodeRecord {
-    /// A file.
+    /// The inode of a file or symbolic link.
     File(FileRecord),
-    /// A directory.
+    /// The inode of a directory.
     Dir(DirRecord),
 }
 
@@ -202,7 +207,7 @@ impl InodeRecord {
         }
     }
 
-    /// File or directory.
+    /// Returns whether the inode is a file or a directory.
     pub fn kind(&self) -> FileKind {
         match self {
             Self::File(_) => FileKind::File,
@@ -210,7 +215,7 @@ impl InodeRecord {
         }
     }
 
-    /// Mode, owner, group, time.
+    /// Returns the inode's mode, owner, group and timestamps.
     pub fn attributes(&self) -> &Attributes {
         match self {
             Self::File(file) => &file.attributes,
@@ -218,7 +223,7 @@ impl InodeRecord {
         }
     }
 
-    /// Mode, owner, group, time.
+    /// Returns a mutable reference to the inode's mode, owner, group and timestamps.
     pub fn attributes_mut(&mut self) -> &mut Attributes {
         match self {
             Self::File(file) => &mut file.attributes,
@@ -227,26 +232,27 @@ impl InodeRecord {
     }
 }
 
-/// A stored inode, for whoever looks at many and keeps none: the texts of a file stay where
-/// they are. Directories are few.
+/// A borrowed view of an encoded inode, for scanning many inodes without allocating. Only files
+/// borrow their strings; directories are rare enough to be decoded in full.
 #[derive(Debug)]
 pub enum InodeView<'a> {
-    /// A file.
+    /// A file, borrowed from the encoded bytes.
     File(FileView<'a>),
-    /// A directory.
+    /// A fully decoded directory.
     Dir(DirRecord),
 }
 
 impl<'a> InodeView<'a> {
-    /// The record in stored bytes; what cannot be read ends this replica.
+    /// Decodes an inode that was read from the engine. A decoding failure is fatal for this
+    /// replica.
     pub fn decode_stored(bytes: &'a [u8]) -> Result<Self, StateMachineError> {
-        let (what, newest) = (InodeRecord::WHAT, InodeRecord::VERSION);
-        super::decode_all(bytes, newest, |from, _| Self::read(from))
-            .map_err(|error| super::unreadable(what, newest, error))
+        let (what, max_version) = (InodeRecord::WHAT, InodeRecord::VERSION);
+        super::decode_all(bytes, max_version, |from, _| Self::read(from))
+            .map_err(|error| super::decode_error(what, max_version, error))
     }
 
     fn read(from: &mut Reader<'a>) -> Result<Self, RecordError> {
-        let flags = from.number()?;
+        let flags = from.varint()?;
         match flags & bit::DIR {
             0 => read_file(flags, from).map(Self::File),
             _ => read_dir(flags, from).map(Self::Dir),
@@ -263,24 +269,25 @@ impl From<InodeView<'_>> for InodeRecord {
     }
 }
 
-/// A [`FileRecord`] where it is stored.
+/// A [`FileRecord`] that borrows its strings from the encoded bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct FileView<'a> {
-    /// Mode, owner, group, time.
+    /// The file's mode, owner, group and timestamps.
     pub attributes: AttributesView<'a>,
-    /// Bytes.
+    /// The file's size in bytes.
     pub size: u64,
-    /// The object version that holds the bytes.
+    /// The version of the object that holds the file's data, or `None` if the data is not in a
+    /// store.
     pub version: Option<VersionView<'a>>,
-    /// The key of the source, where it does not follow from the path.
+    /// The key of the object that holds the file's data, if it cannot be derived from the path.
     pub key: Option<&'a str>,
-    /// The content id, where it is not the derived one.
+    /// The content id, if it differs from the one derived from the object's key and version.
     pub content: Option<ContentId>,
-    /// The cut of the content, where its writer fixed it.
+    /// The block size of the content, if its writer chose one.
     pub block_size: Option<BlockSize>,
-    /// Whether a UFS has the bytes.
+    /// Whether the file's data has been persisted to a store.
     pub persistence: Persistence,
-    /// Where a symbolic link leads.
+    /// The link target, if the file is a symbolic link.
     pub target: Option<&'a str>,
     /// The file id, if it is not the inode number.
     pub id: Option<FileId>,
@@ -305,16 +312,16 @@ impl From<FileView<'_>> for FileRecord {
     }
 }
 
-/// [`Attributes`] where they are stored.
+/// [`Attributes`] with strings borrowed from the encoded bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct AttributesView<'a> {
-    /// Permission bits.
+    /// The POSIX permission bits.
     pub mode: u32,
-    /// Owner's name; empty where unknown.
+    /// The owner's user name, or empty if unknown.
     pub owner: &'a str,
-    /// Group's name; empty where unknown.
+    /// The group name, or empty if unknown.
     pub group: &'a str,
-    /// Last change of the content.
+    /// The time of the last change to the contents (mtime).
     pub modified: Timestamp,
     /// The ctime. Stored only if it differs from `modified`.
     pub changed: Timestamp,
@@ -344,12 +351,12 @@ impl<'a> From<&'a Attributes> for AttributesView<'a> {
     }
 }
 
-/// An [`ObjectVersion`] where it is stored.
+/// An [`ObjectVersion`] that borrows its strings from the encoded bytes.
 #[derive(Debug, Clone, Copy)]
 pub struct VersionView<'a> {
-    /// The identity.
+    /// The token that identifies the object's contents, such as its ETag.
     pub identity: &'a str,
-    /// The version's id, where there is one.
+    /// The store's version id for the object, if it has one.
     pub version_id: Option<&'a str>,
 }
 
@@ -362,8 +369,8 @@ impl From<VersionView<'_>> for ObjectVersion {
     }
 }
 
-const FILE_MODE: u32 = 0o644;
-const DIR_MODE: u32 = 0o755;
+const DEFAULT_FILE_MODE: u32 = 0o644;
+const DEFAULT_DIR_MODE: u32 = 0o755;
 
 mod bit {
     pub(super) const DIR: u64 = 1;
@@ -371,7 +378,7 @@ mod bit {
     pub(super) const OWNER: u64 = 1 << 2;
     pub(super) const GROUP: u64 = 1 << 3;
     pub(super) const CHANGED: u64 = 1 << 10;
-    // Files.
+    // Flags of file records.
     pub(super) const VERSION: u64 = 1 << 4;
     pub(super) const KEY: u64 = 1 << 5;
     pub(super) const CONTENT: u64 = 1 << 6;
@@ -380,7 +387,7 @@ mod bit {
     pub(super) const TARGET: u64 = 1 << 9;
     pub(super) const ID: u64 = 1 << 11;
     pub(super) const MAYBE_LINK: u64 = 1 << 12;
-    // Directories.
+    // Flags of directory records.
     pub(super) const LOADED: u64 = 1 << 4;
     pub(super) const BELOW: u64 = 1 << 5;
     pub(super) const ORIGIN: u64 = 1 << 6;
@@ -394,15 +401,15 @@ impl Record for InodeRecord {
     const WHAT: &'static str = "an inode";
     const VERSION: u8 = 4;
 
-    /// Counted directories came with format 2, symbolic links with format 3. Format 4 added the
-    /// ctime, file ids, `maybe_link` and parent pointers.
+    /// Format 2 added child totals to directories, and format 3 added symbolic links. Format 4
+    /// added the ctime, file ids, `maybe_link` and parent pointers.
     fn version(&self) -> u8 {
         match self {
             _ if self.attributes().changed != self.attributes().modified => 4,
             Self::File(file) if file.id.is_some() || file.maybe_link => 4,
             Self::Dir(dir) if dir.parent.is_some() => 4,
             Self::File(file) if file.target.is_some() => 3,
-            Self::Dir(dir) if dir.direct.is_some() => 2,
+            Self::Dir(dir) if dir.child_totals.is_some() => 2,
             Self::Dir(_) | Self::File(_) => 1,
         }
     }
@@ -419,15 +426,15 @@ impl Record for InodeRecord {
     }
 }
 
-fn when(condition: bool, flag: u64) -> u64 {
+fn flag_if(condition: bool, flag: u64) -> u64 {
     if condition { flag } else { 0 }
 }
 
-fn attribute_flags(attributes: &Attributes, usual_mode: u32) -> u64 {
-    when(attributes.mode != usual_mode, bit::MODE)
-        | when(!attributes.owner.is_empty(), bit::OWNER)
-        | when(!attributes.group.is_empty(), bit::GROUP)
-        | when(attributes.changed != attributes.modified, bit::CHANGED)
+fn attribute_flags(attributes: &Attributes, default_mode: u32) -> u64 {
+    flag_if(attributes.mode != default_mode, bit::MODE)
+        | flag_if(!attributes.owner.is_empty(), bit::OWNER)
+        | flag_if(!attributes.group.is_empty(), bit::GROUP)
+        | flag_if(attributes.changed != attributes.modified, bit::CHANGED)
 }
 
 fn write_attributes(attributes: &Attributes, flags: u64, to: &mut Writer) {
@@ -437,7 +444,7 @@ fn write_attributes(attributes: &Attributes, flags: u64, to: &mut Writer) {
         to.signed(changed.wrapping_sub(attributes.modified.millis()));
     }
     if flags & bit::MODE != 0 {
-        to.number(u64::from(attributes.mode));
+        to.varint(u64::from(attributes.mode));
     }
     if flags & bit::OWNER != 0 {
         to.text(&attributes.owner);
@@ -449,7 +456,7 @@ fn write_attributes(attributes: &Attributes, flags: u64, to: &mut Writer) {
 
 fn read_attributes<'a>(
     flags: u64,
-    usual_mode: u32,
+    default_mode: u32,
     from: &mut Reader<'a>,
 ) -> Result<AttributesView<'a>, RecordError> {
     let modified = Timestamp::from_millis(from.signed()?);
@@ -458,8 +465,8 @@ fn read_attributes<'a>(
         _ => Timestamp::from_millis(modified.millis().wrapping_add(from.signed()?)),
     };
     let mode = match flags & bit::MODE {
-        0 => usual_mode,
-        _ => from.number32()?,
+        0 => default_mode,
+        _ => from.varint32()?,
     };
     let mut name = |flag, what| match flags & flag {
         0 => Ok(""),
@@ -491,18 +498,18 @@ fn view_version<'a>(from: &mut Reader<'a>) -> Result<VersionView<'a>, RecordErro
 }
 
 fn write_file(file: &FileRecord, to: &mut Writer) {
-    let flags = attribute_flags(&file.attributes, FILE_MODE)
-        | when(file.version.is_some(), bit::VERSION)
-        | when(file.key.is_some(), bit::KEY)
-        | when(file.content.is_some(), bit::CONTENT)
-        | when(file.block_size.is_some(), bit::BLOCK_SIZE)
-        | when(file.persistence != Persistence::Persisted, bit::UNPERSISTED)
-        | when(file.target.is_some(), bit::TARGET)
-        | when(file.id.is_some(), bit::ID)
-        | when(file.maybe_link, bit::MAYBE_LINK);
-    to.number(flags);
+    let flags = attribute_flags(&file.attributes, DEFAULT_FILE_MODE)
+        | flag_if(file.version.is_some(), bit::VERSION)
+        | flag_if(file.key.is_some(), bit::KEY)
+        | flag_if(file.content.is_some(), bit::CONTENT)
+        | flag_if(file.block_size.is_some(), bit::BLOCK_SIZE)
+        | flag_if(file.persistence != Persistence::Persisted, bit::UNPERSISTED)
+        | flag_if(file.target.is_some(), bit::TARGET)
+        | flag_if(file.id.is_some(), bit::ID)
+        | flag_if(file.maybe_link, bit::MAYBE_LINK);
+    to.varint(flags);
     write_attributes(&file.attributes, flags, to);
-    to.number(file.size);
+    to.varint(file.size);
     if let Some(version) = &file.version {
         write_version(to, version);
     }
@@ -510,7 +517,7 @@ fn write_file(file: &FileRecord, to: &mut Writer) {
         to.text(key.as_str());
     }
     if let Some(content) = file.content {
-        to.bits(content.get());
+        to.fixed128(content.get());
     }
     if let Some(size) = file.block_size {
         to.byte(size.log2());
@@ -524,17 +531,17 @@ fn write_file(file: &FileRecord, to: &mut Writer) {
         to.text(target);
     }
     if let Some(id) = file.id {
-        to.number(id.get());
+        to.varint(id.get());
     }
 }
 
 fn read_file<'a>(flags: u64, from: &mut Reader<'a>) -> Result<FileView<'a>, RecordError> {
     let has = |flag| flags & flag != 0;
-    let attributes = read_attributes(flags, FILE_MODE, from)?;
-    let size = from.number()?;
+    let attributes = read_attributes(flags, DEFAULT_FILE_MODE, from)?;
+    let size = from.varint()?;
     let version = has(bit::VERSION).then(|| view_version(from)).transpose()?;
     let key = has(bit::KEY).then(|| from.text("a key")).transpose()?;
-    let content = has(bit::CONTENT).then(|| from.bits()).transpose()?;
+    let content = has(bit::CONTENT).then(|| from.fixed128()).transpose()?;
     let block_size = has(bit::BLOCK_SIZE)
         .then(|| read_block_size(from))
         .transpose()?;
@@ -547,7 +554,7 @@ fn read_file<'a>(flags: u64, from: &mut Reader<'a>) -> Result<FileView<'a>, Reco
     let target = has(bit::TARGET)
         .then(|| from.text("a target"))
         .transpose()?;
-    let id = has(bit::ID).then(|| from.number()).transpose()?;
+    let id = has(bit::ID).then(|| from.varint()).transpose()?;
     Ok(FileView {
         attributes,
         size,
@@ -568,18 +575,18 @@ pub(super) fn read_block_size(from: &mut Reader<'_>) -> Result<BlockSize, Record
 
 fn write_dir(dir: &DirRecord, to: &mut Writer) {
     let flags = bit::DIR
-        | attribute_flags(&dir.attributes, DIR_MODE)
-        | when(dir.loaded == Loaded::Complete, bit::LOADED)
-        | when(matches!(dir.loaded, Loaded::Below(_)), bit::BELOW)
-        | when(dir.origin.is_some(), bit::ORIGIN)
-        | when(dir.marker.is_some(), bit::MARKER)
-        | when(dir.mount.is_some(), bit::MOUNT)
-        | when(dir.direct.is_some(), bit::COUNTED)
-        | when(dir.parent.is_some(), bit::PARENT);
-    to.number(flags);
+        | attribute_flags(&dir.attributes, DEFAULT_DIR_MODE)
+        | flag_if(dir.loaded == Loaded::Complete, bit::LOADED)
+        | flag_if(matches!(dir.loaded, Loaded::Below(_)), bit::BELOW)
+        | flag_if(dir.origin.is_some(), bit::ORIGIN)
+        | flag_if(dir.marker.is_some(), bit::MARKER)
+        | flag_if(dir.mount.is_some(), bit::MOUNT)
+        | flag_if(dir.child_totals.is_some(), bit::COUNTED)
+        | flag_if(dir.parent.is_some(), bit::PARENT);
+    to.varint(flags);
     write_attributes(&dir.attributes, flags, to);
-    to.number(dir.children);
-    to.number(dir.listed_since.get());
+    to.varint(dir.children);
+    to.varint(dir.listed_since.get());
     if let Loaded::Below(bound) = &dir.loaded {
         to.text(bound);
     }
@@ -591,23 +598,23 @@ fn write_dir(dir: &DirRecord, to: &mut Writer) {
         to.option(marker.key.as_ref(), |to, key| to.text(key.as_str()));
     }
     if let Some(mount) = dir.mount {
-        to.number(mount.get());
+        to.varint(mount.get());
     }
-    if let Some(direct) = dir.direct {
-        to.number(direct.directories);
-        to.number(direct.bytes);
+    if let Some(child_totals) = dir.child_totals {
+        to.varint(child_totals.directories);
+        to.varint(child_totals.bytes);
     }
     if let Some(parent) = &dir.parent {
-        to.number(parent.dir.get());
+        to.varint(parent.dir.get());
         to.text(&parent.name);
     }
 }
 
 fn read_dir(flags: u64, from: &mut Reader<'_>) -> Result<DirRecord, RecordError> {
     let has = |flag| flags & flag != 0;
-    let attributes = read_attributes(flags, DIR_MODE, from)?;
-    let children = from.number()?;
-    let listed_since = LogIndex::new(from.number()?);
+    let attributes = read_attributes(flags, DEFAULT_DIR_MODE, from)?;
+    let children = from.varint()?;
+    let listed_since = LogIndex::new(from.varint()?);
     let loaded = match (has(bit::LOADED), has(bit::BELOW)) {
         (true, _) => Loaded::Complete,
         (false, true) => Loaded::Below(from.text("a bound")?.to_owned()),
@@ -617,8 +624,10 @@ fn read_dir(flags: u64, from: &mut Reader<'_>) -> Result<DirRecord, RecordError>
         .then(|| from.text("an origin prefix"))
         .transpose()?;
     let marker = has(bit::MARKER).then(|| read_marker(from)).transpose()?;
-    let mount = has(bit::MOUNT).then(|| from.number()).transpose()?;
-    let direct = has(bit::COUNTED).then(|| read_direct(from)).transpose()?;
+    let mount = has(bit::MOUNT).then(|| from.varint()).transpose()?;
+    let child_totals = has(bit::COUNTED)
+        .then(|| read_child_totals(from))
+        .transpose()?;
     let parent = has(bit::PARENT).then(|| read_parent(from)).transpose()?;
     Ok(DirRecord {
         attributes: attributes.into(),
@@ -628,22 +637,22 @@ fn read_dir(flags: u64, from: &mut Reader<'_>) -> Result<DirRecord, RecordError>
         origin: origin.map(UfsKey::new),
         marker,
         mount: mount.map(MountId::new),
-        direct,
+        child_totals,
         parent,
     })
 }
 
 fn read_parent(from: &mut Reader<'_>) -> Result<Parent, RecordError> {
     Ok(Parent {
-        dir: InodeId::new(from.number()?),
+        dir: InodeId::new(from.varint()?),
         name: from.text("a directory's name")?.to_owned(),
     })
 }
 
-fn read_direct(from: &mut Reader<'_>) -> Result<Direct, RecordError> {
-    Ok(Direct {
-        directories: from.number()?,
-        bytes: from.number()?,
+fn read_child_totals(from: &mut Reader<'_>) -> Result<ChildTotals, RecordError> {
+    Ok(ChildTotals {
+        directories: from.varint()?,
+        bytes: from.varint()?,
     })
 }
 

@@ -1,4 +1,4 @@
-//! Mounts, settings of paths and block nodes as they are stored.
+//! The stored records of mounts, per-path settings and block nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,21 +10,21 @@ use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::{InodeId, MountId, NodeId};
 
 use super::inode::read_block_size;
-use super::owed::read_path;
+use super::pending_ops::read_path;
 use super::{Reader, Record, RecordError, Writer};
 
-/// A mount. Its credential is stored elsewhere and reads back as
+/// Encodes a mount without its credential, which is stored separately. The credential decodes as
 /// [`Credential::Provider`].
 impl Record for MountEntry {
     const WHAT: &'static str = "a mount";
 
     fn write(&self, to: &mut Writer) {
-        to.number(self.id.get());
-        to.number(u64::from(self.generation));
-        to.number(self.root.get());
+        to.varint(self.id.get());
+        to.varint(u64::from(self.generation));
+        to.varint(self.root.get());
         to.text(self.spec.path.as_str());
         to.text(&self.spec.uri);
-        to.number(self.spec.options.len() as u64);
+        to.varint(self.spec.options.len() as u64);
         for (key, value) in &self.spec.options {
             to.text(key);
             to.text(value);
@@ -37,9 +37,9 @@ impl Record for MountEntry {
 
     fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            id: MountId::new(from.number()?),
-            generation: from.number32()?,
-            root: InodeId::new(from.number()?),
+            id: MountId::new(from.varint()?),
+            generation: from.varint32()?,
+            root: InodeId::new(from.varint()?),
             spec: MountSpec {
                 path: read_path(from)?,
                 uri: from.text("a URI")?.to_owned(),
@@ -62,29 +62,29 @@ fn read_options(from: &mut Reader<'_>) -> Result<BTreeMap<String, String>, Recor
     Ok(pairs.into_iter().collect())
 }
 
-fn write_capabilities(seen: &MountCapabilities, to: &mut Writer) {
+fn write_capabilities(capabilities: &MountCapabilities, to: &mut Writer) {
     let flags = [
-        seen.create_only,
-        seen.replace_if,
-        seen.complete_if,
-        seen.read_if,
-        seen.copy_source_if,
-        seen.copy_dest_if,
-        seen.delete_if,
-        seen.atomic_rename,
-        seen.strong_identity,
-        seen.probed,
+        capabilities.create_only,
+        capabilities.replace_if,
+        capabilities.complete_if,
+        capabilities.read_if,
+        capabilities.copy_source_if,
+        capabilities.copy_dest_if,
+        capabilities.delete_if,
+        capabilities.atomic_rename,
+        capabilities.strong_identity,
+        capabilities.probed,
     ];
     let bits = flags
         .iter()
         .enumerate()
         .fold(0, |bits, (at, set)| bits | u64::from(*set) << at);
-    to.number(bits);
-    to.text(&seen.line);
+    to.varint(bits);
+    to.text(&capabilities.line);
 }
 
 fn read_capabilities(from: &mut Reader<'_>) -> Result<MountCapabilities, RecordError> {
-    let bits = from.number()?;
+    let bits = from.varint()?;
     let bit = |at: u32| bits >> at & 1 == 1;
     Ok(MountCapabilities {
         create_only: bit(0),
@@ -124,10 +124,10 @@ impl Record for PathConf {
             });
         });
         to.option(self.sync_interval.as_ref(), |to, interval| match interval {
-            SyncInterval::Never => to.number(0),
+            SyncInterval::Never => to.varint(0),
             SyncInterval::Every(every) => {
                 let millis = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
-                to.number(millis.saturating_add(1));
+                to.varint(millis.saturating_add(1));
             }
         });
         to.option(self.block_size.as_ref(), |to, size| to.byte(size.log2()));
@@ -143,7 +143,7 @@ impl Record for PathConf {
         Ok(Self {
             write_type: from.option(read_write_type)?,
             sync_interval: from.option(|from| {
-                Ok(match from.number()?.checked_sub(1) {
+                Ok(match from.varint()?.checked_sub(1) {
                     None => SyncInterval::Never,
                     Some(millis) => SyncInterval::Every(Duration::from_millis(millis)),
                 })
@@ -160,11 +160,11 @@ impl Record for PathConf {
 }
 
 fn write_duration(to: &mut Writer, duration: &Duration) {
-    to.number(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
+    to.varint(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
 }
 
 fn read_duration(from: &mut Reader<'_>) -> Result<Duration, RecordError> {
-    from.number().map(Duration::from_millis)
+    from.varint().map(Duration::from_millis)
 }
 
 fn read_write_type(from: &mut Reader<'_>) -> Result<WriteType, RecordError> {
@@ -177,38 +177,41 @@ fn read_write_type(from: &mut Reader<'_>) -> Result<WriteType, RecordError> {
     })
 }
 
-/// A block node.
+/// The stored record of a registered block node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRecord {
-    /// Its number.
+    /// The node's ID.
     pub id: NodeId,
-    /// Names its data directory.
+    /// The random ID of the node's data directory.
     pub instance: u128,
-    /// Where it is reached.
+    /// The node's network address.
     pub address: String,
-    /// Share of the blocks, as the node said when it registered.
+    /// The placement weight that the node reported when it registered. It determines the node's
+    /// share of the blocks.
     pub weight: u32,
-    /// Faster ways to its bytes.
+    /// The node's endpoints for fast block data transfer.
     pub data: DataEndpoints,
-    /// What operators decided.
-    pub decided: Decided,
+    /// Settings that operators have applied to the node.
+    pub overrides: NodeOverrides,
 }
 
-/// What operators decided about a block node. Registering again changes none of it.
+/// Settings that operators have applied to a block node. They are preserved when the node registers
+/// again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Decided {
-    /// Its share of the blocks, whatever the node says.
+pub struct NodeOverrides {
+    /// A placement weight that overrides the one that the node reports.
     pub weight: Option<u32>,
-    /// It gets no new blocks.
+    /// Whether the node is draining, so that it receives no new blocks.
     pub draining: bool,
-    /// It never comes back.
+    /// Whether the node has been removed permanently.
     pub removed: bool,
 }
 
 impl NodeRecord {
-    /// Its share of the blocks.
-    pub fn share(&self) -> u32 {
-        self.decided.weight.unwrap_or(self.weight)
+    /// Returns the node's placement weight: the operator's override if set, otherwise the weight
+    /// that the node reported.
+    pub fn effective_weight(&self) -> u32 {
+        self.overrides.weight.unwrap_or(self.weight)
     }
 }
 
@@ -216,50 +219,50 @@ impl Record for NodeRecord {
     const WHAT: &'static str = "a block node";
     const VERSION: u8 = 3;
 
-    /// Faster ways came with format 2, decisions with format 3.
+    /// Format 2 added the data endpoints, and format 3 added the operator overrides.
     fn version(&self) -> u8 {
-        let decided = self.decided != Decided::default();
+        let has_overrides = self.overrides != NodeOverrides::default();
         match self.data == DataEndpoints::default() {
-            _ if decided => 3,
+            _ if has_overrides => 3,
             true => 1,
             false => 2,
         }
     }
 
     fn write(&self, to: &mut Writer) {
-        to.number(self.id.get());
-        to.bits(self.instance);
+        to.varint(self.id.get());
+        to.fixed128(self.instance);
         to.text(&self.address);
-        to.number(u64::from(self.weight));
+        to.varint(u64::from(self.weight));
         if self.version() > 1 {
-            for way in [&self.data.frames, &self.data.socket, &self.data.host] {
-                to.option(way.as_ref(), |to, way| to.text(way));
+            for endpoint in [&self.data.frames, &self.data.socket, &self.data.host] {
+                to.option(endpoint.as_ref(), |to, endpoint| to.text(endpoint));
             }
         }
         if self.version() > 2 {
-            let decided = &self.decided;
-            to.option(decided.weight.as_ref(), |to, weight| {
-                to.number(u64::from(*weight));
+            let overrides = &self.overrides;
+            to.option(overrides.weight.as_ref(), |to, weight| {
+                to.varint(u64::from(*weight));
             });
-            to.flag(decided.draining);
-            to.flag(decided.removed);
+            to.flag(overrides.draining);
+            to.flag(overrides.removed);
         }
     }
 
     fn read(from: &mut Reader<'_>, version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            id: NodeId::new(from.number()?),
-            instance: from.bits()?,
+            id: NodeId::new(from.varint()?),
+            instance: from.fixed128()?,
             address: from.text("an address")?.to_owned(),
-            weight: from.number32()?,
+            weight: from.varint32()?,
             data: match version {
                 0 | 1 => DataEndpoints::default(),
                 _ => read_endpoints(from)?,
             },
-            decided: match version {
-                0..=2 => Decided::default(),
-                _ => Decided {
-                    weight: from.option(Reader::number32)?,
+            overrides: match version {
+                0..=2 => NodeOverrides::default(),
+                _ => NodeOverrides {
+                    weight: from.option(Reader::varint32)?,
                     draining: from.flag()?,
                     removed: from.flag()?,
                 },
@@ -269,10 +272,10 @@ impl Record for NodeRecord {
 }
 
 fn read_endpoints(from: &mut Reader<'_>) -> Result<DataEndpoints, RecordError> {
-    let mut way = |what| from.option(|from| from.text(what).map(str::to_owned));
+    let mut endpoint = |what| from.option(|from| from.text(what).map(str::to_owned));
     Ok(DataEndpoints {
-        frames: way("an address of frames")?,
-        socket: way("a socket")?,
-        host: way("a host")?,
+        frames: endpoint("an address of frames")?,
+        socket: endpoint("a socket")?,
+        host: endpoint("a host")?,
     })
 }

@@ -1,22 +1,23 @@
-//! Sessions, counters, identity and position as they are stored.
+//! The stored records of sessions, ID counters, the cluster identity and the applied position.
 
 use arustio_types::{ClusterId, Incarnation};
 
 use super::{Reader, Record, RecordError, Writer};
 use crate::state_machine::{Applied, LogPosition, ReplicatedTime};
 
-/// A client's session.
+/// The stored record of a client session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionRecord {
-    /// The client's, by which opening it twice is opening it once.
+    /// A nonce chosen by the client, which makes opening the session idempotent.
     pub nonce: u128,
-    /// Milliseconds without renewal after which it is expired.
+    /// How long the session lasts without renewal, in milliseconds.
     pub ttl: u64,
-    /// Replicated milliseconds at which that is.
+    /// When the session expires, in milliseconds of replicated time.
     pub expires_at: u64,
-    /// It was ended by its client; the lease of what it holds still runs.
+    /// Whether the client has closed the session. The lease on whatever it holds keeps running.
     pub closed: bool,
-    /// Outcomes below this sequence number were acknowledged and are forgotten.
+    /// The lowest sequence number that the client has not acknowledged. Outcomes below it have been
+    /// deleted.
     pub first_unacked: u64,
 }
 
@@ -24,45 +25,46 @@ impl Record for SessionRecord {
     const WHAT: &'static str = "a session";
 
     fn write(&self, to: &mut Writer) {
-        to.bits(self.nonce);
-        to.number(self.ttl);
-        to.number(self.expires_at);
+        to.fixed128(self.nonce);
+        to.varint(self.ttl);
+        to.varint(self.expires_at);
         to.flag(self.closed);
-        to.number(self.first_unacked);
+        to.varint(self.first_unacked);
     }
 
     fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            nonce: from.bits()?,
-            ttl: from.number()?,
-            expires_at: from.number()?,
+            nonce: from.fixed128()?,
+            ttl: from.varint()?,
+            expires_at: from.varint()?,
             closed: from.flag()?,
-            first_unacked: from.number()?,
+            first_unacked: from.varint()?,
         })
     }
 }
 
-/// The next number of each kind; none is ever given twice.
+/// The next ID to allocate for each kind of entity. IDs are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counters {
-    /// Files and directories.
+    /// The next inode ID, for files and directories.
     pub inode: u64,
-    /// Mounts.
+    /// The next mount ID.
     pub mount: u64,
-    /// Sessions.
+    /// The next session ID.
     pub session: u64,
-    /// Intents.
+    /// The next intent ID.
     pub intent: u64,
-    /// Effects.
+    /// The next effect ID.
     pub effect: u64,
-    /// Nodes.
+    /// The next block node ID.
     pub node: u64,
-    /// Changes of the set of nodes so far.
+    /// Number of changes to the set of block nodes so far.
     pub epoch: u64,
 }
 
 impl Default for Counters {
-    /// Inode 1 is the first root.
+    /// Returns the counters of a new cluster. Inode IDs start at 2, because 1 is the initial root
+    /// directory.
     fn default() -> Self {
         Self {
             inode: 2,
@@ -89,29 +91,29 @@ impl Record for Counters {
             self.node,
             self.epoch,
         ] {
-            to.number(value);
+            to.varint(value);
         }
     }
 
     fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            inode: from.number()?,
-            mount: from.number()?,
-            session: from.number()?,
-            intent: from.number()?,
-            effect: from.number()?,
-            node: from.number()?,
-            epoch: from.number()?,
+            inode: from.varint()?,
+            mount: from.varint()?,
+            session: from.varint()?,
+            intent: from.varint()?,
+            effect: from.varint()?,
+            node: from.varint()?,
+            epoch: from.varint()?,
         })
     }
 }
 
-/// Which cluster this state belongs to.
+/// Identifies the cluster that the state belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IdentityRecord {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// Its incarnation.
+    /// The cluster's incarnation, which changes when it is restored from a backup.
     pub incarnation: Incarnation,
 }
 
@@ -119,14 +121,14 @@ impl Record for IdentityRecord {
     const WHAT: &'static str = "the identity of the cluster";
 
     fn write(&self, to: &mut Writer) {
-        to.bits(self.cluster.get());
-        to.number(self.incarnation.get());
+        to.fixed128(self.cluster.get());
+        to.varint(self.incarnation.get());
     }
 
     fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            cluster: ClusterId::new(from.bits()?),
-            incarnation: Incarnation::new(from.number()?),
+            cluster: ClusterId::new(from.fixed128()?),
+            incarnation: Incarnation::new(from.varint()?),
         })
     }
 }
@@ -135,15 +137,15 @@ impl Record for Applied {
     const WHAT: &'static str = "the applied position";
 
     fn write(&self, to: &mut Writer) {
-        to.number(self.position.index.get());
-        to.number(self.position.term);
-        to.number(self.time.millis());
+        to.varint(self.position.index.get());
+        to.varint(self.position.term);
+        to.varint(self.time.millis());
     }
 
     fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            position: LogPosition::new(from.number()?, from.number()?),
-            time: ReplicatedTime::from_millis(from.number()?),
+            position: LogPosition::new(from.varint()?, from.varint()?),
+            time: ReplicatedTime::from_millis(from.varint()?),
         })
     }
 }

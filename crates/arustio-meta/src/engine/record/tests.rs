@@ -1,5 +1,5 @@
-//! Every record reads back, every sample of a released format is still readable, and no
-//! bytes make decoding panic.
+//! Checks that every record round-trips, that samples of all released formats remain readable, and
+//! that decoding never panics.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -81,7 +81,7 @@ fn dir() -> InodeRecord {
         origin: None,
         marker: None,
         mount: None,
-        direct: None,
+        child_totals: None,
         parent: None,
     })
 }
@@ -90,11 +90,14 @@ fn counted_dir() -> InodeRecord {
     let InodeRecord::Dir(dir) = dir() else {
         unreachable!("it is a directory");
     };
-    let direct = Some(Direct {
+    let direct = Some(ChildTotals {
         directories: 40,
         bytes: 5 << 40,
     });
-    InodeRecord::Dir(DirRecord { direct, ..dir })
+    InodeRecord::Dir(DirRecord {
+        child_totals: direct,
+        ..dir
+    })
 }
 
 fn mounted_dir() -> InodeRecord {
@@ -109,7 +112,7 @@ fn mounted_dir() -> InodeRecord {
             key: Some(UfsKey::new("old/")),
         }),
         mount: Some(MountId::new(4)),
-        direct: None,
+        child_totals: None,
         parent: None,
     })
 }
@@ -185,15 +188,15 @@ fn mount() -> MountEntry {
     }
 }
 
-/// Compares with the sample of the first released format that can hold it, and writes it where
-/// `UPDATE_GOLDEN` asks for that: only for a format that was never released.
+/// Compares `record` with its golden file, which is in the oldest format that can represent it. If
+/// `UPDATE_GOLDEN` is set, rewrites the file first; do that only for an unreleased format.
 fn golden<R: Record + PartialEq + std::fmt::Debug>(name: &str, record: &R) {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/records");
-    let path = folder.join(format!("{name}.v{}.hex", record.version()));
+    let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/records");
+    let path = dir.join(format!("{name}.v{}.hex", record.version()));
     let bytes = record.encode();
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::create_dir_all(&folder).unwrap();
+        std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(&path, format!("{hex}\n")).unwrap();
     }
     let sample = std::fs::read_to_string(&path).unwrap();
@@ -205,8 +208,11 @@ fn golden<R: Record + PartialEq + std::fmt::Debug>(name: &str, record: &R) {
         .collect();
     assert_eq!(&R::decode(&stored).unwrap(), record, "{name}");
     assert_eq!(hex, sample.trim(), "{name} is written in another form");
-    for cut in 0..bytes.len() {
-        assert!(R::decode(&bytes[..cut]).is_err(), "{name} cut at {cut}");
+    for length in 0..bytes.len() {
+        assert!(
+            R::decode(&bytes[..length]).is_err(),
+            "{name} cut at {length}"
+        );
     }
     let newer = [&[R::VERSION + 1], &bytes[1..]].concat();
     assert_eq!(R::decode(&newer), Err(RecordError::Newer(R::VERSION + 1)));
@@ -215,7 +221,7 @@ fn golden<R: Record + PartialEq + std::fmt::Debug>(name: &str, record: &R) {
 }
 
 #[test]
-fn records_of_every_released_format_are_still_read() {
+fn namespace_records_of_every_released_format_are_readable() {
     let name = DentryRecord {
         child: InodeId::new(200),
         kind: arustio_types::meta::FileKind::Directory,
@@ -269,7 +275,7 @@ fn records_of_every_released_format_are_still_read() {
 }
 
 #[test]
-fn records_beside_the_tree_of_every_released_format_are_still_read() {
+fn auxiliary_records_of_every_released_format_are_readable() {
     golden(
         "conf",
         &PathConf {
@@ -295,7 +301,7 @@ fn records_beside_the_tree_of_every_released_format_are_still_read() {
             address: "127.0.0.1:7000".to_owned(),
             weight: 1,
             data: DataEndpoints::default(),
-            decided: Decided::default(),
+            overrides: NodeOverrides::default(),
         },
     );
     golden(
@@ -310,7 +316,7 @@ fn records_beside_the_tree_of_every_released_format_are_still_read() {
                 socket: Some("/data/block.sock".to_owned()),
                 host: None,
             },
-            decided: Decided::default(),
+            overrides: NodeOverrides::default(),
         },
     );
     golden(
@@ -321,7 +327,7 @@ fn records_beside_the_tree_of_every_released_format_are_still_read() {
             address: "127.0.0.1:7000".to_owned(),
             weight: 1,
             data: DataEndpoints::default(),
-            decided: Decided {
+            overrides: NodeOverrides {
                 weight: Some(50),
                 draining: true,
                 removed: true,
@@ -359,7 +365,7 @@ fn records_beside_the_tree_of_every_released_format_are_still_read() {
 }
 
 #[test]
-fn records_with_ids_ctimes_and_parent_pointers_are_still_read() {
+fn records_with_ids_ctimes_and_parent_pointers_are_readable() {
     let (InodeRecord::File(mut file), InodeRecord::Dir(mut dir)) = (link(), counted_dir()) else {
         unreachable!("the samples are a file and a directory");
     };
@@ -395,13 +401,13 @@ fn records_with_ids_ctimes_and_parent_pointers_are_still_read() {
 }
 
 #[test]
-fn a_usual_file_takes_few_bytes() {
+fn typical_file_record_is_compact() {
     assert!(file().encode().len() <= 52, "{}", file().encode().len());
 }
 
 proptest! {
     #[test]
-    fn no_bytes_make_decoding_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), version in 1..=4_u8) {
+    fn decoding_does_not_panic_on_arbitrary_bytes(bytes in proptest::collection::vec(any::<u8>(), 0..200), version in 1..=4_u8) {
         let with_version = [&[version][..], &bytes].concat();
         let _ = InodeRecord::decode(&with_version);
         let _ = DentryRecord::decode(&with_version);
@@ -413,13 +419,13 @@ proptest! {
     }
 
     #[test]
-    fn numbers_read_back(value: u64, signed: i64) {
+    fn varints_round_trip(value: u64, signed: i64) {
         let mut writer = Writer::default();
-        writer.number(value);
+        writer.varint(value);
         writer.signed(signed);
         let bytes = writer.into_bytes();
         let mut reader = Reader::new(&bytes);
-        prop_assert_eq!(reader.number().unwrap(), value);
+        prop_assert_eq!(reader.varint().unwrap(), value);
         prop_assert_eq!(reader.signed().unwrap(), signed);
     }
 }

@@ -1,4 +1,4 @@
-//! What only RocksDB can get wrong: folders, locks, damage, formats.
+//! Tests specific to the RocksDB engine: directories, locking, corruption and formats.
 
 use super::*;
 use crate::testing::engine_conformance::{EngineFactory, run};
@@ -12,18 +12,18 @@ fn open(kind: EngineKind, path: &Path) -> Result<RocksEngine, EngineError> {
 impl EngineFactory for Rocks {
     type Engine = RocksEngine;
 
-    fn fresh(&self, kind: EngineKind, folder: &Path) -> RocksEngine {
-        open(kind, folder).unwrap()
+    fn fresh(&self, kind: EngineKind, dir: &Path) -> RocksEngine {
+        open(kind, dir).unwrap()
     }
 
-    fn reopen(&self, engine: RocksEngine, folder: &Path) -> Option<RocksEngine> {
+    fn reopen(&self, engine: RocksEngine, dir: &Path) -> Option<RocksEngine> {
         let kind = engine.kind();
         drop(engine);
-        Some(open(kind, folder).unwrap())
+        Some(open(kind, dir).unwrap())
     }
 }
 
-fn filled(path: &Path) {
+fn create_with_one_key(path: &Path) {
     let engine = open(EngineKind::State, path).unwrap();
     let mut batch = Batch::new();
     batch.put(Family::Inodes, "a", "1");
@@ -31,13 +31,13 @@ fn filled(path: &Path) {
 }
 
 #[test]
-fn it_conforms() {
+fn passes_the_engine_conformance_suite() {
     let scratch = tempfile::tempdir().unwrap();
     run(&Rocks, scratch.path());
 }
 
 #[test]
-fn a_folder_in_use_is_refused() {
+fn directory_in_use_is_rejected() {
     let scratch = tempfile::tempdir().unwrap();
     let engine = open(EngineKind::Log, scratch.path()).unwrap();
     let error = open(EngineKind::Log, scratch.path()).unwrap_err();
@@ -47,27 +47,27 @@ fn a_folder_in_use_is_refused() {
 }
 
 #[test]
-fn a_folder_of_another_kind_or_a_later_release_is_refused() {
+fn directory_of_another_kind_or_newer_format_is_rejected() {
     let scratch = tempfile::tempdir().unwrap();
-    filled(scratch.path());
+    create_with_one_key(scratch.path());
     let error = open(EngineKind::Log, scratch.path()).unwrap_err();
     assert!(matches!(error, EngineError::NotAnEngine { .. }), "{error}");
-    let mark = scratch.path().join("ENGINE");
-    fs::write(&mark, "arustio-engine state format 7\n").unwrap();
+    let engine_file = scratch.path().join("ENGINE");
+    fs::write(&engine_file, "arustio-engine state format 7\n").unwrap();
     let error = open(EngineKind::State, scratch.path()).unwrap_err();
     assert!(
         matches!(error, EngineError::NewerFormat { found: 7, .. }),
         "{error}"
     );
-    fs::write(&mark, [0xff, 0]).unwrap();
+    fs::write(&engine_file, [0xff, 0]).unwrap();
     let error = open(EngineKind::State, scratch.path()).unwrap_err();
     assert!(matches!(error, EngineError::NotAnEngine { .. }), "{error}");
 }
 
 #[test]
-fn damage_is_reported_as_damage() {
+fn corrupt_manifest_is_reported_as_corruption() {
     let scratch = tempfile::tempdir().unwrap();
-    filled(scratch.path());
+    create_with_one_key(scratch.path());
     let db = scratch.path().join("db");
     for entry in fs::read_dir(&db).unwrap() {
         let path = entry.unwrap().path();
@@ -79,29 +79,33 @@ fn damage_is_reported_as_damage() {
     assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
 }
 
-/// A copy of an engine that was killed after some synced writes, `harm` done to what they
-/// were written to first.
-fn killed(kind: EngineKind, family: Family, harm: impl FnOnce(&mut Vec<u8>)) -> tempfile::TempDir {
+/// Returns a copy of an engine directory as if the process had been killed after three synced
+/// writes, with `corrupt` applied to the bytes of its WAL.
+fn crashed_copy(
+    kind: EngineKind,
+    family: Family,
+    corrupt: impl FnOnce(&mut Vec<u8>),
+) -> tempfile::TempDir {
     let scratch = tempfile::tempdir().unwrap();
-    let (living, killed) = (scratch.path().join("living"), scratch.path().join("db"));
-    let engine = open(kind, &living).unwrap();
+    let (running, copy) = (scratch.path().join("living"), scratch.path().join("db"));
+    let engine = open(kind, &running).unwrap();
     for name in ["a", "b", "c"] {
         let mut batch = Batch::new();
         batch.put(family, name, vec![7; 100]);
         engine.write(batch, Durability::Synced).unwrap();
     }
-    fs::copy(living.join("ENGINE"), scratch.path().join("ENGINE")).unwrap();
-    fs::create_dir(&killed).unwrap();
-    for entry in fs::read_dir(living.join("db")).unwrap() {
+    fs::copy(running.join("ENGINE"), scratch.path().join("ENGINE")).unwrap();
+    fs::create_dir(&copy).unwrap();
+    for entry in fs::read_dir(running.join("db")).unwrap() {
         let entry = entry.unwrap();
-        fs::copy(entry.path(), killed.join(entry.file_name())).unwrap();
+        fs::copy(entry.path(), copy.join(entry.file_name())).unwrap();
     }
     let is_wal = |path: &PathBuf| path.extension().is_some_and(|end| end == "log");
-    let paths = fs::read_dir(&killed).unwrap();
+    let paths = fs::read_dir(&copy).unwrap();
     let wal = paths.map(|entry| entry.unwrap().path()).find(is_wal);
     let wal = wal.unwrap();
     let mut bytes = fs::read(&wal).unwrap();
-    harm(&mut bytes);
+    corrupt(&mut bytes);
     fs::write(&wal, bytes).unwrap();
     scratch
 }
@@ -111,28 +115,28 @@ fn flip(bytes: &mut [u8], at: usize) {
 }
 
 #[test]
-fn n3_a_damaged_write_of_the_log_is_refused_and_only_a_cut_off_one_is_left_out() {
+fn n3_log_engine_rejects_a_corrupt_wal_and_drops_only_a_torn_write() {
     let (log, family) = (EngineKind::Log, Family::Log);
     for at_end in [false, true] {
-        let harm = |bytes: &mut Vec<u8>| {
+        let corrupt = |bytes: &mut Vec<u8>| {
             let at = if at_end { bytes.len() - 20 } else { 30 };
             flip(bytes, at);
         };
-        let scratch = killed(log, family, harm);
+        let scratch = crashed_copy(log, family, corrupt);
         let error = open(log, scratch.path()).unwrap_err();
         assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
         assert!(error.to_string().contains("raft remove"), "{error}");
     }
-    let scratch = killed(log, family, |bytes| bytes.truncate(bytes.len() - 20));
+    let scratch = crashed_copy(log, family, |bytes| bytes.truncate(bytes.len() - 20));
     let engine = open(log, scratch.path()).unwrap();
     assert!(engine.get(family, b"b").unwrap().is_some());
     assert_eq!(engine.get(family, b"c").unwrap(), None);
 }
 
 #[test]
-fn a_state_ends_where_its_damage_begins() {
+fn state_engine_recovers_up_to_the_first_corrupt_wal_record() {
     let (state, family) = (EngineKind::State, Family::Inodes);
-    let scratch = killed(state, family, |bytes| {
+    let scratch = crashed_copy(state, family, |bytes| {
         let at = bytes.len() / 2;
         flip(bytes, at);
     });
@@ -142,13 +146,13 @@ fn a_state_ends_where_its_damage_begins() {
 }
 
 #[test]
-fn a_restore_that_a_crash_interrupts_leaves_either_content() {
+fn interrupted_restore_leaves_the_old_or_the_new_contents() {
     for (moved_away, staged, expected) in
         [(true, true, "2"), (true, false, "1"), (false, true, "1")]
     {
         let scratch = tempfile::tempdir().unwrap();
         let (path, other) = (scratch.path().join("e"), scratch.path().join("other"));
-        filled(&path);
+        create_with_one_key(&path);
         {
             let engine = open(EngineKind::State, &other).unwrap();
             let mut batch = Batch::new();
@@ -156,12 +160,12 @@ fn a_restore_that_a_crash_interrupts_leaves_either_content() {
             engine.write(batch, Durability::Synced).unwrap();
             engine.checkpoint(&scratch.path().join("copy")).unwrap();
         }
-        let folder = Folder {
+        let dir = EngineDir {
             kind: EngineKind::State,
             path: &path,
         };
         if staged {
-            folder.stage(&scratch.path().join("copy")).unwrap();
+            dir.stage(&scratch.path().join("copy")).unwrap();
         }
         if moved_away {
             fs::rename(path.join("db"), path.join("db.old")).unwrap();
@@ -174,9 +178,9 @@ fn a_restore_that_a_crash_interrupts_leaves_either_content() {
 }
 
 #[test]
-fn a_database_that_is_gone_is_not_replaced_by_an_empty_one() {
+fn missing_database_is_not_replaced_with_an_empty_one() {
     let scratch = tempfile::tempdir().unwrap();
-    filled(scratch.path());
+    create_with_one_key(scratch.path());
     fs::remove_dir_all(scratch.path().join("db")).unwrap();
     let error = open(EngineKind::State, scratch.path()).unwrap_err();
     assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
@@ -203,7 +207,7 @@ fn open_does_not_race_with_the_compaction_that_it_starts() {
 }
 
 #[test]
-fn compaction_leaves_what_is_there_and_nothing_else() {
+fn compaction_keeps_live_keys_and_reclaims_deleted_ones() {
     let scratch = tempfile::tempdir().unwrap();
     let engine = open(EngineKind::State, scratch.path()).unwrap();
     let numbers = 0..20_000u32;
@@ -212,7 +216,7 @@ fn compaction_leaves_what_is_there_and_nothing_else() {
         batch.put(Family::Inodes, number.to_be_bytes(), [7; 64]);
         engine.write(batch, Durability::Buffered).unwrap();
     }
-    engine.settle().unwrap();
+    engine.flush().unwrap();
     let full = engine.approximate_size(Family::Inodes).unwrap();
     let mut batch = Batch::new();
     for number in numbers.skip(10) {
@@ -232,7 +236,7 @@ fn compaction_leaves_what_is_there_and_nothing_else() {
     );
 }
 
-/// What every folder in `testdata/engines` holds.
+/// Returns the key/value pairs that every fixture in `testdata/engines` contains.
 fn sample() -> impl Iterator<Item = (Family, String, String)> {
     let families = [Family::Log, Family::Meta].into_iter();
     families.flat_map(|family| {
@@ -244,8 +248,9 @@ fn sample() -> impl Iterator<Item = (Family, String, String)> {
     })
 }
 
-/// A copy of a recorded folder, which opening it changes.
-fn recorded(name: &str, scratch: &Path) -> PathBuf {
+/// Copies the fixture `name` into `scratch` and returns its path. Opening a database modifies it,
+/// so tests must use a copy.
+fn copy_fixture(name: &str, scratch: &Path) -> PathBuf {
     let from = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/engines");
     let to = scratch.join(name);
     fs::create_dir_all(to.join("db")).unwrap();
@@ -260,16 +265,17 @@ fn recorded(name: &str, scratch: &Path) -> PathBuf {
     to
 }
 
-fn holds_the_sample(engine: &RocksEngine) {
+fn assert_holds_sample(engine: &RocksEngine) {
     for (family, key, value) in sample() {
         let found = engine.get(family, key.as_bytes()).unwrap();
         assert_eq!(found, Some(value.into_bytes()), "{family} {key}");
     }
 }
 
-/// The release of RocksDB that this program has, as it writes it beside its tables.
-fn linked_release(folder: &Path) -> (u32, u32) {
-    let options = fs::read_dir(folder.join("db"))
+/// Returns the major and minor version of the linked RocksDB, read from the `OPTIONS` file that it
+/// wrote in `dir`.
+fn linked_rocksdb_version(dir: &Path) -> (u32, u32) {
+    let options = fs::read_dir(dir.join("db"))
         .unwrap()
         .map(|entry| entry.unwrap().path());
     let options = options.filter(|path| path.to_string_lossy().contains("OPTIONS-"));
@@ -281,9 +287,9 @@ fn linked_release(folder: &Path) -> (u32, u32) {
     (numbers.next().unwrap(), numbers.next().unwrap())
 }
 
-/// With `UPDATE_GOLDEN=1` the RocksDB that is linked records its own folder.
+/// With `UPDATE_GOLDEN=1`, also records a fixture for the linked RocksDB version.
 #[test]
-fn a_folder_is_read_whichever_release_of_rocksdb_wrote_it() {
+fn directories_written_by_any_rocksdb_version_are_readable() {
     let scratch = tempfile::tempdir().unwrap();
     let own = scratch.path().join("own");
     let engine = open(EngineKind::Log, &own).unwrap();
@@ -293,24 +299,24 @@ fn a_folder_is_read_whichever_release_of_rocksdb_wrote_it() {
     }
     engine.write(batch, Durability::Synced).unwrap();
     engine.compact().unwrap();
-    holds_the_sample(&engine);
+    assert_holds_sample(&engine);
     drop(engine);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        record(&own);
+        record_fixture(&own);
     }
     for name in ["rocksdb-7.8", "rocksdb-9.8"] {
-        let engine = open(EngineKind::Log, &recorded(name, scratch.path())).unwrap();
-        holds_the_sample(&engine);
+        let engine = open(EngineKind::Log, &copy_fixture(name, scratch.path())).unwrap();
+        assert_holds_sample(&engine);
     }
 }
 
-fn record(folder: &Path) {
-    let (major, minor) = linked_release(folder);
+fn record_fixture(dir: &Path) {
+    let (major, minor) = linked_rocksdb_version(dir);
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/engines");
     let to = samples.join(format!("rocksdb-{major}.{minor}"));
     fs::create_dir_all(to.join("db")).unwrap();
-    fs::copy(folder.join("ENGINE"), to.join("ENGINE")).unwrap();
-    for entry in fs::read_dir(folder.join("db")).unwrap() {
+    fs::copy(dir.join("ENGINE"), to.join("ENGINE")).unwrap();
+    for entry in fs::read_dir(dir.join("db")).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap();
         if !name.to_string_lossy().starts_with("LO") {
@@ -319,24 +325,22 @@ fn record(folder: &Path) {
     }
 }
 
-/// Releases before the distribution's RocksDB was used wrote tables that only RocksDB 8.6 and later reads.
+/// Releases from before the switch to the distribution's RocksDB wrote SST files that only RocksDB
+/// 8.6 and later can read.
 #[test]
-fn tables_of_earlier_releases_are_rewritten_or_refused_with_the_way_out() {
+fn sst_files_of_earlier_releases_are_rewritten_or_rejected_with_a_fix() {
     let scratch = tempfile::tempdir().unwrap();
     let empty = scratch.path().join("empty");
     drop(open(EngineKind::Log, &empty).unwrap());
-    let folder = recorded("tables-of-format-6", scratch.path());
-    assert_eq!(newest_table_format(&folder.join("db")).unwrap(), 6);
-    let opened = open(EngineKind::Log, &folder);
-    if linked_release(&empty) < (8, 6) {
+    let dir = copy_fixture("tables-of-format-6", scratch.path());
+    assert_eq!(newest_table_format(&dir.join("db")).unwrap(), 6);
+    let opened = open(EngineKind::Log, &dir);
+    if linked_rocksdb_version(&empty) < (8, 6) {
         let error = opened.unwrap_err();
         assert!(matches!(error, EngineError::NewerTables { .. }), "{error}");
         assert!(error.to_string().contains("cargo xtask install"), "{error}");
     } else {
-        holds_the_sample(&opened.unwrap());
-        assert_eq!(
-            newest_table_format(&folder.join("db")).unwrap(),
-            TABLE_FORMAT
-        );
+        assert_holds_sample(&opened.unwrap());
+        assert_eq!(newest_table_format(&dir.join("db")).unwrap(), TABLE_FORMAT);
     }
 }

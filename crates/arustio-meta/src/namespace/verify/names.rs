@@ -6,7 +6,7 @@ use arustio_types::meta::FileKind;
 use arustio_types::{FileId, InodeId};
 
 use super::{Check, MAX_SUSPECTS, each, odd_key};
-use crate::engine::record::{DentryRecord, DirRecord, Direct, InodeRecord, Record};
+use crate::engine::record::{ChildTotals, DentryRecord, DirRecord, InodeRecord, Record};
 use crate::engine::{Family, Scan, key};
 use crate::namespace::parents;
 use crate::namespace::txn::Read;
@@ -18,7 +18,7 @@ const STRETCH: usize = 4 << 20;
 #[derive(Debug, Default)]
 struct Held {
     names: u64,
-    direct: Direct,
+    direct: ChildTotals,
 }
 
 impl Check<'_> {
@@ -98,7 +98,7 @@ impl Check<'_> {
             let (says, holds) = (dir.children, held.names);
             self.suspect(id, format!("it counts {says} names and holds {holds}"));
         }
-        if let Some(says) = dir.direct.filter(|says| *says != held.direct) {
+        if let Some(says) = dir.child_totals.filter(|says| *says != held.direct) {
             let holds = held.direct;
             self.suspect(
                 id,
@@ -128,7 +128,7 @@ impl Check<'_> {
             }
             match self.txn.inode(entry.child)? {
                 Some(child) => {
-                    held.direct.add(Direct::of(&child));
+                    held.direct.add(ChildTotals::of(&child));
                     if let InodeRecord::Dir(record) = &child {
                         let is_correct = match &record.parent {
                             Some(parent) => parent.dir == dir && parent.name == name,

@@ -23,7 +23,7 @@ impl Check<'_> {
                 self.report.intents += 1;
                 last = intent.id.get();
                 self.holder("intent", last, intent.mount, intent.holder);
-                let at = key::owed_on(intent.mount, &intent.key, last);
+                let at = key::pending_op_by_key(intent.mount, &intent.key, last);
                 self.indexed(Family::Intents, &at, last)
             },
         )?;

@@ -18,7 +18,7 @@ use std::fmt;
 use arustio_types::NodeId;
 
 use super::truth::Record;
-use crate::consensus::inside::{Look, Peer, Promise};
+use crate::consensus::test_access::{Peer, PeerState, Promise};
 
 /// Something that must not be.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub(super) struct Invariants {
 impl Invariants {
     /// A member has done a round.
     pub(super) fn stepped(&mut self, id: NodeId, peer: &Peer) -> Checked<()> {
-        let look = peer.look();
+        let look = peer.inspect();
         next_index::check(id, &look)?;
         self.leaders.check(id, &look)?;
         self.logs.check(id, peer, &look)?;
@@ -77,7 +77,7 @@ impl Invariants {
     }
 
     /// A member has come back after a crash, with what its disk kept.
-    pub(super) fn reopened(&mut self, id: NodeId, look: &Look) -> Checked<()> {
+    pub(super) fn reopened(&mut self, id: NodeId, look: &PeerState) -> Checked<()> {
         self.logs.forget(id);
         self.committed.forget(id);
         self.votes.reopened(id, look)?;

@@ -17,8 +17,10 @@ use tokio::sync::oneshot;
 use super::truth::{identity, open};
 use super::watched::{Notes, Watched};
 use crate::config::CheckedMetaConfig;
-use crate::consensus::inside::{InPlace, Input, Member, MemberDeps, Peer, SnapshotPreparer};
-use crate::consensus::{Envelope, Membership, RaftTransport, Shipment};
+use crate::consensus::test_access::{
+    InlinePreparer, Input, Member, MemberDeps, Peer, SnapshotPreparer,
+};
+use crate::consensus::{Envelope, Membership, OutgoingSnapshot, RaftTransport};
 use crate::engine::memory::MemFiles;
 use crate::engine::{EngineKind, KvEngine, MemEngine};
 use crate::error::{FatalError, StoreError};
@@ -31,7 +33,7 @@ use crate::testing::faulty::{FaultPlan, FaultyEngine};
 #[derive(Debug, Default)]
 pub(super) struct Wire {
     pub(super) messages: Mutex<Vec<Envelope>>,
-    pub(super) shipments: Mutex<Vec<Shipment>>,
+    pub(super) shipments: Mutex<Vec<OutgoingSnapshot>>,
 }
 
 impl RaftTransport for Wire {
@@ -39,7 +41,7 @@ impl RaftTransport for Wire {
         self.messages.lock().push(envelope);
     }
 
-    fn send_snapshot(&self, shipment: Shipment) {
+    fn send_snapshot(&self, shipment: OutgoingSnapshot) {
         self.shipments.lock().push(shipment);
     }
 
@@ -50,14 +52,14 @@ impl RaftTransport for Wire {
 #[derive(Debug, Clone)]
 pub(super) struct Bench {
     settles: Arc<AtomicUsize>,
-    disk: Arc<InPlace<Watched>>,
+    disk: Arc<InlinePreparer<Watched>>,
 }
 
 impl Bench {
     fn new(machine: &Arc<RwLock<Watched>>) -> Self {
         Self {
             settles: Arc::default(),
-            disk: Arc::new(InPlace::new(machine)),
+            disk: Arc::new(InlinePreparer::new(machine)),
         }
     }
 
@@ -67,17 +69,17 @@ impl Bench {
 }
 
 impl SnapshotPreparer for Bench {
-    fn settle(&self) -> Result<(), StateMachineError> {
+    fn start_flush(&self) -> Result<(), StateMachineError> {
         self.settles.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    fn sync(&self) -> Result<(), StateMachineError> {
-        self.disk.sync()
+    fn start_sync(&self) -> Result<(), StateMachineError> {
+        self.disk.start_sync()
     }
 
-    fn synced(&self) -> Option<Result<(), StateMachineError>> {
-        self.disk.synced()
+    fn take_sync_result(&self) -> Option<Result<(), StateMachineError>> {
+        self.disk.take_sync_result()
     }
 }
 
@@ -163,7 +165,7 @@ pub(super) struct Shared {
 impl Server {
     pub(super) fn new(id: u64, founding: Membership, shared: &Shared, clock: Clock) -> Self {
         let engine = |kind| {
-            let engine = MemEngine::crashing(kind).on_shelf(Arc::clone(&shared.shelf));
+            let engine = MemEngine::crashing(kind).with_files(Arc::clone(&shared.shelf));
             Arc::new(engine)
         };
         Self {
@@ -205,12 +207,12 @@ impl Server {
         let bench = Bench::new(&machine);
         let around = MemberDeps {
             transport: Arc::clone(&shared.wire) as Arc<dyn RaftTransport>,
-            workshop: Box::new(bench.clone()),
-            folder: self.folder(),
+            preparer: Box::new(bench.clone()),
+            snapshot_dir: self.folder(),
             run: seed,
         };
         let member = Member::new(&shared.config, peer, Arc::clone(&machine), around);
-        let mut member = member.breaking(shared.broken);
+        let mut member = member.with_mutation(shared.broken);
         member.start()?;
         self.life = Some(Life {
             member,

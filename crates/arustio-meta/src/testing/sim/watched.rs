@@ -113,8 +113,8 @@ impl StateMachine for Watched {
         self.namespace.query(query)
     }
 
-    fn syncer(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
-        self.namespace.syncer()
+    fn sync_job(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
+        self.namespace.sync_job()
     }
 
     fn members(&self) -> Result<Option<Vec<u8>>, StateMachineError> {
@@ -125,8 +125,8 @@ impl StateMachine for Watched {
         self.namespace.hash()
     }
 
-    fn settler(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
-        self.namespace.settler()
+    fn flush_job(&self) -> Box<dyn FnOnce() -> Result<(), StateMachineError> + Send> {
+        self.namespace.flush_job()
     }
 
     fn snapshot(&self, into: &Path) -> Result<Applied, StateMachineError> {

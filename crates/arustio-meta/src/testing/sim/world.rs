@@ -27,7 +27,7 @@ use super::tally::Tally;
 use super::truth::Truth;
 use super::watched::Note;
 use super::{Flavour, Report, Setup};
-use crate::consensus::{Envelope, MemberInfo, Membership, Shipment};
+use crate::consensus::{Envelope, MemberInfo, Membership, OutgoingSnapshot};
 use crate::state_machine::StateMachine as _;
 use clients::Incoming;
 
@@ -51,7 +51,7 @@ pub(super) enum Event {
     Run(usize, u64),
     Deliver(Envelope),
     /// A snapshot arrives, or is lost on the way.
-    Ship(Shipment, bool),
+    Ship(OutgoingSnapshot, bool),
     Settled(usize, u64),
     /// A server learns that the group has removed it.
     Removed(usize, u64),
@@ -327,7 +327,7 @@ impl<'t> World<'t> {
             address: format!("host{id}:1"),
             instance: u128::from(id),
         };
-        Membership::founding((1..=self.founders).map(|id| (NodeId::new(id), info(id))))
+        Membership::with_voters((1..=self.founders).map(|id| (NodeId::new(id), info(id))))
     }
 
     fn at(&self, id: NodeId) -> Option<usize> {
@@ -446,7 +446,7 @@ impl<'t> World<'t> {
             let life = server.life.as_ref();
             let status = life.map(|life| life.member.status());
             let waiting = life.map_or(0, |life| life.writers.len() + life.readers.len());
-            let log = life.map(|life| life.member.peer().look().last);
+            let log = life.map(|life| life.member.peer().inspect().last);
             let progress = life.map(|life| life.member.peer().progress());
             format!(
                 "member {}: {status:?}, log {log:?}, {waiting} waiting, {progress:?}",

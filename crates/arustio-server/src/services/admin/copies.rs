@@ -141,7 +141,7 @@ async fn read<T: Clone + Send + 'static>(
     let (watched, sends) = (Arc::clone(watch), out.clone());
     let work = blocking(move || {
         // Closed before the folder is removed, which is dropped last.
-        let engine = state.open_copy(copy.folder.path()).map_err(failure)?;
+        let engine = state.open_copy(copy.dir.path()).map_err(failure)?;
         job(&watched.over(&*engine), &sends)
     });
     let mut work = std::pin::pin!(work);

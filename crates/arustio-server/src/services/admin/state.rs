@@ -5,7 +5,7 @@
 //! for; what one named server has is shown as it is, also while nobody leads.
 
 use arustio_meta::backup::{self, BackupSummary};
-use arustio_meta::consensus::StateMark;
+use arustio_meta::consensus::StateCheckpoint;
 use arustio_meta::engine::{EngineKind, KvEngine};
 use arustio_meta::error::StoreError;
 use arustio_meta::inspect::{self, Verified};
@@ -99,7 +99,9 @@ impl Admin {
         request: wire::TakeMarkRequest,
     ) -> Result<wire::TakeMarkResponse, Failure> {
         let store = self.store()?;
-        let taken = store.take_mark(bounded(request.deadline_millis)).await;
+        let taken = store
+            .create_checkpoint(bounded(request.deadline_millis))
+            .await;
         let mark = Some(mark(store, taken)?);
         Ok(wire::TakeMarkResponse { mark })
     }
@@ -110,7 +112,9 @@ impl Admin {
     ) -> Result<wire::GetMarkResponse, Failure> {
         let store = &self.meant(request.member)?.store;
         let index = LogIndex::new(request.index);
-        let taken = store.mark_at(index, bounded(request.deadline_millis)).await;
+        let taken = store
+            .checkpoint_at(index, bounded(request.deadline_millis))
+            .await;
         let mark = Some(mark(store, taken)?);
         Ok(wire::GetMarkResponse { mark })
     }
@@ -119,7 +123,10 @@ impl Admin {
 /// Waits until the state here holds everything that was acknowledged before.
 async fn freshen(opened: &MetadataNode) -> Result<(), Failure> {
     let options = ReadOptions::from(Consistency::Linearizable);
-    from_store(&opened.store, opened.store.freshen(options).await)
+    from_store(
+        &opened.store,
+        opened.store.wait_until_readable(options).await,
+    )
 }
 
 fn back_up_says(kind: BackUp) -> wire::BackUpStateResponse {
@@ -158,7 +165,7 @@ fn made(summary: &BackupSummary, member: NodeId) -> wire::BackUpMade {
         cluster: Some(header.cluster.get().into()),
         incarnation: header.incarnation.get(),
         index: header.applied.position.index.get(),
-        made_millis: header.made.millis(),
+        made_millis: header.created_at.millis(),
         records: summary.records,
         bytes: summary.bytes,
     }
@@ -223,12 +230,12 @@ fn told(found: &Verified, most: usize) -> (Vec<String>, u64) {
 
 fn mark(
     store: &Consensus<Namespace>,
-    taken: Result<StateMark, StoreError>,
+    taken: Result<StateCheckpoint, StoreError>,
 ) -> Result<wire::StateMark, Failure> {
     let taken = from_store(store, taken)?;
     Ok(wire::StateMark {
         answered_by: store.identity().member.get(),
         index: taken.index.get(),
-        sum: Some(taken.sum.into()),
+        sum: Some(taken.hash.into()),
     })
 }

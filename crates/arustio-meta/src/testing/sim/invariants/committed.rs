@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use arustio_types::NodeId;
 
 use super::{Checked, Finding};
-use crate::consensus::inside::{Look, Peer};
+use crate::consensus::test_access::{Peer, PeerState};
 use crate::store::RaftRole;
 
 const NAME: &str = "committed entries are never lost";
@@ -24,7 +24,7 @@ impl Committed {
         self.members.remove(&id);
     }
 
-    pub(super) fn check(&mut self, id: NodeId, peer: &Peer, look: &Look) -> Checked<()> {
+    pub(super) fn check(&mut self, id: NodeId, peer: &Peer, look: &PeerState) -> Checked<()> {
         let (upto, led) = self.members.get(&id).copied().unwrap_or_default();
         let first = upto.max(look.truncated.index.get()) + 1;
         for index in first..=look.commit {
@@ -41,7 +41,7 @@ impl Committed {
 
     /// A new leader has everything that was committed in earlier terms. One that learns late
     /// of the votes for an old term leads nobody any more, and need not.
-    fn is_complete(&mut self, id: NodeId, peer: &Peer, look: &Look) -> Checked<()> {
+    fn is_complete(&mut self, id: NodeId, peer: &Peer, look: &PeerState) -> Checked<()> {
         let earlier = self
             .entries
             .iter()

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use arustio_types::NodeId;
 
 use super::{Checked, Finding};
-use crate::consensus::inside::Look;
+use crate::consensus::test_access::PeerState;
 
 /// The newest term in which a member acknowledged something, and the last such entry.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ impl KeptPromises {
         *known = (*known).max((term, index));
     }
 
-    pub(super) fn reopened(&self, id: NodeId, look: &Look) -> Checked<()> {
+    pub(super) fn reopened(&self, id: NodeId, look: &PeerState) -> Checked<()> {
         let Some(&(term, index)) = self.0.get(&id) else {
             return Ok(());
         };

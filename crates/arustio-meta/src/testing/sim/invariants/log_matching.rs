@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use arustio_types::NodeId;
 
 use super::{Checked, Finding};
-use crate::consensus::inside::{Look, Peer};
+use crate::consensus::test_access::{Peer, PeerState};
 
 /// An entry, and the term of the one before.
 type Link = (u32, u64);
@@ -23,7 +23,7 @@ impl LogMatching {
     }
 
     /// Looks at what is new in a log; below it, equality follows link by link.
-    pub(super) fn check(&mut self, id: NodeId, peer: &Peer, look: &Look) -> Checked<()> {
+    pub(super) fn check(&mut self, id: NodeId, peer: &Peer, look: &PeerState) -> Checked<()> {
         let seen = self.seen.entry(id).or_default();
         let (first, last) = (look.truncated.index.get() + 1, look.last.index.get());
         seen.split_off(&(last + 1));

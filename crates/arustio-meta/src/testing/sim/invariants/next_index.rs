@@ -4,9 +4,9 @@
 use arustio_types::NodeId;
 
 use super::{Checked, Finding};
-use crate::consensus::inside::Look;
+use crate::consensus::test_access::PeerState;
 
-pub(super) fn check(id: NodeId, look: &Look) -> Checked<()> {
+pub(super) fn check(id: NodeId, look: &PeerState) -> Checked<()> {
     match look.next_too_low {
         false => Ok(()),
         true => Err(Finding::new(

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use arustio_types::NodeId;
 
 use super::{Checked, Finding};
-use crate::consensus::inside::Look;
+use crate::consensus::test_access::PeerState;
 use crate::store::RaftRole;
 
 #[derive(Debug, Default)]
 pub(super) struct OneLeader(BTreeMap<u64, NodeId>);
 
 impl OneLeader {
-    pub(super) fn check(&mut self, id: NodeId, look: &Look) -> Checked<()> {
+    pub(super) fn check(&mut self, id: NodeId, look: &PeerState) -> Checked<()> {
         if look.role != RaftRole::Leader {
             return Ok(());
         }

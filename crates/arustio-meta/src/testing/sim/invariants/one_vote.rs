@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use arustio_types::NodeId;
 
 use super::{Checked, Finding};
-use crate::consensus::inside::Look;
+use crate::consensus::test_access::PeerState;
 
 const NAME: &str = "one vote per term";
 
@@ -25,7 +25,7 @@ impl OneVote {
         Err(Finding::new(NAME, what))
     }
 
-    pub(super) fn reopened(&self, id: NodeId, look: &Look) -> Checked<()> {
+    pub(super) fn reopened(&self, id: NodeId, look: &PeerState) -> Checked<()> {
         let last = self.0.get(&id).and_then(BTreeMap::last_key_value);
         let Some((&term, &candidate)) = last else {
             return Ok(());

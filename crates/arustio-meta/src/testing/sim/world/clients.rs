@@ -17,7 +17,7 @@ use super::super::server::Asker;
 use super::super::store::{Request, Verb};
 use super::super::tally::Fault;
 use super::{Event, Player, World};
-use crate::consensus::inside::Input;
+use crate::consensus::test_access::Input;
 use crate::state_machine::StateMachine as _;
 
 /// How long a client waits for a server, in milliseconds.

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::super::invariants::Checked;
 use super::super::tally::Fault;
 use super::{Event, World};
-use crate::consensus::inside::Input;
+use crate::consensus::test_access::Input;
 use crate::consensus::{Membership, MembershipChange};
 use crate::state_machine::FeatureLevel;
 use crate::store::RaftRole;
@@ -176,7 +176,7 @@ impl World<'_> {
         let voter = voters.choose(&mut self.rng).copied();
         let founders = self.founders as usize;
         let mut upgrading = voters.iter().chain(&learners).copied();
-        let not_upgraded = upgrading.find(|id| members.known_to(*id) == FeatureLevel::FIRST);
+        let not_upgraded = upgrading.find(|id| members.supported_level(*id) == FeatureLevel::FIRST);
         Ok(match self.rng.random_range(0..10) {
             0..4 if learners.is_empty() && self.servers.len() < MOST_SERVERS => {
                 let id = self.add_server(Membership::default())?;

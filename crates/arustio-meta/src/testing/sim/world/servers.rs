@@ -10,8 +10,8 @@ use super::super::invariants::{Checked, Finding};
 use super::super::server::{Clock, Server};
 use super::super::tally::Fault;
 use super::{Event, World};
-use crate::consensus::inside::{Input, promise};
-use crate::consensus::{Envelope, Membership, Shipment, SnapshotFolder};
+use crate::consensus::test_access::{Input, promise};
+use crate::consensus::{Envelope, Membership, OutgoingSnapshot, SnapshotDir};
 use crate::error::FatalError;
 use crate::testing::faulty::{FaultPlan, WriteFault};
 
@@ -63,7 +63,7 @@ impl World<'_> {
             };
         }
         if let Some(life) = self.servers[at].life.as_ref() {
-            let look = life.member.peer().look();
+            let look = life.member.peer().inspect();
             if !first {
                 self.invariants.reopened(id, &look)?;
             }
@@ -150,7 +150,7 @@ impl World<'_> {
             return Ok(());
         }
         while let Some(input) = life.inbox.pop_front() {
-            if !life.member.take(input) {
+            if !life.member.handle(input) {
                 break;
             }
         }
@@ -283,7 +283,7 @@ impl World<'_> {
     }
 
     /// Brings a folder as a transport does: a copy, then the message, then the report.
-    pub(super) fn ship(&mut self, shipment: Shipment, arrives: bool) {
+    pub(super) fn ship(&mut self, shipment: OutgoingSnapshot, arrives: bool) {
         let (from, to) = (shipment.envelope.from.member, shipment.envelope.to);
         let target = self
             .at(to)
@@ -294,15 +294,12 @@ impl World<'_> {
             let staged = self.servers[at]
                 .folder()
                 .join(format!("staged-{}", self.staged));
-            arrived = self.shared.shelf.copy(shipment.folder.path(), &staged);
+            arrived = self.shared.shelf.copy(shipment.dir.path(), &staged);
             if arrived {
                 self.say(|| format!("a snapshot of member {from} has arrived at member {to}"));
                 self.perhaps_kill_installation(at);
                 let bytes = shipment.envelope.bytes.clone();
-                self.input(
-                    at,
-                    Input::SnapshotReceived(bytes, SnapshotFolder::new(staged)),
-                );
+                self.input(at, Input::SnapshotReceived(bytes, SnapshotDir::new(staged)));
             }
         }
         if let Some(sender) = self.at(from) {
@@ -322,7 +319,7 @@ impl World<'_> {
 
     pub(super) fn settled(&mut self, at: usize, life: u64) {
         if self.servers[at].lives == life {
-            self.input(at, Input::Settled(Ok(())));
+            self.input(at, Input::Flushed(Ok(())));
         }
     }
 

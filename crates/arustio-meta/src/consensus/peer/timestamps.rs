@@ -1,4 +1,4 @@
-//! The time that a leader stamps its proposals with.
+//! Generates the replicated timestamps that the leader attaches to proposals.
 
 use std::time::Duration;
 
@@ -9,29 +9,30 @@ use crate::consensus::log::RaftLog;
 use crate::error::FatalError;
 use crate::state_machine::{Applied, ReplicatedTime};
 
-/// Replicated time: the newest stamp that this member has seen, advanced by the leader's
-/// monotonic clock for as long as it leads.
+/// Tracks replicated time: the newest timestamp that this member has seen, advanced by its
+/// monotonic clock while it is the leader.
 #[derive(Debug)]
-pub(super) struct Stamps {
-    /// The newest stamp in the log or in the state.
+pub(super) struct Timestamps {
+    /// The newest timestamp in the log or the state.
     newest: ReplicatedTime,
-    /// The time of the last entry that was given out to be applied.
+    /// The timestamp of the last entry returned for applying.
     applied: ReplicatedTime,
-    /// Since when this member leads: the term, the clock then, the newest stamp then.
-    leading: Option<(u64, Duration, ReplicatedTime)>,
+    /// The base for this member's timestamps as leader: its term, and the monotonic clock reading
+    /// and newest timestamp at its first proposal in that term.
+    leader_epoch: Option<(u64, Duration, ReplicatedTime)>,
 }
 
-impl Stamps {
+impl Timestamps {
     pub(super) fn open(log: &RaftLog, applied: Applied) -> Result<Self, FatalError> {
-        let mut stamps = Self {
+        let mut timestamps = Self {
             newest: applied.time,
             applied: applied.time,
-            leading: None,
+            leader_epoch: None,
         };
         log.visit_after(applied.position.index.get(), &mut |entry| {
-            stamps.observe(entry)
+            timestamps.observe(entry)
         })?;
-        Ok(stamps)
+        Ok(timestamps)
     }
 
     pub(super) fn observe(&mut self, entry: &Entry) -> Result<(), FatalError> {
@@ -45,10 +46,10 @@ impl Stamps {
     }
 
     pub(super) fn next(&mut self, term: u64, now: Duration) -> ReplicatedTime {
-        let (start, base) = match self.leading {
-            Some((since, start, base)) if since == term => (start, base),
+        let (start, base) = match self.leader_epoch {
+            Some((epoch_term, start, base)) if epoch_term == term => (start, base),
             _ => {
-                self.leading = Some((term, now, self.newest));
+                self.leader_epoch = Some((term, now, self.newest));
                 (now, self.newest)
             }
         };
@@ -58,7 +59,8 @@ impl Stamps {
         self.newest
     }
 
-    /// The state was replaced by one of a later time.
+    /// Advances the timestamps to `time`, the replicated time of a snapshot that was just
+    /// installed.
     pub(super) fn installed(&mut self, time: ReplicatedTime) {
         self.newest = self.newest.max(time);
         self.applied = self.applied.max(time);

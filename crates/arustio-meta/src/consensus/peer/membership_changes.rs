@@ -1,4 +1,4 @@
-//! Changes of the group as the leader's peer checks, proposes and follows them.
+//! Validates, proposes and applies membership changes and leadership transfers.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -7,21 +7,21 @@ use arustio_types::{ErrorKind, LogIndex, NodeId};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry};
 use raft::{ProgressState, StateRole};
 
-use super::{MemberProgress, Peer, Refused, raft_error};
+use super::{MemberProgress, Peer, ProposeError, raft_error};
 use crate::consensus::codec::{self, Tag};
-use crate::consensus::membership::{Membership, MembershipChange, Refusal};
+use crate::consensus::membership::{Membership, MembershipChange, Rejection};
 use crate::error::FatalError;
 
 impl Peer {
-    /// Puts a change of members into the log of a leader.
+    /// Validates a membership change and appends it to the leader's log.
     pub(crate) fn propose_change(
         &mut self,
         change: &MembershipChange,
         tag: Tag,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         self.members.check(change)?;
         self.check_change(change)?;
-        let taken = match change {
+        let result = match change {
             MembershipChange::Bind { .. } => self.append(vec![Entry {
                 data: codec::encode_bind(change),
                 context: tag.to_bytes(),
@@ -30,38 +30,39 @@ impl Peer {
             MembershipChange::AddLearner { .. }
             | MembershipChange::Promote { .. }
             | MembershipChange::Remove { .. } => {
-                let words = conf_change(change);
-                let taken = self.node.propose_conf_change(tag.to_bytes(), words);
+                let change_v2 = conf_change(change);
+                let result = self.node.propose_conf_change(tag.to_bytes(), change_v2);
                 self.randomize_election_timeout();
-                taken.map_err(|_| Refused::Busy)
+                result.map_err(|_| ProposeError::Busy)
             }
         };
         let busy = "leadership is being handed over, or too much waits for a majority; repeat";
-        taken.map_err(|_| Refusal::new(ErrorKind::Unavailable, busy))
+        result.map_err(|_| Rejection::new(ErrorKind::Unavailable, busy))
     }
 
-    /// What only the leader knows: who is close to the end of the log, and who answers.
-    fn check_change(&self, change: &MembershipChange) -> Result<(), Refusal> {
+    /// Checks a membership change against what only the leader knows: whether another change is
+    /// pending, and which members are caught up and responding.
+    fn check_change(&self, change: &MembershipChange) -> Result<(), Rejection> {
         let raft = &self.node.raft;
         if !raft.apply_to_current_term() || raft.has_pending_conf() || self.members.is_joint() {
             let reason = "another change of the group is under way; repeat when it is done";
-            return Err(Refusal::new(ErrorKind::Unavailable, reason));
+            return Err(Rejection::new(ErrorKind::Unavailable, reason));
         }
         match change {
             MembershipChange::AddLearner { .. } | MembershipChange::Bind { .. } => Ok(()),
             MembershipChange::Promote { id, replacing } => {
-                self.refuse_leader(*replacing)?;
-                self.check_close(*id)?;
-                self.check_majority(*replacing, Some(*id))
+                self.reject_removing_leader(*replacing)?;
+                self.check_caught_up(*id)?;
+                self.check_quorum(*replacing, Some(*id))
             }
             MembershipChange::Remove { id } => {
-                self.refuse_leader(Some(*id))?;
-                self.check_majority(Some(*id), None)
+                self.reject_removing_leader(Some(*id))?;
+                self.check_quorum(Some(*id), None)
             }
         }
     }
 
-    fn refuse_leader(&self, leaving: Option<NodeId>) -> Result<(), Refusal> {
+    fn reject_removing_leader(&self, leaving: Option<NodeId>) -> Result<(), Rejection> {
         if leaving != Some(self.identity.member) {
             return Ok(());
         }
@@ -69,10 +70,10 @@ impl Peer {
             "member {} leads the group; hand leadership over first: arustio admin raft transfer",
             self.identity.member
         );
-        Err(Refusal::new(ErrorKind::Conflict, reason))
+        Err(Rejection::new(ErrorKind::Conflict, reason))
     }
 
-    fn check_close(&self, id: NodeId) -> Result<(), Refusal> {
+    fn check_caught_up(&self, id: NodeId) -> Result<(), Rejection> {
         let last = self.node.raft.raft_log.last_index();
         let progress = self.node.raft.prs().get(id.get());
         let matched = progress.map_or(0, |progress| progress.matched);
@@ -89,21 +90,22 @@ impl Peer {
                 self.promote_lag
             ),
         };
-        Err(Refusal::new(ErrorKind::Unavailable, reason))
+        Err(Rejection::new(ErrorKind::Unavailable, reason))
     }
 
-    /// The group that a change makes must be able to decide at once.
-    fn check_majority(
+    /// Checks that a quorum of the voters that would result from the change is currently
+    /// responding.
+    fn check_quorum(
         &self,
         leaving: Option<NodeId>,
-        coming: Option<NodeId>,
-    ) -> Result<(), Refusal> {
+        joining: Option<NodeId>,
+    ) -> Result<(), Rejection> {
         let staying = self.members.voters.iter().copied();
-        let staying = staying.filter(|id| Some(*id) != leaving).chain(coming);
+        let staying = staying.filter(|id| Some(*id) != leaving).chain(joining);
         let (mut all, mut active) = (0, 0);
         for id in staying {
             all += 1;
-            active += usize::from(self.answers(id));
+            active += usize::from(self.is_responsive(id));
         }
         if active > all / 2 {
             return Ok(());
@@ -112,36 +114,36 @@ impl Peer {
             "only {active} of the {all} voters that would be left answer, so nothing could be \
              decided any more; bring others back or add new ones first"
         );
-        Err(Refusal::new(ErrorKind::Conflict, reason))
+        Err(Rejection::new(ErrorKind::Conflict, reason))
     }
 
-    fn answers(&self, id: NodeId) -> bool {
+    fn is_responsive(&self, id: NodeId) -> bool {
         id == self.identity.member || self.activity.is_active(id)
     }
 
-    /// Starts to hand leadership over: to this voter, or to the one that is closest. Says
-    /// to whom; to this member itself there is nothing to do.
-    pub(crate) fn transfer(&mut self, to: Option<NodeId>) -> Result<NodeId, Refusal> {
-        let me = self.identity.member;
+    /// Starts a leadership transfer to the voter `to`, or to the most up-to-date active voter for
+    /// `None`, and returns the target. A transfer to this member itself is a no-op.
+    pub(crate) fn transfer(&mut self, to: Option<NodeId>) -> Result<NodeId, Rejection> {
+        let local_id = self.identity.member;
         let to = match to {
             Some(to) if !self.members.voters.contains(&to) => {
                 let reason = format!("member {to} is no voter, so it cannot lead");
-                return Err(Refusal::new(ErrorKind::InvalidArgument, reason));
+                return Err(Rejection::new(ErrorKind::InvalidArgument, reason));
             }
             Some(to) => to,
-            None => self.closest_voter().ok_or_else(|| {
+            None => self.most_up_to_date_voter().ok_or_else(|| {
                 let reason = "no other voter answers, so there is nobody to lead";
-                Refusal::new(ErrorKind::Conflict, reason)
+                Rejection::new(ErrorKind::Conflict, reason)
             })?,
         };
-        if to != me {
+        if to != local_id {
             self.node.transfer_leader(to.get());
             self.randomize_election_timeout();
         }
         Ok(to)
     }
 
-    fn closest_voter(&self) -> Option<NodeId> {
+    fn most_up_to_date_voter(&self) -> Option<NodeId> {
         let others = self.progress().into_iter();
         let voters = others.filter(|other| other.active && self.members.is_voter(other.id));
         voters
@@ -149,12 +151,13 @@ impl Peer {
             .map(|other| other.id)
     }
 
-    /// Whether leadership is being handed over.
+    /// Returns whether a leadership transfer is in progress.
     pub(crate) fn is_transferring(&self) -> bool {
         self.node.raft.lead_transferee.is_some()
     }
 
-    /// How far the others are; empty unless this member leads.
+    /// Returns the replication progress of the other members, or an empty list unless this member
+    /// is the leader.
     pub(crate) fn progress(&self) -> Vec<MemberProgress> {
         let raft = &self.node.raft;
         if raft.state != StateRole::Leader {
@@ -173,19 +176,19 @@ impl Peer {
         others
     }
 
-    /// Who belongs to the group, as of the last entry that was given out to be applied.
+    /// Returns the membership as of the last entry returned for applying.
     pub(crate) fn members(&self) -> &Arc<Membership> {
         &self.members
     }
 
-    /// What the log holds: its first and last index, and bytes.
+    /// Returns the log's first index, last index and approximate size in bytes.
     pub(crate) fn log_range(&self) -> (LogIndex, LogIndex, u64) {
         let log = self.node.store();
         let first = LogIndex::new(log.truncated().index.get() + 1);
         (first, log.last().index, log.bytes())
     }
 
-    pub(super) fn bind(&mut self, change: &MembershipChange) -> Result<Arc<Membership>, Refusal> {
+    pub(super) fn bind(&mut self, change: &MembershipChange) -> Result<Arc<Membership>, Rejection> {
         if let MembershipChange::Bind {
             id,
             instance,
@@ -199,21 +202,21 @@ impl Peer {
     }
 
     pub(super) fn change_members(&mut self, entry: &Entry) -> Result<Arc<Membership>, FatalError> {
-        let words = codec::decode_conf_change(&entry.data)?;
-        let change = match words.context.as_slice() {
+        let change_v2 = codec::decode_conf_change(&entry.data)?;
+        let change = match change_v2.context.as_slice() {
             [] => None,
             bytes => Some(codec::decode_change(bytes)?),
         };
         let state = self
             .node
-            .apply_conf_change(&words)
+            .apply_conf_change(&change_v2)
             .map_err(|error| raft_error("change the members", &error))?;
-        Arc::make_mut(&mut self.members).follow(&state, change.as_ref());
+        Arc::make_mut(&mut self.members).apply_conf_state(&state, change.as_ref());
         Ok(Arc::clone(&self.members))
     }
 }
 
-/// The library's words for a change.
+/// Converts a membership change to its raft-rs representation.
 fn conf_change(change: &MembershipChange) -> ConfChangeV2 {
     let single = |id: NodeId, kind| {
         let mut single = ConfChangeSingle {
@@ -228,21 +231,21 @@ fn conf_change(change: &MembershipChange) -> ConfChangeV2 {
             vec![single(*id, ConfChangeType::AddLearnerNode)]
         }
         MembershipChange::Promote { id, replacing } => {
-            let out = replacing.map(|old| single(old, ConfChangeType::RemoveNode));
+            let removal = replacing.map(|old| single(old, ConfChangeType::RemoveNode));
             let mut changes = vec![single(*id, ConfChangeType::AddNode)];
-            changes.extend(out);
+            changes.extend(removal);
             changes
         }
         MembershipChange::Remove { id } => vec![single(*id, ConfChangeType::RemoveNode)],
         MembershipChange::Bind { .. } => Vec::new(),
     };
-    let mut words = ConfChangeV2 {
+    let mut change_v2 = ConfChangeV2 {
         changes,
         context: codec::encode_change(change),
         ..ConfChangeV2::default()
     };
-    // One change is made in one step; several go through a joint configuration, which the
-    // library leaves by itself.
-    words.set_transition(ConfChangeTransition::Auto);
-    words
+    // A single change is applied in one step. Several go through a joint configuration, which
+    // raft-rs leaves automatically.
+    change_v2.set_transition(ConfChangeTransition::Auto);
+    change_v2
 }

@@ -1,4 +1,4 @@
-//! Intents and effects as they are stored.
+//! The stored records of pending operations: intents and effects.
 
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
@@ -32,45 +32,45 @@ impl Record for Intent {
     }
 
     fn write(&self, to: &mut Writer) {
-        to.number(self.id.get());
-        to.number(self.mount.get());
+        to.varint(self.id.get());
+        to.varint(self.mount.get());
         to.text(self.path.as_str());
         to.text(self.key.as_str());
         to.option(self.expected.as_ref(), write_version);
-        to.bits(self.write_id.get());
-        to.bits(self.content.get());
+        to.fixed128(self.write_id.get());
+        to.fixed128(self.content.get());
         to.byte(self.block_size_log2);
         to.list(self.upload_ids.iter(), |to, id| to.text(id));
-        to.number(self.holder.get());
-        to.number(self.in_doubt_until);
+        to.varint(self.holder.get());
+        to.varint(self.in_doubt_until);
         to.flag(self.published);
-        to.number(self.recorded_at.get());
-        to.number(self.recorded_time);
+        to.varint(self.recorded_at.get());
+        to.varint(self.recorded_time);
         if self.version() >= 2 {
-            to.option(self.file_id.as_ref(), |to, id| to.number(id.get()));
+            to.option(self.file_id.as_ref(), |to, id| to.varint(id.get()));
             write_change(to, &self.attributes);
         }
     }
 
     fn read(from: &mut Reader<'_>, version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            id: IntentId::new(from.number()?),
-            mount: MountId::new(from.number()?),
+            id: IntentId::new(from.varint()?),
+            mount: MountId::new(from.varint()?),
             path: read_path(from)?,
             key: read_key(from)?,
             expected: from.option(read_version)?,
-            write_id: WriteId::new(from.bits()?),
-            content: ContentId::new(from.bits()?),
+            write_id: WriteId::new(from.fixed128()?),
+            content: ContentId::new(from.fixed128()?),
             block_size_log2: super::inode::read_block_size(from)?.log2(),
             upload_ids: from.list(|from| from.text("an upload id").map(str::to_owned))?,
-            holder: SessionId::new(from.number()?),
-            in_doubt_until: from.number()?,
+            holder: SessionId::new(from.varint()?),
+            in_doubt_until: from.varint()?,
             published: from.flag()?,
-            recorded_at: LogIndex::new(from.number()?),
-            recorded_time: from.number()?,
+            recorded_at: LogIndex::new(from.varint()?),
+            recorded_time: from.varint()?,
             file_id: match version {
                 0 | 1 => None,
-                _ => from.option(|from| from.number().map(FileId::new))?,
+                _ => from.option(|from| from.varint().map(FileId::new))?,
             },
             attributes: match version {
                 0 | 1 => AttributeChange::default(),
@@ -81,7 +81,7 @@ impl Record for Intent {
 }
 
 fn write_change(to: &mut Writer, change: &AttributeChange) {
-    to.option(change.mode.as_ref(), |to, mode| to.number((*mode).into()));
+    to.option(change.mode.as_ref(), |to, mode| to.varint((*mode).into()));
     to.option(change.owner.as_ref(), |to, owner| to.text(owner));
     to.option(change.group.as_ref(), |to, group| to.text(group));
     to.option(change.modified.as_ref(), |to, at| to.signed(at.millis()));
@@ -89,7 +89,7 @@ fn write_change(to: &mut Writer, change: &AttributeChange) {
 
 fn read_change(from: &mut Reader<'_>) -> Result<AttributeChange, RecordError> {
     Ok(AttributeChange {
-        mode: from.option(Reader::number32)?,
+        mode: from.option(Reader::varint32)?,
         owner: from.option(|from| from.text("an owner").map(str::to_owned))?,
         group: from.option(|from| from.text("a group").map(str::to_owned))?,
         modified: from.option(|from| from.signed().map(Timestamp::from_millis))?,
@@ -107,25 +107,25 @@ impl Record for Effect {
     const WHAT: &'static str = "an effect";
 
     fn write(&self, to: &mut Writer) {
-        to.number(self.id.get());
-        to.number(self.mount.get());
+        to.varint(self.id.get());
+        to.varint(self.mount.get());
         write_kind(&self.kind, to);
-        to.number(self.executor.get());
-        to.number(self.in_doubt_until);
-        to.number(self.recorded_at.get());
-        to.number(self.recorded_time);
+        to.varint(self.executor.get());
+        to.varint(self.in_doubt_until);
+        to.varint(self.recorded_at.get());
+        to.varint(self.recorded_time);
         to.option(self.last_error.as_ref(), |to, error| to.text(error));
     }
 
     fn read(from: &mut Reader<'_>, _version: u8) -> Result<Self, RecordError> {
         Ok(Self {
-            id: EffectId::new(from.number()?),
-            mount: MountId::new(from.number()?),
+            id: EffectId::new(from.varint()?),
+            mount: MountId::new(from.varint()?),
             kind: read_kind(from)?,
-            executor: SessionId::new(from.number()?),
-            in_doubt_until: from.number()?,
-            recorded_at: LogIndex::new(from.number()?),
-            recorded_time: from.number()?,
+            executor: SessionId::new(from.varint()?),
+            in_doubt_until: from.varint()?,
+            recorded_at: LogIndex::new(from.varint()?),
+            recorded_time: from.varint()?,
             last_error: from.option(|from| from.text("an error").map(str::to_owned))?,
         })
     }
@@ -141,7 +141,7 @@ fn write_kind(kind: &EffectKind, to: &mut Writer) {
         EffectKind::DeleteTree { prefix, root } => {
             to.byte(DELETE_TREE);
             to.text(prefix.as_str());
-            to.number(root.get());
+            to.varint(root.get());
         }
         EffectKind::Rename {
             from,
@@ -158,8 +158,8 @@ fn write_kind(kind: &EffectKind, to: &mut Writer) {
             write_version(to, version);
             to.text(target.as_str());
             to.option(expected.as_ref(), write_version);
-            to.bits(write_id.get());
-            to.number(inode.get());
+            to.fixed128(write_id.get());
+            to.varint(inode.get());
             to.text(old_path.as_str());
             to.text(new_path.as_str());
         }
@@ -167,12 +167,12 @@ fn write_kind(kind: &EffectKind, to: &mut Writer) {
             to.byte(RENAME_TREE);
             to.text(tree.from.as_str());
             to.text(tree.to.as_str());
-            to.number(tree.root.get());
-            to.bits(tree.write_id.get());
+            to.varint(tree.root.get());
+            to.fixed128(tree.write_id.get());
             to.text(tree.old_path.as_str());
             to.text(tree.new_path.as_str());
             to.option(tree.after.as_ref(), |to, after| to.text(after));
-            to.number(tree.moved);
+            to.varint(tree.moved);
         }
         EffectKind::LostFile {
             old_path,
@@ -182,13 +182,13 @@ fn write_kind(kind: &EffectKind, to: &mut Writer) {
             to.byte(LOST_FILE);
             to.text(old_path.as_str());
             to.text(new_path.as_str());
-            to.number(*others);
+            to.varint(*others);
         }
         EffectKind::PutMarker { key, dir, write_id } => {
             to.byte(PUT_MARKER);
             to.text(key.as_str());
-            to.number(dir.get());
-            to.bits(write_id.get());
+            to.varint(dir.get());
+            to.fixed128(write_id.get());
         }
     }
 }
@@ -201,37 +201,37 @@ fn read_kind(from: &mut Reader<'_>) -> Result<EffectKind, RecordError> {
         },
         DELETE_TREE => EffectKind::DeleteTree {
             prefix: read_key(from)?,
-            root: InodeId::new(from.number()?),
+            root: InodeId::new(from.varint()?),
         },
         RENAME => EffectKind::Rename {
             from: read_key(from)?,
             version: read_version(from)?,
             to: read_key(from)?,
             expected: from.option(read_version)?,
-            write_id: WriteId::new(from.bits()?),
-            inode: InodeId::new(from.number()?),
+            write_id: WriteId::new(from.fixed128()?),
+            inode: InodeId::new(from.varint()?),
             old_path: read_path(from)?,
             new_path: read_path(from)?,
         },
         RENAME_TREE => EffectKind::RenameTree(TreeRename {
             from: read_key(from)?,
             to: read_key(from)?,
-            root: InodeId::new(from.number()?),
-            write_id: WriteId::new(from.bits()?),
+            root: InodeId::new(from.varint()?),
+            write_id: WriteId::new(from.fixed128()?),
             old_path: read_path(from)?,
             new_path: read_path(from)?,
             after: from.option(|from| from.text("a name").map(str::to_owned))?,
-            moved: from.number()?,
+            moved: from.varint()?,
         }),
         LOST_FILE => EffectKind::LostFile {
             old_path: read_path(from)?,
             new_path: read_path(from)?,
-            others: from.number()?,
+            others: from.varint()?,
         },
         PUT_MARKER => EffectKind::PutMarker {
             key: read_key(from)?,
-            dir: InodeId::new(from.number()?),
-            write_id: WriteId::new(from.bits()?),
+            dir: InodeId::new(from.varint()?),
+            write_id: WriteId::new(from.fixed128()?),
         },
         _ => return Err(RecordError::Range("the kind of an effect")),
     })

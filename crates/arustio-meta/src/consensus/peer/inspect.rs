@@ -1,4 +1,4 @@
-//! What a test may see of a peer, in words that do not name the library.
+//! Exposes a peer's internal state to tests without using raft-rs types.
 
 use raft::StateRole;
 use raft::eraftpb::MessageType;
@@ -8,32 +8,33 @@ use crate::consensus::codec;
 use crate::state_machine::LogPosition;
 use crate::store::RaftRole;
 
-/// How a peer stands.
+/// A view of a peer's Raft state, for checking invariants in tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Look {
+pub(crate) struct PeerState {
     pub(crate) role: RaftRole,
     pub(crate) term: u64,
-    /// As its log engine has it.
+    /// The term in the persisted hard state.
     pub(crate) stored_term: u64,
     pub(crate) stored_vote: u64,
     pub(crate) commit: u64,
-    /// The last entry that was compacted away.
+    /// Position of the last entry removed by log compaction.
     pub(crate) truncated: LogPosition,
     pub(crate) last: LogPosition,
-    /// As a leader it would send a member what that certainly has (tikv/raft-rs#557).
+    /// Whether this peer is a leader that would resend entries that a member has already
+    /// acknowledged (tikv/raft-rs#557).
     pub(crate) next_too_low: bool,
 }
 
-/// What a message promises in its sender's name.
+/// A durability guarantee that a member gives by sending a Raft message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Promise {
-    /// No vote for anybody else in this term.
+    /// The sender will not vote for any other candidate in this term.
     Vote { term: u64, candidate: u64 },
-    /// Everything up to the index, as the leader of the term has it, survives a crash.
+    /// The sender has durably stored all entries up to `index`, matching the leader of `term`.
     Stored { term: u64, index: u64 },
 }
 
-/// The promise in a message; none in most.
+/// Returns the guarantee that an encoded Raft message gives, or `None` if it gives none.
 pub(crate) fn promise(bytes: &[u8], to: arustio_types::NodeId) -> Option<Promise> {
     let message = codec::decode_message(bytes, to).ok()?;
     let kind = message.msg_type;
@@ -56,12 +57,12 @@ pub(crate) fn promise(bytes: &[u8], to: arustio_types::NodeId) -> Option<Promise
 }
 
 impl Peer {
-    pub(crate) fn look(&self) -> Look {
+    pub(crate) fn inspect(&self) -> PeerState {
         let raft = &self.node.raft;
         let log = self.node.store();
-        let leads = raft.state == StateRole::Leader;
+        let is_leader = raft.state == StateRole::Leader;
         let low = |(_, progress): (&u64, &raft::Progress)| progress.next_idx <= progress.matched;
-        Look {
+        PeerState {
             role: self.status().role,
             term: raft.term,
             stored_term: log.hard_state().term,
@@ -69,11 +70,12 @@ impl Peer {
             commit: raft.raft_log.committed,
             truncated: log.truncated(),
             last: log.last(),
-            next_too_low: leads && raft.prs().iter().any(low),
+            next_too_low: is_leader && raft.prs().iter().any(low),
         }
     }
 
-    /// Term of a stored entry and a sum over what it says.
+    /// Returns the term of the entry at `index` and a CRC-32C of its contents, or `None` if it is
+    /// not in the log.
     pub(crate) fn stored_entry(&self, index: u64) -> Option<(u64, u32)> {
         let entry = self.node.store().stored(index)?;
         let sum = crc32c::crc32c_append(crc32c::crc32c(&entry.data), &entry.context);

@@ -1,5 +1,5 @@
-//! Messages that no member of a sound group sends. They may be in vain and may move this one to
-//! another term, but they end it neither now nor at its next start.
+//! Fuzzes a member with messages that no correct peer would send. They may be ignored or change the
+//! member's term, but must not crash it, either immediately or at its next start.
 
 use proptest::prelude::*;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -8,7 +8,8 @@ use super::*;
 use crate::consensus::codec::encode_message;
 use crate::engine::{EngineKind, MemEngine};
 
-/// Small numbers meet what is there, the largest ones what comes after everything.
+/// Generates small numbers, which collide with real terms and indexes, and huge ones, which are
+/// beyond all of them.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![
         6 => 0_u64..8,
@@ -47,7 +48,7 @@ fn message() -> impl Strategy<Value = Message> {
     )
 }
 
-/// What happens to a member between messages.
+/// One step of a generated test case.
 #[derive(Debug, Clone)]
 enum Event {
     Step(Box<Message>),
@@ -67,23 +68,23 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn no_message_ends_a_member(events in prop::collection::vec(event(), 1..60)) {
+    fn no_message_crashes_a_member(events in prop::collection::vec(event(), 1..60)) {
         let log = Arc::new(MemEngine::new(EngineKind::Log));
         let state = Arc::new(MemEngine::new(EngineKind::State));
-        let started = || {
-            let nowhere = (Arc::new(NullTransport), PathBuf::new());
+        let start_member = || {
+            let no_peers = (Arc::new(NullTransport), PathBuf::new());
             let (log, state) = (Arc::clone(&log) as _, Arc::clone(&state) as _);
-            let opened = open(1, &[1, 2, 3], &config(), log, state, nowhere.0, nowhere.1, 1);
+            let opened = open(1, &[1, 2, 3], &config(), log, state, no_peers.0, no_peers.1, 1);
             let (mut member, _machine) = opened.unwrap();
             member.start().unwrap();
             member.run(Duration::ZERO).unwrap();
             member
         };
-        let mut member = started();
+        let mut member = start_member();
         for (at, event) in (1_u64..).zip(events) {
             match event {
                 Event::Step(message) => {
-                    member.take(Input::Step(encode_message(&message)));
+                    member.handle(Input::Step(encode_message(&message)));
                 }
                 Event::Tick => member.tick(),
                 Event::Propose => drop(propose(&mut member, 1, at)),
@@ -91,6 +92,6 @@ proptest! {
             member.run(Duration::from_millis(at)).unwrap();
         }
         drop(member);
-        drop(started());
+        drop(start_member());
     }
 }
