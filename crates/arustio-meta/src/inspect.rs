@@ -1,25 +1,26 @@
-//! Looking into a state that nobody writes to: a checkpoint, or the folder of a server that
-//! is stopped.
+//! Offline inspection of metadata state that has no writer: a checkpoint, or the data directory of
+//! a stopped server.
 //!
-//! [`verify`] checks every invariant, [`dump`] shows every record, [`dump_below`] those of a
-//! path. All stream: memory does not grow with the number of files. A [`Watch`] shows how
-//! far they are and ends them.
+//! [`verify`] checks every invariant, [`dump`] prints every record, and [`dump_subtree`] prints the
+//! records of one path. All three stream, so memory use does not grow with the number of files. A
+//! [`ScanMonitor`] reports their progress and can cancel them.
 
-mod below;
 mod dump;
-mod watch;
+mod monitor;
+mod subtree;
 
-pub use crate::namespace::{Problem, StateHash, Verified, verify_engine as verify};
-pub use below::dump_below;
+pub use crate::namespace::{StateHash, VerifyProblem, VerifyReport, verify_engine as verify};
 pub use dump::{DumpError, dump};
-pub use watch::{Watch, Watched};
+pub use monitor::{MonitoredEngine, ScanMonitor};
+pub use subtree::dump_subtree;
 
 use crate::engine::{Family, KvEngine, key};
 use crate::error::StateMachineError;
 use crate::namespace::txn::Txn;
 use crate::state_machine::Applied;
 
-/// How far the state in an engine has come.
+/// Returns the log position and replicated time of the last entry applied to the state in `engine`.
+/// Fails if that record cannot be read.
 pub fn applied(engine: &dyn KvEngine) -> Result<Applied, StateMachineError> {
     let stored = Txn::new(engine).get(Family::Meta, key::APPLIED)?;
     Ok(stored.unwrap_or_default())

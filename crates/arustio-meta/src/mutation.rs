@@ -1,49 +1,50 @@
-//! Rules that a test may break on purpose, to show that the checkers of the simulation
-//! notice.
+//! Mutation testing: bugs that a test can inject to prove that the simulation's checkers detect
+//! them.
 //!
-//! The place that keeps a rule asks [`Mutations::has`]. In a build without tests nothing
-//! can be broken: the question is a constant there, and the compiler removes what would
-//! follow from another answer. There is no global switch; whoever wants a broken member
-//! or namespace makes one.
+//! The code that enforces a rule calls [`Mutations::has`]. In a build without tests that call is
+//! the constant `false`, so the compiler removes the faulty branches. There is no global switch: a
+//! test injects the bug into the member or namespace that it creates.
 
-/// A rule that is broken.
+/// A deliberate bug that a test can inject into a Raft member or a namespace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[cfg_attr(
     not(any(test, feature = "testing")),
     expect(unreachable_pub, reason = "offered by `testing` only")
 )]
 pub enum Mutation {
-    /// A leader applies and answers what only its own log holds.
+    /// The leader applies an entry and responds before the entry is committed.
     #[cfg(any(test, feature = "testing"))]
     AnswerBeforeCommit,
-    /// Entries and votes are written without waiting for the disk.
+    /// Log entries and votes are written without syncing them to disk.
     SkipSync,
-    /// The outcomes of requests are not remembered.
+    /// Request outcomes are not recorded, so a retried request is applied again.
     DropSessions,
-    /// A member answers reads from what it has, without asking the group.
+    /// A member serves reads from its local state without obtaining a read index from the group.
     ReadWithoutIndex,
-    /// Votes and acknowledgements go out before they are on disk.
+    /// Votes and acknowledgments are sent before they are persisted.
     PersistMessagesEarly,
-    /// A snapshot that is installed takes away what the member voted for.
+    /// Installing a snapshot erases the member's vote.
     InstallOverVote,
-    /// A merge is believed however old the look was.
+    /// A merge is trusted no matter how stale its listing is.
     MergeWithoutIndexes,
-    /// Work is taken over although its executor lives, and both may go on.
+    /// An intent or effect can be taken over while its holder's lease is still valid, and both
+    /// sessions may continue.
     TwoExecutors,
-    /// An intent or effect ends although a request of it may still be carried out.
+    /// An intent or effect completes while the store may still execute one of its in-doubt
+    /// requests.
     EndTooEarly,
 }
 
-/// What is broken here: nothing, or one rule of a test.
+/// The bug that a test has injected, if any.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Mutations {
     #[cfg(any(test, feature = "testing"))]
-    broken: Option<Mutation>,
+    injected: Option<Mutation>,
 }
 
 #[cfg(not(any(test, feature = "testing")))]
 impl Mutations {
-    /// Nothing is ever broken.
+    /// Always returns `false`, because no bug can be injected outside tests.
     pub(crate) const fn has(self, _: Mutation) -> bool {
         false
     }
@@ -51,20 +52,20 @@ impl Mutations {
 
 #[cfg(any(test, feature = "testing"))]
 impl Mutations {
-    /// Breaks one rule, or none.
-    pub(crate) const fn breaking(broken: Option<Mutation>) -> Self {
-        Self { broken }
+    /// Injects the given bug, or no bug for `None`.
+    pub(crate) const fn new(injected: Option<Mutation>) -> Self {
+        Self { injected }
     }
 
-    /// Whether this rule is broken here.
+    /// Returns `true` if `mutation` is the injected bug.
     pub(crate) fn has(self, mutation: Mutation) -> bool {
-        self.broken == Some(mutation)
+        self.injected == Some(mutation)
     }
 }
 
 #[cfg(any(test, feature = "testing"))]
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Self; 9] = [
         Self::AnswerBeforeCommit,
         Self::SkipSync,
@@ -77,7 +78,7 @@ impl Mutation {
         Self::EndTooEarly,
     ];
 
-    /// Its name on a command line.
+    /// Returns the mutation's name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::AnswerBeforeCommit => "answer-before-commit",
@@ -92,7 +93,7 @@ impl Mutation {
         }
     }
 
-    /// The one with this name.
+    /// Parses a command-line name. Returns `None` if no mutation has that name.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|known| known.name() == name)
     }

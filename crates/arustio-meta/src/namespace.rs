@@ -1,24 +1,26 @@
-//! The namespace: the rules by which committed commands change the one tree that clients
-//! see, and by which questions about it are answered.
+//! The namespace state machine. It applies committed commands to the single tree that clients see,
+//! and serves queries about that tree.
 //!
 //! # Map
-//! `apply` and `query` dispatch; every rule has a file of its own and is a function from
-//! the state and a command to changes and an outcome. `txn` gives typed access to the
-//! records, `resolve` walks paths, `dentry` keeps the positions that stale listings are
-//! measured against. `owed` knows what is announced and owed, and who has to wait; `vacate` who need
-//! not wait for a tree that moves.
+//! `apply` and `query` only dispatch. Each rule has its own file, and is a function from the state
+//! and a command to changes and an outcome. `txn` provides typed access to the records, `resolve`
+//! resolves paths, and `dentry` maintains the log indexes that are used to detect stale listings.
+//! `pending_ops` tracks intents and effects and decides which commands must wait for them.
+//! `move_conflicts` decides which commands need not wait for a directory move.
 //!
 //! # Invariants
-//! - A command is done whole or not at all; a refusal changes nothing but the session
-//!   that asked (two exceptions: a commit that lost its name also loses its intent, and whoever
-//!   has to wait for an object of a tree that moves has it moved ahead of its turn).
-//! - Every name leads to one inode, every inode but the root has one name, or lies in a
-//!   tree that was taken out and is being freed. [`Namespace::verify`] proves it.
-//! - A mutation of a key never passes an intent or effect of somebody else on it (P2).
-//! - State and outcomes follow from the entries alone; [`Namespace::state_hash`] lets
-//!   replicas compare.
+//! - A command is atomic, and a rejection changes nothing except the caller's session. There are
+//!   two exceptions: a commit whose path was taken by another version also deletes its intent, and
+//!   a command that must wait for an object of a moving tree schedules that object to be moved
+//!   early.
+//! - Every directory entry refers to one inode. Every inode except the root has exactly one entry,
+//!   or belongs to a detached tree that is being freed. [`Namespace::verify`] checks this.
+//! - A change to a key never overtakes another client's intent or effect on that key (P2).
+//! - The state and the outcomes depend only on the log entries. Replicas can compare their states
+//!   with [`Namespace::state_hash`].
 //!
-//! It asks no UFS and knows no clock: both come with the commands.
+//! The namespace never accesses a store or reads a clock: listings and times arrive in the
+//! commands.
 
 mod apply;
 mod credential;
@@ -34,9 +36,10 @@ pub mod limits;
 mod listing;
 mod merge;
 mod mount_table;
+mod move_conflicts;
 mod nodes;
-mod owed;
 mod parents;
+mod pending_ops;
 pub mod permission;
 mod proof;
 mod query;
@@ -49,7 +52,6 @@ mod state_hash;
 pub(crate) mod tree;
 pub(crate) mod txn;
 mod usage;
-mod vacate;
 mod verify;
 
 use std::path::Path;
@@ -71,33 +73,37 @@ use crate::mutation::Mutations;
 use crate::state_machine::{Applied, FeatureLevel, Growth, LogEntry, ReplicatedTime, StateMachine};
 
 pub use state_hash::StateHash;
-pub use verify::{Problem, Verified, verify as verify_engine};
+pub use verify::{VerifyProblem, VerifyReport, verify as verify_engine};
 
 use limits::Limits;
-use query::View;
+use query::QueryView;
 use txn::{Read, Txn};
 
-/// What is proposed instead of a command that holds a credential in clear: it is refused
+/// The payload that is proposed in place of a command with a plaintext credential. It is rejected
 /// when it is applied, and the secret never reaches the log (C1).
-const UNSEALED: &[u8] = b"\0unsealed";
+const UNSEALED_PAYLOAD: &[u8] = b"\0unsealed";
 
-/// The replicated state of a cluster's metadata, over a state engine.
+/// A cluster's replicated metadata, stored in a key/value engine.
 #[derive(Debug)]
 pub struct Namespace {
     engine: Arc<dyn KvEngine>,
     applied: Applied,
     identity: IdentityRecord,
     hash: StateHash,
-    /// Whether any path has settings: hardly any cluster has many, and every answer asks.
-    settings: bool,
-    /// Of each level that this release knows, the first one's first.
-    limits: Vec<Limits>,
-    rules: Mutations,
+    /// Whether any path has settings. Cached because every response needs it and few clusters have
+    /// many settings.
+    has_settings: bool,
+    /// The limits of each feature level that this release supports, starting with level 1.
+    limits_by_level: Vec<Limits>,
+    mutations: Mutations,
 }
 
 impl Namespace {
-    /// Opens the state in an engine; an empty engine becomes the empty namespace of this
-    /// cluster.
+    /// Opens the namespace stored in `engine`. An empty engine is initialized with an empty
+    /// namespace for this cluster.
+    ///
+    /// Fails if the state cannot be read or written, or if it belongs to another cluster or
+    /// incarnation.
     pub fn open(
         engine: Arc<dyn KvEngine>,
         cluster: ClusterId,
@@ -109,7 +115,7 @@ impl Namespace {
         };
         let engine: Arc<dyn KvEngine> = Arc::new(GapCachingEngine::new(engine));
         if engine.get(Family::Meta, key::IDENTITY)?.is_none() {
-            found(&*engine, identity)?;
+            initialize(&*engine, identity)?;
         }
         let namespace = Self::load(engine)?;
         if namespace.identity == identity {
@@ -135,101 +141,111 @@ impl Namespace {
         let applied = txn.get(Family::Meta, key::APPLIED)?.unwrap_or_default();
         let identity = txn.get(Family::Meta, key::IDENTITY)?.ok_or_else(missing)?;
         let hash = StateHash::load(&*engine)?;
-        let settings = txn.has_settings()?;
+        let has_settings = txn.has_settings()?;
         drop(txn);
         Ok(Self {
-            settings,
+            has_settings,
             engine,
             applied,
             identity,
             hash,
-            limits: Limits::SERVERS.to_vec(),
-            rules: Mutations::default(),
+            limits_by_level: Limits::BY_LEVEL.to_vec(),
+            mutations: Mutations::default(),
         })
     }
 
-    /// The same namespace with other bounds. Every member of a group has to have the same.
-    pub fn limited(self, limits: Limits) -> Self {
-        self.leveled(vec![limits; Limits::SERVERS.len()])
+    /// Uses `limits` for every feature level. All members of a Raft group must use the same limits.
+    pub fn with_limits(self, limits: Limits) -> Self {
+        self.with_limits_by_level(vec![limits; Limits::BY_LEVEL.len()])
     }
 
-    /// The same namespace with other bounds for each level, the first one's first: another release.
-    pub fn leveled(self, limits: Vec<Limits>) -> Self {
-        Self { limits, ..self }
-    }
-
-    /// The rules of a level, or why this release cannot follow them.
-    fn limits(&self, level: FeatureLevel) -> Read<Limits> {
-        let known = u32::try_from(self.limits.len()).unwrap_or(u32::MAX);
-        let at = usize::try_from(level.get() - 1).unwrap_or(usize::MAX);
-        let newer = || StateMachineError::NewerFormat {
-            what: "an entry by the rules of a newer release",
-            found: level.get(),
-            supported: known,
-        };
-        self.limits.get(at).copied().ok_or_else(newer)
-    }
-
-    /// The same namespace with one rule broken, for tests of the checkers.
-    #[cfg(any(test, feature = "testing"))]
-    pub(crate) fn breaking(self, broken: Option<Mutation>) -> Self {
+    /// Sets the limits of each feature level, starting with level 1. This simulates another
+    /// release.
+    pub fn with_limits_by_level(self, limits_by_level: Vec<Limits>) -> Self {
         Self {
-            rules: Mutations::breaking(broken),
+            limits_by_level,
             ..self
         }
     }
 
-    /// The sealed credential of a mount, for the server that holds the cluster key:
-    /// [`Query::OpenMount`] answers without it.
+    /// Returns the limits of a feature level. Fails with `NewerFormat` if this release does not
+    /// support the level.
+    fn limits_for(&self, level: FeatureLevel) -> Read<Limits> {
+        let known_levels = u32::try_from(self.limits_by_level.len()).unwrap_or(u32::MAX);
+        let index = usize::try_from(level.get() - 1).unwrap_or(usize::MAX);
+        let newer = || StateMachineError::NewerFormat {
+            what: "an entry by the rules of a newer release",
+            found: level.get(),
+            supported: known_levels,
+        };
+        self.limits_by_level.get(index).copied().ok_or_else(newer)
+    }
+
+    /// Injects a bug into the namespace, to test the simulation's checkers.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn with_mutation(self, mutation: Option<Mutation>) -> Self {
+        Self {
+            mutations: Mutations::new(mutation),
+            ..self
+        }
+    }
+
+    /// Returns a mount's sealed credential, for a server that holds the cluster key. The response
+    /// to [`Query::OpenMount`] does not include it.
     pub fn sealed_credential(&self, mount: MountId) -> Result<Credential, StateMachineError> {
         credential::load(&Txn::new(&*self.engine), mount)
     }
 
-    /// Whether records of removed trees are left. Commands free them, whatever they are for.
+    /// Returns `true` if records of deleted trees remain to be freed. Commands of every kind free
+    /// them incrementally.
     pub fn has_garbage(&self) -> Result<bool, StateMachineError> {
         Ok(tree::first_discarded(&Txn::new(&*self.engine))?.is_some())
     }
 
-    /// The sum over all records. Equal states have equal sums, however they came about.
+    /// Returns the hash of all records. Equal states have equal hashes, regardless of their
+    /// history.
     pub fn state_hash(&self) -> StateHash {
         self.hash
     }
 
-    /// The cluster and the incarnation that this state belongs to.
+    /// Returns the ID and the incarnation of the cluster that this state belongs to.
     pub fn identity(&self) -> (ClusterId, Incarnation) {
         (self.identity.cluster, self.identity.incarnation)
     }
 
-    /// Checks every invariant of the state. Reads everything and keeps a few words for
-    /// each inode; on a copy of the state it stops nobody.
-    pub fn verify(&self) -> Result<Verified, StateMachineError> {
+    /// Checks every invariant of the state and returns a report. Fails if a record cannot be read.
+    ///
+    /// This reads all records and uses a few machine words of memory per inode. Run it on a copy of
+    /// the state to avoid blocking other work.
+    pub fn verify(&self) -> Result<VerifyReport, StateMachineError> {
         verify_engine(&*self.engine)
     }
 
-    /// `before` is the time of the entry before it, and `now` its own.
+    /// Applies one log entry and returns its outcome, or `None` if its payload is empty. `before`
+    /// is the time of the previous entry, and `now` is the time of this one.
     fn apply_one(
         &self,
         txn: &mut Txn<'_>,
         entry: &LogEntry<'_>,
         [before, now]: [ReplicatedTime; 2],
     ) -> Read<Option<Outcome>> {
-        let mut limits = self.limits(entry.level)?;
-        limits.freed = limits.freed_at(before, now);
+        let mut limits = self.limits_for(entry.level)?;
+        limits.max_freed_entries = limits.free_budget(before, now);
         if entry.payload.is_empty() {
             return Ok(None);
         }
-        if entry.payload == UNSEALED {
+        if entry.payload == UNSEALED_PAYLOAD {
             let message = "a credential was proposed unsealed; this is a defect of the server";
-            let refusal = Rejection::new(ErrorKind::Internal, message);
-            return Ok(Some(Outcome::Rejected(refusal)));
+            let rejection = Rejection::new(ErrorKind::Internal, message);
+            return Ok(Some(Outcome::Rejected(rejection)));
         }
-        let (request, command) = convert::decode_entry(entry.payload).map_err(unreadable)?;
+        let (request, command) = convert::decode_entry(entry.payload).map_err(decode_error)?;
         let outcome = apply::apply(
             txn,
             (entry.position.index, now.millis()),
             self.identity.incarnation,
             limits,
-            self.rules,
+            self.mutations,
             &request,
             &command,
         )?;
@@ -237,7 +253,7 @@ impl Namespace {
     }
 }
 
-fn unreadable(error: ConvertError) -> StateMachineError {
+fn decode_error(error: ConvertError) -> StateMachineError {
     match error {
         ConvertError::NewerFormat {
             what,
@@ -255,15 +271,15 @@ fn unreadable(error: ConvertError) -> StateMachineError {
     }
 }
 
-/// Writes the empty namespace: a root directory, and whose it is.
-fn found(engine: &dyn KvEngine, identity: IdentityRecord) -> Read<()> {
-    let attributes = inode::found(Timestamp::default(), inode::DIR_MODE);
+/// Writes an empty namespace: the root directory and the cluster identity.
+fn initialize(engine: &dyn KvEngine, identity: IdentityRecord) -> Read<()> {
+    let attributes = inode::discovered_attributes(Timestamp::default(), inode::DIR_MODE);
     let root = inode::new_dir(attributes, LogIndex::new(0), Loaded::Complete);
     let mut txn = Txn::new(engine);
     txn.put(Family::Meta, key::IDENTITY.to_vec(), &identity);
     txn.put_inode(InodeId::ROOT, &InodeRecord::Dir(root));
     parents::set_complete(&mut txn);
-    let (mut batch, hash) = StateHash::default().after(txn.into_changes()?);
+    let (mut batch, hash) = StateHash::default().apply_changes(txn.into_changes()?);
     hash.store(&mut batch);
     engine.write(batch, Durability::Buffered)?;
     Ok(())
@@ -276,12 +292,12 @@ impl StateMachine for Namespace {
     type Answer = QueryResponse;
 
     fn encode(context: &RequestContext, command: &Command) -> Vec<u8> {
-        convert::encode_entry(context, command).unwrap_or_else(|_| UNSEALED.to_vec())
+        convert::encode_entry(context, command).unwrap_or_else(|_| UNSEALED_PAYLOAD.to_vec())
     }
 
     fn growth(&self, context: &RequestContext, command: &Command) -> Growth {
-        let at = key::outcome(context.id.session, context.id.sequence);
-        match self.engine.get(Family::Sessions, &at) {
+        let outcome_key = key::outcome(context.id.session, context.id.sequence);
+        match self.engine.get(Family::Sessions, &outcome_key) {
             Ok(Some(_)) => Growth::None,
             Ok(None) | Err(_) => apply::growth(command),
         }
@@ -294,7 +310,7 @@ impl StateMachine for Namespace {
         let Some(last) = entries.last() else {
             return Ok(Vec::new());
         };
-        let mut txn = Txn::of_slice(&*self.engine).with_settings(self.settings);
+        let mut txn = Txn::with_read_cache(&*self.engine).with_settings(self.has_settings);
         let mut outcomes = Vec::with_capacity(entries.len());
         let mut time = self.applied.time;
         for entry in entries {
@@ -309,14 +325,14 @@ impl StateMachine for Namespace {
             position: last.position,
             time,
         };
-        let settings = txn.has_settings()?;
-        let (mut batch, hash) = self.hash.after(txn.into_changes()?);
+        let has_settings = txn.has_settings()?;
+        let (mut batch, hash) = self.hash.apply_changes(txn.into_changes()?);
         hash.store(&mut batch);
         batch.put(Family::Meta, key::APPLIED, applied.encode());
         self.engine.write(batch, Durability::Buffered)?;
         self.applied = applied;
         self.hash = hash;
-        self.settings = settings;
+        self.has_settings = has_settings;
         Ok(outcomes)
     }
 
@@ -325,8 +341,8 @@ impl StateMachine for Namespace {
     }
 
     fn query(&self, query: Query) -> Result<QueryResponse, StateMachineError> {
-        let view = View {
-            txn: Txn::new(&*self.engine).with_settings(self.settings),
+        let view = QueryView {
+            txn: Txn::new(&*self.engine).with_settings(self.has_settings),
             applied: self.applied,
             identity: self.identity,
         };
@@ -357,11 +373,12 @@ impl StateMachine for Namespace {
     }
 
     fn install(&mut self, from: &Path) -> Result<Applied, StateMachineError> {
-        let (before, limits, rules) = (self.identity, self.limits.clone(), self.rules);
+        let (before, limits, mutations) =
+            (self.identity, self.limits_by_level.clone(), self.mutations);
         self.engine.restore(from)?;
         *self = Self {
-            limits,
-            rules,
+            limits_by_level: limits,
+            mutations,
             ..Self::load(Arc::clone(&self.engine))?
         };
         if self.identity == before {

@@ -1,18 +1,19 @@
-//! Whose turn it is to ask a UFS, and when it was asked last (L4, R3).
+//! Sync locks and last-sync times: which client may sync a directory or entry with its store, and
+//! when it was last synced (L4, R3).
 //!
-//! Soft state of one metadata server: it is not replicated, it is bounded, and losing it
-//! costs a request to the UFS and never an answer. One look per directory (or name) and
-//! interval is under way at a time; whoever else asks is told to wait for its result. A
-//! turn that is not reported back passes on.
+//! This is soft state on one metadata server. It is bounded and not replicated, and losing it costs
+//! an extra request to the store but never causes a wrong response. Syncs are single-flight: one
+//! runs per directory (or entry) and interval, and other callers wait for its result. A lock that
+//! is neither renewed nor released times out and passes to the next caller.
 //!
-//! Knowledge is as old as the beginning of the look that it came from. A caller that
-//! waited and wants a look at least as new as its own question adds the time it waited to
-//! the age that will do.
+//! The age of cached metadata is measured from the start of the sync that fetched it. A caller that
+//! has waited, and needs a sync that started no earlier than its own request, adds its waiting time
+//! to the maximum age.
 //!
-//! Tickets are drawn at random: what a client reports late, to the server that leads now
-//! about a turn that another one gave it, must not end somebody else's turn.
+//! Lock tickets are random, so that a late release of a lock granted by a previous leader cannot
+//! release another client's lock on the current leader.
 //!
-//! The caller brings the time: a monotonic one for ages, a wall clock for people.
+//! The caller supplies the time: a monotonic clock for ages, and a wall clock for display.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -24,40 +25,41 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-/// Directories that are noted under one lock.
-const AT_ONCE: usize = 1_024;
+/// The number of directories that are recorded per acquisition of the table's mutex.
+const MAX_DIRS_PER_BATCH: usize = 1_024;
 
-/// How much is remembered and for how long a turn lasts.
+/// The capacity and timeouts of a [`SyncTable`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyncLimits {
-    /// Directories and names; the ones longest unused are forgotten.
-    pub entries: usize,
-    /// How long a turn lasts whose holder says nothing more.
-    pub turn: Duration,
-    /// How long others wait before they ask again.
-    pub retry: Duration,
+    /// The maximum number of directories and entries in the table. The least recently used are
+    /// evicted.
+    pub max_entries: usize,
+    /// How long a sync lock stays valid if its holder does not renew it.
+    pub lock_timeout: Duration,
+    /// How long a caller waits before it retries when another client holds the lock.
+    pub retry_delay: Duration,
 }
 
 impl Default for SyncLimits {
     fn default() -> Self {
         Self {
-            entries: 1 << 17,
-            turn: Duration::from_secs(5),
-            retry: Duration::from_millis(20),
+            max_entries: 1 << 17,
+            lock_timeout: Duration::from_secs(5),
+            retry_delay: Duration::from_millis(20),
         }
     }
 }
 
-/// An instant, by both clocks.
+/// A point in time, read from both the monotonic clock and the wall clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Moment {
-    /// Monotonic, from an arbitrary start.
+pub struct SyncTime {
+    /// The monotonic time since an arbitrary start, used to compute ages.
     pub elapsed: Duration,
-    /// For people.
+    /// The wall-clock time, used for display.
     pub wall: Timestamp,
 }
 
-/// Who looks at what, and who looked when.
+/// Tracks the sync lock and the time of the last sync of each directory or entry.
 #[derive(Debug)]
 pub struct SyncTable {
     limits: SyncLimits,
@@ -66,209 +68,231 @@ pub struct SyncTable {
 
 #[derive(Debug)]
 struct Inner {
-    /// Ordered, so that the names of a directory stand together.
+    /// The state of each target, ordered so that a directory and its entries are adjacent.
     entries: BTreeMap<SyncTarget, Entry>,
-    /// By last use, for forgetting.
-    order: BTreeMap<u64, SyncTarget>,
+    /// The targets ordered by last use, for LRU eviction.
+    lru: BTreeMap<u64, SyncTarget>,
     tickets: HashMap<u64, SyncTarget>,
-    uses: u64,
-    chance: StdRng,
+    use_counter: u64,
+    rng: StdRng,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
-    checked: Option<Moment>,
-    turn: Option<Turn>,
-    used: u64,
+    last_sync: Option<SyncTime>,
+    lock: Option<SyncLock>,
+    last_used: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Turn {
+struct SyncLock {
     ticket: u64,
-    began: Moment,
-    /// When its holder was last heard of.
-    kept: Duration,
+    started: SyncTime,
+    /// The monotonic time at which the holder last acquired or renewed the lock.
+    renewed_at: Duration,
     /// The holder makes no progress, so it keeps the lock only while no other client requests it.
     paused: bool,
 }
 
 impl SyncTable {
-    /// Nothing is known yet. Tickets are drawn from `seed`, which every server and every
-    /// run has for itself.
+    /// Creates an empty table. `seed` seeds the RNG for lock tickets, and must differ for every
+    /// server and every run.
     pub fn new(limits: SyncLimits, seed: u64) -> Self {
         Self {
             limits,
             inner: Mutex::new(Inner {
                 entries: BTreeMap::new(),
-                order: BTreeMap::new(),
+                lru: BTreeMap::new(),
                 tickets: HashMap::new(),
-                uses: 0,
-                chance: StdRng::seed_from_u64(seed),
+                use_counter: 0,
+                rng: StdRng::seed_from_u64(seed),
             }),
         }
     }
 
-    /// Asks for the turn. `applied` is the position that this server has applied; a merge
-    /// names it as `seen`.
-    pub fn ask(&self, request: &SyncRequest, applied: LogIndex, now: Moment) -> SyncLockResult {
+    /// Acquires the sync lock for the request's target, or renews it if the request has a ticket.
+    /// Returns without the lock if the last sync is recent enough or another client holds it.
+    ///
+    /// `applied` is the log index that this server has applied. The holder passes it as `seen` in
+    /// its merge.
+    pub fn acquire(
+        &self,
+        request: &SyncRequest,
+        applied: LogIndex,
+        now: SyncTime,
+    ) -> SyncLockResult {
         let mut inner = self.inner.lock();
         if let Some(ticket) = request.keep {
-            return inner.keep(request, ticket, applied, now);
+            return inner.renew(request, ticket, applied, now);
         }
-        if let Some(checked) = inner.checked(&request.target) {
-            let age = now.elapsed.saturating_sub(checked.elapsed);
-            // "At most this old", and zero forces a look even within one tick.
+        if let Some(last_sync) = inner.last_sync(&request.target) {
+            let age = now.elapsed.saturating_sub(last_sync.elapsed);
+            // `max_age` is inclusive, but zero forces a sync even within the same clock tick.
             let fresh = request
                 .max_age
                 .is_none_or(|max| !max.is_zero() && age <= max);
             if fresh {
                 inner.touch(&request.target);
                 return SyncLockResult::Fresh {
-                    checked_at: checked.wall,
+                    checked_at: last_sync.wall,
                 };
             }
         }
-        let turn = inner.entries.get(&request.target).and_then(|e| e.turn);
-        if let Some(turn) = turn {
-            let silent = now.elapsed.saturating_sub(turn.kept);
-            if silent < self.limits.turn && !turn.paused {
-                let left = self.limits.turn - silent;
+        let lock = inner.entries.get(&request.target).and_then(|e| e.lock);
+        if let Some(lock) = lock {
+            let since_renewal = now.elapsed.saturating_sub(lock.renewed_at);
+            if since_renewal < self.limits.lock_timeout && !lock.paused {
+                let remaining = self.limits.lock_timeout - since_renewal;
                 return SyncLockResult::Busy {
-                    retry_in: left.min(self.limits.retry),
+                    retry_in: remaining.min(self.limits.retry_delay),
                 };
             }
-            inner.tickets.remove(&turn.ticket);
+            inner.tickets.remove(&lock.ticket);
         }
         let ticket = inner.grant(&request.target, now);
-        inner.bound(self.limits.entries);
+        inner.evict(self.limits.max_entries);
         SyncLockResult::Acquired {
             ticket,
             seen: applied,
         }
     }
 
-    /// Ends a turn. A look that failed leaves the knowledge as old as it was; a turn that
-    /// has passed on says nothing.
-    pub fn finish(&self, ticket: u64, looked: bool) {
+    /// Releases the sync lock of `ticket`. If the sync `succeeded`, its start becomes the target's
+    /// last sync time. Does nothing if the lock has passed to another client.
+    pub fn finish(&self, ticket: u64, succeeded: bool) {
         let mut inner = self.inner.lock();
         let Some(target) = inner.tickets.remove(&ticket) else {
             return;
         };
         if let Some(entry) = inner.entries.get_mut(&target)
-            && let Some(turn) = entry.turn.filter(|turn| turn.ticket == ticket)
+            && let Some(lock) = entry.lock.filter(|lock| lock.ticket == ticket)
         {
-            entry.turn = None;
-            if looked {
-                entry.checked = Some(turn.began);
+            entry.lock = None;
+            if succeeded {
+                entry.last_sync = Some(lock.started);
             }
         }
     }
 
-    /// Directories that were looked at with the one whose turn this is: each is as if it had been
-    /// looked at by itself. Told before the turn ends.
-    pub fn looked_below(&self, ticket: u64, below: &[InodeId]) {
-        // Nobody waits for long: others ask for their turns meanwhile.
-        for some in below.chunks(AT_ONCE) {
+    /// Records that the recursive sync holding `ticket` also covered the directories in `below`, as
+    /// if each had been synced individually. Must be called before [`Self::finish`].
+    pub fn record_synced_subdirs(&self, ticket: u64, below: &[InodeId]) {
+        // Release the mutex between batches, so that other requests do not wait long.
+        for batch in below.chunks(MAX_DIRS_PER_BATCH) {
             let mut inner = self.inner.lock();
-            let Some(began) = inner.turn(ticket).map(|turn| turn.began) else {
+            let Some(started) = inner.held_lock(ticket).map(|lock| lock.started) else {
                 return;
             };
-            for dir in some {
-                inner.note(*dir, began);
+            for dir in batch {
+                inner.record_dir_sync(*dir, started);
             }
-            inner.bound(self.limits.entries);
+            inner.evict(self.limits.max_entries);
         }
     }
 
-    /// When the UFS was last asked about a name in a directory, by itself or with the
-    /// whole directory; or about the directory.
+    /// Returns the start time of the last sync of `name` in `dir`, whether individually or as part
+    /// of the whole directory. If `name` is `None`, returns that of the directory. Returns `None`
+    /// if no sync is recorded.
     pub fn checked_at(&self, dir: InodeId, name: Option<&str>) -> Option<Timestamp> {
         let name = name.map(str::to_owned);
-        let checked = self.inner.lock().checked(&SyncTarget { dir, name });
-        checked.map(|checked| checked.wall)
+        let last_sync = self.inner.lock().last_sync(&SyncTarget { dir, name });
+        last_sync.map(|last_sync| last_sync.wall)
     }
 
-    /// When the newest look at a name in a directory began, and how long before `now`.
-    pub fn look(&self, dir: InodeId, name: &str, now: Moment) -> Option<(Timestamp, Duration)> {
+    /// Returns the start time of the last sync that covered `name` in `dir`, and its age at `now`.
+    /// Returns `None` if no sync is recorded.
+    pub fn last_sync_and_age(
+        &self,
+        dir: InodeId,
+        name: &str,
+        now: SyncTime,
+    ) -> Option<(Timestamp, Duration)> {
         let name = Some(name.to_owned());
         let target = SyncTarget { dir, name };
         let mut inner = self.inner.lock();
-        let checked = inner.checked(&target)?;
-        // Whoever is told need not ask for the turn, which would have been a use.
+        let last_sync = inner.last_sync(&target)?;
+        // Count this as a use for LRU eviction, because the client that gets this result need not
+        // request the lock.
         inner.touch(&target);
-        let age = now.elapsed.saturating_sub(checked.elapsed);
-        Some((checked.wall, age))
+        let age = now.elapsed.saturating_sub(last_sync.elapsed);
+        Some((last_sync.wall, age))
     }
 
-    /// Whether anything is known about single names of a directory; where nothing is, all
-    /// of them are as old as its listing.
-    pub fn knows_names(&self, dir: InodeId) -> bool {
-        let whole = SyncTarget { dir, name: None };
+    /// Returns `true` if the table tracks any individual entry of `dir`. If not, all its entries
+    /// were last synced with the directory's listing.
+    pub fn has_child_entries(&self, dir: InodeId) -> bool {
+        let dir_target = SyncTarget { dir, name: None };
         let inner = self.inner.lock();
-        let behind = (Bound::Excluded(whole), Bound::Unbounded);
-        let next = inner.entries.range(behind).next();
+        let after_dir = (Bound::Excluded(dir_target), Bound::Unbounded);
+        let next = inner.entries.range(after_dir).next();
         next.is_some_and(|(next, _)| next.dir == dir)
     }
 
-    /// Forgets what is known about a directory, as when its names changed by a command.
-    pub fn forget(&self, target: &SyncTarget) {
+    /// Removes the last sync time and the lock of `target`, for example after a command has changed
+    /// its entries.
+    pub fn invalidate(&self, target: &SyncTarget) {
         self.inner.lock().remove(target);
     }
 
-    /// How many directories and names are remembered.
+    /// Returns the number of directories and entries in the table.
     pub fn len(&self) -> usize {
         self.inner.lock().entries.len()
     }
 
-    /// Whether nothing is remembered.
+    /// Returns `true` if the table is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
 impl Inner {
-    /// A look at the whole directory was a look at each of its names.
-    fn checked(&self, target: &SyncTarget) -> Option<Moment> {
+    /// Returns the start time of the last sync that covered `target`. A sync of a whole directory
+    /// covers each of its entries.
+    fn last_sync(&self, target: &SyncTarget) -> Option<SyncTime> {
         let (dir, name) = (target.dir, None);
-        let looks = [&SyncTarget { dir, name }, target];
-        let looks = looks
+        let syncs = [&SyncTarget { dir, name }, target];
+        let syncs = syncs
             .into_iter()
-            .filter_map(|at| self.entries.get(at)?.checked);
-        looks.max_by_key(|checked| checked.elapsed)
+            .filter_map(|sync_target| self.entries.get(sync_target)?.last_sync);
+        syncs.max_by_key(|last_sync| last_sync.elapsed)
     }
 
-    /// The turn of a ticket, if it has not passed on.
-    fn turn(&self, ticket: u64) -> Option<Turn> {
+    /// Returns the lock that `ticket` holds, or `None` if it was released or has passed to another
+    /// client.
+    fn held_lock(&self, ticket: u64) -> Option<SyncLock> {
         let entry = self.entries.get(self.tickets.get(&ticket)?)?;
-        entry.turn.filter(|turn| turn.ticket == ticket)
+        entry.lock.filter(|lock| lock.ticket == ticket)
     }
 
-    /// Notes a look at a whole directory that began then.
-    fn note(&mut self, dir: InodeId, began: Moment) {
+    /// Records a sync of all of `dir` that began at `started`, unless a newer sync is already
+    /// recorded.
+    fn record_dir_sync(&mut self, dir: InodeId, started: SyncTime) {
         let target = SyncTarget { dir, name: None };
         let entry = self.entries.entry(target.clone()).or_default();
-        let newer = entry.checked.filter(|known| known.elapsed > began.elapsed);
-        entry.checked = newer.or(Some(began));
+        let newer = entry
+            .last_sync
+            .filter(|known| known.elapsed > started.elapsed);
+        entry.last_sync = newer.or(Some(started));
         self.touch(&target);
     }
 
     fn touch(&mut self, target: &SyncTarget) {
-        self.uses += 1;
-        let used = self.uses;
+        self.use_counter += 1;
+        let last_used = self.use_counter;
         if let Some(entry) = self.entries.get_mut(target) {
-            self.order.remove(&entry.used);
-            entry.used = used;
-            self.order.insert(used, target.clone());
+            self.lru.remove(&entry.last_used);
+            entry.last_used = last_used;
+            self.lru.insert(last_used, target.clone());
         }
     }
 
-    fn grant(&mut self, target: &SyncTarget, now: Moment) -> u64 {
-        let ticket = self.chance.random();
+    fn grant(&mut self, target: &SyncTarget, now: SyncTime) -> u64 {
+        let ticket = self.rng.random();
         let entry = self.entries.entry(target.clone()).or_default();
-        entry.turn = Some(Turn {
+        entry.lock = Some(SyncLock {
             ticket,
-            began: now,
-            kept: now.elapsed,
+            started: now,
+            renewed_at: now.elapsed,
             paused: false,
         });
         self.tickets.insert(ticket, target.clone());
@@ -276,25 +300,27 @@ impl Inner {
         ticket
     }
 
-    /// Notes that a turn is still needed, if it is still the caller's.
-    fn keep(
+    /// Renews the lock of `ticket`. Returns `Busy` if the caller no longer holds it, or if a newer
+    /// sync has covered the target.
+    fn renew(
         &mut self,
         request: &SyncRequest,
         ticket: u64,
         seen: LogIndex,
-        now: Moment,
+        now: SyncTime,
     ) -> SyncLockResult {
-        let checked = self.checked(&request.target);
-        let turn = self
+        let last_sync = self.last_sync(&request.target);
+        let lock = self
             .entries
             .get_mut(&request.target)
-            .and_then(|entry| entry.turn.as_mut());
+            .and_then(|entry| entry.lock.as_mut());
         // A recursive sync of a parent overtakes the holder without taking its lock.
-        let is_newest = |turn: &Turn| checked.is_none_or(|at| at.elapsed <= turn.began.elapsed);
-        match turn.filter(|turn| turn.ticket == ticket && is_newest(turn)) {
-            Some(turn) => {
-                turn.kept = now.elapsed;
-                turn.paused = request.paused;
+        let is_newest =
+            |lock: &SyncLock| last_sync.is_none_or(|synced| synced.elapsed <= lock.started.elapsed);
+        match lock.filter(|lock| lock.ticket == ticket && is_newest(lock)) {
+            Some(lock) => {
+                lock.renewed_at = now.elapsed;
+                lock.paused = request.paused;
                 SyncLockResult::Acquired { ticket, seen }
             }
             None => SyncLockResult::Busy {
@@ -303,9 +329,9 @@ impl Inner {
         }
     }
 
-    fn bound(&mut self, most: usize) {
-        while self.entries.len() > most.max(1) {
-            let Some((_, oldest)) = self.order.pop_first() else {
+    fn evict(&mut self, limit: usize) {
+        while self.entries.len() > limit.max(1) {
+            let Some((_, oldest)) = self.lru.pop_first() else {
                 return;
             };
             self.remove(&oldest);
@@ -314,9 +340,9 @@ impl Inner {
 
     fn remove(&mut self, target: &SyncTarget) {
         if let Some(entry) = self.entries.remove(target) {
-            self.order.remove(&entry.used);
-            if let Some(turn) = entry.turn {
-                self.tickets.remove(&turn.ticket);
+            self.lru.remove(&entry.last_used);
+            if let Some(lock) = entry.lock {
+                self.tickets.remove(&lock.ticket);
             }
         }
     }
@@ -326,8 +352,8 @@ impl Inner {
 mod tests {
     use super::*;
 
-    fn at(millis: u64) -> Moment {
-        Moment {
+    fn at(millis: u64) -> SyncTime {
+        SyncTime {
             elapsed: Duration::from_millis(millis),
             wall: Timestamp::from_millis(1_000_000 + i64::try_from(millis).unwrap()),
         }
@@ -345,8 +371,8 @@ mod tests {
         }
     }
 
-    fn ticket(turn: &SyncLockResult) -> u64 {
-        match turn {
+    fn ticket(lock: &SyncLockResult) -> u64 {
+        match lock {
             SyncLockResult::Acquired { ticket, .. } => *ticket,
             other => panic!("expected a turn, got {other:?}"),
         }
@@ -355,72 +381,76 @@ mod tests {
     #[test]
     fn l4_a_paused_holder_keeps_the_lock_only_until_another_client_requests_it() {
         let table = SyncTable::new(SyncLimits::default(), 1);
-        let ask = |keep, paused| {
+        let acquire = |keep, paused| {
             let request = SyncRequest {
                 keep,
                 paused,
                 ..request(5, None, Some(60_000))
             };
-            table.ask(&request, LogIndex::new(9), at(0))
+            table.acquire(&request, LogIndex::new(9), at(0))
         };
-        let first = ticket(&ask(None, false));
-        ask(Some(first), true);
-        ask(Some(first), false);
-        assert!(matches!(ask(None, false), SyncLockResult::Busy { .. }));
+        let first = ticket(&acquire(None, false));
+        acquire(Some(first), true);
+        acquire(Some(first), false);
+        assert!(matches!(acquire(None, false), SyncLockResult::Busy { .. }));
 
-        ask(Some(first), true);
-        let second = ticket(&ask(None, false));
+        acquire(Some(first), true);
+        let second = ticket(&acquire(None, false));
         table.finish(first, true);
-        assert!(matches!(ask(None, false), SyncLockResult::Busy { .. }));
+        assert!(matches!(acquire(None, false), SyncLockResult::Busy { .. }));
 
-        ask(Some(second), true);
+        acquire(Some(second), true);
         table.finish(second, true);
-        assert!(matches!(ask(None, false), SyncLockResult::Fresh { .. }));
+        assert!(matches!(acquire(None, false), SyncLockResult::Fresh { .. }));
     }
 
     #[test]
     fn l2_a_lock_is_not_renewed_after_a_newer_sync_of_a_parent() {
         let table = SyncTable::new(SyncLimits::default(), 1);
-        let ask = |dir, keep, now| {
+        let acquire = |dir, keep, now| {
             let request = SyncRequest {
                 keep,
                 ..request(dir, None, Some(0))
             };
-            table.ask(&request, LogIndex::new(9), at(now))
+            table.acquire(&request, LogIndex::new(9), at(now))
         };
-        let child = ticket(&ask(5, None, 0));
-        let parent = ticket(&ask(4, None, 10));
-        assert_eq!(ticket(&ask(5, Some(child), 20)), child);
-        table.looked_below(parent, &[InodeId::new(5)]);
+        let child = ticket(&acquire(5, None, 0));
+        let parent = ticket(&acquire(4, None, 10));
+        assert_eq!(ticket(&acquire(5, Some(child), 20)), child);
+        table.record_synced_subdirs(parent, &[InodeId::new(5)]);
         assert!(matches!(
-            ask(5, Some(child), 30),
+            acquire(5, Some(child), 30),
             SyncLockResult::Busy { .. }
         ));
     }
 
     #[test]
-    fn l4_one_looks_and_the_others_wait_for_its_result() {
+    fn l4_one_client_syncs_and_the_others_wait_for_its_result() {
         let table = SyncTable::new(SyncLimits::default(), 1);
-        let ask = |now| table.ask(&request(5, None, Some(60_000)), LogIndex::new(9), at(now));
-        let first = ask(0);
+        let acquire =
+            |now| table.acquire(&request(5, None, Some(60_000)), LogIndex::new(9), at(now));
+        let first = acquire(0);
         assert!(matches!(first, SyncLockResult::Acquired { seen, .. } if seen == LogIndex::new(9)));
-        assert!(matches!(ask(1), SyncLockResult::Busy { .. }));
+        assert!(matches!(acquire(1), SyncLockResult::Busy { .. }));
         table.finish(ticket(&first), true);
-        assert!(matches!(ask(2), SyncLockResult::Fresh { checked_at } if checked_at == at(0).wall));
-        assert!(matches!(ask(60_001), SyncLockResult::Acquired { .. }));
+        assert!(
+            matches!(acquire(2), SyncLockResult::Fresh { checked_at } if checked_at == at(0).wall)
+        );
+        assert!(matches!(acquire(60_001), SyncLockResult::Acquired { .. }));
     }
 
     #[test]
-    fn l4_a_look_that_failed_or_never_came_back_passes_its_turn_on() {
+    fn l4_a_failed_or_timed_out_sync_releases_the_lock() {
         let table = SyncTable::new(SyncLimits::default(), 1);
-        let ask = |now| table.ask(&request(5, Some("a"), Some(1)), LogIndex::new(1), at(now));
-        let first = ask(0);
+        let acquire =
+            |now| table.acquire(&request(5, Some("a"), Some(1)), LogIndex::new(1), at(now));
+        let first = acquire(0);
         table.finish(ticket(&first), false);
-        let second = ask(1);
-        assert!(matches!(ask(5_000), SyncLockResult::Busy { .. }));
-        let third = ask(5_001);
+        let second = acquire(1);
+        assert!(matches!(acquire(5_000), SyncLockResult::Busy { .. }));
+        let third = acquire(5_001);
         table.finish(ticket(&second), true);
-        assert!(matches!(ask(5_002), SyncLockResult::Busy { .. }));
+        assert!(matches!(acquire(5_002), SyncLockResult::Busy { .. }));
         table.finish(ticket(&third), true);
         assert_eq!(
             table.checked_at(InodeId::new(5), Some("a")),
@@ -429,104 +459,112 @@ mod tests {
     }
 
     #[test]
-    fn l4_a_turn_lasts_as_long_as_its_holder_says_that_he_needs_it() {
+    fn l4_a_lock_is_held_as_long_as_its_holder_renews_it() {
         let table = SyncTable::new(SyncLimits::default(), 1);
-        let ask = |now| table.ask(&request(5, None, Some(1)), LogIndex::new(1), at(now));
-        let keep = |number, now| {
+        let acquire = |now| table.acquire(&request(5, None, Some(1)), LogIndex::new(1), at(now));
+        let renew = |held_ticket, now| {
             let request = SyncRequest {
-                keep: Some(number),
+                keep: Some(held_ticket),
                 ..request(5, None, Some(0))
             };
-            table.ask(&request, LogIndex::new(1), at(now))
+            table.acquire(&request, LogIndex::new(1), at(now))
         };
-        let first = ticket(&ask(0));
+        let first = ticket(&acquire(0));
         for now in [4_000, 8_000, 12_000] {
-            assert!(matches!(keep(first, now), SyncLockResult::Acquired { .. }));
+            assert!(matches!(renew(first, now), SyncLockResult::Acquired { .. }));
         }
-        assert!(matches!(ask(16_999), SyncLockResult::Busy { .. }));
-        let second = ticket(&ask(17_000));
-        assert!(matches!(keep(first, 17_001), SyncLockResult::Busy { .. }));
-        assert!(matches!(ask(21_999), SyncLockResult::Busy { .. }));
+        assert!(matches!(acquire(16_999), SyncLockResult::Busy { .. }));
+        let second = ticket(&acquire(17_000));
+        assert!(matches!(renew(first, 17_001), SyncLockResult::Busy { .. }));
+        assert!(matches!(acquire(21_999), SyncLockResult::Busy { .. }));
         assert!(matches!(
-            keep(second, 21_999),
+            renew(second, 21_999),
             SyncLockResult::Acquired { .. }
         ));
     }
 
     #[test]
-    fn l4_a_report_to_the_next_leader_ends_nobody_elses_turn() {
+    fn l4_a_ticket_from_the_previous_leader_releases_no_other_lock() {
         let [before, now] = [1, 2].map(|seed| SyncTable::new(SyncLimits::default(), seed));
-        let ask = |table: &SyncTable, moment| {
-            table.ask(&request(5, None, Some(1)), LogIndex::new(1), at(moment))
+        let acquire = |table: &SyncTable, moment| {
+            table.acquire(&request(5, None, Some(1)), LogIndex::new(1), at(moment))
         };
-        let late = ask(&before, 0);
-        let current = ask(&now, 1);
+        let late = acquire(&before, 0);
+        let current = acquire(&now, 1);
         now.finish(ticket(&late), true);
-        assert!(matches!(ask(&now, 2), SyncLockResult::Busy { .. }));
+        assert!(matches!(acquire(&now, 2), SyncLockResult::Busy { .. }));
         assert_eq!(now.checked_at(InodeId::new(5), None), None);
         now.finish(ticket(&current), true);
         assert_eq!(now.checked_at(InodeId::new(5), None), Some(at(1).wall));
     }
 
     #[test]
-    fn r3_a_listing_is_a_look_at_every_name_and_zero_forces_another() {
+    fn r3_a_listing_syncs_every_entry_and_max_age_zero_forces_a_sync() {
         let table = SyncTable::new(SyncLimits::default(), 1);
-        let listing = table.ask(&request(5, None, None), LogIndex::new(1), at(0));
+        let listing = table.acquire(&request(5, None, None), LogIndex::new(1), at(0));
         table.finish(ticket(&listing), true);
-        let age = |now| Some(table.look(InodeId::new(5), "a", at(now))?.1);
+        let age = |now| Some(table.last_sync_and_age(InodeId::new(5), "a", at(now))?.1);
         assert_eq!(age(10), Some(Duration::from_millis(10)));
-        assert_eq!(table.look(InodeId::new(6), "a", at(10)), None);
-        let named = |max| table.ask(&request(5, Some("a"), max), LogIndex::new(1), at(10));
-        assert!(matches!(named(Some(10)), SyncLockResult::Fresh { .. }));
-        assert!(matches!(named(None), SyncLockResult::Fresh { .. }));
-        assert!(matches!(named(Some(0)), SyncLockResult::Acquired { .. }));
+        assert_eq!(table.last_sync_and_age(InodeId::new(6), "a", at(10)), None);
+        let acquire_name =
+            |max| table.acquire(&request(5, Some("a"), max), LogIndex::new(1), at(10));
+        assert!(matches!(
+            acquire_name(Some(10)),
+            SyncLockResult::Fresh { .. }
+        ));
+        assert!(matches!(acquire_name(None), SyncLockResult::Fresh { .. }));
+        assert!(matches!(
+            acquire_name(Some(0)),
+            SyncLockResult::Acquired { .. }
+        ));
         assert_eq!(
             table.checked_at(InodeId::new(5), Some("b")),
             Some(at(0).wall)
         );
         assert_eq!(table.checked_at(InodeId::new(6), None), None);
         assert!(
-            table.knows_names(InodeId::new(5)),
+            table.has_child_entries(InodeId::new(5)),
             "a turn for one was given"
         );
-        assert!(!table.knows_names(InodeId::new(4)));
+        assert!(!table.has_child_entries(InodeId::new(4)));
     }
 
     #[test]
-    fn l4_a_look_at_a_tree_is_one_at_each_directory_of_it() {
+    fn l4_a_recursive_sync_counts_as_a_sync_of_each_subdirectory() {
         let table = SyncTable::new(SyncLimits::default(), 1);
-        let ask = |dir, now| table.ask(&request(dir, None, Some(100)), LogIndex::new(1), at(now));
-        let newer = ticket(&ask(7, 20));
+        let acquire =
+            |dir, now| table.acquire(&request(dir, None, Some(100)), LogIndex::new(1), at(now));
+        let newer = ticket(&acquire(7, 20));
         table.finish(newer, true);
-        let tree = ticket(&ask(5, 10));
-        table.looked_below(tree, &[6, 7].map(InodeId::new));
+        let tree = ticket(&acquire(5, 10));
+        table.record_synced_subdirs(tree, &[6, 7].map(InodeId::new));
         table.finish(tree, true);
-        let checked = |dir| table.checked_at(InodeId::new(dir), None);
+        let last_sync = |dir| table.checked_at(InodeId::new(dir), None);
         assert_eq!(
-            [5, 6, 7].map(checked),
+            [5, 6, 7].map(last_sync),
             [10, 10, 20].map(|n| Some(at(n).wall))
         );
-        assert!(matches!(ask(6, 110), SyncLockResult::Fresh { .. }));
-        assert!(matches!(ask(6, 111), SyncLockResult::Acquired { .. }));
-        table.looked_below(tree, &[InodeId::new(8)]);
-        assert_eq!(checked(8), None, "its turn was over");
+        assert!(matches!(acquire(6, 110), SyncLockResult::Fresh { .. }));
+        assert!(matches!(acquire(6, 111), SyncLockResult::Acquired { .. }));
+        table.record_synced_subdirs(tree, &[InodeId::new(8)]);
+        assert_eq!(last_sync(8), None, "its turn was over");
     }
 
     #[test]
-    fn the_longest_unused_are_forgotten() {
+    fn least_recently_used_entries_are_evicted() {
         let limits = SyncLimits {
-            entries: 3,
+            max_entries: 3,
             ..SyncLimits::default()
         };
         let table = SyncTable::new(limits, 1);
         for dir in 0..10 {
-            let turn = table.ask(&request(dir, None, None), LogIndex::new(1), at(dir));
-            table.finish(ticket(&turn), true);
+            let lock = table.acquire(&request(dir, None, None), LogIndex::new(1), at(dir));
+            table.finish(ticket(&lock), true);
         }
         assert_eq!(table.len(), 3);
         assert_eq!(table.checked_at(InodeId::new(0), None), None);
         assert!(table.checked_at(InodeId::new(9), None).is_some());
-        table.forget(&request(9, None, None).target);
+        table.invalidate(&request(9, None, None).target);
         assert_eq!(table.checked_at(InodeId::new(9), None), None);
     }
 }

@@ -177,7 +177,7 @@ fn n9_a_restored_cluster_has_the_same_names_and_no_number_twice() {
     let target = Target::empty();
     let restored = target.restore(&bytes).unwrap();
     assert_eq!(restored.summary, summary);
-    assert!(restored.verified.is_sound(), "{:?}", restored.verified);
+    assert!(restored.verified.is_consistent(), "{:?}", restored.verified);
     let before = lost.namespace.verify().unwrap();
     assert_eq!(restored.verified.inodes, before.inodes);
     assert_eq!(restored.verified.names, before.names);
@@ -206,7 +206,7 @@ fn n9_a_restored_cluster_has_the_same_names_and_no_number_twice() {
     let made = direct.apply(session, 1, &mkdir("/x"));
     assert!(matches!(made, Outcome::DirectoryCreated { .. }), "{made:?}");
     assert!(stat(&direct.namespace, "/x").inode.get() > 1 << 32);
-    assert!(direct.namespace.verify().unwrap().is_sound());
+    assert!(direct.namespace.verify().unwrap().is_consistent());
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn p5_what_was_owed_is_taken_over_when_the_lost_clients_are_surely_silent() {
     direct.now += 60_000;
     let claimed = direct.apply(session, 2, &claim);
     assert!(matches!(claimed, Outcome::IntentClaimed(_)), "{claimed:?}");
-    assert!(direct.namespace.verify().unwrap().is_sound());
+    assert!(direct.namespace.verify().unwrap().is_consistent());
 }
 
 #[test]
@@ -385,7 +385,7 @@ fn a_backup_of_the_first_format_is_still_read_and_restored() {
     let summary = backup::check(&mut &stored[..]).unwrap();
     assert_eq!(summary.header.cluster, ClusterId::new(7));
     let restored = Target::empty().restore(&stored).unwrap();
-    assert!(restored.verified.is_sound(), "{:?}", restored.verified);
+    assert!(restored.verified.is_consistent(), "{:?}", restored.verified);
     assert!(restored.verified.inodes > 0);
 }
 
@@ -417,7 +417,7 @@ fn a_dump_of_a_path_shows_what_is_at_and_below_it_and_nothing_else() {
     let dump = |path: &str| {
         let mut out = Vec::new();
         let path = FsPath::new(path).unwrap();
-        let lines = inspect::dump_below(&*lost.engine, &path, &mut out)?;
+        let lines = inspect::dump_subtree(&*lost.engine, &path, &mut out)?;
         let text = String::from_utf8(out).unwrap();
         assert_eq!(text.lines().count() as u64, lines);
         Ok::<_, inspect::DumpError>(text)
@@ -446,11 +446,11 @@ fn a_dump_of_a_path_shows_what_is_at_and_below_it_and_nothing_else() {
 #[test]
 fn a_look_that_nobody_waits_for_any_more_ends() {
     let lost = lost_world();
-    let watch = inspect::Watch::default();
-    let watched = watch.over(&*lost.engine);
+    let watch = inspect::ScanMonitor::default();
+    let watched = watch.wrap(&*lost.engine);
     let found = inspect::verify(&watched).unwrap();
-    assert!(found.is_sound() && watch.seen() > found.records);
-    assert_eq!(found.sum, lost.namespace.state_hash());
+    assert!(found.is_consistent() && watch.records_scanned() > found.records);
+    assert_eq!(found.state_hash, lost.namespace.state_hash());
     assert_eq!(found.applied, lost.namespace.applied());
     assert_eq!(found.files + found.directories(), found.inodes);
     watch.stop();

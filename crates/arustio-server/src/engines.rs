@@ -58,7 +58,7 @@ impl Engine {
     pub(crate) fn bound(&self, namespace: Namespace) -> Namespace {
         #[cfg(feature = "testing")]
         if let Self::Limited(limits) = self {
-            return namespace.limited(*limits);
+            return namespace.with_limits(*limits);
         }
         namespace
     }

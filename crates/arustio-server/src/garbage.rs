@@ -60,7 +60,7 @@ async fn free_all(node: &MetadataNode) -> Result<(), Box<dyn Error + Send + Sync
     };
     context.id.session = session;
     while has_garbage()? {
-        sleep(Limits::SERVER.freed_every).await;
+        sleep(Limits::SERVER.free_interval).await;
         let kept = store.propose(context.clone(), Command::KeepSession).await?;
         if kept.outcome == Outcome::SessionExpired {
             return Err("the session has expired".into());

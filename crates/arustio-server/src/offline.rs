@@ -13,7 +13,7 @@ use arustio_meta::MemberIdentity;
 use arustio_meta::backup::{self, BackupError, BackupSummary, Restored};
 use arustio_meta::consensus::committed;
 use arustio_meta::engine::{EngineKind, Family, KvEngine};
-use arustio_meta::inspect::{self, Verified};
+use arustio_meta::inspect::{self, VerifyReport};
 use arustio_types::{ByteSize, ClusterId, Incarnation, NodeId, SystemClock, WallClock as _};
 
 use crate::config::args::MetadataCommand;
@@ -151,14 +151,14 @@ fn advice(restored: &Restored, file: &Path, data: &Path) -> String {
              {path} -o KEY=VALUE\n"
         ));
     }
-    if !restored.verified.is_sound() {
+    if !restored.verified.is_consistent() {
         text.push_str("the restored state is not sound, as it was when the backup was made:\n");
         text.push_str(&problems(&restored.verified));
     }
     text
 }
 
-fn problems(found: &Verified) -> String {
+fn problems(found: &VerifyReport) -> String {
     let mut text: String = found
         .problems
         .iter()
@@ -183,7 +183,7 @@ fn verify(data: &Path) -> Result<ExitCode, ServerError> {
         found.sessions,
         found.nodes
     );
-    if found.is_sound() {
+    if found.is_consistent() {
         say(&format!("sound: {counted}\n"))?;
         return Ok(ExitCode::SUCCESS);
     }

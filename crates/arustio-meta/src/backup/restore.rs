@@ -34,7 +34,7 @@ use crate::engine::{Batch, Durability, Family, KvEngine, key};
 use crate::error::StateMachineError;
 use crate::inspect;
 use crate::namespace::txn::Txn;
-use crate::namespace::{StateHash, Verified};
+use crate::namespace::{StateHash, VerifyReport};
 
 /// Amount by which a restore advances every ID counter, so that no ID is reused (N9).
 const COUNTER_SKIP: u64 = 1 << 32;
@@ -53,7 +53,7 @@ pub struct Restored {
     /// Mount points whose credentials must be set again.
     pub without_credential: Vec<FsPath>,
     /// Result of the consistency check that was run on the restored state.
-    pub verified: Verified,
+    pub verified: VerifyReport,
 }
 
 /// Reads and verifies a whole backup without restoring it, and returns its summary.
@@ -252,7 +252,7 @@ impl<'e> StateWriter<'e> {
         record_key: Vec<u8>,
         value: Vec<u8>,
     ) -> Result<(), BackupError> {
-        if StateHash::counts(family, &record_key) {
+        if StateHash::is_hashed(family, &record_key) {
             self.state_hash.add(family, &record_key, &value);
         }
         self.bytes += record_key.len() + value.len();

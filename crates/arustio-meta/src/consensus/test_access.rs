@@ -11,7 +11,7 @@ use crate::state_machine::StateMachine;
 impl<S: StateMachine> Member<S> {
     /// Enables a deliberate protocol bug in this member, or none for `None`, for mutation testing.
     pub(crate) fn with_mutation(mut self, mutation: Option<Mutation>) -> Self {
-        self.set_mutations(Mutations::breaking(mutation));
+        self.set_mutations(Mutations::new(mutation));
         self
     }
 }

@@ -1,7 +1,7 @@
-//! Every record as a line of JSON, for people and for programs.
+//! Dumps every record as one line of JSON, readable by people and by programs.
 //!
-//! A line names its family, its key in words and its fields. Credentials, nonces of
-//! sessions and outcomes of requests are mentioned and never shown.
+//! Each line has the record's family, its decoded key and its fields. The dump shows that
+//! credentials, session nonces and request outcomes exist, but never their contents.
 
 use std::io::{self, Write};
 use std::ops::ControlFlow;
@@ -23,22 +23,22 @@ use crate::engine::{EngineError, Family, KvEngine, KvEngineExt as _, Scan, key};
 use crate::error::StateMachineError;
 use crate::state_machine::Applied;
 
-/// Why a dump ended.
+/// An error that aborted a dump.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
-    /// Whoever takes the lines takes no more.
+    /// Writing to the output failed, for example because the reader closed the pipe.
     #[error("cannot write the dump: {0}")]
     Output(#[source] io::Error),
-    /// There is nothing at the path whose records were asked for.
+    /// The path to dump does not exist.
     #[error("there is no {path}")]
     Missing {
-        /// The path.
+        /// The requested path.
         path: FsPath,
     },
-    /// A record that leads to others cannot be read.
+    /// A record that is needed to find other records cannot be read.
     #[error(transparent)]
     State(#[from] StateMachineError),
-    /// The engine failed.
+    /// The key/value engine failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
@@ -54,8 +54,10 @@ impl Classify for DumpError {
     }
 }
 
-/// Writes one line for each record of these families; says how many there were. A record
-/// that cannot be read is shown with its bytes and the reason.
+/// Writes one line of JSON for each record of `families`, and returns the number of lines. A record
+/// that cannot be decoded is shown with its key, its length and the error.
+///
+/// Fails if the engine cannot be scanned or writing to `out` fails.
 pub fn dump(
     engine: &dyn KvEngine,
     families: &[Family],
@@ -63,23 +65,24 @@ pub fn dump(
 ) -> Result<u64, DumpError> {
     let mut count = 0;
     for family in families {
-        count += lines(engine, *family, out, &mut |_, _| true)?;
+        count += dump_family(engine, *family, out, &mut |_, _| true)?;
     }
     out.flush().map_err(DumpError::Output)?;
     Ok(count)
 }
 
-/// Writes one line for each record of a family that is wanted; says how many there were.
-pub(super) fn lines(
+/// Writes one line for each record of `family` whose key and value pass `filter`. Returns the
+/// number of lines.
+pub(super) fn dump_family(
     engine: &dyn KvEngine,
     family: Family,
     out: &mut dyn Write,
-    wanted: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    filter: &mut dyn FnMut(&[u8], &[u8]) -> bool,
 ) -> Result<u64, DumpError> {
     let mut count = 0;
-    engine.try_scan(family, Scan::all(), |at, value| {
-        if wanted(at, value) {
-            line(family, at, value, out)?;
+    engine.try_scan(family, Scan::all(), |record_key, value| {
+        if filter(record_key, value) {
+            write_record(family, record_key, value, out)?;
             count += 1;
         }
         Ok::<_, DumpError>(ControlFlow::Continue(()))
@@ -87,14 +90,14 @@ pub(super) fn lines(
     Ok(count)
 }
 
-pub(super) fn line(
+pub(super) fn write_record(
     family: Family,
-    at: &[u8],
+    record_key: &[u8],
     value: &[u8],
     out: &mut dyn Write,
 ) -> Result<(), DumpError> {
-    let mut line = shown(family, at, value).unwrap_or_else(
-        |error| json!({"key": hex(at), "bytes": value.len(), "unreadable": error.to_string()}),
+    let mut line = record_to_json(family, record_key, value).unwrap_or_else(
+        |error| json!({"key": hex(record_key), "bytes": value.len(), "unreadable": error.to_string()}),
     );
     line["family"] = json!(family.name());
     writeln!(out, "{line}").map_err(DumpError::Output)
@@ -104,50 +107,58 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn odd() -> StateMachineError {
+fn malformed_key() -> StateMachineError {
     StateMachineError::Corrupt {
         what: "a key",
         detail: "it has another form".to_owned(),
     }
 }
 
-fn shown(family: Family, at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
+fn record_to_json(
+    family: Family,
+    record_key: &[u8],
+    value: &[u8],
+) -> Result<Value, StateMachineError> {
     match family {
-        Family::Dentries => dentry(at, value),
-        Family::Inodes => inode(at, value),
+        Family::Dentries => dentry(record_key, value),
+        Family::Inodes => inode(record_key, value),
         Family::Mounts => MountEntry::decode_stored(value).map(|entry| mount(&entry)),
         Family::Credentials => {
             let state = match value {
                 [] => "missing",
                 _ => "sealed",
             };
-            Ok(json!({"mount": key::number(at).ok_or_else(odd)?, "credential": state}))
+            Ok(
+                json!({"mount": key::number(record_key).ok_or_else(malformed_key)?, "credential": state}),
+            )
         }
-        Family::Intents => owed(at, value, |value| {
+        Family::Intents => pending_op_or_index(record_key, value, |value| {
             Intent::decode_stored(value).map(|i| intent(&i))
         }),
-        Family::Effects => owed(at, value, |value| {
+        Family::Effects => pending_op_or_index(record_key, value, |value| {
             Effect::decode_stored(value).map(|e| effect(&e))
         }),
         Family::Settings => {
             let conf = PathConf::decode_stored(value)?;
             let entries = conf.entries().into_iter();
             let entries = entries.map(|(key, value)| (key.to_owned(), json!(value)));
-            let path = std::str::from_utf8(at).map_err(|_| odd())?;
+            let path = std::str::from_utf8(record_key).map_err(|_| malformed_key())?;
             Ok(json!({"path": path, "settings": Map::from_iter(entries)}))
         }
-        Family::Nodes => node(at, value),
-        Family::Sessions => session(at, value),
+        Family::Nodes => node(record_key, value),
+        Family::Sessions => session(record_key, value),
         Family::Jobs => {
-            let job = match key::job_entry(at).ok_or_else(odd)? {
+            let job = match key::job_entry(record_key).ok_or_else(malformed_key)? {
                 JobEntry::Garbage(root) => ("free a tree that no name leads to", root),
                 JobEntry::Detached(root) => ("how far such a tree is freed", root),
-                JobEntry::Removal => return Ok(json!({"job": "a name that went", "key": hex(at)})),
+                JobEntry::Removal => {
+                    return Ok(json!({"job": "a name that went", "key": hex(record_key)}));
+                }
             };
             Ok(json!({"job": job.0, "root": job.1.get()}))
         }
-        Family::Meta => meta(at, value),
-        Family::Log => Ok(json!({"key": hex(at), "bytes": value.len()})),
+        Family::Meta => meta(record_key, value),
+        Family::Log => Ok(json!({"key": hex(record_key), "bytes": value.len()})),
     }
 }
 
@@ -162,25 +173,25 @@ fn version(version: &ObjectVersion) -> Value {
     json!({"identity": version.identity.as_str(), "version_id": version.version_id})
 }
 
-fn dentry(at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
+fn dentry(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
     let entry = DentryRecord::decode_stored(value)?;
     Ok(json!({
-        "parent": key::parent_of_dentry(at).ok_or_else(odd)?.get(),
-        "name": key::name_of_dentry(at).ok_or_else(odd)?,
+        "parent": key::parent_of_dentry(record_key).ok_or_else(malformed_key)?.get(),
+        "name": key::name_of_dentry(record_key).ok_or_else(malformed_key)?,
         "inode": entry.child.get(),
         "kind": kind_name(entry.kind),
         "changed_at": entry.changed_at.get(),
     }))
 }
 
-fn inode(at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
+fn inode(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
     let record = InodeRecord::decode_stored(value)?;
     let mut object = match &record {
         InodeRecord::File(record) => file(record),
         InodeRecord::Dir(record) => directory(record),
     };
     let attributes = record.attributes();
-    object["inode"] = json!(key::number(at).ok_or_else(odd)?);
+    object["inode"] = json!(key::number(record_key).ok_or_else(malformed_key)?);
     object["kind"] = json!(kind_name(record.kind()));
     object["mode"] = json!(format!("{:04o}", attributes.mode));
     object["owner"] = json!(attributes.owner);
@@ -245,17 +256,18 @@ fn mount(entry: &MountEntry) -> Value {
     })
 }
 
-/// A record, or an entry of the index by which it is found.
-fn owed(
-    at: &[u8],
+/// Converts an entry of the intent or effect family to JSON. The entry is either a record, which
+/// `record` decodes, or an index entry that points to one.
+fn pending_op_or_index(
+    record_key: &[u8],
     value: &[u8],
     record: impl FnOnce(&[u8]) -> Result<Value, StateMachineError>,
 ) -> Result<Value, StateMachineError> {
-    match at.starts_with(key::RECORDS) {
+    match record_key.starts_with(key::RECORDS) {
         true => record(value),
         false => {
-            let of = key::last_number(at).ok_or_else(odd)?;
-            Ok(json!({"index_of": of, "key": hex(at)}))
+            let id = key::last_number(record_key).ok_or_else(malformed_key)?;
+            Ok(json!({"index_of": id, "key": hex(record_key)}))
         }
     }
 }
@@ -283,16 +295,19 @@ fn intent(intent: &Intent) -> Value {
 }
 
 fn effect(effect: &Effect) -> Value {
-    let what = match &effect.kind {
-        EffectKind::Delete { key, version: of } => json!({
-            "key": key.as_str(), "version": version(of),
+    let details = match &effect.kind {
+        EffectKind::Delete {
+            key,
+            version: object_version,
+        } => json!({
+            "key": key.as_str(), "version": version(object_version),
         }),
         EffectKind::DeleteTree { prefix, root } => json!({
             "prefix": prefix.as_str(), "root": root.get(),
         }),
         EffectKind::Rename {
             from,
-            version: of,
+            version: object_version,
             to,
             expected,
             write_id,
@@ -301,7 +316,7 @@ fn effect(effect: &Effect) -> Value {
             new_path,
         } => json!({
             "from": from.as_str(),
-            "version": version(of),
+            "version": version(object_version),
             "to": to.as_str(),
             "expected": expected.as_ref().map(version),
             "write_id": write_id.to_string(),
@@ -334,7 +349,7 @@ fn effect(effect: &Effect) -> Value {
         "effect": effect.id.get(),
         "mount": effect.mount.get(),
         "kind": effect.kind.name(),
-        "what": what,
+        "what": details,
         "executor": effect.executor.get(),
         "unanswered_until": effect.in_doubt_until,
         "recorded_at": effect.recorded_at.get(),
@@ -343,10 +358,10 @@ fn effect(effect: &Effect) -> Value {
     })
 }
 
-fn node(at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
-    if !at.starts_with(key::RECORDS) {
-        let of = key::number(value).ok_or_else(odd)?;
-        return Ok(json!({"index_of": of, "key": hex(at)}));
+fn node(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
+    if !record_key.starts_with(key::RECORDS) {
+        let id = key::number(value).ok_or_else(malformed_key)?;
+        return Ok(json!({"index_of": id, "key": hex(record_key)}));
     }
     let node = NodeRecord::decode_stored(value)?;
     Ok(json!({
@@ -362,28 +377,34 @@ fn node(at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
     }))
 }
 
-fn session(at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
-    Ok(match key::session_entry(at).ok_or_else(odd)? {
-        key::SessionEntry::Record(id) => {
-            let record = SessionRecord::decode_stored(value)?;
-            json!({
-                "session": id.get(),
-                "ttl": record.ttl,
-                "expires_at": record.expires_at,
-                "closed": record.closed,
-                "first_unacked": record.first_unacked,
-            })
-        }
-        key::SessionEntry::Outcome(id, sequence) => {
-            json!({"session": id.get(), "outcome_of": sequence, "bytes": value.len()})
-        }
-        key::SessionEntry::Nonce => json!({"nonce_of": key::number(value).ok_or_else(odd)?}),
-        key::SessionEntry::Expiry(at, id) => json!({"expiry_of": id.get(), "at": at}),
-    })
+fn session(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
+    Ok(
+        match key::session_entry(record_key).ok_or_else(malformed_key)? {
+            key::SessionEntry::Record(id) => {
+                let record = SessionRecord::decode_stored(value)?;
+                json!({
+                    "session": id.get(),
+                    "ttl": record.ttl,
+                    "expires_at": record.expires_at,
+                    "closed": record.closed,
+                    "first_unacked": record.first_unacked,
+                })
+            }
+            key::SessionEntry::Outcome(id, sequence) => {
+                json!({"session": id.get(), "outcome_of": sequence, "bytes": value.len()})
+            }
+            key::SessionEntry::Nonce => {
+                json!({"nonce_of": key::number(value).ok_or_else(malformed_key)?})
+            }
+            key::SessionEntry::Expiry(record_key, id) => {
+                json!({"expiry_of": id.get(), "at": record_key})
+            }
+        },
+    )
 }
 
-fn meta(at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
-    Ok(match at {
+fn meta(record_key: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
+    Ok(match record_key {
         key::APPLIED => {
             let applied = Applied::decode_stored(value)?;
             json!({
@@ -413,6 +434,6 @@ fn meta(at: &[u8], value: &[u8]) -> Result<Value, StateMachineError> {
                 "incarnation": identity.incarnation.get(),
             })
         }
-        _ => json!({"key": String::from_utf8_lossy(at), "value": hex(value)}),
+        _ => json!({"key": String::from_utf8_lossy(record_key), "value": hex(value)}),
     })
 }

@@ -1,38 +1,40 @@
-//! One committed command at a time: admit, dispatch, record. No rule lives here.
+//! Applies one committed command: admits it, dispatches it and records its outcome. The rules
+//! themselves are in the other modules.
 
 use arustio_types::meta::RequestContext;
 use arustio_types::meta::command::{Command, Outcome};
 use arustio_types::{Incarnation, LogIndex};
 
-use super::delete::Delete;
-use super::directory::Mkdir;
+use super::delete::DeleteArgs;
+use super::directory::MkdirArgs;
 use super::limits::Limits;
-use super::rename::Rename;
+use super::rename::RenameArgs;
 use super::session::Admission;
 use super::txn::{CommandAbort, Context, Read, Step, Txn};
 use super::{
-    delete, directory, effect, guard, inode, intent, merge, mount_table, nodes, owed, removals,
-    rename, session, settings, tree,
+    delete, directory, effect, guard, inode, intent, merge, mount_table, nodes, pending_ops,
+    removals, rename, session, settings, tree,
 };
 use crate::mutation::{Mutation, Mutations};
 use crate::state_machine::Growth;
 
-/// Applies one command of an entry at a position and a time.
+/// Applies the command of the log entry at `log_index`, whose replicated time is `time` (in
+/// milliseconds), and returns its outcome.
 pub(crate) fn apply(
     txn: &mut Txn<'_>,
-    (at, time): (LogIndex, u64),
+    (log_index, time): (LogIndex, u64),
     incarnation: Incarnation,
     limits: Limits,
-    rules: Mutations,
+    mutations: Mutations,
     request: &RequestContext,
     command: &Command,
 ) -> Read<Outcome> {
     let record = match session::admit(txn, time, request.id, command)? {
-        Admission::Answered(outcome) => return Ok(*outcome),
+        Admission::Respond(outcome) => return Ok(*outcome),
         Admission::Apply { record } => record,
     };
     let ctx = Context {
-        at,
+        log_index,
         time,
         session: request.id.session,
         user: request.principal.user.clone(),
@@ -45,18 +47,19 @@ pub(crate) fn apply(
         now: request.now,
         incarnation,
         limits,
-        rules,
+        mutations,
     };
-    let outcome = session::recordable(attempt(txn, &ctx, command)?);
-    if record && !rules.has(Mutation::DropSessions) {
+    let outcome = session::truncate_message(apply_atomically(txn, &ctx, command)?);
+    if record && !mutations.has(Mutation::DropSessions) {
         session::record(txn, request.id, &outcome);
     }
-    tree::free_some(txn, ctx.limits.freed)?;
-    removals::forget(txn, &ctx)?;
+    tree::free_discarded(txn, ctx.limits.max_freed_entries)?;
+    removals::expire(txn, &ctx)?;
     Ok(outcome)
 }
 
-/// What a command adds to the state.
+/// Classifies a command by how it grows the state, which decides whether a leader with a nearly
+/// full disk accepts it.
 pub(crate) fn growth(command: &Command) -> Growth {
     match command {
         Command::Mount(_)
@@ -64,7 +67,7 @@ pub(crate) fn growth(command: &Command) -> Growth {
         | Command::BeginWrite(_)
         | Command::Rename { .. }
         | Command::SetConf { .. } => Growth::New,
-        // A directory is looked at before it is removed.
+        // A directory must be synced before it can be deleted.
         Command::Merge(merge) if !merge.entries.is_empty() => Growth::Needed,
         Command::Merge(_)
         | Command::OpenSession { .. }
@@ -92,36 +95,37 @@ pub(crate) fn growth(command: &Command) -> Growth {
     }
 }
 
-/// Does a command whole or not at all.
-fn attempt(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Read<Outcome> {
+/// Runs a command under a savepoint and rolls its changes back if it aborts, unless the abort is
+/// `RespondKeepingChanges`.
+fn apply_atomically(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Read<Outcome> {
     txn.savepoint();
     match dispatch(txn, ctx, command) {
         Ok(outcome) => Ok(outcome),
-        Err(CommandAbort::Answer(outcome)) => {
+        Err(CommandAbort::Respond(outcome)) => {
             txn.rollback();
             Ok(*outcome)
         }
-        Err(CommandAbort::Prepared(outcome)) => Ok(*outcome),
+        Err(CommandAbort::RespondKeepingChanges(outcome)) => Ok(*outcome),
         Err(CommandAbort::Fault(fault)) => Err(fault),
     }
 }
 
 fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome> {
-    if let Some(refusal) = guard::first_failure(txn, command.guards())? {
-        return Err(refusal.into());
+    if let Some(rejection) = guard::first_failure(txn, command.guards())? {
+        return Err(rejection.into());
     }
     match command {
         Command::OpenSession { nonce, ttl } => session::open(txn, ctx.time, *nonce, *ttl),
-        Command::KeepSession => session::keep(txn, ctx.time, ctx.session),
+        Command::KeepSession => session::renew(txn, ctx.time, ctx.session),
         Command::CloseSession => session::close(txn, ctx.session),
         Command::RevokeSessions {
             client,
             in_doubt_for: at_most,
         } if ctx.limits.revokes_sessions => {
-            session::revoke(txn, *client, owed::silent_at(ctx, *at_most))
+            session::revoke(txn, *client, pending_ops::in_doubt_deadline(ctx, *at_most))
         }
         // Servers of earlier releases decode it as a renewal.
-        Command::RevokeSessions { .. } => session::keep(txn, ctx.time, ctx.session),
+        Command::RevokeSessions { .. } => session::renew(txn, ctx.time, ctx.session),
         Command::Mount(spec) => mount_table::mount(txn, ctx, spec),
         Command::UpdateMount(spec) => mount_table::update(txn, spec),
         Command::Unmount { path, force } => mount_table::unmount(txn, ctx, path, *force),
@@ -134,7 +138,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             proofs,
             guards: _,
         } => {
-            let asked = Mkdir {
+            let request = MkdirArgs {
                 path,
                 parents: *parents,
                 exist_ok: *exist_ok,
@@ -142,19 +146,19 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
                 attributes,
                 proofs,
             };
-            directory::mkdir(txn, ctx, &asked)
+            directory::mkdir(txn, ctx, &request)
         }
-        Command::BeginWrite(asked) => intent::begin(txn, ctx, asked),
+        Command::BeginWrite(request) => intent::begin(txn, ctx, request),
         Command::RecordUpload { intent, upload_id } => {
             intent::record_upload(txn, ctx, *intent, upload_id)
         }
-        Command::CommitWrite(asked) => intent::commit(txn, ctx, asked),
+        Command::CommitWrite(request) => intent::commit(txn, ctx, request),
         Command::AbortWrite { intent } => intent::abort(txn, ctx, *intent),
         Command::NoteInDoubt {
-            pending_op: owed,
+            pending_op,
             in_doubt_for: at_most,
             release,
-        } => owed::note_unanswered(txn, ctx, *owed, *at_most, *release),
+        } => pending_ops::record_in_doubt(txn, ctx, *pending_op, *at_most, *release),
         Command::Delete {
             path,
             recursive,
@@ -163,14 +167,14 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             guards: _,
             keep_parent,
         } => {
-            let asked = Delete {
+            let request = DeleteArgs {
                 keep_parent: *keep_parent,
                 path,
                 recursive: *recursive,
                 arustio_only: *arustio_only,
                 proofs,
             };
-            delete::delete(txn, ctx, &asked)
+            delete::delete(txn, ctx, &request)
         }
         Command::Rename {
             from,
@@ -181,7 +185,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
             guards: _,
             keep_parent,
         } => {
-            let asked = Rename {
+            let request = RenameArgs {
                 keep_parent: *keep_parent,
                 from,
                 to,
@@ -189,7 +193,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
                 write_id: *write_id,
                 proofs,
             };
-            rename::rename(txn, ctx, &asked)
+            rename::rename(txn, ctx, &request)
         }
         Command::SetAttributes {
             path,
@@ -200,10 +204,10 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
         Command::SetConf { path, set, unset } => {
             settings::change(txn, path, set, unset, &ctx.limits)
         }
-        Command::Merge(asked) => merge::merge(txn, ctx, asked),
-        Command::Claim { pending_op: owed } => owed::claim(txn, ctx, *owed),
+        Command::Merge(request) => merge::merge(txn, ctx, request),
+        Command::Claim { pending_op } => pending_ops::claim(txn, ctx, *pending_op),
         Command::CopyCompleted { effect, version } => {
-            effect::copy_settled(txn, ctx, *effect, version)
+            effect::complete_copy(txn, ctx, *effect, version)
         }
         Command::FinishEffect { effect, marker } => {
             effect::finish(txn, ctx, *effect, marker.as_ref())
@@ -214,7 +218,7 @@ fn dispatch(txn: &mut Txn<'_>, ctx: &Context, command: &Command) -> Step<Outcome
         Command::ExpandRename { effect } => rename::expand(txn, ctx, *effect),
         Command::UndoRename { effect } => effect::undo(txn, ctx, *effect),
         Command::DropRename { effect, report } => effect::drop_rename(txn, ctx, *effect, *report),
-        Command::EffectFailed { effect, error } => effect::failed(txn, ctx, *effect, error),
+        Command::EffectFailed { effect, error } => effect::record_failure(txn, ctx, *effect, error),
         Command::RegisterNode {
             instance,
             address,

@@ -1,4 +1,5 @@
-//! Sealed credentials of mounts (C1): stored as they came, never looked into.
+//! Storage for the sealed credentials of mounts (C1). They are stored as opaque bytes and never
+//! opened here.
 
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::credential::Credential;
@@ -7,7 +8,8 @@ use arustio_types::{ErrorKind, MountId};
 use super::txn::{Read, Step, Txn};
 use crate::engine::{Family, key};
 
-/// Stores the credential of a mount.
+/// Stores a mount's sealed credential, or deletes it if the mount uses each client's own provider.
+/// Rejects a plaintext credential.
 pub(crate) fn store(txn: &mut Txn<'_>, mount: MountId, credential: &Credential) -> Step<()> {
     match credential {
         Credential::Provider => txn.delete(Family::Credentials, key::mount(mount)),
@@ -22,13 +24,13 @@ pub(crate) fn store(txn: &mut Txn<'_>, mount: MountId, credential: &Credential) 
     Ok(())
 }
 
-/// The credential of a mount, sealed.
+/// Returns a mount's sealed credential, or `Credential::Provider` if it has none.
 pub(crate) fn load(txn: &Txn<'_>, mount: MountId) -> Read<Credential> {
     let sealed = txn.raw(Family::Credentials, &key::mount(mount))?;
     Ok(sealed.map_or(Credential::Provider, Credential::Sealed))
 }
 
-/// Forgets it.
-pub(crate) fn forget(txn: &mut Txn<'_>, mount: MountId) {
+/// Deletes a mount's credential.
+pub(crate) fn delete(txn: &mut Txn<'_>, mount: MountId) {
     txn.delete(Family::Credentials, key::mount(mount));
 }

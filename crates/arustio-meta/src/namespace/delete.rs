@@ -1,8 +1,9 @@
-//! Removing names; the objects follow as effects (P1, P3).
+//! Deletes entries from the namespace, and records effects that delete their objects later (P1,
+//! P3).
 //!
-//! A file or an empty directory goes with one effect on its object. A tree is detached
-//! by taking away one name: its records still hold the (key, version) pairs that the
-//! executor removes page by page, and nothing else is ever removed.
+//! A file or an empty directory gets one effect for its object. A tree is detached by removing its
+//! root's entry. Its records still hold the (key, version) pairs, which the executor deletes page
+//! by page. No other object is ever deleted.
 
 use std::collections::BTreeSet;
 
@@ -11,15 +12,15 @@ use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::{EffectId, ErrorKind, FsPath, InodeId, WriteId};
 
-use super::detached::Detached;
+use super::detached::DetachedTree;
 use super::proof::Proofs;
-use super::resolve::{self, Missing, MountContext, Place};
+use super::resolve::{self, MissingPath, MountContext, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, directory, inode, owed, permission, tree, vacate};
+use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, tree};
 
-/// What a caller of `delete` asks for.
+/// The arguments of a `DeleteArgs` command.
 #[derive(Debug)]
-pub(crate) struct Delete<'c> {
+pub(crate) struct DeleteArgs<'c> {
     pub(crate) path: &'c FsPath,
     pub(crate) recursive: bool,
     pub(crate) arustio_only: bool,
@@ -27,48 +28,53 @@ pub(crate) struct Delete<'c> {
     pub(crate) keep_parent: Option<WriteId>,
 }
 
-/// Removes a name.
-pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, asked: &Delete<'_>) -> Step<Outcome> {
-    let place = match resolve::lookup(txn, asked.path)? {
-        Ok(place) => place,
-        Err(missing) => return Err(absent(txn, ctx, asked.path, &missing, asked.proofs)?.into()),
-    };
-    refuse_fixed(txn, &place, "removed")?;
-    if let Some(under) = &place.under {
-        if !asked.arustio_only {
-            permission::writable(under, asked.path)?;
+/// Deletes a file, an empty directory or a whole tree, and records the effects that delete the
+/// objects.
+pub(crate) fn delete(txn: &mut Txn<'_>, ctx: &Context, request: &DeleteArgs<'_>) -> Step<Outcome> {
+    let resolved = match resolve::lookup(txn, request.path)? {
+        Ok(resolved) => resolved,
+        Err(missing) => {
+            return Err(reject_not_found(txn, ctx, request.path, &missing, request.proofs)?.into());
         }
-        // What is only forgotten has to be found again under its name, so its object has to arrive first.
-        match asked.arustio_only || (asked.recursive && place.dir().is_some()) {
-            true => owed::await_name(txn, ctx, under, asked.path)?,
-            false => vacate::await_name(txn, ctx, under, asked.path)?,
+    };
+    reject_root_or_mount(txn, &resolved, "removed")?;
+    if let Some(mount_ctx) = &resolved.mount_ctx {
+        if !request.arustio_only {
+            permission::check_writable(mount_ctx, request.path)?;
+        }
+        // An entry that is deleted only from the namespace must be found at the same path by the
+        // next sync, so its object has to finish moving first.
+        match request.arustio_only || (request.recursive && resolved.dir().is_some()) {
+            true => pending_ops::await_name(txn, ctx, mount_ctx, request.path)?,
+            false => move_conflicts::await_name(txn, ctx, mount_ctx, request.path)?,
         }
     }
-    let mut outcome = match (&place.inode.kind(), asked.recursive) {
-        (arustio_types::meta::FileKind::File, _) => delete_file(txn, ctx, asked, &place),
-        (_, false) => delete_empty(txn, ctx, asked, &place),
-        (_, true) => delete_tree(txn, ctx, asked, &place),
+    let mut outcome = match (&resolved.inode.kind(), request.recursive) {
+        (arustio_types::meta::FileKind::File, _) => delete_file(txn, ctx, request, &resolved),
+        (_, false) => delete_empty(txn, ctx, request, &resolved),
+        (_, true) => delete_tree(txn, ctx, request, &resolved),
     }?;
-    if let (Outcome::Deleted { effects, .. }, false) = (&mut outcome, asked.arustio_only) {
+    if let (Outcome::Deleted { effects, .. }, false) = (&mut outcome, request.arustio_only) {
         effects.extend(directory::keep_parent(
             txn,
             ctx,
-            asked.path,
-            asked.keep_parent,
+            request.path,
+            request.keep_parent,
         )?);
     }
     Ok(outcome)
 }
 
-/// A name that is not there, as far as the UFS has been asked.
-pub(crate) fn absent(
+/// Returns the `NotFound` rejection for a missing path. Aborts the command first if a sync is
+/// needed to confirm that the store does not have the path either.
+pub(crate) fn reject_not_found(
     txn: &Txn<'_>,
     ctx: &Context,
     path: &FsPath,
-    missing: &Missing,
+    missing: &MissingPath,
     proofs: &[Proof],
 ) -> Step<Rejection> {
-    vacate::no_name(txn, ctx, path, missing, proofs)?;
+    move_conflicts::confirm_missing(txn, ctx, path, missing, proofs)?;
     Ok(Rejection::on(
         ErrorKind::NotFound,
         path,
@@ -76,29 +82,30 @@ pub(crate) fn absent(
     ))
 }
 
-/// Refuses to move or remove `/`, mount points, and what holds one (N7).
-pub(crate) fn refuse_fixed(txn: &Txn<'_>, place: &Place, verb: &str) -> Step<()> {
-    let refuse = |message: String| Rejection::on(ErrorKind::Unsupported, &place.path, message);
-    if place.is_mount_point() {
-        let path = &place.path;
+/// Rejects moving or deleting `/`, a mount point, or a directory that contains a mount point (N7).
+/// `verb` is the operation's past participle, for the error message.
+pub(crate) fn reject_root_or_mount(txn: &Txn<'_>, resolved: &ResolvedPath, verb: &str) -> Step<()> {
+    let reject = |message: String| Rejection::on(ErrorKind::Unsupported, &resolved.path, message);
+    if resolved.is_mount_point() {
+        let path = &resolved.path;
         let message = format!(
             "it is a mount point and cannot be {verb}; to take the mount away: arustio fs unmount {path}"
         );
-        return Err(refuse(message).into());
+        return Err(reject(message).into());
     }
-    if place.path.is_root() {
-        return Err(refuse(format!("the root cannot be {verb}; name something in it")).into());
+    if resolved.path.is_root() {
+        return Err(reject(format!("the root cannot be {verb}; name something in it")).into());
     }
-    if place.dir().is_none() {
+    if resolved.dir().is_none() {
         return Ok(());
     }
     for mount in txn.mounts()? {
         let path = &mount.spec.path;
-        if path.starts_with(&place.path) {
+        if path.starts_with(&resolved.path) {
             let message = format!(
                 "the mount point {path} lies below it, so it cannot be {verb}; first: arustio fs unmount {path}"
             );
-            return Err(refuse(message).into());
+            return Err(reject(message).into());
         }
     }
     Ok(())
@@ -107,95 +114,105 @@ pub(crate) fn refuse_fixed(txn: &Txn<'_>, place: &Place, verb: &str) -> Step<()>
 fn delete_file(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &Delete<'_>,
-    place: &Place,
+    request: &DeleteArgs<'_>,
+    resolved: &ResolvedPath,
 ) -> Step<Outcome> {
-    let source = match (&place.under, place.file()) {
-        (Some(under), Some(file)) if !asked.arustio_only => {
-            inode::source_of(file, &place.path, under)
+    let source = match (&resolved.mount_ctx, resolved.file()) {
+        (Some(mount_ctx), Some(file)) if !request.arustio_only => {
+            inode::source_of(file, &resolved.path, mount_ctx)
         }
         _ => None,
     };
-    dentry::unlink_place(txn, ctx, place)?;
-    txn.delete_inode(place.id);
-    let effects = owe_delete(txn, ctx, place, source)?;
+    dentry::unlink_resolved(txn, ctx, resolved)?;
+    txn.delete_inode(resolved.id);
+    let effects = record_delete_effect(txn, ctx, resolved, source)?;
     Ok(Outcome::Deleted { effects, names: 1 })
 }
 
-fn owe_delete(
+fn record_delete_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    place: &Place,
+    resolved: &ResolvedPath,
     source: Option<arustio_types::Source>,
 ) -> Read<Vec<Effect>> {
-    let (Some(under), Some(source)) = (&place.under, source) else {
+    let (Some(mount_ctx), Some(source)) = (&resolved.mount_ctx, source) else {
         return Ok(Vec::new());
     };
     let kind = EffectKind::Delete {
         key: source.key,
         version: source.version,
     };
-    Ok(vec![owed::new_effect(txn, ctx, under.id(), kind)?])
+    Ok(vec![pending_ops::new_effect(
+        txn,
+        ctx,
+        mount_ctx.id(),
+        kind,
+    )?])
 }
 
 fn delete_empty(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &Delete<'_>,
-    place: &Place,
+    request: &DeleteArgs<'_>,
+    resolved: &ResolvedPath,
 ) -> Step<Outcome> {
-    let Some(dir) = place.dir() else {
+    let Some(dir) = resolved.dir() else {
         return Ok(Outcome::Done);
     };
     if dir.children > 0 {
         let message = "the directory has entries; pass --recursive to remove them too";
-        return Err(Rejection::on(ErrorKind::NotEmpty, asked.path, message).into());
+        return Err(Rejection::on(ErrorKind::NotEmpty, request.path, message).into());
     }
     let mut marker = None;
-    if let Some(under) = &place.under {
-        vacate::empty_directory(txn, ctx, under, asked.path)?;
-        if !asked.arustio_only {
-            Proofs(asked.proofs).whole(ctx, asked.path)?;
-            marker = inode::marker_of(dir, asked.path, under);
+    if let Some(mount_ctx) = &resolved.mount_ctx {
+        move_conflicts::await_empty_dir(txn, ctx, mount_ctx, request.path)?;
+        if !request.arustio_only {
+            Proofs(request.proofs).require_dir_sync(ctx, request.path)?;
+            marker = inode::marker_of(dir, request.path, mount_ctx);
         }
     }
-    dentry::unlink_place(txn, ctx, place)?;
-    txn.delete_inode(place.id);
-    let effects = owe_delete(txn, ctx, place, marker)?;
+    dentry::unlink_resolved(txn, ctx, resolved)?;
+    txn.delete_inode(resolved.id);
+    let effects = record_delete_effect(txn, ctx, resolved, marker)?;
     Ok(Outcome::Deleted { effects, names: 1 })
 }
 
 fn delete_tree(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &Delete<'_>,
-    place: &Place,
+    request: &DeleteArgs<'_>,
+    resolved: &ResolvedPath,
 ) -> Step<Outcome> {
-    let survey = tree::survey(txn, place.id, asked.path, ctx.limits.surveyed)?;
+    let survey = tree::survey(
+        txn,
+        resolved.id,
+        request.path,
+        ctx.limits.max_surveyed_entries,
+    )?;
     let mut effects = Vec::new();
-    match &place.under {
-        Some(under) => {
-            owed::await_below(txn, ctx, under, asked.path)?;
-            let owes = !asked.arustio_only;
-            if owes {
-                // Only objects that are known are removed (P3), and what the namespace knew
-                // before the caller looked may be any age. A directory that the survey met and
-                // that no look has completed is asked for by name.
-                Proofs(asked.proofs).whole(ctx, asked.path)?;
+    match &resolved.mount_ctx {
+        Some(mount_ctx) => {
+            pending_ops::await_below(txn, ctx, mount_ctx, request.path)?;
+            let deletes_objects = !request.arustio_only;
+            if deletes_objects {
+                // Only known objects are deleted (P3), and cached metadata can be arbitrarily old,
+                // so the caller must have just synced the tree. If the survey found a directory
+                // that was never listed completely, request a sync of that directory too.
+                Proofs(request.proofs).require_dir_sync(ctx, request.path)?;
                 if let Some(dir) = &survey.unloaded {
-                    Proofs(asked.proofs).whole(ctx, dir)?;
+                    Proofs(request.proofs).require_dir_sync(ctx, dir)?;
                 }
             }
-            dentry::unlink_place(txn, ctx, place)?;
-            if owes && (survey.objects > 0 || !survey.complete) {
-                effects.push(owe_tree(txn, ctx, under, place)?);
+            dentry::unlink_resolved(txn, ctx, resolved)?;
+            if deletes_objects && (survey.objects > 0 || !survey.complete) {
+                effects.push(record_delete_tree_effect(txn, ctx, mount_ctx, resolved)?);
             } else {
-                tree::discard(txn, place.id);
+                tree::discard(txn, resolved.id);
             }
         }
         None => {
-            dentry::unlink_place(txn, ctx, place)?;
-            tree::discard(txn, place.id);
+            dentry::unlink_resolved(txn, ctx, resolved)?;
+            tree::discard(txn, resolved.id);
         }
     }
     Ok(Outcome::Deleted {
@@ -204,29 +221,34 @@ fn delete_tree(
     })
 }
 
-fn owe_tree(txn: &mut Txn<'_>, ctx: &Context, under: &MountContext, place: &Place) -> Read<Effect> {
-    let prefix = under.dir_key(&place.path);
-    let noted = Detached {
+fn record_delete_tree_effect(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    resolved: &ResolvedPath,
+) -> Read<Effect> {
+    let prefix = mount_ctx.dir_key(&resolved.path);
+    let progress = DetachedTree {
         prefix: Some(prefix.clone()),
-        freed: None,
+        last_freed: None,
     };
-    noted.store(txn, place.id);
+    progress.store(txn, resolved.id);
     let kind = EffectKind::DeleteTree {
         prefix,
-        root: place.id,
+        root: resolved.id,
     };
-    owed::new_effect(txn, ctx, under.id(), kind)
+    pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)
 }
 
-/// Frees files of a detached tree whose objects are gone, so that whoever resumes the
-/// effect starts behind them.
+/// Frees the records of a detached tree's entries whose objects have been deleted, so that an
+/// executor that resumes the effect starts after them.
 pub(crate) fn free_detached(
     txn: &mut Txn<'_>,
     ctx: &Context,
     effect: EffectId,
     inodes: &[InodeId],
 ) -> Step<Outcome> {
-    let effect = owed::own_effect(txn, ctx, effect)?;
+    let effect = pending_ops::held_effect(txn, ctx, effect)?;
     let EffectKind::DeleteTree { root, prefix } = effect.kind else {
         let message = "this effect removes no tree; this is a defect of the client";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
@@ -235,36 +257,39 @@ pub(crate) fn free_detached(
         let message = format!("at most {MAX_PAGE} files are freed at once; send fewer");
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
-    let mut wanted: BTreeSet<InodeId> = inodes.iter().copied().collect();
-    let mut doomed = Vec::new();
-    let mut kept_below = BTreeSet::new();
-    let mut noted = Detached {
+    let mut to_free: BTreeSet<InodeId> = inodes.iter().copied().collect();
+    let mut to_delete = Vec::new();
+    let mut nonempty_dirs = BTreeSet::new();
+    let mut progress = DetachedTree {
         prefix: Some(prefix),
-        ..Detached::load(txn, root)?
+        ..DetachedTree::load(txn, root)?
     };
-    let after = noted.freed.clone();
-    let mut left = ctx.limits.surveyed.saturating_add(wanted.len() as u64);
+    let after = progress.last_freed.clone();
+    let mut budget = ctx
+        .limits
+        .max_surveyed_entries
+        .saturating_add(to_free.len() as u64);
     for node in tree::walk_after(txn, root, after.as_deref())? {
         let node = node?;
-        left = left.saturating_sub(1);
-        // A directory stays as long as something in it does.
-        if wanted.remove(&node.id) && !kept_below.remove(&node.id) {
-            if kept_below.is_empty() {
-                noted.freed = Some(node.relative.clone());
+        budget = budget.saturating_sub(1);
+        // A directory is kept as long as any of its entries is kept.
+        if to_free.remove(&node.id) && !nonempty_dirs.remove(&node.id) {
+            if nonempty_dirs.is_empty() {
+                progress.last_freed = Some(node.relative.clone());
             }
-            doomed.push(node);
+            to_delete.push(node);
         } else {
-            kept_below.insert(node.parent);
+            nonempty_dirs.insert(node.parent);
         }
-        if wanted.is_empty() || left == 0 {
+        if to_free.is_empty() || budget == 0 {
             break;
         }
     }
-    for node in &doomed {
+    for node in &to_delete {
         tree::free(txn, node);
     }
-    if noted.freed != after {
-        noted.store(txn, root);
+    if progress.last_freed != after {
+        progress.store(txn, root);
     }
     Ok(Outcome::Done)
 }

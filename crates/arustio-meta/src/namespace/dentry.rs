@@ -1,17 +1,19 @@
-//! Names: adding, removing, and the two positions that keep stale listings out (L2).
+//! Directory entries: linking, unlinking, and the two log indexes that protect against stale
+//! listings (L2).
 //!
-//! Every name stores the log index of its last change, and one that went is remembered for a
-//! while ([`removals`]). A merge that was read before either is not believed. Ending an effect,
-//! changing a source and clearing an intent count as both, on every name they cover:
-//! what a listing saw meanwhile may have been on its way out.
+//! Every entry stores the log index of its last change, and a removed entry leaves a temporary
+//! tombstone ([`removals`]). A merge whose listing started before either index is not trusted for
+//! that entry. Completing an effect, changing a source and clearing an intent count as both a
+//! change and a removal of every entry that they cover, because a concurrent listing may have seen
+//! an object that was about to be deleted.
 //!
-//! A directory also counts its own names and adds up their bytes, in the record that every
-//! change of a name writes anyway; nothing above it is touched (see the ADR "Directories
-//! count their own names").
+//! Each directory also counts its direct entries and their bytes, in the record that every change
+//! of an entry writes anyway. Its ancestors are not updated (see the ADR "Directories count their
+//! own names").
 
 use arustio_types::{FsPath, InodeId, LogIndex, UfsKey};
 
-use super::resolve::{self, Found, MountContext, Place};
+use super::resolve::{self, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Txn};
 use super::{inode, removals};
 use crate::engine::Family;
@@ -19,9 +21,9 @@ use crate::engine::key;
 use crate::engine::record::{ChildTotals, DentryRecord, DirRecord, InodeRecord, Parent};
 use crate::error::StateMachineError;
 
-/// The record of a directory.
+/// Returns the record of directory `id`. Fails with `Corrupt` if the inode is missing or is a file.
 pub(crate) fn dir_record(txn: &Txn<'_>, id: InodeId) -> Read<DirRecord> {
-    match txn.named_inode(id)? {
+    match txn.linked_inode(id)? {
         InodeRecord::Dir(dir) => Ok(dir),
         InodeRecord::File(_) => Err(StateMachineError::Corrupt {
             what: "an inode",
@@ -38,10 +40,11 @@ pub(crate) fn link(
     name: &str,
     child: InodeId,
     inode: &InodeRecord,
-    at: LogIndex,
+    changed_at: LogIndex,
 ) -> Read<()> {
-    // What stands there may be the same inode as it was before.
-    let before = share_of_name(txn, parent, name)?;
+    // The existing entry may refer to the same inode, so read its usage before overwriting the
+    // record.
+    let before = usage_of_entry(txn, parent, name)?;
     match inode {
         InodeRecord::File(_) => txn.put_inode(child, inode),
         InodeRecord::Dir(dir) => {
@@ -58,16 +61,16 @@ pub(crate) fn link(
             );
         }
     }
-    let share = ChildTotals::of(inode);
-    if before != Some(share) {
+    let usage = ChildTotals::of(inode);
+    if before != Some(usage) {
         let mut dir = dir_record(txn, parent)?;
-        count(&mut dir, before, Some(share));
+        update_counts(&mut dir, before, Some(usage));
         txn.put_inode(parent, &InodeRecord::Dir(dir));
     }
     let entry = DentryRecord {
         child,
         kind: inode.kind(),
-        changed_at: at,
+        changed_at,
     };
     txn.put_dentry(parent, name, &entry);
     Ok(())
@@ -85,18 +88,20 @@ pub(crate) fn entries_changed(txn: &mut Txn<'_>, ctx: &Context, directory: Inode
     Ok(())
 }
 
-/// What a name adds to its directory; `None` where there is no such name.
-fn share_of_name(txn: &Txn<'_>, parent: InodeId, name: &str) -> Read<Option<ChildTotals>> {
+/// Returns what an entry contributes to its directory's counts, or `None` if the entry does not
+/// exist.
+fn usage_of_entry(txn: &Txn<'_>, parent: InodeId, name: &str) -> Read<Option<ChildTotals>> {
     match txn.dentry(parent, name)? {
-        Some(entry) => Ok(Some(ChildTotals::of(&txn.named_inode(entry.child)?))),
+        Some(entry) => Ok(Some(ChildTotals::of(&txn.linked_inode(entry.child)?))),
         None => Ok(None),
     }
 }
 
-/// Counts one name of a directory as what it is now instead of what it was.
-fn count(dir: &mut DirRecord, before: Option<ChildTotals>, after: Option<ChildTotals>) {
+/// Updates a directory's counts for an entry whose contribution changes from `before` to `after`.
+/// `None` means that the entry does not exist.
+fn update_counts(dir: &mut DirRecord, before: Option<ChildTotals>, after: Option<ChildTotals>) {
     if dir.children == 0 {
-        // Nothing was missed by whoever did not count.
+        // An empty directory has known totals, even if an earlier release did not maintain them.
         dir.child_totals = Some(ChildTotals::default());
     }
     if let Some(before) = before {
@@ -111,22 +116,26 @@ fn count(dir: &mut DirRecord, before: Option<ChildTotals>, after: Option<ChildTo
     }
 }
 
-/// Takes a name away and leaves the inode alone; counts as a removal.
+/// Removes a directory entry and records a tombstone for it. Does not delete the inode.
 pub(crate) fn unlink(txn: &mut Txn<'_>, ctx: &Context, parent: InodeId, name: &str) -> Read<()> {
-    let Some(before) = share_of_name(txn, parent, name)? else {
+    let Some(before) = usage_of_entry(txn, parent, name)? else {
         return Ok(());
     };
     txn.delete(Family::Dentries, key::dentry(parent, name));
     let mut dir = dir_record(txn, parent)?;
-    count(&mut dir, Some(before), None);
+    update_counts(&mut dir, Some(before), None);
     txn.put_inode(parent, &InodeRecord::Dir(dir));
-    removals::note(txn, ctx, parent, name);
+    removals::record(txn, ctx, parent, name);
     Ok(())
 }
 
-/// Removes a place's entry and advances its parent's mtime.
-pub(crate) fn unlink_place(txn: &mut Txn<'_>, ctx: &Context, place: &Place) -> Read<()> {
-    match (place.parent, place.path.name()) {
+/// Removes the entry of a resolved path and advances its parent's mtime.
+pub(crate) fn unlink_resolved(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    resolved: &ResolvedPath,
+) -> Read<()> {
+    match (resolved.parent, resolved.path.name()) {
         (Some(parent), Some(name)) => {
             unlink(txn, ctx, parent, name)?;
             entries_changed(txn, ctx, parent)
@@ -135,38 +144,42 @@ pub(crate) fn unlink_place(txn: &mut Txn<'_>, ctx: &Context, place: &Place) -> R
     }
 }
 
-/// Marks a key as changed and removed now: its name, or the first on the way to it that is
-/// not there.
+/// Marks the path of `key` as both changed and removed by this command, so that older listings are
+/// not trusted for it. See [`touch_path`].
 pub(crate) fn touch(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    under: &MountContext,
+    mount_ctx: &MountContext,
     key: &UfsKey,
 ) -> Read<()> {
-    match under.path_of(key) {
+    match mount_ctx.path_of(key) {
         Some(path) => touch_path(txn, ctx, &path),
         None => Ok(()),
     }
 }
 
-/// As [`touch`], by path.
+/// Marks the entry of `path` as both changed and removed by this command, so that older listings
+/// are not trusted for it. If the path does not exist, records a tombstone for the component at
+/// which resolution stops.
 pub(crate) fn touch_path(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Read<()> {
     match resolve::find(txn, path)? {
-        Found::Here(place) => {
-            if let (Some(parent), Some(name)) = (place.parent, path.name()) {
+        Resolution::Exists(resolved) => {
+            if let (Some(parent), Some(name)) = (resolved.parent, path.name()) {
                 let entry = DentryRecord {
-                    child: place.id,
-                    kind: place.inode.kind(),
-                    changed_at: ctx.at,
+                    child: resolved.id,
+                    kind: resolved.inode.kind(),
+                    changed_at: ctx.log_index,
                 };
                 txn.put_dentry(parent, name, &entry);
-                removals::note(txn, ctx, parent, name);
+                removals::record(txn, ctx, parent, name);
             }
         }
-        Found::Missing(missing) => removals::note(txn, ctx, missing.dir.id, missing.name()),
-        Found::Blocked(file) => {
+        Resolution::MissingPath(missing) => {
+            removals::record(txn, ctx, missing.dir.id, missing.name())
+        }
+        Resolution::Blocked(file) => {
             if let (Some(parent), Some(name)) = (file.parent, file.path.name()) {
-                removals::note(txn, ctx, parent, name);
+                removals::record(txn, ctx, parent, name);
             }
         }
     }

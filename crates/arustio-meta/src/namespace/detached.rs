@@ -1,8 +1,9 @@
-//! Trees that no name leads to any more: where their objects lay, and how far they are freed.
+//! Bookkeeping for detached trees, which no directory entry refers to any more: the key prefix of
+//! their objects, and how far they have been freed.
 //!
-//! Names are freed in the order of a walk, a few with each command. Without a note of how far
-//! that came every command would begin at the first name again, and pass all that were freed
-//! before: the work would grow with the square of the tree.
+//! Entries are freed in walk order, a few per command. Without a cursor, every command would
+//! restart at the first entry and skip over all the deleted keys, so the work would be quadratic in
+//! the size of the tree.
 
 use arustio_types::{InodeId, UfsKey};
 
@@ -10,43 +11,45 @@ use super::txn::{Read, Txn};
 use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 
-/// What is noted of a tree.
+/// The key prefix and the freeing cursor of a detached tree.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Detached {
-    /// What the keys of its objects start with, where their records do not say. Nothing where it
-    /// has no objects, or where an earlier release detached it.
+pub(crate) struct DetachedTree {
+    /// The key prefix of the tree's objects, used for records that store no key. `None` if the tree
+    /// has no objects, or if an earlier release detached it.
     pub(crate) prefix: Option<UfsKey>,
-    /// The last name, relative to the root, up to which everything is freed.
-    pub(crate) freed: Option<String>,
+    /// The path, relative to the tree's root, up to which all entries have been freed. `None` if
+    /// freeing has not started.
+    pub(crate) last_freed: Option<String>,
 }
 
-impl Detached {
+impl DetachedTree {
     pub(crate) fn load(txn: &Txn<'_>, root: InodeId) -> Read<Self> {
         let Some(stored) = txn.raw(Family::Jobs, &key::detached(root))? else {
             return Ok(Self::default());
         };
         let text = std::str::from_utf8(&stored).ok();
-        // No key and no path has a NUL.
-        let (prefix, freed) = text.and_then(|text| text.split_once('\0')).ok_or_else(|| {
-            StateMachineError::Corrupt {
-                what: "a detached tree",
-                detail: format!("what is noted of inode {root} cannot be read"),
-            }
-        })?;
+        // NUL is a safe separator, because keys and paths never contain it.
+        let (prefix, last_freed) =
+            text.and_then(|text| text.split_once('\0')).ok_or_else(|| {
+                StateMachineError::Corrupt {
+                    what: "a detached tree",
+                    detail: format!("what is noted of inode {root} cannot be read"),
+                }
+            })?;
         Ok(Self {
             prefix: (!prefix.is_empty()).then(|| UfsKey::new(prefix)),
-            freed: (!freed.is_empty()).then(|| freed.to_owned()),
+            last_freed: (!last_freed.is_empty()).then(|| last_freed.to_owned()),
         })
     }
 
     pub(crate) fn store(&self, txn: &mut Txn<'_>, root: InodeId) {
         let prefix = self.prefix.as_ref().map_or("", UfsKey::as_str);
-        let freed = self.freed.as_deref().unwrap_or_default();
-        let value = format!("{prefix}\0{freed}").into_bytes();
+        let last_freed = self.last_freed.as_deref().unwrap_or_default();
+        let value = format!("{prefix}\0{last_freed}").into_bytes();
         txn.put_raw(Family::Jobs, key::detached(root), value);
     }
 
-    pub(crate) fn forget(txn: &mut Txn<'_>, root: InodeId) {
+    pub(crate) fn delete(txn: &mut Txn<'_>, root: InodeId) {
         txn.delete(Family::Jobs, key::detached(root));
     }
 }

@@ -1,4 +1,4 @@
-//! Making directories, and the parents that something needs.
+//! Creates directories, including the missing parents of a path.
 
 use arustio_types::meta::FileKind;
 use arustio_types::meta::command::{AttributeChange, Outcome, Proof, Rejection};
@@ -6,14 +6,14 @@ use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::{ErrorKind, FsPath, WriteId};
 
 use super::proof::first_missing;
-use super::resolve::{self, Found, Missing, MountContext, Place};
+use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, inode, owed, settings, vacate};
+use super::{dentry, inode, move_conflicts, pending_ops, settings};
 use crate::engine::record::{InodeRecord, Loaded};
 
-/// What a caller of `mkdir` asks for.
+/// The arguments of a `MkdirArgs` command.
 #[derive(Debug)]
-pub(crate) struct Mkdir<'c> {
+pub(crate) struct MkdirArgs<'c> {
     pub(crate) path: &'c FsPath,
     pub(crate) parents: bool,
     pub(crate) exist_ok: bool,
@@ -22,71 +22,88 @@ pub(crate) struct Mkdir<'c> {
     pub(crate) proofs: &'c [Proof],
 }
 
-/// Makes a directory; under a mount it owes the UFS a marker (U2).
-pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, asked: &Mkdir<'_>) -> Step<Outcome> {
-    match resolve::lookup(txn, asked.path)? {
-        Ok(place) => exists(txn, ctx, asked, &place),
-        Err(missing) => make(txn, ctx, asked, &missing),
+/// Creates a directory. Under a mount, also records an effect that writes its marker to the store
+/// (U2).
+pub(crate) fn mkdir(txn: &mut Txn<'_>, ctx: &Context, request: &MkdirArgs<'_>) -> Step<Outcome> {
+    match resolve::lookup(txn, request.path)? {
+        Ok(resolved) => mkdir_existing(txn, ctx, request, &resolved),
+        Err(missing) => mkdir_missing(txn, ctx, request, &missing),
     }
 }
 
-fn exists(txn: &Txn<'_>, ctx: &Context, asked: &Mkdir<'_>, place: &Place) -> Step<Outcome> {
-    if let Some(under) = &place.under
-        && !place.is_mount_point()
+fn mkdir_existing(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    request: &MkdirArgs<'_>,
+    resolved: &ResolvedPath,
+) -> Step<Outcome> {
+    if let Some(mount_ctx) = &resolved.mount_ctx
+        && !resolved.is_mount_point()
     {
-        vacate::await_name(txn, ctx, under, asked.path)?;
+        move_conflicts::await_name(txn, ctx, mount_ctx, request.path)?;
     }
-    let taken = |message: &str| Rejection::on(ErrorKind::AlreadyExists, asked.path, message);
-    if place.dir().is_none() {
-        return Err(taken("a file of this name exists; choose another name or remove it").into());
+    let already_exists =
+        |message: &str| Rejection::on(ErrorKind::AlreadyExists, request.path, message);
+    if resolved.dir().is_none() {
+        return Err(
+            already_exists("a file of this name exists; choose another name or remove it").into(),
+        );
     }
-    if !asked.exist_ok {
-        return Err(taken("the directory exists; pass --parents if that is fine").into());
+    if !request.exist_ok {
+        return Err(already_exists("the directory exists; pass --parents if that is fine").into());
     }
-    made(txn, ctx, place, Vec::new())
+    mkdir_outcome(txn, ctx, resolved, Vec::new())
 }
 
-fn make(txn: &mut Txn<'_>, ctx: &Context, asked: &Mkdir<'_>, missing: &Missing) -> Step<Outcome> {
-    let name = (asked.path, FileKind::Directory);
-    let loaded = vacate::new_name(txn, ctx, name, missing, asked.proofs)?;
-    if !asked.parents {
-        require_parent(asked.path, missing)?;
+fn mkdir_missing(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    request: &MkdirArgs<'_>,
+    missing: &MissingPath,
+) -> Step<Outcome> {
+    let name = (request.path, FileKind::Directory);
+    let loaded = move_conflicts::await_creatable(txn, ctx, name, missing, request.proofs)?;
+    if !request.parents {
+        require_parent(request.path, missing)?;
     }
     let count = missing.names.len();
-    let mut made_dirs = make_missing(txn, ctx, missing, count, &loaded)?;
-    if let Some(dir) = made_dirs.last_mut().filter(|_| ctx.limits.described) {
+    let mut created_dirs = create_missing(txn, ctx, missing, count, &loaded)?;
+    if let Some(dir) = created_dirs
+        .last_mut()
+        .filter(|_| ctx.limits.attributes_on_create)
+    {
         // The stored record has the parent pointer.
-        dir.inode = txn.named_inode(dir.id)?;
-        inode::change_attributes(dir.inode.attributes_mut(), asked.attributes, asked.path)?;
+        dir.inode = txn.linked_inode(dir.id)?;
+        inode::change_attributes(dir.inode.attributes_mut(), request.attributes, request.path)?;
         txn.put_inode(dir.id, &dir.inode);
     }
     let mut effects = Vec::new();
-    if let Some(under) = &missing.dir.under {
-        for (at, dir) in made_dirs.iter().enumerate() {
-            let write_id = WriteId::new(asked.write_id.get().wrapping_add(at as u128));
-            effects.push(owe_marker(txn, ctx, under, dir, write_id)?);
+    if let Some(mount_ctx) = &missing.dir.mount_ctx {
+        for (index, dir) in created_dirs.iter().enumerate() {
+            let write_id = WriteId::new(request.write_id.get().wrapping_add(index as u128));
+            effects.push(record_marker_effect(txn, ctx, mount_ctx, dir, write_id)?);
         }
     }
-    match made_dirs.last() {
-        Some(place) => made(txn, ctx, place, effects),
+    match created_dirs.last() {
+        Some(resolved) => mkdir_outcome(txn, ctx, resolved, effects),
         None => Ok(Outcome::Done),
     }
 }
 
-/// Records that a directory's marker is to be written.
-pub(crate) fn owe_marker(
+/// Records an effect that writes the marker object of `dir`.
+pub(crate) fn record_marker_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    under: &MountContext,
-    dir: &Place,
+    mount_ctx: &MountContext,
+    dir: &ResolvedPath,
     write_id: WriteId,
 ) -> Read<Effect> {
     let kind = EffectKind::PutMarker {
-        key: under.dir_key(&dir.path),
+        key: mount_ctx.dir_key(&dir.path),
         dir: dir.id,
         write_id,
     };
-    owed::new_effect(txn, ctx, under.id(), kind)
+    pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)
 }
 
 /// Records a marker for the parent of `removed` if the parent is now empty and has no marker.
@@ -100,32 +117,37 @@ pub(crate) fn keep_parent(
     let (Some(write_id), Some(path)) = (write_id, removed.parent()) else {
         return Ok(None);
     };
-    let Found::Here(parent) = resolve::find(txn, &path)? else {
+    let Resolution::Exists(parent) = resolve::find(txn, &path)? else {
         return Ok(None);
     };
-    let (Some(under), Some(dir)) = (&parent.under, parent.dir()) else {
+    let (Some(mount_ctx), Some(dir)) = (&parent.mount_ctx, parent.dir()) else {
         return Ok(None);
     };
     if dir.children > 0
         || dir.marker.is_some()
         || parent.is_mount_point()
-        || owed::has_effect(txn, under.id(), &under.dir_key(&path))?
+        || pending_ops::has_effect(txn, mount_ctx.id(), &mount_ctx.dir_key(&path))?
     {
         return Ok(None);
     }
-    owe_marker(txn, ctx, under, &parent, write_id).map(Some)
+    record_marker_effect(txn, ctx, mount_ctx, &parent, write_id).map(Some)
 }
 
-fn made(txn: &Txn<'_>, ctx: &Context, place: &Place, effects: Vec<Effect>) -> Step<Outcome> {
-    let conf = settings::effective(txn, &place.path)?;
+fn mkdir_outcome(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    resolved: &ResolvedPath,
+    effects: Vec<Effect>,
+) -> Step<Outcome> {
+    let conf = settings::effective(txn, &resolved.path)?;
     Ok(Outcome::DirectoryCreated {
-        status: inode::status(place, &conf, ctx.incarnation),
+        status: inode::status(resolved, &conf, ctx.incarnation),
         effects,
     })
 }
 
-/// Refuses when more than the last component is missing.
-pub(crate) fn require_parent(path: &FsPath, missing: &Missing) -> Step<()> {
+/// Rejects the command with `NotFound` if the parent of `path` does not exist.
+pub(crate) fn require_parent(path: &FsPath, missing: &MissingPath) -> Step<()> {
     if missing.parent_exists() {
         return Ok(());
     }
@@ -134,53 +156,59 @@ pub(crate) fn require_parent(path: &FsPath, missing: &Missing) -> Step<()> {
     Err(Rejection::on(ErrorKind::NotFound, path, message).into())
 }
 
-/// Makes the first `count` of the directories that are missing. Where their absence was
-/// proven there is nothing of them to load.
-pub(crate) fn make_missing(
+/// Creates the first `count` missing components as directories and returns them, outermost first.
+/// `loaded` is their initial state: complete if a sync has proven that the store has nothing under
+/// them.
+pub(crate) fn create_missing(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    missing: &Missing,
+    missing: &MissingPath,
     count: usize,
     loaded: &Loaded,
-) -> Read<Vec<Place>> {
-    let mut made = Vec::new();
+) -> Read<Vec<ResolvedPath>> {
+    let mut created = Vec::new();
     let mut parent = missing.dir.clone();
     for name in missing.names.iter().take(count) {
-        let record = inode::new_dir(inode::made_by(ctx, inode::DIR_MODE), ctx.at, loaded.clone());
+        let record = inode::new_dir(
+            inode::new_attributes(ctx, inode::DIR_MODE),
+            ctx.log_index,
+            loaded.clone(),
+        );
         let record = InodeRecord::Dir(record);
         let id = txn.next_inode()?;
-        dentry::link(txn, parent.id, name, id, &record, ctx.at)?;
-        let place = Place {
+        dentry::link(txn, parent.id, name, id, &record, ctx.log_index)?;
+        let resolved = ResolvedPath {
             path: resolve::path_in(&parent.path, name)?,
             id,
             inode: record,
-            changed_at: ctx.at,
+            changed_at: ctx.log_index,
             parent: Some(parent.id),
-            under: parent.under.clone(),
+            mount_ctx: parent.mount_ctx.clone(),
         };
-        made.push(place.clone());
-        parent = place;
+        created.push(resolved.clone());
+        parent = resolved;
     }
-    if !made.is_empty() {
+    if !created.is_empty() {
         dentry::entries_changed(txn, ctx, missing.dir.id)?;
     }
-    Ok(made)
+    Ok(created)
 }
 
-/// The directory that holds a path, made with everything above it where it is missing.
-pub(crate) fn ensure_parent(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Place> {
+/// Returns the parent directory of `path`, creating it and its ancestors if they are missing.
+pub(crate) fn ensure_parent(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<ResolvedPath> {
     ensure(txn, ctx, &path.parent().unwrap_or_else(FsPath::root))
 }
 
-/// A directory, made with everything above it where it is missing.
-pub(crate) fn ensure(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Place> {
+/// Returns the directory at `path`, creating it and its ancestors if they are missing. Rejects the
+/// command if a file is in the way.
+pub(crate) fn ensure(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<ResolvedPath> {
     match resolve::lookup(txn, path)? {
-        Ok(place) if place.dir().is_some() => Ok(place),
-        Ok(file) => Err(resolve::blocked(path, &file).into()),
+        Ok(resolved) if resolved.dir().is_some() => Ok(resolved),
+        Ok(file) => Err(resolve::not_a_directory(path, &file).into()),
         Err(missing) => {
             let count = missing.names.len();
-            let mut made = make_missing(txn, ctx, &missing, count, &Loaded::None)?;
-            Ok(made.pop().unwrap_or(missing.dir))
+            let mut created = create_missing(txn, ctx, &missing, count, &Loaded::None)?;
+            Ok(created.pop().unwrap_or(missing.dir))
         }
     }
 }

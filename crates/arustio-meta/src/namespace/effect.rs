@@ -1,9 +1,9 @@
-//! How work that is owed to a UFS ends (P1 to P5, U4).
+//! Completes effects, the pending operations on a store (P1 to P5, U4).
 //!
-//! Only the executor that the record names may say so, and never while a request without
-//! an answer may still be carried out. Every end counts as a change of the names that the
-//! effect covers and as a removal in their directories: a listing that was read
-//! before may still show what is gone.
+//! Only the executor named in the record may complete an effect, and never while the store may
+//! still execute an in-doubt request. Completion counts as both a change and a removal of the
+//! entries that the effect covers, because an earlier listing may still show an object that has
+//! been deleted.
 
 use arustio_types::meta::command::{Outcome, PendingOp, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind};
@@ -11,16 +11,16 @@ use arustio_types::{
     EffectId, ErrorKind, FsPath, InodeId, ObjectVersion, SessionId, Source, UfsKey,
 };
 
-use super::resolve::{self, Found, MountContext};
+use super::resolve::{self, MountContext, Resolution};
 use super::txn::{Context, Step, Txn};
-use super::{dentry, directory, owed, tree};
+use super::{dentry, directory, pending_ops, tree};
 use crate::engine::record::{InodeRecord, Marker};
 
-/// Longest error that is kept.
-const MAX_ERROR: usize = 1_000;
+/// The maximum length of an effect's stored error message, in characters.
+const MAX_ERROR_CHARS: usize = 1_000;
 
-/// The parts of a rename.
-struct Moving {
+/// The fields of an `EffectKind::Rename` that are needed to complete, undo or drop it.
+struct RenameParts {
     from: UfsKey,
     version: ObjectVersion,
     to: UfsKey,
@@ -29,16 +29,17 @@ struct Moving {
     new_path: FsPath,
 }
 
-/// The effect, if the caller may end it now.
-fn ending(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<(Effect, MountContext)> {
-    let effect = owed::own_effect(txn, ctx, id)?;
-    let on = owed::describe_target(txn, &effect)?;
-    owed::await_silence(ctx, PendingOp::Effect(id), on, effect.in_doubt_until)?;
-    let under = owed::mount_of(txn, effect.mount)?;
-    Ok((effect, under))
+/// Returns an effect and its mount. Aborts the command unless the caller is the executor and all of
+/// the effect's in-doubt requests have expired.
+fn completable_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<(Effect, MountContext)> {
+    let effect = pending_ops::held_effect(txn, ctx, id)?;
+    let target = pending_ops::describe_target(txn, &effect)?;
+    pending_ops::await_in_doubt_expiry(ctx, PendingOp::Effect(id), target, effect.in_doubt_until)?;
+    let mount_ctx = pending_ops::mount_of(txn, effect.mount)?;
+    Ok((effect, mount_ctx))
 }
 
-fn moving(effect: &Effect) -> Step<Moving> {
+fn rename_parts(effect: &Effect) -> Step<RenameParts> {
     match &effect.kind {
         EffectKind::Rename {
             from,
@@ -48,7 +49,7 @@ fn moving(effect: &Effect) -> Step<Moving> {
             old_path,
             new_path,
             ..
-        } => Ok(Moving {
+        } => Ok(RenameParts {
             from: from.clone(),
             version: version.clone(),
             to: to.clone(),
@@ -66,31 +67,33 @@ fn moving(effect: &Effect) -> Step<Moving> {
     }
 }
 
-/// The copy of a rename is verified: it is the source now.
-pub(crate) fn copy_settled(
+/// Makes the verified copy of a renamed object the inode's source, and turns the effect into a
+/// delete of the old object.
+pub(crate) fn complete_copy(
     txn: &mut Txn<'_>,
     ctx: &Context,
     id: EffectId,
     version: &ObjectVersion,
 ) -> Step<Outcome> {
-    let (effect, _) = ending(txn, ctx, id)?;
-    let moving = moving(&effect)?;
-    set_source(txn, moving.inode, (&moving.new_path, &moving.to), version)?;
-    owed::delete_effect(txn, &effect);
+    let (effect, _) = completable_effect(txn, ctx, id)?;
+    let parts = rename_parts(&effect)?;
+    set_source(txn, parts.inode, (&parts.new_path, &parts.to), version)?;
+    pending_ops::delete_effect(txn, &effect);
     let effect = Effect {
         kind: EffectKind::Delete {
-            key: moving.from.clone(),
-            version: moving.version.clone(),
+            key: parts.from.clone(),
+            version: parts.version.clone(),
         },
         last_error: None,
         ..effect
     };
-    owed::put_effect(txn, &effect);
-    dentry::touch_path(txn, ctx, &moving.new_path)?;
+    pending_ops::put_effect(txn, &effect);
+    dentry::touch_path(txn, ctx, &parts.new_path)?;
     Ok(Outcome::CopyCompleted(effect))
 }
 
-/// Records the object that an inode has now, under the key of its path.
+/// Records `key` and `version` as the object of inode `id`. The key is stored only if it cannot be
+/// derived from `path`.
 fn set_source(
     txn: &mut Txn<'_>,
     id: InodeId,
@@ -101,7 +104,7 @@ fn set_source(
         return Ok(());
     };
     let key = match resolve::find(txn, path)? {
-        Found::Here(place) if place.id == id => place.key_to_record(path, key),
+        Resolution::Exists(resolved) if resolved.id == id => resolved.key_to_record(path, key),
         _ => Some(key.clone()),
     };
     let version = version.clone();
@@ -113,14 +116,15 @@ fn set_source(
     Ok(())
 }
 
-/// The work is done.
+/// Completes an effect that the executor has applied to the store, or dismisses a lost-file report.
+/// `marker` is the version that a `PutMarker` effect wrote. Rejects rename effects.
 pub(crate) fn finish(
     txn: &mut Txn<'_>,
     ctx: &Context,
     id: EffectId,
     marker: Option<&ObjectVersion>,
 ) -> Step<Outcome> {
-    let (effect, under) = match txn.effect(id)? {
+    let (effect, mount_ctx) = match txn.effect(id)? {
         // A report has no executor, so any session may dismiss it.
         Some(
             report @ Effect {
@@ -128,151 +132,166 @@ pub(crate) fn finish(
                 mount,
                 ..
             },
-        ) => (report, owed::mount_of(txn, mount)?),
-        _ => ending(txn, ctx, id)?,
+        ) => (report, pending_ops::mount_of(txn, mount)?),
+        _ => completable_effect(txn, ctx, id)?,
     };
     match &effect.kind {
         EffectKind::LostFile { .. } => {}
-        EffectKind::Delete { key, .. } => dentry::touch(txn, ctx, &under, key)?,
+        EffectKind::Delete { key, .. } => dentry::touch(txn, ctx, &mount_ctx, key)?,
         EffectKind::DeleteTree { prefix, root } => {
             tree::discard(txn, *root);
-            dentry::touch(txn, ctx, &under, prefix)?;
+            dentry::touch(txn, ctx, &mount_ctx, prefix)?;
         }
         EffectKind::PutMarker { key, dir, .. } => {
-            if let (Some(version), Some(path)) = (marker, under.path_of(key)) {
+            if let (Some(version), Some(path)) = (marker, mount_ctx.path_of(key)) {
                 set_source(txn, *dir, (&path, key), version)?;
             }
-            dentry::touch(txn, ctx, &under, key)?;
+            dentry::touch(txn, ctx, &mount_ctx, key)?;
         }
         EffectKind::Rename { .. } | EffectKind::RenameTree(_) => {
             let message = "a rename ends with its copy settled, undone or dropped, never so";
             return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
         }
     }
-    owed::delete_effect(txn, &effect);
+    pending_ops::delete_effect(txn, &effect);
     Ok(Outcome::Done)
 }
 
-/// The destination is somebody else's: the old name returns.
+/// Undoes a rename because another writer's object is at the destination key. The entry returns to
+/// its old path.
 pub(crate) fn undo(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outcome> {
-    let (effect, under) = ending(txn, ctx, id)?;
-    let moving = moving(&effect)?;
-    owed::delete_effect(txn, &effect);
-    match txn.inode(moving.inode)? {
-        Some(InodeRecord::File(_)) => return_file(txn, ctx, &moving)?,
-        Some(InodeRecord::Dir(_)) => return_marker(txn, ctx, &under, &moving)?,
+    let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
+    let parts = rename_parts(&effect)?;
+    pending_ops::delete_effect(txn, &effect);
+    match txn.inode(parts.inode)? {
+        Some(InodeRecord::File(_)) => restore_file(txn, ctx, &parts)?,
+        Some(InodeRecord::Dir(_)) => restore_marker(txn, ctx, &mount_ctx, &parts)?,
         None => {}
     }
-    cover(txn, ctx, &under, &moving)
+    touch_both_keys(txn, ctx, &mount_ctx, &parts)
 }
 
-fn return_file(txn: &mut Txn<'_>, ctx: &Context, moving: &Moving) -> Step<()> {
-    unlink_new(txn, ctx, moving)?;
-    let Some(mut inode) = txn.inode(moving.inode)? else {
+fn restore_file(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
+    unlink_new(txn, ctx, parts)?;
+    let Some(mut inode) = txn.inode(parts.inode)? else {
         return Ok(());
     };
-    let parent = directory::ensure_parent(txn, ctx, &moving.old_path)?;
+    let parent = directory::ensure_parent(txn, ctx, &parts.old_path)?;
     if let InodeRecord::File(file) = &mut inode {
-        file.key = parent.key_to_record(&moving.old_path, &moving.from);
-        file.version = Some(moving.version.clone());
+        file.key = parent.key_to_record(&parts.old_path, &parts.from);
+        file.version = Some(parts.version.clone());
     }
-    let name = moving.old_path.name().unwrap_or_default();
+    let name = parts.old_path.name().unwrap_or_default();
     if txn.dentry(parent.id, name)?.is_some() {
-        // Its key is covered by the effect, so nobody can have taken the name; if it
-        // were taken after all, the next sync finds the object.
-        txn.delete_inode(moving.inode);
+        // The effect covers this key, so no other command can have taken the name. If it is taken
+        // anyway, the next sync finds the object.
+        txn.delete_inode(parts.inode);
         return Ok(());
     }
     super::inode::advance_ctime(inode.attributes_mut(), ctx.now);
-    dentry::link(txn, parent.id, name, moving.inode, &inode, ctx.at)?;
+    dentry::link(txn, parent.id, name, parts.inode, &inode, ctx.log_index)?;
     dentry::entries_changed(txn, ctx, parent.id)?;
     Ok(())
 }
 
-/// A marker that could not be copied still marks the old directory.
-fn return_marker(
+/// Gives a marker that could not be copied back to the directory at the old path, recreating that
+/// directory if necessary.
+fn restore_marker(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    under: &MountContext,
-    moving: &Moving,
+    mount_ctx: &MountContext,
+    parts: &RenameParts,
 ) -> Step<()> {
-    if let Some(InodeRecord::Dir(mut dir)) = txn.inode(moving.inode)? {
+    if let Some(InodeRecord::Dir(mut dir)) = txn.inode(parts.inode)? {
         dir.marker = None;
-        txn.put_inode(moving.inode, &InodeRecord::Dir(dir));
+        txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
     }
-    let old = directory::ensure(txn, ctx, &moving.old_path)?;
-    if let InodeRecord::Dir(mut dir) = txn.named_inode(old.id)? {
-        let derived = under.dir_key(&moving.old_path);
+    let old = directory::ensure(txn, ctx, &parts.old_path)?;
+    if let InodeRecord::Dir(mut dir) = txn.linked_inode(old.id)? {
+        let derived = mount_ctx.dir_key(&parts.old_path);
         dir.marker = Some(Marker {
-            version: moving.version.clone(),
-            key: (moving.from != derived).then(|| moving.from.clone()),
+            version: parts.version.clone(),
+            key: (parts.from != derived).then(|| parts.from.clone()),
         });
         txn.put_inode(old.id, &InodeRecord::Dir(dir));
     }
     Ok(())
 }
 
-/// The source is gone without a copy: the name is dropped.
+/// Drops a rename whose source object disappeared before it was copied. A file is deleted from the
+/// namespace, and reported as lost if `report` is set. A directory only loses its marker.
 pub(crate) fn drop_rename(
     txn: &mut Txn<'_>,
     ctx: &Context,
     id: EffectId,
     report: bool,
 ) -> Step<Outcome> {
-    let (effect, under) = ending(txn, ctx, id)?;
-    let moving = moving(&effect)?;
-    owed::delete_effect(txn, &effect);
-    match txn.inode(moving.inode)? {
+    let (effect, mount_ctx) = completable_effect(txn, ctx, id)?;
+    let parts = rename_parts(&effect)?;
+    pending_ops::delete_effect(txn, &effect);
+    match txn.inode(parts.inode)? {
         Some(InodeRecord::File(_)) => {
-            unlink_new(txn, ctx, &moving)?;
-            txn.delete_inode(moving.inode);
+            unlink_new(txn, ctx, &parts)?;
+            txn.delete_inode(parts.inode);
             if report {
-                let paths = (moving.old_path.clone(), moving.new_path.clone());
+                let paths = (parts.old_path.clone(), parts.new_path.clone());
                 let reason = "its object was replaced or deleted in the store before it was copied";
-                owed::report_lost_file(txn, ctx, effect.mount, paths, reason)?;
+                pending_ops::report_lost_file(txn, ctx, effect.mount, paths, reason)?;
             }
         }
         Some(InodeRecord::Dir(mut dir)) => {
             dir.marker = None;
-            txn.put_inode(moving.inode, &InodeRecord::Dir(dir));
+            txn.put_inode(parts.inode, &InodeRecord::Dir(dir));
         }
         None => {}
     }
-    cover(txn, ctx, &under, &moving)
+    touch_both_keys(txn, ctx, &mount_ctx, &parts)
 }
 
-fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, moving: &Moving) -> Step<()> {
-    if let Found::Here(place) = resolve::find(txn, &moving.new_path)?
-        && place.id == moving.inode
+fn unlink_new(txn: &mut Txn<'_>, ctx: &Context, parts: &RenameParts) -> Step<()> {
+    if let Resolution::Exists(resolved) = resolve::find(txn, &parts.new_path)?
+        && resolved.id == parts.inode
     {
-        dentry::unlink_place(txn, ctx, &place)?;
+        dentry::unlink_resolved(txn, ctx, &resolved)?;
     }
     Ok(())
 }
 
-fn cover(txn: &mut Txn<'_>, ctx: &Context, under: &MountContext, moving: &Moving) -> Step<Outcome> {
-    dentry::touch(txn, ctx, under, &moving.from)?;
-    dentry::touch(txn, ctx, under, &moving.to)?;
+fn touch_both_keys(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    parts: &RenameParts,
+) -> Step<Outcome> {
+    dentry::touch(txn, ctx, mount_ctx, &parts.from)?;
+    dentry::touch(txn, ctx, mount_ctx, &parts.to)?;
     Ok(Outcome::Done)
 }
 
-/// It could not be done for now. The effect stays, says why, and belongs to nobody, so that
-/// whoever needs it next can go on with it at once.
-pub(crate) fn failed(txn: &mut Txn<'_>, ctx: &Context, id: EffectId, error: &str) -> Step<Outcome> {
-    let mut effect = owed::own_effect(txn, ctx, id)?;
-    effect.last_error = Some(error.chars().take(MAX_ERROR).collect());
+/// Records that the executor cannot complete an effect for now. The effect stays pending with its
+/// error and has no executor, so the next client that needs it can claim it immediately.
+pub(crate) fn record_failure(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    id: EffectId,
+    error: &str,
+) -> Step<Outcome> {
+    let mut effect = pending_ops::held_effect(txn, ctx, id)?;
+    effect.last_error = Some(error.chars().take(MAX_ERROR_CHARS).collect());
     effect.executor = SessionId::new(0);
-    owed::put_effect(txn, &effect);
+    pending_ops::put_effect(txn, &effect);
     Ok(Outcome::Done)
 }
 
-/// Where a detached object lies, from what its record says and where it was.
+/// Returns the key and version of the object of an inode in a detached tree, or `None` if it has no
+/// object. Unless the record stores a key, the key is `prefix` followed by `relative`, the inode's
+/// path within the tree.
 pub(crate) fn detached_source(
     inode: &InodeRecord,
     prefix: &UfsKey,
     relative: &str,
 ) -> Option<Source> {
-    let join = |end: &str| UfsKey::new(&format!("{}{relative}{end}", prefix.as_str()));
+    let join = |suffix: &str| UfsKey::new(&format!("{}{relative}{suffix}", prefix.as_str()));
     match inode {
         InodeRecord::File(file) => Some(Source {
             key: file.key.clone().unwrap_or_else(|| join("")),
@@ -280,9 +299,9 @@ pub(crate) fn detached_source(
         }),
         InodeRecord::Dir(dir) => {
             let marker = dir.marker.as_ref()?;
-            let end = if relative.is_empty() { "" } else { "/" };
+            let suffix = if relative.is_empty() { "" } else { "/" };
             Some(Source {
-                key: marker.key.clone().unwrap_or_else(|| join(end)),
+                key: marker.key.clone().unwrap_or_else(|| join(suffix)),
                 version: marker.version.clone(),
             })
         }

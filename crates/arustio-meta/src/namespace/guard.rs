@@ -6,14 +6,14 @@
 use arustio_types::ErrorKind;
 use arustio_types::meta::{Guard, Rejection};
 
-use super::resolve::{self, Found};
+use super::resolve::{self, Resolution};
 use super::txn::{Read, Txn};
 
 /// Returns a `Moved` error for the first guard that fails, or `None` if all hold.
 pub(crate) fn first_failure(txn: &Txn<'_>, guards: &[Guard]) -> Read<Option<Rejection>> {
     for Guard { path, id } in guards {
         let found = resolve::find(txn, path)?;
-        if !matches!(found, Found::Here(place) if place.file_id() == *id) {
+        if !matches!(found, Resolution::Exists(resolved) if resolved.file_id() == *id) {
             let message = format!("the path no longer resolves to id {id}; look it up again");
             return Ok(Some(Rejection::on(ErrorKind::Moved, path, message)));
         }

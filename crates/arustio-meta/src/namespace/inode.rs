@@ -1,4 +1,5 @@
-//! What a record means: sources, content ids, statuses.
+//! Interprets inode records: derives their sources, content ids and statuses, and changes their
+//! attributes.
 
 use std::time::Duration;
 
@@ -10,21 +11,21 @@ use arustio_types::{
     ContentId, ErrorKind, FsPath, Incarnation, LogIndex, ObjectVersion, Source, Timestamp,
 };
 
-use super::resolve::{self, MountContext, Place};
+use super::resolve::{self, MountContext, ResolvedPath};
 use super::txn::{Context, Step, Txn};
 use super::{permission, settings};
 use crate::engine::record::{Attributes, ChildTotals, DirRecord, FileRecord, InodeRecord, Loaded};
 
-/// Permission bits of a file of which nothing else is known.
+/// The default permission bits of a file.
 pub(crate) const FILE_MODE: u32 = 0o644;
-/// Permission bits of a directory of which nothing else is known.
+/// The default permission bits of a directory.
 pub(crate) const DIR_MODE: u32 = 0o755;
 
-/// Permission bits that every symbolic link shows; its own mean nothing.
+/// The permission bits reported for every symbolic link. A link's stored bits are ignored.
 pub(crate) const LINK_MODE: u32 = 0o777;
 
-/// Attributes of something that a user makes.
-pub(crate) fn made_by(ctx: &Context, mode: u32) -> Attributes {
+/// Returns the attributes of a file or directory that the command's user creates now.
+pub(crate) fn new_attributes(ctx: &Context, mode: u32) -> Attributes {
     Attributes {
         mode,
         owner: ctx.user.clone(),
@@ -34,8 +35,9 @@ pub(crate) fn made_by(ctx: &Context, mode: u32) -> Attributes {
     }
 }
 
-/// Attributes of something that was found in a UFS.
-pub(crate) fn found(modified: Timestamp, mode: u32) -> Attributes {
+/// Returns the attributes of a file or directory that a sync discovered in a store. It has no owner
+/// or group.
+pub(crate) fn discovered_attributes(modified: Timestamp, mode: u32) -> Attributes {
     Attributes {
         mode,
         owner: String::new(),
@@ -55,13 +57,14 @@ pub(crate) fn advance_ctime(attributes: &mut Attributes, now: Timestamp) {
     attributes.changed = next_time(attributes.changed, now);
 }
 
-/// A directory that is born now: nothing can have been removed from it before.
-pub(crate) fn new_dir(attributes: Attributes, at: LogIndex, loaded: Loaded) -> DirRecord {
+/// Returns the record of a new, empty directory. It has no history of removals before
+/// `listed_since`.
+pub(crate) fn new_dir(attributes: Attributes, listed_since: LogIndex, loaded: Loaded) -> DirRecord {
     DirRecord {
         attributes,
         children: 0,
         loaded,
-        listed_since: at,
+        listed_since,
         origin: None,
         marker: None,
         mount: None,
@@ -70,8 +73,12 @@ pub(crate) fn new_dir(attributes: Attributes, at: LogIndex, loaded: Loaded) -> D
     }
 }
 
-/// A file as a UFS has it.
-pub(crate) fn persisted(attributes: Attributes, size: u64, version: ObjectVersion) -> FileRecord {
+/// Returns the record of a file whose object exists in the store at `version`.
+pub(crate) fn persisted_file(
+    attributes: Attributes,
+    size: u64,
+    version: ObjectVersion,
+) -> FileRecord {
     FileRecord {
         attributes,
         size,
@@ -86,77 +93,96 @@ pub(crate) fn persisted(attributes: Attributes, size: u64, version: ObjectVersio
     }
 }
 
-/// Where a file's bytes are.
-pub(crate) fn source_of(file: &FileRecord, path: &FsPath, under: &MountContext) -> Option<Source> {
+/// Returns the key and version of a file's object, or `None` if it has no object.
+pub(crate) fn source_of(
+    file: &FileRecord,
+    path: &FsPath,
+    mount_ctx: &MountContext,
+) -> Option<Source> {
     let version = file.version.clone()?;
-    let key = file.key.clone().unwrap_or_else(|| under.file_at(path));
+    let key = file
+        .key
+        .clone()
+        .unwrap_or_else(|| mount_ctx.current_file_key(path));
     Some(Source { key, version })
 }
 
-/// Where a directory's marker is.
-pub(crate) fn marker_of(dir: &DirRecord, path: &FsPath, under: &MountContext) -> Option<Source> {
+/// Returns the key and version of a directory's marker, or `None` if it has no marker.
+pub(crate) fn marker_of(
+    dir: &DirRecord,
+    path: &FsPath,
+    mount_ctx: &MountContext,
+) -> Option<Source> {
     let marker = dir.marker.as_ref()?;
     Some(Source {
-        key: marker.key.clone().unwrap_or_else(|| under.marker_at(path)),
+        key: marker
+            .key
+            .clone()
+            .unwrap_or_else(|| mount_ctx.current_dir_key(path)),
         version: marker.version.clone(),
     })
 }
 
-/// How the content of a file is told: it follows from the source, if there is one, unless
-/// a writer named it.
+/// Returns how a file's content id is reported to clients: the id that its writer chose, or else a
+/// derivation from its source. A file with neither has no content.
 pub(crate) fn content(
-    named: Option<ContentId>,
+    explicit_id: Option<ContentId>,
     has_source: bool,
-    under: &MountContext,
+    mount_ctx: &MountContext,
     incarnation: Incarnation,
 ) -> Content {
-    match named {
-        Some(named) => Content::Explicit(named),
-        None if has_source => Content::Derived(derivation(under, incarnation)),
+    match explicit_id {
+        Some(explicit_id) => Content::Explicit(explicit_id),
+        None if has_source => Content::Derived(derivation(mount_ctx, incarnation)),
         None => Content::None,
     }
 }
 
-/// What content ids in a mount follow from.
-pub(crate) fn derivation(under: &MountContext, incarnation: Incarnation) -> Derivation {
+/// Returns the per-mount inputs from which content ids are derived.
+pub(crate) fn derivation(mount_ctx: &MountContext, incarnation: Incarnation) -> Derivation {
     Derivation {
         incarnation,
-        generation: under.entry.generation,
+        generation: mount_ctx.entry.generation,
     }
 }
 
-/// The content id of a file.
+/// Returns a file's content id: the stored one, or else one derived from its source. Returns `None`
+/// if it has neither.
 pub(crate) fn content_of(
     file: &FileRecord,
     path: &FsPath,
-    under: &MountContext,
+    mount_ctx: &MountContext,
     incarnation: Incarnation,
 ) -> Option<ContentId> {
     if file.content.is_some() {
         return file.content;
     }
-    let source = source_of(file, path, under)?;
+    let source = source_of(file, path, mount_ctx)?;
     Some(ContentId::derived(
         incarnation,
-        under.id(),
-        under.entry.generation,
+        mount_ctx.id(),
+        mount_ctx.entry.generation,
         &source.key,
         &source.version.identity,
         file.size,
     ))
 }
 
-/// What is told about a place.
-pub(crate) fn status(place: &Place, conf: &PathConf, incarnation: Incarnation) -> FileStatus {
-    let under = place.under.as_ref();
+/// Builds the status that clients see for a resolved path.
+pub(crate) fn status(
+    resolved: &ResolvedPath,
+    conf: &PathConf,
+    incarnation: Incarnation,
+) -> FileStatus {
+    let mount_ctx = resolved.mount_ctx.as_ref();
     let mut status = FileStatus {
-        path: place.path.clone(),
-        inode: place.id,
-        kind: place.inode.kind(),
+        path: resolved.path.clone(),
+        inode: resolved.id,
+        kind: resolved.inode.kind(),
         size: 0,
         modified: Timestamp::default(),
-        id: place.file_id(),
-        changed: place.inode.attributes().changed,
+        id: resolved.file_id(),
+        changed: resolved.inode.attributes().changed,
         maybe_link: false,
         target: None,
         mode: 0,
@@ -166,30 +192,32 @@ pub(crate) fn status(place: &Place, conf: &PathConf, incarnation: Incarnation) -
         block_size: conf.effective_block_size(),
         source: None,
         persistence: Persistence::Persisted,
-        mount: under.map(MountContext::id),
-        mount_point: place.is_mount_point(),
+        mount: mount_ctx.map(MountContext::id),
+        mount_point: resolved.is_mount_point(),
         loaded: false,
-        changed_at: place.changed_at,
+        changed_at: resolved.changed_at,
         checked_at: None,
         freshness: None,
     };
-    let attributes = match &place.inode {
+    let attributes = match &resolved.inode {
         InodeRecord::File(file) => {
             status.size = file.size;
             status.maybe_link = file.maybe_link;
             status.persistence = file.persistence;
             status.target.clone_from(&file.target);
             status.block_size = file.block_size.unwrap_or(status.block_size);
-            status.source = under.and_then(|under| source_of(file, &place.path, under));
-            status.content = under.map_or(Content::None, |under| {
-                content(file.content, file.version.is_some(), under, incarnation)
+            status.source =
+                mount_ctx.and_then(|mount_ctx| source_of(file, &resolved.path, mount_ctx));
+            status.content = mount_ctx.map_or(Content::None, |mount_ctx| {
+                content(file.content, file.version.is_some(), mount_ctx, incarnation)
             });
             &file.attributes
         }
         InodeRecord::Dir(dir) => {
             // Outside mounts there is nothing to load.
-            status.loaded = under.is_none() || dir.loaded == Loaded::Complete;
-            status.source = under.and_then(|under| marker_of(dir, &place.path, under));
+            status.loaded = mount_ctx.is_none() || dir.loaded == Loaded::Complete;
+            status.source =
+                mount_ctx.and_then(|mount_ctx| marker_of(dir, &resolved.path, mount_ctx));
             &dir.attributes
         }
     };
@@ -203,7 +231,8 @@ pub(crate) fn status(place: &Place, conf: &PathConf, incarnation: Incarnation) -
     status
 }
 
-/// The child key of a name in a listing: a directory has a `/` at its end (L1).
+/// Returns the key by which an entry sorts in a listing: its name, followed by `/` for a directory
+/// (L1).
 pub(crate) fn child_key(name: &str, kind: FileKind) -> String {
     match kind {
         FileKind::File => name.to_owned(),
@@ -211,11 +240,11 @@ pub(crate) fn child_key(name: &str, kind: FileKind) -> String {
     }
 }
 
-/// Longest name of an owner or group.
-const MAX_PRINCIPAL: usize = 255;
+/// The maximum length of an owner or group name, in bytes.
+const MAX_PRINCIPAL_LEN: usize = 255;
 
-/// Changes what is not derived from the UFS. No listing can undo it, so it is no change
-/// of the name (L2).
+/// Changes the mode, owner, group or mtime of `path`. These are kept in the namespace and no
+/// listing can undo them, so this does not count as a change of the entry (L2).
 pub(crate) fn set_attributes(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -223,23 +252,23 @@ pub(crate) fn set_attributes(
     change: &AttributeChange,
     expected: &AttributeChange,
 ) -> Step<Outcome> {
-    let mut place = resolve::lookup(txn, path)?
+    let mut resolved = resolve::lookup(txn, path)?
         .map_err(|_| Rejection::on(ErrorKind::NotFound, path, "no such file or directory"))?;
-    if let Some(under) = &place.under {
-        permission::writable(under, path)?;
+    if let Some(mount_ctx) = &resolved.mount_ctx {
+        permission::check_writable(mount_ctx, path)?;
     }
     let conf = settings::effective(txn, path)?;
     // Compare with what clients see, which for a symbolic link is not the stored mode.
-    let current = status(&place, &conf, ctx.incarnation);
+    let current = status(&resolved, &conf, ctx.incarnation);
     if ctx.limits.protects_permissions && !is_expected(&current, expected) {
         let message = "another client has changed the attributes; read them again and retry";
         return Err(Rejection::on(ErrorKind::Conflict, path, message).into());
     }
-    change_attributes(place.inode.attributes_mut(), change, path)?;
-    advance_ctime(place.inode.attributes_mut(), ctx.now);
-    txn.put_inode(place.id, &place.inode);
+    change_attributes(resolved.inode.attributes_mut(), change, path)?;
+    advance_ctime(resolved.inode.attributes_mut(), ctx.now);
+    txn.put_inode(resolved.id, &resolved.inode);
     Ok(Outcome::AttributesSet(status(
-        &place,
+        &resolved,
         &conf,
         ctx.incarnation,
     )))
@@ -252,14 +281,15 @@ fn is_expected(status: &FileStatus, expected: &AttributeChange) -> bool {
         && expected.modified.is_none_or(|time| time == status.modified)
 }
 
-/// Changes attributes. After a refusal some may have changed.
+/// Applies `change` to `attributes`. Rejects an invalid mode or an overlong owner or group name, in
+/// which case `attributes` may be partially updated.
 pub(crate) fn change_attributes(
     attributes: &mut Attributes,
     change: &AttributeChange,
     path: &FsPath,
 ) -> Result<(), Rejection> {
     if let Some(mode) = change.mode {
-        permission::valid_mode(mode, path)?;
+        permission::check_mode(mode, path)?;
         attributes.mode = mode;
     }
     for (name, slot) in [
@@ -267,7 +297,7 @@ pub(crate) fn change_attributes(
         (&change.group, &mut attributes.group),
     ] {
         let Some(name) = name else { continue };
-        if name.len() > MAX_PRINCIPAL {
+        if name.len() > MAX_PRINCIPAL_LEN {
             let message = "an owner or group has at most 255 bytes";
             return Err(Rejection::on(ErrorKind::InvalidArgument, path, message));
         }

@@ -1,10 +1,13 @@
-//! Writing a file: announce, record uploads, publish or give up (W1, W2, W3).
+//! The life cycle of a write: record an intent, record its uploads, then publish or abort (W1, W2,
+//! W3).
 //!
-//! At most one intent lies on a key. The name appears, whole, with the commit; until
-//! then nothing of the write shows. A commit checks what the intent expected once more.
+//! A key has at most one intent. The file appears atomically with the commit, and nothing of the
+//! write is visible before that. The commit checks again that the path still has the version that
+//! the intent expected.
 //!
-//! An overwrite destroys the old version as soon as the store accepts it. A merge that finds the new
-//! object therefore publishes it without waiting for the writer, which may have died (ADR 0045).
+//! An overwrite destroys the old version as soon as the store accepts it. A merge that finds the
+//! new object therefore publishes it without waiting for the writer, which may have died (ADR
+//! 0045).
 
 use arustio_types::meta::command::{
     AttributeChange, BeginWrite, CommitWrite, CreateMode, Outcome, PendingOp, Rejection, WriteGrant,
@@ -15,54 +18,58 @@ use arustio_types::{
     BlockSize, ErrorKind, FileId, FsPath, IntentId, ObjectVersion, Timestamp, WriteId,
 };
 
-use super::resolve::{self, Found, Missing, MountContext, Place};
+use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Step, Txn};
-use super::{dentry, directory, inode, owed, permission, settings, vacate};
+use super::{dentry, directory, inode, move_conflicts, pending_ops, permission, settings};
 use crate::engine::record::{Attributes, FileRecord, InodeRecord};
 
-/// Uploads that one intent remembers; a writer begins one, and one more after each
-/// request that got no answer.
+/// The maximum number of multipart uploads recorded in one intent. A writer starts one upload, and
+/// another after each request that gets no response.
 const MAX_UPLOADS: usize = 64;
-/// Longest upload id.
-const MAX_UPLOAD_ID: usize = 4096;
+/// The maximum length of an upload id, in bytes.
+const MAX_UPLOAD_ID_LEN: usize = 4096;
 
 /// Records a writer's intent (W3).
-pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, asked: &BeginWrite) -> Step<Outcome> {
+pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, request: &BeginWrite) -> Step<Outcome> {
     // The commit supplies the mtime.
     let attributes = AttributeChange {
         modified: None,
-        ..asked.attributes.clone()
+        ..request.attributes.clone()
     };
     // Reject invalid attributes now: once the store has the object, the commit must not fail.
-    inode::change_attributes(&mut inode::made_by(ctx, 0), &attributes, &asked.path)?;
-    let current = resolve::lookup(txn, &asked.path)?;
-    let (under, expected) = match &current {
-        Ok(place) => replaced(txn, ctx, asked, place)?,
-        Err(missing) => (created(txn, ctx, asked, missing)?, None),
+    inode::change_attributes(
+        &mut inode::new_attributes(ctx, 0),
+        &attributes,
+        &request.path,
+    )?;
+    let current = resolve::lookup(txn, &request.path)?;
+    let (mount_ctx, expected) = match &current {
+        Ok(resolved) => prepare_replace(txn, ctx, request, resolved)?,
+        Err(missing) => (prepare_create(txn, ctx, request, missing)?, None),
     };
-    let conf = settings::effective(txn, &asked.path)?;
-    let write_type = asked.write_type.unwrap_or(conf.effective_write_type());
-    settings::available(write_type, &asked.path)?;
-    let block_size = asked.block_size.unwrap_or(conf.effective_block_size());
+    let conf = settings::effective(txn, &request.path)?;
+    let write_type = request.write_type.unwrap_or(conf.effective_write_type());
+    settings::check_write_type(write_type, &request.path)?;
+    let block_size = request.block_size.unwrap_or(conf.effective_block_size());
     let intent = Intent {
-        id: IntentId::new(txn.next(|next| &mut next.intent)?),
-        mount: under.id(),
-        path: asked.path.clone(),
-        key: under.file_key(&asked.path),
+        id: IntentId::new(txn.next_id(|next| &mut next.intent)?),
+        mount: mount_ctx.id(),
+        path: request.path.clone(),
+        key: mount_ctx.file_key(&request.path),
         expected,
-        write_id: asked.write_id,
-        content: asked.content,
+        write_id: request.write_id,
+        content: request.content,
         block_size_log2: block_size.log2(),
         upload_ids: Vec::new(),
         holder: ctx.session,
         in_doubt_until: 0,
         published: false,
-        recorded_at: ctx.at,
+        recorded_at: ctx.log_index,
         recorded_time: ctx.time,
-        file_id: granted_id(ctx, asked, current.as_ref().ok()),
+        file_id: granted_id(ctx, request, current.as_ref().ok()),
         attributes,
     };
-    owed::put_intent(txn, &intent);
+    pending_ops::put_intent(txn, &intent);
     Ok(Outcome::WriteStarted(WriteGrant {
         intent: intent.id,
         mount: intent.mount,
@@ -79,25 +86,29 @@ pub(crate) fn begin(txn: &mut Txn<'_>, ctx: &Context, asked: &BeginWrite) -> Ste
 /// The current id stays only with a writer that has read the current content, because no other
 /// writer can know that it only appends. Any other id from the inode counter may belong to another
 /// file.
-fn granted_id(ctx: &Context, asked: &BeginWrite, current: Option<&Place>) -> Option<FileId> {
-    let id = asked.id?;
-    let Some(place) = current.filter(|place| place.file_id() == id) else {
+fn granted_id(
+    ctx: &Context,
+    request: &BeginWrite,
+    current: Option<&ResolvedPath>,
+) -> Option<FileId> {
+    let id = request.id?;
+    let Some(resolved) = current.filter(|resolved| resolved.file_id() == id) else {
         return id.is_minted().then_some(id);
     };
-    let under = place.under.as_ref()?;
-    let content = inode::content_of(place.file()?, &place.path, under, ctx.incarnation)?;
-    (asked.replaces == Some(content)).then_some(id)
+    let mount_ctx = resolved.mount_ctx.as_ref()?;
+    let content = inode::content_of(resolved.file()?, &resolved.path, mount_ctx, ctx.incarnation)?;
+    (request.replaces == Some(content)).then_some(id)
 }
 
 /// Returns the id of the version that replaces `old`.
 fn id_of_new_version(
     txn: &mut Txn<'_>,
-    asked: &CommitWrite,
+    request: &CommitWrite,
     intent: &Intent,
-    old: &Place,
+    old: &ResolvedPath,
 ) -> Step<FileId> {
     let can_append = old.file().is_some_and(|file| {
-        file.size <= asked.length && file.target.is_none() && asked.target.is_none()
+        file.size <= request.length && file.target.is_none() && request.target.is_none()
     });
     let is_allowed = |id: &FileId| match *id == old.file_id() {
         true => can_append,
@@ -109,93 +120,102 @@ fn id_of_new_version(
     }
 }
 
-fn outside(path: &FsPath) -> Rejection {
+fn outside_mounts(path: &FsPath) -> Rejection {
     let message = "outside mounts only directories exist; mount a UFS first (arustio fs mount)";
     Rejection::on(ErrorKind::Unsupported, path, message)
 }
 
-/// A name that is there: the version that may be replaced.
-fn replaced(
+/// Checks that an existing path may be overwritten. Returns its mount and the object version that
+/// the write will replace.
+fn prepare_replace(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &BeginWrite,
-    place: &Place,
+    request: &BeginWrite,
+    resolved: &ResolvedPath,
 ) -> Step<(MountContext, Option<ObjectVersion>)> {
-    let path = &asked.path;
-    if place.dir().is_some() {
+    let path = &request.path;
+    if resolved.dir().is_some() {
         let message = "it is a directory; name a file in it";
         return Err(Rejection::on(ErrorKind::IsADirectory, path, message).into());
     }
-    let (Some(under), Some(file)) = (&place.under, place.file()) else {
-        return Err(outside(path).into());
+    let (Some(mount_ctx), Some(file)) = (&resolved.mount_ctx, resolved.file()) else {
+        return Err(outside_mounts(path).into());
     };
-    permission::writable(under, path)?;
-    if asked.mode == CreateMode::Exclusive {
-        vacate::await_name(txn, ctx, under, path)?;
+    permission::check_writable(mount_ctx, path)?;
+    if request.mode == CreateMode::Exclusive {
+        move_conflicts::await_name(txn, ctx, mount_ctx, path)?;
         let message = "a file of this name exists; choose another name, or replace it (-f)";
         return Err(Rejection::on(ErrorKind::AlreadyExists, path, message).into());
     }
-    vacate::key(txn, ctx, under, path)?;
-    Ok((under.clone(), file.version.clone()))
+    move_conflicts::await_key_free(txn, ctx, mount_ctx, path)?;
+    Ok((mount_ctx.clone(), file.version.clone()))
 }
 
-/// A name that is not there: its absence is proven, its parents are made.
-fn created(
+/// Checks that a missing path may be created, which requires proof that the store does not have it,
+/// and creates its parents if requested. Returns its mount.
+fn prepare_create(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &BeginWrite,
-    missing: &Missing,
+    request: &BeginWrite,
+    missing: &MissingPath,
 ) -> Step<MountContext> {
-    let path = &asked.path;
-    let Some(under) = &missing.dir.under else {
-        return Err(outside(path).into());
+    let path = &request.path;
+    let Some(mount_ctx) = &missing.dir.mount_ctx else {
+        return Err(outside_mounts(path).into());
     };
-    let loaded = vacate::new_name(txn, ctx, (path, FileKind::File), missing, &asked.proofs)?;
-    if !asked.parents {
+    let loaded = move_conflicts::await_creatable(
+        txn,
+        ctx,
+        (path, FileKind::File),
+        missing,
+        &request.proofs,
+    )?;
+    if !request.parents {
         directory::require_parent(path, missing)?;
     }
     let parents = missing.names.len() - 1;
-    directory::make_missing(txn, ctx, missing, parents, &loaded)?;
-    Ok(under.clone())
+    directory::create_missing(txn, ctx, missing, parents, &loaded)?;
+    Ok(mount_ctx.clone())
 }
 
-/// Records the id of an upload before its first part.
+/// Adds a multipart upload's id to the caller's intent, before the first part is sent.
 pub(crate) fn record_upload(
     txn: &mut Txn<'_>,
     ctx: &Context,
     id: IntentId,
     upload_id: &str,
 ) -> Step<Outcome> {
-    let mut intent = owed::own_intent(txn, ctx, id)?;
-    let refuse = |message: &str| Rejection::on(ErrorKind::InvalidArgument, &intent.path, message);
-    if upload_id.is_empty() || upload_id.len() > MAX_UPLOAD_ID {
-        return Err(refuse("the store's upload id is empty or longer than 4096 bytes").into());
+    let mut intent = pending_ops::held_intent(txn, ctx, id)?;
+    let reject = |message: &str| Rejection::on(ErrorKind::InvalidArgument, &intent.path, message);
+    if upload_id.is_empty() || upload_id.len() > MAX_UPLOAD_ID_LEN {
+        return Err(reject("the store's upload id is empty or longer than 4096 bytes").into());
     }
     if intent.upload_ids.iter().any(|known| known == upload_id) {
         return Ok(Outcome::Done);
     }
     if intent.upload_ids.len() == MAX_UPLOADS {
-        return Err(refuse("one write began more than 64 uploads; abort it and start anew").into());
+        return Err(reject("one write began more than 64 uploads; abort it and start anew").into());
     }
     intent.upload_ids.push(upload_id.to_owned());
-    owed::put_intent(txn, &intent);
+    pending_ops::put_intent(txn, &intent);
     Ok(Outcome::Done)
 }
 
-/// Publishes what was written (W1).
-pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, asked: &CommitWrite) -> Step<Outcome> {
-    let mut intent = owed::own_intent(txn, ctx, asked.intent)?;
+/// Publishes the file that the caller has written (W1). If another version has taken the path,
+/// clears the intent and rejects the commit with `Conflict`.
+pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, request: &CommitWrite) -> Step<Outcome> {
+    let mut intent = pending_ops::held_intent(txn, ctx, request.intent)?;
     if intent.published && !ctx.limits.publishes_on_merge {
-        return published(txn, ctx, &intent.path);
+        return committed_outcome(txn, ctx, &intent.path);
     }
     let current = resolve::find(txn, &intent.path)?;
     let mut as_written = None;
     if intent.published {
-        as_written = amend(txn, ctx, asked, &intent, current)?;
-    } else if as_expected(&current, &intent) {
-        publish(txn, ctx, asked, &intent, current)?;
+        as_written = amend(txn, ctx, request, &intent, current)?;
+    } else if has_expected_version(&current, &intent) {
+        publish(txn, ctx, request, &intent, current)?;
     } else {
-        give_up(txn, ctx, &intent)?;
+        clear_intent(txn, ctx, &intent)?;
         let message = "another version took this name meanwhile; look, then write again";
         return Ok(Outcome::Rejected(Rejection::on(
             ErrorKind::Conflict,
@@ -203,17 +223,17 @@ pub(crate) fn commit(txn: &mut Txn<'_>, ctx: &Context, asked: &CommitWrite) -> S
             message,
         )));
     }
-    let until = asked
+    let until = request
         .in_doubt
-        .map_or(0, |at_most| owed::silent_at(ctx, at_most));
+        .map_or(0, |at_most| pending_ops::in_doubt_deadline(ctx, at_most));
     intent.in_doubt_until = intent.in_doubt_until.max(until);
-    if owed::is_silent(ctx, intent.in_doubt_until) {
-        owed::delete_intent(txn, &intent);
+    if pending_ops::in_doubt_expired(ctx, intent.in_doubt_until) {
+        pending_ops::delete_intent(txn, &intent);
     } else {
         intent.published = true;
-        owed::put_intent(txn, &intent);
+        pending_ops::put_intent(txn, &intent);
     }
-    let mut outcome = published(txn, ctx, &intent.path)?;
+    let mut outcome = committed_outcome(txn, ctx, &intent.path)?;
     // The write took effect before any later change, and a client sets attributes that the response lacks.
     if let (Outcome::Committed(status), Some(written)) = (&mut outcome, as_written) {
         (status.mode, status.modified) = (written.mode, written.modified);
@@ -238,11 +258,11 @@ pub(crate) struct StoredWrite {
 pub(crate) fn publish_stored(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    under: &MountContext,
+    mount_ctx: &MountContext,
     path: &FsPath,
     object: StoredWrite,
 ) -> Step<bool> {
-    let Some(PendingOp::Intent(id)) = owed::on_name(txn, under, path)? else {
+    let Some(PendingOp::Intent(id)) = pending_ops::covering_path(txn, mount_ctx, path)? else {
         return Ok(false);
     };
     let wrote_object = |intent: &Intent| {
@@ -257,7 +277,7 @@ pub(crate) fn publish_stored(
         return Ok(false);
     };
     let current = resolve::find(txn, &intent.path)?;
-    if !as_expected(&current, &intent) {
+    if !has_expected_version(&current, &intent) {
         return Ok(false);
     }
     let commit = CommitWrite {
@@ -280,7 +300,7 @@ pub(crate) fn publish_stored(
         };
     }
     intent.published = true;
-    owed::put_intent(txn, &intent);
+    pending_ops::put_intent(txn, &intent);
     Ok(true)
 }
 
@@ -289,26 +309,26 @@ pub(crate) fn publish_stored(
 fn amend(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &CommitWrite,
+    request: &CommitWrite,
     intent: &Intent,
-    current: Found,
+    current: Resolution,
 ) -> Step<Option<Attributes>> {
-    let Found::Here(place) = current else {
+    let Resolution::Exists(resolved) = current else {
         return Ok(None);
     };
-    let file = place
+    let file = resolved
         .file()
         .filter(|file| file.content == Some(intent.content));
-    let (Some(mut file), Some(parent)) = (file.cloned(), place.parent) else {
+    let (Some(mut file), Some(parent)) = (file.cloned(), resolved.parent) else {
         return Ok(None);
     };
-    file.version = Some(asked.version.clone());
-    file.target.clone_from(&asked.target);
+    file.version = Some(request.version.clone());
+    file.target.clone_from(&request.target);
     let mut written = file.attributes.clone();
-    written.modified = asked.modified;
-    let mut described = written.clone();
-    if inode::change_attributes(&mut described, &asked.attributes, &intent.path).is_ok() {
-        written = described;
+    written.modified = request.modified;
+    let mut with_requested = written.clone();
+    if inode::change_attributes(&mut with_requested, &request.attributes, &intent.path).is_ok() {
+        written = with_requested;
     }
     // Only a merge records an mtime in the intent.
     file.attributes = if intent.attributes.modified.is_some() {
@@ -317,11 +337,11 @@ fn amend(
         written.clone()
     };
     let replaced = (file.attributes != written).then_some(written);
-    if place.file() != Some(&file) {
+    if resolved.file() != Some(&file) {
         inode::advance_ctime(&mut file.attributes, ctx.now);
         let name = intent.path.name().unwrap_or_default();
         let record = InodeRecord::File(file);
-        dentry::link(txn, parent, name, place.id, &record, ctx.at)?;
+        dentry::link(txn, parent, name, resolved.id, &record, ctx.log_index)?;
     }
     Ok(replaced)
 }
@@ -354,26 +374,28 @@ fn with_later_changes(
     written
 }
 
-fn as_expected(current: &Found, intent: &Intent) -> bool {
+fn has_expected_version(current: &Resolution, intent: &Intent) -> bool {
     match current {
-        Found::Here(place) => place
+        Resolution::Exists(resolved) => resolved
             .file()
             .is_some_and(|file| file.version.is_some() && file.version == intent.expected),
-        Found::Missing(missing) => missing.dir.under.is_some() && intent.expected.is_none(),
-        Found::Blocked(_) => false,
+        Resolution::MissingPath(missing) => {
+            missing.dir.mount_ctx.is_some() && intent.expected.is_none()
+        }
+        Resolution::Blocked(_) => false,
     }
 }
 
 fn publish(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &CommitWrite,
+    request: &CommitWrite,
     intent: &Intent,
-    current: Found,
+    current: Resolution,
 ) -> Step<Attributes> {
     let old = match &current {
-        Found::Here(place) => Some(place),
-        Found::Missing(_) | Found::Blocked(_) => None,
+        Resolution::Exists(resolved) => Some(resolved),
+        Resolution::MissingPath(_) | Resolution::Blocked(_) => None,
     };
     let (id, file_id, mut attributes) = match old {
         Some(old) => {
@@ -386,38 +408,49 @@ fn publish(
             inode::advance_ctime(&mut attributes, ctx.now);
             (
                 old.id,
-                id_of_new_version(txn, asked, intent, old)?,
+                id_of_new_version(txn, request, intent, old)?,
                 attributes,
             )
         }
         None => {
-            let mut attributes = inode::made_by(ctx, inode::FILE_MODE);
+            let mut attributes = inode::new_attributes(ctx, inode::FILE_MODE);
             inode::change_attributes(&mut attributes, &intent.attributes, &intent.path)?;
             let id = txn.next_inode()?;
             let minted = intent.file_id.filter(|id| id.is_minted());
             (id, minted.unwrap_or(id.into()), attributes)
         }
     };
-    attributes.modified = asked.modified;
-    if ctx.limits.described {
-        let mut described = attributes.clone();
-        // The store has the object, so the file appears in any case: with attributes that cannot be it
-        // has the usual ones, and its status says so.
-        if inode::change_attributes(&mut described, &asked.attributes, &intent.path).is_ok() {
-            attributes = described;
+    attributes.modified = request.modified;
+    if ctx.limits.attributes_on_create {
+        let mut with_requested = attributes.clone();
+        // The store already has the object, so the file must appear. If the requested attributes
+        // are invalid they are ignored, which the returned status shows.
+        if inode::change_attributes(&mut with_requested, &request.attributes, &intent.path).is_ok()
+        {
+            attributes = with_requested;
         }
     }
     let mut file = FileRecord {
         content: Some(intent.content),
         id: (file_id != id.into()).then_some(file_id),
         block_size: BlockSize::from_log2(intent.block_size_log2),
-        target: asked.target.clone().filter(|_| ctx.limits.links),
-        ..inode::persisted(attributes.clone(), asked.length, asked.version.clone())
+        target: request
+            .target
+            .clone()
+            .filter(|_| ctx.limits.supports_symlinks),
+        ..inode::persisted_file(attributes.clone(), request.length, request.version.clone())
     };
     let parent = directory::ensure_parent(txn, ctx, &intent.path)?;
     file.key = parent.key_to_record(&intent.path, &intent.key);
     let name = intent.path.name().unwrap_or_default();
-    dentry::link(txn, parent.id, name, id, &InodeRecord::File(file), ctx.at)?;
+    dentry::link(
+        txn,
+        parent.id,
+        name,
+        id,
+        &InodeRecord::File(file),
+        ctx.log_index,
+    )?;
     // An append changes the file but not the directory.
     if old.is_none_or(|old| old.file_id() != file_id) {
         dentry::entries_changed(txn, ctx, parent.id)?;
@@ -425,12 +458,12 @@ fn publish(
     Ok(attributes)
 }
 
-fn published(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Outcome> {
+fn committed_outcome(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Outcome> {
     match resolve::lookup(txn, path)? {
-        Ok(place) => {
+        Ok(resolved) => {
             let conf = settings::effective(txn, path)?;
             Ok(Outcome::Committed(inode::status(
-                &place,
+                &resolved,
                 &conf,
                 ctx.incarnation,
             )))
@@ -439,19 +472,20 @@ fn published(txn: &Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Outcome> {
     }
 }
 
-/// Clears an intent whose object is proven not to be there, now or later; or one that
-/// is published and waited for a request without an answer.
+/// Clears an intent whose object is proven never to appear, or a published intent that was only
+/// waiting for an in-doubt request to expire.
 pub(crate) fn abort(txn: &mut Txn<'_>, ctx: &Context, id: IntentId) -> Step<Outcome> {
-    let intent = owed::own_intent(txn, ctx, id)?;
-    let on = intent.path.to_string();
-    owed::await_silence(ctx, PendingOp::Intent(id), on, intent.in_doubt_until)?;
-    give_up(txn, ctx, &intent)?;
+    let intent = pending_ops::held_intent(txn, ctx, id)?;
+    let target = intent.path.to_string();
+    pending_ops::await_in_doubt_expiry(ctx, PendingOp::Intent(id), target, intent.in_doubt_until)?;
+    clear_intent(txn, ctx, &intent)?;
     Ok(Outcome::Done)
 }
 
-/// Clearing counts as a change of the name and a removal in its directory.
-fn give_up(txn: &mut Txn<'_>, ctx: &Context, intent: &Intent) -> Step<()> {
-    owed::delete_intent(txn, intent);
+/// Deletes an intent. This counts as both a change and a removal of its entry, so older listings
+/// are not trusted for it.
+fn clear_intent(txn: &mut Txn<'_>, ctx: &Context, intent: &Intent) -> Step<()> {
+    pending_ops::delete_intent(txn, intent);
     dentry::touch_path(txn, ctx, &intent.path)?;
     Ok(())
 }

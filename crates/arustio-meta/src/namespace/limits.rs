@@ -1,51 +1,58 @@
-//! How much one command may look at, change or free.
+//! The rules of each feature level, including how much one command may read, change or free.
 //!
-//! They decide what `apply` does, so they are the same in every member: constants, and no
-//! settings. A release that changes one, or any other rule, adds a row to [`Limits::SERVERS`],
-//! which the group follows from the entry on at which all members know it.
+//! These values determine the result of `apply`, so they must be identical on every member. They
+//! are therefore constants and not settings. A release that changes a limit or any other rule adds
+//! a row to [`Limits::BY_LEVEL`]. The Raft group uses that row starting with the log entry at which
+//! all members support it.
 //!
-//! Tests make them tiny, so that a directory with twenty names is to them what one with twenty
-//! thousand is to a server.
+//! Tests use tiny limits, so that a directory of 20 entries exercises the same code as one of
+//! 20,000 does on a server.
 
 use std::time::Duration;
 
 use crate::state_machine::{FeatureLevel, ReplicatedTime};
 
-/// The bounds of one command.
+/// The per-command limits and the behavior flags of one feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Names of the namespace that one merge compares with a listing. A merge that reaches
-    /// this bound says how far it came.
-    pub merged: usize,
-    /// Names below a directory that are looked at before it is removed or forgotten.
-    pub surveyed: u64,
-    /// Objects of a directory that get their effects in the command that moves it.
-    pub moved_at_once: usize,
-    /// Names of a larger directory that one step of its move reaches.
-    pub moved_in_a_step: usize,
-    /// Names of discarded trees that one command frees.
-    pub freed: usize,
-    /// One command in so much time frees names: a removed tree of a million must not slow down
-    /// everybody else. With zero each command does.
-    pub freed_every: Duration,
-    /// How long it is remembered which names were removed: a listing that began earlier
-    /// brings no new names.
-    pub removals_kept: Duration,
-    /// A directory that is listed and has no name stays unknown while something is owed below it:
-    /// what makes it show may be objects on their way out of it (U4).
-    pub owed_hides: bool,
-    /// A directory that a look has found is as old as that look, which may then tell what lies in
-    /// it. Else it is as old as the merge, and has to be looked at anew.
-    pub dated_by_look: bool,
-    /// Records say of a file that it is a symbolic link. Else it is a file like others.
-    pub links: bool,
-    /// Whoever publishes a file or makes a directory says what its attributes are. Else they are the
-    /// usual ones, until a command of their own changes them.
-    pub described: bool,
-    /// Paths may say how old names may be that mounted directories show. Else that is not kept.
-    pub names_rest: bool,
-    /// Single names can be changed below both places of a tree that moves. Else they wait for the tree.
-    pub moves_give_way: bool,
+    /// The maximum number of namespace entries that one merge compares with a listing. A merge that
+    /// reaches this limit reports where it stopped.
+    pub max_merged_entries: usize,
+    /// The maximum number of entries under a directory that are inspected before it is deleted or
+    /// dropped from the namespace.
+    pub max_surveyed_entries: u64,
+    /// The maximum number of entries under a directory for which the rename command itself records
+    /// the effects. A larger directory is moved in steps.
+    pub max_inline_move_entries: usize,
+    /// The maximum number of entries that one step of a large directory move processes.
+    pub max_entries_per_move_step: usize,
+    /// The maximum number of entries of discarded trees that one command frees.
+    pub max_freed_entries: usize,
+    /// Only one command per interval of this length frees entries, so that deleting a tree of a
+    /// million files does not slow down other clients. If zero, every command frees entries.
+    pub free_interval: Duration,
+    /// How long the tombstone of a removed entry is kept. A listing that started before an expired
+    /// tombstone cannot add entries.
+    pub removal_retention: Duration,
+    /// If `true`, a merge does not add a newly listed directory while an intent or effect is
+    /// pending under it. The directory may be listed only because of objects that are being moved
+    /// out of it (U4).
+    pub pending_ops_hide_new_dirs: bool,
+    /// If `true`, a directory that a sync discovers dates from the start of that sync, so the same
+    /// sync can also load its contents. Otherwise it dates from the merge and needs another sync.
+    pub dates_dirs_by_sync: bool,
+    /// If `true`, a file's record can mark it as a symbolic link. Otherwise links are stored as
+    /// regular files.
+    pub supports_symlinks: bool,
+    /// If `true`, the command that publishes a file or creates a directory also sets its
+    /// attributes. Otherwise it gets the default attributes until a separate command changes them.
+    pub attributes_on_create: bool,
+    /// If `true`, the `names.ttl` setting, which lets FUSE mounts cache metadata, can be set on a
+    /// path. Otherwise the setting is not stored.
+    pub supports_names_ttl: bool,
+    /// If `true`, individual entries under the old and the new path of a moving directory can be
+    /// changed. Otherwise such commands wait for the whole move.
+    pub allows_changes_during_moves: bool,
     /// A writer can release its intent. Otherwise the intent is held until its session ends.
     pub releases_intents: bool,
     /// A merge with an empty range records which of its files are symbolic links. Otherwise it is
@@ -70,21 +77,21 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// What servers had by the first rules.
-    const FIRST: Self = Self {
-        merged: 10_000,
-        surveyed: 20_000,
-        moved_at_once: 256,
-        moved_in_a_step: 256,
-        freed: 256,
-        freed_every: Duration::ZERO,
-        removals_kept: Duration::from_secs(10 * 60),
-        owed_hides: false,
-        dated_by_look: false,
-        links: false,
-        described: false,
-        names_rest: false,
-        moves_give_way: false,
+    /// The rules of level 1.
+    const LEVEL_1: Self = Self {
+        max_merged_entries: 10_000,
+        max_surveyed_entries: 20_000,
+        max_inline_move_entries: 256,
+        max_entries_per_move_step: 256,
+        max_freed_entries: 256,
+        free_interval: Duration::ZERO,
+        removal_retention: Duration::from_secs(10 * 60),
+        pending_ops_hide_new_dirs: false,
+        dates_dirs_by_sync: false,
+        supports_symlinks: false,
+        attributes_on_create: false,
+        supports_names_ttl: false,
+        allows_changes_during_moves: false,
         releases_intents: false,
         link_merges: false,
         protects_permissions: false,
@@ -95,93 +102,93 @@ impl Limits {
         keeps_later_attributes: false,
     };
 
-    /// What they had by the second ones.
-    const SECOND: Self = Self {
-        // Freeing 256 names takes about 4 ms.
-        freed_every: Duration::from_millis(128),
-        ..Self::FIRST
+    /// The rules of level 2.
+    const LEVEL_2: Self = Self {
+        // Freeing 256 entries takes about 4 ms.
+        free_interval: Duration::from_millis(128),
+        ..Self::LEVEL_1
     };
 
-    /// What they had by the third ones.
-    const THIRD: Self = Self {
-        owed_hides: true,
-        dated_by_look: true,
-        ..Self::SECOND
+    /// The rules of level 3.
+    const LEVEL_3: Self = Self {
+        pending_ops_hide_new_dirs: true,
+        dates_dirs_by_sync: true,
+        ..Self::LEVEL_2
     };
 
-    /// What they had by the fourth ones.
-    const FOURTH: Self = Self {
-        links: true,
-        ..Self::THIRD
+    /// The rules of level 4.
+    const LEVEL_4: Self = Self {
+        supports_symlinks: true,
+        ..Self::LEVEL_3
     };
 
-    /// What they had by the fifth ones.
-    const FIFTH: Self = Self {
-        described: true,
-        names_rest: true,
-        ..Self::FOURTH
+    /// The rules of level 5.
+    const LEVEL_5: Self = Self {
+        attributes_on_create: true,
+        supports_names_ttl: true,
+        ..Self::LEVEL_4
     };
 
     /// The rules of level 6.
-    const SIXTH: Self = Self {
-        moves_give_way: true,
-        ..Self::FIFTH
+    const LEVEL_6: Self = Self {
+        allows_changes_during_moves: true,
+        ..Self::LEVEL_5
     };
 
     /// The rules of level 7.
-    const SEVENTH: Self = Self {
+    const LEVEL_7: Self = Self {
         releases_intents: true,
         link_merges: true,
-        ..Self::SIXTH
+        ..Self::LEVEL_6
     };
 
     /// The rules of level 8.
-    const EIGHTH: Self = Self {
+    const LEVEL_8: Self = Self {
         protects_permissions: true,
         publishes_on_merge: true,
         max_lost_files: 1_000,
         revokes_sessions: true,
         checks_key_length: true,
-        ..Self::SEVENTH
+        ..Self::LEVEL_7
     };
 
     /// The rules of the newest level.
     pub const SERVER: Self = Self {
         keeps_later_attributes: true,
-        ..Self::EIGHTH
+        ..Self::LEVEL_8
     };
 
-    /// What servers have by the rules of each level, the first one's first. A row is never changed.
-    pub const SERVERS: &[Self] = &[
-        Self::FIRST,
-        Self::SECOND,
-        Self::THIRD,
-        Self::FOURTH,
-        Self::FIFTH,
-        Self::SIXTH,
-        Self::SEVENTH,
-        Self::EIGHTH,
+    /// The rules of each feature level, starting with level 1. An existing row must never change.
+    pub const BY_LEVEL: &[Self] = &[
+        Self::LEVEL_1,
+        Self::LEVEL_2,
+        Self::LEVEL_3,
+        Self::LEVEL_4,
+        Self::LEVEL_5,
+        Self::LEVEL_6,
+        Self::LEVEL_7,
+        Self::LEVEL_8,
         Self::SERVER,
     ];
 
-    /// The newest rules that this release knows.
-    pub const NEWEST: FeatureLevel = FeatureLevel::new(Self::SERVERS.len() as u32);
+    /// The newest feature level that this release supports.
+    pub const NEWEST: FeatureLevel = FeatureLevel::new(Self::BY_LEVEL.len() as u32);
 
-    /// As small as they can be and still let everything come to an end; for tests.
+    /// The smallest limits with which every operation still completes, for tests.
     pub const TINY: Self = Self {
-        merged: 3,
-        surveyed: 5,
-        moved_at_once: 2,
-        moved_in_a_step: 2,
-        freed: 2,
-        freed_every: Duration::ZERO,
-        removals_kept: Duration::from_secs(10 * 60),
-        owed_hides: true,
-        dated_by_look: true,
-        links: true,
-        described: true,
-        names_rest: true,
-        moves_give_way: true,
+        max_merged_entries: 3,
+        max_surveyed_entries: 5,
+        max_inline_move_entries: 2,
+        max_entries_per_move_step: 2,
+        max_freed_entries: 2,
+        free_interval: Duration::ZERO,
+        removal_retention: Duration::from_secs(10 * 60),
+        pending_ops_hide_new_dirs: true,
+        dates_dirs_by_sync: true,
+        supports_symlinks: true,
+        attributes_on_create: true,
+        supports_names_ttl: true,
+        allows_changes_during_moves: true,
         releases_intents: true,
         link_merges: true,
         protects_permissions: true,
@@ -194,16 +201,17 @@ impl Limits {
 }
 
 impl Limits {
-    /// Names that a command frees, by its time and that of the command before it.
+    /// Returns how many entries of discarded trees a command at time `now` may free, given the time
+    /// `before` of the previous command.
     ///
-    /// Both stand in the log, so that every member frees the same ones.
-    pub(crate) fn freed_at(&self, before: ReplicatedTime, now: ReplicatedTime) -> usize {
-        let turn = |time: ReplicatedTime| {
-            u128::from(time.millis()).checked_div(self.freed_every.as_millis())
+    /// Both times are in the log, so every member frees the same entries.
+    pub(crate) fn free_budget(&self, before: ReplicatedTime, now: ReplicatedTime) -> usize {
+        let interval_of = |time: ReplicatedTime| {
+            u128::from(time.millis()).checked_div(self.free_interval.as_millis())
         };
-        match (turn(before), turn(now)) {
+        match (interval_of(before), interval_of(now)) {
             (Some(before), Some(now)) if before == now => 0,
-            _ => self.freed,
+            _ => self.max_freed_entries,
         }
     }
 }
@@ -219,21 +227,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_freed_by_one_command_in_so_much_time() {
+    fn only_one_command_per_interval_frees_entries() {
         let limits = Limits::SERVER;
-        let every = u64::try_from(limits.freed_every.as_millis()).unwrap();
+        let interval_millis = u64::try_from(limits.free_interval.as_millis()).unwrap();
         let mut before = ReplicatedTime::default();
         let mut freed = 0;
-        for millis in 0..10 * every {
+        for millis in 0..10 * interval_millis {
             for _ in 0..8 {
                 let now = ReplicatedTime::from_millis(millis);
-                freed += limits.freed_at(before, now);
+                freed += limits.free_budget(before, now);
                 before = now;
             }
         }
-        assert_eq!(freed, 9 * limits.freed);
-        let later = ReplicatedTime::from_millis(100 * every);
-        assert_eq!(limits.freed_at(before, later), limits.freed);
-        assert_eq!(Limits::FIRST.freed_at(later, later), limits.freed);
+        assert_eq!(freed, 9 * limits.max_freed_entries);
+        let later = ReplicatedTime::from_millis(100 * interval_millis);
+        assert_eq!(limits.free_budget(before, later), limits.max_freed_entries);
+        assert_eq!(
+            Limits::LEVEL_1.free_budget(later, later),
+            limits.max_freed_entries
+        );
     }
 }

@@ -1,9 +1,9 @@
-//! Pages of directories, from the records straight into the form in which they travel.
+//! Builds pages of directory listings directly from the stored records into the wire format.
 //!
-//! A page is read in two passes, the names of the directory and then the records that they
-//! lead to, and kept in two buffers meanwhile. What its entries have in common is resolved
-//! once, for the directory; only a directory that is a mount point, or whose objects have
-//! not followed it yet, is a place of its own.
+//! A page is read in two passes, first the directory entries and then their inode records, and each
+//! pass fills one buffer. What the entries have in common is resolved once, for the directory. An
+//! entry is resolved individually only if it is a mount point, is a directory whose objects are
+//! still being moved, or may have its own settings.
 
 use std::ops::Range;
 
@@ -15,8 +15,8 @@ use arustio_types::meta::status::{Content, FileKind, FileStatus, Persistence};
 use arustio_types::path::InvalidPath;
 use arustio_types::{FsPath, InodeId, UfsKey};
 
-use super::query::{View, absent};
-use super::resolve::{self, Found, Place};
+use super::query::{QueryView, absent_response};
+use super::resolve::{self, Resolution, ResolvedPath};
 use super::txn::Read;
 use super::{inode, settings};
 use crate::engine::record::{
@@ -24,28 +24,30 @@ use crate::engine::record::{
 };
 use crate::error::StateMachineError;
 
-/// Answers with a page of a directory.
+/// Returns one page of the listing of `path`: up to `limit` entries whose names sort after `after`.
 pub(super) fn page(
-    view: &View<'_>,
+    view: &QueryView<'_>,
     path: &FsPath,
     after: Option<&str>,
     limit: usize,
 ) -> Read<QueryResponse> {
-    let place = match resolve::find(&view.txn, path)? {
-        Found::Here(place) if place.dir().is_some() => place,
-        Found::Missing(missing) => return absent(view, &missing),
-        Found::Here(file) | Found::Blocked(file) => {
-            return Ok(QueryResponse::Rejected(resolve::blocked(path, &file)));
+    let resolved = match resolve::find(&view.txn, path)? {
+        Resolution::Exists(resolved) if resolved.dir().is_some() => resolved,
+        Resolution::MissingPath(missing) => return absent_response(view, &missing),
+        Resolution::Exists(file) | Resolution::Blocked(file) => {
+            return Ok(QueryResponse::Rejected(resolve::not_a_directory(
+                path, &file,
+            )));
         }
     };
     let limit = limit.clamp(1, MAX_LIST_ENTRIES);
-    let names = Names::read(view, place.id, after, limit)?;
-    let records = Records::read(view, &names)?;
-    let dir = Dir::new(view, place)?;
+    let names = PageNames::read(view, resolved.id, after, limit)?;
+    let records = PageRecords::read(view, &names)?;
+    let dir = ListedDir::new(view, resolved)?;
     let mut entries = Entries::with_capacity(dir.shared(), names.rows.len());
-    for (at, row) in names.rows.iter().enumerate() {
+    for (index, row) in names.rows.iter().enumerate() {
         let name = names.text.get(row.name.clone()).unwrap_or_default();
-        let record = InodeView::decode_stored(records.get(at))?;
+        let record = InodeView::decode_stored(records.get(index))?;
         dir.push(&mut entries, name, &row.entry, record)?;
     }
     let last = names.rows.last().filter(|_| names.rows.len() == limit);
@@ -58,9 +60,9 @@ pub(super) fn page(
     }))
 }
 
-/// Names of a directory.
+/// The directory entries of one page, with their names concatenated in one buffer.
 #[derive(Debug, Default)]
-struct Names {
+struct PageNames {
     text: String,
     rows: Vec<NameRow>,
 }
@@ -71,9 +73,9 @@ struct NameRow {
     entry: DentryRecord,
 }
 
-impl Names {
-    fn read(view: &View<'_>, dir: InodeId, after: Option<&str>, limit: usize) -> Read<Self> {
-        // A name has no NUL, so this is the first name that can follow.
+impl PageNames {
+    fn read(view: &QueryView<'_>, dir: InodeId, after: Option<&str>, limit: usize) -> Read<Self> {
+        // Names never contain NUL, so appending one gives the smallest key after `after`.
         let start = after.map_or_else(String::new, |name| format!("{name}\0"));
         let mut names = Self::default();
         view.txn
@@ -87,24 +89,24 @@ impl Names {
     }
 }
 
-/// The records that names lead to, as they are stored.
+/// The encoded inode records of one page, concatenated in one buffer.
 #[derive(Debug)]
-struct Records {
+struct PageRecords {
     bytes: Vec<u8>,
-    at: Vec<Range<usize>>,
+    ranges: Vec<Range<usize>>,
 }
 
-impl Records {
-    fn read(view: &View<'_>, names: &Names) -> Read<Self> {
+impl PageRecords {
+    fn read(view: &QueryView<'_>, names: &PageNames) -> Read<Self> {
         let ids: Vec<InodeId> = names.rows.iter().map(|row| row.entry.child).collect();
         let mut records = Self {
             bytes: Vec::new(),
-            at: vec![0..0; ids.len()],
+            ranges: vec![0..0; ids.len()],
         };
-        view.txn.each_inode(&ids, &mut |at, value| {
+        view.txn.each_inode(&ids, &mut |index, value| {
             let from = records.bytes.len();
             records.bytes.extend_from_slice(value);
-            if let Some(range) = records.at.get_mut(at) {
+            if let Some(range) = records.ranges.get_mut(index) {
                 *range = from..records.bytes.len();
             }
             Ok(())
@@ -112,70 +114,73 @@ impl Records {
         Ok(records)
     }
 
-    /// Of the name at a place of the page.
-    fn get(&self, at: usize) -> &[u8] {
-        let range = self.at.get(at).cloned();
+    /// Returns the encoded record of the page's entry at `index`.
+    fn get(&self, index: usize) -> &[u8] {
+        let range = self.ranges.get(index).cloned();
         range
             .and_then(|range| self.bytes.get(range))
             .unwrap_or_default()
     }
 }
 
-/// The directory of a page, and what its entries are measured against.
-struct Dir<'v> {
-    view: &'v View<'v>,
-    place: Place,
+/// The directory that is being listed, with the status and settings that its entries inherit.
+struct ListedDir<'v> {
+    view: &'v QueryView<'v>,
+    resolved: ResolvedPath,
     status: FileStatus,
     conf: PathConf,
-    /// A name in it may have settings of its own.
-    own_settings: bool,
+    /// Whether any path under the directory has settings, in which case each entry's settings must
+    /// be looked up.
+    has_settings_below: bool,
 }
 
-impl<'v> Dir<'v> {
-    fn new(view: &'v View<'_>, place: Place) -> Read<Self> {
-        let conf = settings::effective(&view.txn, &place.path)?;
+impl<'v> ListedDir<'v> {
+    fn new(view: &'v QueryView<'_>, resolved: ResolvedPath) -> Read<Self> {
+        let conf = settings::effective(&view.txn, &resolved.path)?;
         Ok(Self {
-            own_settings: settings::any_below(&view.txn, &place.path)?,
-            status: inode::status(&place, &conf, view.identity.incarnation),
+            has_settings_below: settings::any_below(&view.txn, &resolved.path)?,
+            status: inode::status(&resolved, &conf, view.identity.incarnation),
             view,
-            place,
+            resolved,
             conf,
         })
     }
 
     fn shared(&self) -> SharedEntryFields {
-        let under = self.place.under.as_ref();
-        let prefix = under.map(|under| under.marker_at(&self.place.path));
+        let mount_ctx = self.resolved.mount_ctx.as_ref();
+        let prefix = mount_ctx.map(|mount_ctx| mount_ctx.current_dir_key(&self.resolved.path));
         let derivation =
-            under.map(|under| inode::derivation(under, self.view.identity.incarnation));
+            mount_ctx.map(|mount_ctx| inode::derivation(mount_ctx, self.view.identity.incarnation));
         SharedEntryFields::new(&self.status, prefix.unwrap_or_default(), derivation)
     }
 
     fn push(
         &self,
-        to: &mut Entries,
+        entries: &mut Entries,
         name: &str,
-        named: &DentryRecord,
+        dentry: &DentryRecord,
         record: InodeView<'_>,
     ) -> Read<()> {
-        if !resolve::has_path(&self.place.path, name) {
+        if !resolve::has_path(&self.resolved.path, name) {
             return Ok(());
         }
-        let of_its_own = match &record {
+        let needs_resolving = match &record {
             InodeView::File(_) => false,
             InodeView::Dir(dir) => dir.mount.is_some() || dir.origin.is_some(),
         };
-        if self.own_settings || of_its_own {
-            return self.push_place(to, name, named, record.into());
+        if self.has_settings_below || needs_resolving {
+            return self.push_resolved(entries, name, dentry, record.into());
         }
-        to.push(&self.entry(name, named, &record)).map_err(no_name)
+        entries
+            .push(&self.entry(name, dentry, &record))
+            .map_err(invalid_name)
     }
 
-    /// An entry that shares everything with its directory.
+    /// Builds a listing entry that inherits its mount, key prefix and settings from the directory.
     fn entry<'a>(
         &self,
         name: &'a str,
-        named: &DentryRecord,
+        dentry: &DentryRecord,
         record: &'a InodeView<'a>,
     ) -> Entry<'a> {
         let (kind, attributes) = match record {
@@ -191,11 +196,11 @@ impl<'v> Dir<'v> {
         } = attributes;
         let mut entry = Entry {
             name,
-            inode: named.child,
+            inode: dentry.child,
             kind,
             size: 0,
             modified,
-            id: named.child.into(),
+            id: dentry.child.into(),
             changed,
             maybe_link: false,
             target: None,
@@ -209,17 +214,17 @@ impl<'v> Dir<'v> {
             mount: self.status.mount,
             mount_point: false,
             loaded: false,
-            changed_at: named.changed_at,
+            changed_at: dentry.changed_at,
             checked_at: None,
         };
         match record {
-            InodeView::File(file) => self.tell_file(&mut entry, file),
-            InodeView::Dir(dir) => self.tell_dir(&mut entry, dir),
+            InodeView::File(file) => self.fill_file(&mut entry, file),
+            InodeView::Dir(dir) => self.fill_dir(&mut entry, dir),
         }
         entry
     }
 
-    fn tell_file<'a>(&self, entry: &mut Entry<'a>, file: &FileView<'a>) {
+    fn fill_file<'a>(&self, entry: &mut Entry<'a>, file: &FileView<'a>) {
         entry.size = file.size;
         entry.id = file.id.unwrap_or(entry.id);
         entry.maybe_link = file.maybe_link;
@@ -229,7 +234,7 @@ impl<'v> Dir<'v> {
             entry.mode = inode::LINK_MODE;
         }
         entry.block_size = file.block_size.unwrap_or(entry.block_size);
-        if let Some(under) = &self.place.under {
+        if let Some(mount_ctx) = &self.resolved.mount_ctx {
             entry.source = file.version.map(|version| EntrySource {
                 key: file.key,
                 identity: version.identity,
@@ -237,15 +242,15 @@ impl<'v> Dir<'v> {
             });
             let incarnation = self.view.identity.incarnation;
             entry.content =
-                inode::content(file.content, file.version.is_some(), under, incarnation);
+                inode::content(file.content, file.version.is_some(), mount_ctx, incarnation);
         }
     }
 
-    fn tell_dir<'a>(&self, entry: &mut Entry<'a>, dir: &'a DirRecord) {
-        let under = self.place.under.as_ref();
+    fn fill_dir<'a>(&self, entry: &mut Entry<'a>, dir: &'a DirRecord) {
+        let mount_ctx = self.resolved.mount_ctx.as_ref();
         // Outside mounts there is nothing to load.
-        entry.loaded = under.is_none() || dir.loaded == Loaded::Complete;
-        let marker = dir.marker.as_ref().filter(|_| under.is_some());
+        entry.loaded = mount_ctx.is_none() || dir.loaded == Loaded::Complete;
+        let marker = dir.marker.as_ref().filter(|_| mount_ctx.is_some());
         entry.source = marker.map(|Marker { version, key }| EntrySource {
             key: key.as_ref().map(UfsKey::as_str),
             identity: version.identity.as_str(),
@@ -253,27 +258,28 @@ impl<'v> Dir<'v> {
         });
     }
 
-    /// An entry that is told by itself.
-    fn push_place(
+    /// Appends an entry that must be resolved individually, because its mount, key prefix or
+    /// settings may differ from the directory's.
+    fn push_resolved(
         &self,
-        to: &mut Entries,
+        entries: &mut Entries,
         name: &str,
-        named: &DentryRecord,
+        dentry: &DentryRecord,
         record: InodeRecord,
     ) -> Read<()> {
         let txn = &self.view.txn;
-        let place = resolve::entered(txn, &self.place, name, named, record)?;
-        let conf = match self.own_settings {
-            true => settings::own(txn, &place.path)?.inherit_from(&self.conf),
+        let resolved = resolve::resolve_entry(txn, &self.resolved, name, dentry, record)?;
+        let conf = match self.has_settings_below {
+            true => settings::own(txn, &resolved.path)?.inherit_from(&self.conf),
             false => self.conf.clone(),
         };
-        let status = inode::status(&place, &conf, self.view.identity.incarnation);
-        let entry = Entry::from_status(&status, to.shared());
-        to.push(&entry).map_err(no_name)
+        let status = inode::status(&resolved, &conf, self.view.identity.incarnation);
+        let entry = Entry::from_status(&status, entries.shared());
+        entries.push(&entry).map_err(invalid_name)
     }
 }
 
-fn no_name(error: InvalidPath) -> StateMachineError {
+fn invalid_name(error: InvalidPath) -> StateMachineError {
     StateMachineError::Corrupt {
         what: "a name of a directory",
         detail: error.to_string(),

@@ -1,16 +1,16 @@
-//! What a UFS said about a key range comes into the namespace (L1, L2, U3).
+//! Merges a store's listing of a key range into the namespace (L1, L2, U3).
 //!
-//! A merge says what a request saw that began at position `seen`. It is believed where
-//! nothing changed since: a name that changed or was removed later, a directory that is
-//! younger, and whatever lies under an intent or a pending effect are left alone and
-//! reported, to be looked at one by one. Names are removed only in the range that was
-//! listed completely. What is as it was costs no write.
+//! A merge carries the result of a request that started at log index `seen`. It is trusted only for
+//! entries that have not changed since. An entry that was changed or removed later, a directory
+//! that was created later, and anything covered by an intent or a pending effect are left unchanged
+//! and reported, so that the client can sync them individually. Entries are removed only within the
+//! range that was listed completely. An unchanged entry costs no write.
 //!
-//! A directory that a merge adds is as old as the look that found it: had anything been removed
-//! from below its name since, the name itself would be remembered as removed, and not be added.
-//! So the same look may tell what lies in the directory, and no older one.
+//! A directory that a merge adds dates from the start of the sync that found it. If anything under
+//! its path had been removed since, the path itself would have a tombstone and would not be added.
+//! The same sync may therefore load the directory's contents, but an older sync may not.
 //!
-//! Ranges are in key order, where a directory is `name/`: `a.txt` comes before `a/`.
+//! Ranges are in key order, and a directory's key is `name/`, so `a.txt` sorts before `a/`.
 
 use std::collections::BTreeMap;
 
@@ -25,19 +25,21 @@ use arustio_types::{ErrorKind, FsPath, LogIndex, ObjectVersion, Timestamp, UfsKe
 use super::inode::child_key;
 use super::intent::{self, StoredWrite};
 use super::removals::Removals;
-use super::resolve::{self, Found, MountContext, Place};
+use super::resolve::{self, MountContext, Resolution, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{dentry, inode, owed, tree};
+use super::{dentry, inode, pending_ops, tree};
 use crate::engine::record::{
     Attributes, DentryRecord, DirRecord, FileRecord, InodeRecord, Loaded, Marker,
 };
 use crate::mutation::Mutation;
 
-/// What the UFS has under one name.
+/// What a listing shows for one name. A store can have both a file and a directory with the same
+/// name.
 #[derive(Debug, Clone, Default)]
-struct Listed {
+struct ListedEntry {
     file: Option<ListedFile>,
-    /// The marker's version, where one was seen.
+    /// `Some` if the name was listed as a directory. The inner value is the version of its marker,
+    /// if the listing showed one.
     dir: Option<Option<ObjectVersion>>,
 }
 
@@ -55,19 +57,19 @@ impl ListedFile {
         FileRecord {
             target: self.target,
             maybe_link: self.maybe_link,
-            ..inode::persisted(attributes, self.size, self.version)
+            ..inode::persisted_file(attributes, self.size, self.version)
         }
     }
 }
 
-/// A merge at work.
-struct Work<'m> {
-    dir: Place,
-    under: MountContext,
+/// The working state of one merge command.
+struct MergeState<'m> {
+    dir: ResolvedPath,
+    mount_ctx: MountContext,
     seen: LogIndex,
     range: KeyRange,
-    /// Something is announced or owed somewhere in the directory.
-    guarded: bool,
+    /// Whether an intent or effect is pending under the directory, or on a tree that contains it.
+    has_pending_ops: bool,
     removals: Removals,
     report: MergeReport,
     /// The merge found that an entry was added, removed or replaced in the store.
@@ -75,11 +77,11 @@ struct Work<'m> {
     ctx: &'m Context,
 }
 
-/// Brings a listing into the namespace.
-pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, asked: &Merge) -> Step<Outcome> {
-    let links_only = ctx.limits.link_merges && asked.range == KeyRange::none();
-    check(asked, links_only)?;
-    let Some((dir, under)) = still_there(txn, asked)? else {
+/// Merges one page of a store's listing into a directory, and reports what was changed or skipped.
+pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, request: &Merge) -> Step<Outcome> {
+    let links_only = ctx.limits.link_merges && request.range == KeyRange::none();
+    validate(request, links_only)?;
+    let Some((dir, mount_ctx)) = listed_directory(txn, request)? else {
         let moved_on = MergeReport {
             moved_on: true,
             ..MergeReport::default()
@@ -87,43 +89,49 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, asked: &Merge) -> Step<Out
         return Ok(Outcome::Merged(moved_on));
     };
     if links_only {
-        record_links(txn, &dir, &asked.entries)?;
+        record_links(txn, &dir, &request.entries)?;
         return Ok(Outcome::Merged(MergeReport::default()));
     }
-    let (known, range) = known_in(txn, &dir, &asked.range, ctx.limits.merged)?;
-    let mut listed = listed(&dir.path, &asked.entries, &range, ctx.limits.links);
-    let seen = match ctx.rules.has(Mutation::MergeWithoutIndexes) {
+    let (known, range) =
+        entries_in_range(txn, &dir, &request.range, ctx.limits.max_merged_entries)?;
+    let mut listed = group_by_name(
+        &dir.path,
+        &request.entries,
+        &range,
+        ctx.limits.supports_symlinks,
+    );
+    let seen = match ctx.mutations.has(Mutation::MergeWithoutIndexes) {
         true => LogIndex::new(u64::MAX),
-        false => asked.seen,
+        false => request.seen,
     };
-    let removals = Removals::of(txn, dir.id)?;
-    let born_later = dir.dir().is_some_and(|dir| dir.listed_since > seen);
-    let mut work = Work {
-        guarded: owed::guards(txn, &under, &dir.path)?,
+    let removals = Removals::load(txn, dir.id)?;
+    let created_after_listing = dir.dir().is_some_and(|dir| dir.listed_since > seen);
+    let mut work = MergeState {
+        has_pending_ops: pending_ops::affects_dir(txn, &mount_ctx, &dir.path)?,
         removals,
         dir,
-        under,
+        mount_ctx,
         seen,
         report: MergeReport {
-            stale: born_later || removals.forgotten_since(seen),
-            reached: (range != asked.range).then(|| range.to.clone()).flatten(),
+            stale: created_after_listing || removals.expired_since(seen),
+            reached: (range != request.range).then(|| range.to.clone()).flatten(),
             ..MergeReport::default()
         },
         range,
         ctx,
         entries_changed: false,
     };
-    if work.guarded && ctx.limits.publishes_on_merge {
-        work.publish_overwrites(txn, &asked.entries, &known)?;
+    if work.has_pending_ops && ctx.limits.publishes_on_merge {
+        work.publish_overwrites(txn, &request.entries, &known)?;
     }
     for (name, entry) in known {
         let found = listed.remove(&name).unwrap_or_default();
-        work.known(txn, &name, entry, found)?;
+        work.merge_known(txn, &name, entry, found)?;
     }
     for (name, found) in listed {
-        work.unknown(txn, &name, found)?;
+        work.merge_new(txn, &name, found)?;
     }
-    work.loaded(txn)?;
+    work.update_loaded_range(txn)?;
     if work.entries_changed {
         dentry::entries_changed(txn, ctx, work.dir.id)?;
     }
@@ -132,12 +140,12 @@ pub(crate) fn merge(txn: &mut Txn<'_>, ctx: &Context, asked: &Merge) -> Step<Out
 
 /// Records the results of `HEAD` requests for files that may be symbolic links. A result applies only
 /// to the version that it describes, so a stale one changes nothing (L2).
-fn record_links(txn: &mut Txn<'_>, dir: &Place, entries: &[MergeEntry]) -> Read<()> {
-    for (name, found) in listed(&dir.path, entries, &KeyRange::all(), true) {
+fn record_links(txn: &mut Txn<'_>, dir: &ResolvedPath, entries: &[MergeEntry]) -> Read<()> {
+    for (name, found) in group_by_name(&dir.path, entries, &KeyRange::all(), true) {
         let (Some(found), Some(entry)) = (found.file, txn.dentry(dir.id, &name)?) else {
             continue;
         };
-        if let InodeRecord::File(mut file) = txn.named_inode(entry.child)?
+        if let InodeRecord::File(mut file) = txn.linked_inode(entry.child)?
             && file.maybe_link
             && !found.maybe_link
             && file.version == Some(found.version)
@@ -150,16 +158,16 @@ fn record_links(txn: &mut Txn<'_>, dir: &Place, entries: &[MergeEntry]) -> Read<
     Ok(())
 }
 
-fn check(asked: &Merge, links_only: bool) -> Step<()> {
-    let refuse = |message: String| Rejection::on(ErrorKind::InvalidArgument, &asked.dir, message);
-    if asked.entries.len() > MAX_MERGE_ENTRIES {
+fn validate(request: &Merge, links_only: bool) -> Step<()> {
+    let reject = |message: String| Rejection::on(ErrorKind::InvalidArgument, &request.dir, message);
+    if request.entries.len() > MAX_MERGE_ENTRIES {
         let message = format!("a merge has at most {MAX_MERGE_ENTRIES} names; send pages");
-        return Err(refuse(message).into());
+        return Err(reject(message).into());
     }
-    for entry in &asked.entries {
-        if !links_only && !asked.range.contains(&entry_key(entry)) {
+    for entry in &request.entries {
+        if !links_only && !request.range.contains(&entry_key(entry)) {
             let message = format!("{:?} lies outside the range of its merge", entry.name);
-            return Err(refuse(message).into());
+            return Err(reject(message).into());
         }
     }
     Ok(())
@@ -173,29 +181,32 @@ fn entry_key(entry: &MergeEntry) -> String {
     child_key(&entry.name, kind)
 }
 
-/// The directory, if it is still the one that was listed.
-fn still_there(txn: &Txn<'_>, asked: &Merge) -> Read<Option<(Place, MountContext)>> {
-    let Found::Here(place) = resolve::find(txn, &asked.dir)? else {
+/// Returns the directory and its mount, or `None` if the path no longer resolves to the inode and
+/// mount that were listed.
+fn listed_directory(txn: &Txn<'_>, request: &Merge) -> Read<Option<(ResolvedPath, MountContext)>> {
+    let Resolution::Exists(resolved) = resolve::find(txn, &request.dir)? else {
         return Ok(None);
     };
-    let Some(under) = place.under.clone() else {
+    let Some(mount_ctx) = resolved.mount_ctx.clone() else {
         return Ok(None);
     };
-    let same = place.id == asked.dir_inode && under.id() == asked.mount && place.dir().is_some();
-    Ok(same.then_some((place, under)))
+    let same = resolved.id == request.dir_inode
+        && mount_ctx.id() == request.mount
+        && resolved.dir().is_some();
+    Ok(same.then_some((resolved, mount_ctx)))
 }
 
-/// The names of the namespace whose child keys lie in the range, and the part of the
-/// range that they cover.
-fn known_in(
+/// Returns the entries of `dir` whose child keys are in `range`, and the part of the range that
+/// they cover. The covered range ends early if the scan reaches `limit` entries.
+fn entries_in_range(
     txn: &Txn<'_>,
-    dir: &Place,
+    dir: &ResolvedPath,
     range: &KeyRange,
-    most: usize,
+    limit: usize,
 ) -> Read<(BTreeMap<String, DentryRecord>, KeyRange)> {
     let mut known = BTreeMap::new();
     let mut covered = range.clone();
-    // A directory `a` has the key `a/`, which may lie in a range that begins after `a`.
+    // A directory `a` has the key `a/`, which can be in a range that starts after `a`.
     let ends = range.from.char_indices().skip(1).map(|(end, _)| end);
     for end in ends.take_while(|end| *end <= MAX_NAME) {
         let name = &range.from[..end];
@@ -203,9 +214,9 @@ fn known_in(
             known.insert(name.to_owned(), entry);
         }
     }
-    let names = txn.names(dir.id, &range.from, range.to.as_deref(), most + 1)?;
-    for (at, (name, entry)) in names.into_iter().enumerate() {
-        if at == most {
+    let names = txn.names(dir.id, &range.from, range.to.as_deref(), limit + 1)?;
+    for (index, (name, entry)) in names.into_iter().enumerate() {
+        if index == limit {
             covered.to = Some(name);
             break;
         }
@@ -217,19 +228,19 @@ fn known_in(
     Ok((known, covered))
 }
 
-/// What was listed, by name: a file and a directory of one name are two keys. Without `links`
-/// files are nothing but files.
-fn listed(
+/// Groups the listed entries in `range` by name, because a file and a directory with the same name
+/// have different keys. If `links` is `false`, symbolic links are treated as regular files.
+fn group_by_name(
     dir: &FsPath,
     entries: &[MergeEntry],
     range: &KeyRange,
     links: bool,
-) -> BTreeMap<String, Listed> {
-    let mut found: BTreeMap<String, Listed> = BTreeMap::new();
+) -> BTreeMap<String, ListedEntry> {
+    let mut found: BTreeMap<String, ListedEntry> = BTreeMap::new();
     for entry in entries {
-        // What cannot be a name is the client's to report (U3); here it is nobody's.
-        let nameless = name_fault(&entry.name).is_some() || !resolve::has_path(dir, &entry.name);
-        if nameless || !range.contains(&entry_key(entry)) {
+        // Skip keys that are not valid paths. The client is responsible for reporting them (U3).
+        let is_invalid = name_fault(&entry.name).is_some() || !resolve::has_path(dir, &entry.name);
+        if is_invalid || !range.contains(&entry_key(entry)) {
             continue;
         }
         let slot = found.entry(entry.name.clone()).or_default();
@@ -257,7 +268,7 @@ fn listed(
     found
 }
 
-impl Work<'_> {
+impl MergeState<'_> {
     fn path(&self, name: &str) -> Read<FsPath> {
         resolve::path_in(&self.dir.path, name)
     }
@@ -266,15 +277,16 @@ impl Work<'_> {
         self.report.skipped.push(name.to_owned());
     }
 
-    /// Whether a name may be changed on the word of this listing.
-    fn believed(&self, txn: &Txn<'_>, name: &str, changed_at: LogIndex) -> Read<bool> {
+    /// Returns `true` if this listing may change the entry `name`: it has not changed since the
+    /// listing started, and no intent or effect covers it.
+    fn is_trusted(&self, txn: &Txn<'_>, name: &str, changed_at: LogIndex) -> Read<bool> {
         if changed_at > self.seen {
             return Ok(false);
         }
-        if !self.guarded {
+        if !self.has_pending_ops {
             return Ok(true);
         }
-        Ok(owed::on_name(txn, &self.under, &self.path(name)?)?.is_none())
+        Ok(pending_ops::covering_path(txn, &self.mount_ctx, &self.path(name)?)?.is_none())
     }
 
     /// Publishes the unfinished overwrites whose objects are among `entries`. The write id proves
@@ -305,7 +317,7 @@ impl Work<'_> {
                     target: target.clone(),
                 };
                 let path = self.path(&entry.name)?;
-                if intent::publish_stored(txn, self.ctx, &self.under, &path, object)? {
+                if intent::publish_stored(txn, self.ctx, &self.mount_ctx, &path, object)? {
                     self.report.changed += 1;
                 }
             }
@@ -313,28 +325,28 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// A name that the namespace has, in the range.
-    fn known(
+    /// Reconciles an existing entry in the merge's range with what the listing shows for its name.
+    fn merge_known(
         &mut self,
         txn: &mut Txn<'_>,
         name: &str,
         entry: DentryRecord,
-        found: Listed,
+        found: ListedEntry,
     ) -> Read<()> {
         match entry.kind {
-            FileKind::File => self.known_file(txn, name, entry, found),
-            FileKind::Directory => self.known_dir(txn, name, entry, found),
+            FileKind::File => self.merge_known_file(txn, name, entry, found),
+            FileKind::Directory => self.merge_known_dir(txn, name, entry, found),
         }
     }
 
-    fn known_file(
+    fn merge_known_file(
         &mut self,
         txn: &mut Txn<'_>,
         name: &str,
         entry: DentryRecord,
-        found: Listed,
+        found: ListedEntry,
     ) -> Read<()> {
-        let InodeRecord::File(mut file) = txn.named_inode(entry.child)? else {
+        let InodeRecord::File(mut file) = txn.linked_inode(entry.child)? else {
             return Ok(());
         };
         let listed = match (&found.dir, found.file) {
@@ -344,7 +356,7 @@ impl Work<'_> {
         };
         if let Some(listed) = &listed
             && file.version.as_ref() == Some(&listed.version)
-            && self.is_at_home(name, entry.kind, file.key.as_ref())?
+            && self.key_matches_path(name, entry.kind, file.key.as_ref())?
         {
             let new_target = listed.target.is_some() && listed.target != file.target;
             if new_target || (file.maybe_link && !listed.maybe_link) {
@@ -354,7 +366,7 @@ impl Work<'_> {
             }
             return Ok(());
         }
-        if !self.believed(txn, name, entry.changed_at)? {
+        if !self.is_trusted(txn, name, entry.changed_at)? {
             self.skip(name);
             return Ok(());
         }
@@ -369,19 +381,27 @@ impl Work<'_> {
             id,
             ..listed.record(file.attributes)
         });
-        dentry::link(txn, self.dir.id, name, entry.child, &inode, self.ctx.at)?;
+        dentry::link(
+            txn,
+            self.dir.id,
+            name,
+            entry.child,
+            &inode,
+            self.ctx.log_index,
+        )?;
         self.report.changed += 1;
         Ok(())
     }
 
-    /// Whether the object of a name lies where its path says.
-    fn is_at_home(&self, name: &str, kind: FileKind, key: Option<&UfsKey>) -> Read<bool> {
+    /// Returns `true` if the entry's object is at the key that its path implies. `key` is the
+    /// explicit key in the entry's record, if any.
+    fn key_matches_path(&self, name: &str, kind: FileKind, key: Option<&UfsKey>) -> Read<bool> {
         let Some(key) = key else { return Ok(true) };
         let path = self.path(name)?;
         Ok(*key
             == match kind {
-                FileKind::File => self.under.file_key(&path),
-                FileKind::Directory => self.under.dir_key(&path),
+                FileKind::File => self.mount_ctx.file_key(&path),
+                FileKind::Directory => self.mount_ctx.dir_key(&path),
             })
     }
 
@@ -396,8 +416,9 @@ impl Work<'_> {
         txn.delete_inode(entry.child);
         match dir {
             Some(marker) => {
-                // Of what was removed below the name, the file in its place knew nothing.
-                self.add_dir(txn, name, marker, self.ctx.at)?;
+                // The replaced file has no history of removals under its path, so the directory
+                // dates from this command.
+                self.add_dir(txn, name, marker, self.ctx.log_index)?;
                 self.report.changed += 1;
             }
             None => self.report.removed += 1,
@@ -405,23 +426,23 @@ impl Work<'_> {
         Ok(())
     }
 
-    fn known_dir(
+    fn merge_known_dir(
         &mut self,
         txn: &mut Txn<'_>,
         name: &str,
         entry: DentryRecord,
-        found: Listed,
+        found: ListedEntry,
     ) -> Read<()> {
         match found.dir {
             Some(marker) => self.refresh_marker(txn, name, entry, marker),
             None => {
-                if !self.forget_dir(txn, name, entry)? {
+                if !self.remove_dir(txn, name, entry)? {
                     return Ok(());
                 }
                 match found.file {
                     Some(file) => self.add_file(txn, name, file)?,
-                    // A file of this name has a key that another page may have had, when the
-                    // directory still stood in its way.
+                    // A file with this name may have been listed on another page, and ignored
+                    // because the directory still existed.
                     None if !self.range.contains(name) => self.skip(name),
                     None => {}
                 }
@@ -430,7 +451,8 @@ impl Work<'_> {
         }
     }
 
-    /// A marker's version that was not known; where none was listed, none was looked for.
+    /// Updates a directory's marker if the listing shows a different one. A `marker` of `None`
+    /// changes nothing, because it means that the listing did not check for one.
     fn refresh_marker(
         &mut self,
         txn: &mut Txn<'_>,
@@ -442,35 +464,52 @@ impl Work<'_> {
         let mut record = dentry::dir_record(txn, entry.child)?;
         let known = record.marker.as_ref();
         if let Some(known) = known.filter(|known| known.version == version)
-            && self.is_at_home(name, entry.kind, known.key.as_ref())?
+            && self.key_matches_path(name, entry.kind, known.key.as_ref())?
         {
             return Ok(());
         }
-        if !self.believed(txn, name, entry.changed_at)? {
+        if !self.is_trusted(txn, name, entry.changed_at)? {
             self.skip(name);
             return Ok(());
         }
         record.marker = Some(Marker { version, key: None });
         let inode = InodeRecord::Dir(record);
-        dentry::link(txn, self.dir.id, name, entry.child, &inode, self.ctx.at)?;
+        dentry::link(
+            txn,
+            self.dir.id,
+            name,
+            entry.child,
+            &inode,
+            self.ctx.log_index,
+        )?;
         self.report.changed += 1;
         Ok(())
     }
 
-    /// A directory that the UFS no longer has. It goes only if nothing in it changed
-    /// after the look, and if that can be seen at once: a larger one has to be emptied by
-    /// listings of its own. Says whether it went.
-    fn forget_dir(&mut self, txn: &mut Txn<'_>, name: &str, entry: DentryRecord) -> Read<bool> {
+    /// Removes a directory that the store no longer has, and returns whether it did.
+    ///
+    /// The directory is removed only if nothing in it has changed since the listing started, and
+    /// only if it is small enough to check that in one command. A larger directory must first be
+    /// emptied by syncing it separately.
+    fn remove_dir(&mut self, txn: &mut Txn<'_>, name: &str, entry: DentryRecord) -> Read<bool> {
         let path = self.path(name)?;
-        if holds_mount(txn, &path)? {
+        if contains_mount(txn, &path)? {
             return Ok(false);
         }
-        let believed = self.believed(txn, name, entry.changed_at)?;
-        if !believed || (self.guarded && owed::below(txn, &self.under, &path)?.is_some()) {
+        let is_trusted = self.is_trusted(txn, name, entry.changed_at)?;
+        if !is_trusted
+            || (self.has_pending_ops
+                && pending_ops::first_below(txn, &self.mount_ctx, &path)?.is_some())
+        {
             self.skip(name);
             return Ok(false);
         }
-        let survey = tree::survey(txn, entry.child, &path, self.ctx.limits.surveyed)?;
+        let survey = tree::survey(
+            txn,
+            entry.child,
+            &path,
+            self.ctx.limits.max_surveyed_entries,
+        )?;
         if survey.newest > self.seen {
             self.skip(name);
             return Ok(false);
@@ -486,23 +525,23 @@ impl Work<'_> {
         Ok(true)
     }
 
-    /// A name that the namespace does not have, or has as the other kind outside the
-    /// range.
-    fn unknown(&mut self, txn: &mut Txn<'_>, name: &str, found: Listed) -> Read<()> {
+    /// Merges a listed name that the namespace does not have, or has only as the other kind (file
+    /// or directory) with a key outside the range.
+    fn merge_new(&mut self, txn: &mut Txn<'_>, name: &str, found: ListedEntry) -> Read<()> {
         if let Some(entry) = txn.dentry(self.dir.id, name)? {
-            // Already handled, or its key lies outside the range: a directory whose file
-            // was listed stays (U3), a file whose directory was listed gives way.
+            // The entry is already handled, or its key is outside the range. A directory stays if a
+            // file of the same name was listed (U3). A file is replaced if a directory was listed.
             return match (entry.kind, found.dir.is_some()) {
-                (FileKind::File, true) => self.known_file(txn, name, entry, found),
+                (FileKind::File, true) => self.merge_known_file(txn, name, entry, found),
                 _ => Ok(()),
             };
         }
         if self.report.stale {
             return Ok(());
         }
-        let removed = self.removals.after(txn, name, self.seen)?;
-        let hidden = found.dir.is_some() && self.is_owed_below(txn, name)?;
-        if removed || hidden || !self.believed(txn, name, LogIndex::new(0))? {
+        let removed = self.removals.removed_since(txn, name, self.seen)?;
+        let hidden = found.dir.is_some() && self.has_pending_ops_below(txn, name)?;
+        if removed || hidden || !self.is_trusted(txn, name, LogIndex::new(0))? {
             self.skip(name);
             return Ok(());
         }
@@ -511,7 +550,7 @@ impl Work<'_> {
             None => FileKind::File,
         };
         match (found.dir, found.file) {
-            (Some(marker), _) => self.add_dir(txn, name, marker, self.born())?,
+            (Some(marker), _) => self.add_dir(txn, name, marker, self.new_dir_index())?,
             (None, Some(file)) => self.add_file(txn, name, file)?,
             (None, None) => return Ok(()),
         }
@@ -531,19 +570,21 @@ impl Work<'_> {
         })
     }
 
-    /// Whether what makes a directory show may be on its way out of it.
-    fn is_owed_below(&self, txn: &Txn<'_>, name: &str) -> Read<bool> {
-        if !self.guarded || !self.ctx.limits.owed_hides {
+    /// Returns `true` if an intent or effect is pending under the directory `name`. The directory
+    /// may then be listed only because of objects that are about to leave it.
+    fn has_pending_ops_below(&self, txn: &Txn<'_>, name: &str) -> Read<bool> {
+        if !self.has_pending_ops || !self.ctx.limits.pending_ops_hide_new_dirs {
             return Ok(false);
         }
-        Ok(owed::below(txn, &self.under, &self.path(name)?)?.is_some())
+        Ok(pending_ops::first_below(txn, &self.mount_ctx, &self.path(name)?)?.is_some())
     }
 
-    /// Since when a directory is there that was not known.
-    fn born(&self) -> LogIndex {
-        match self.ctx.limits.dated_by_look {
-            true => self.seen.min(self.ctx.at),
-            false => self.ctx.at,
+    /// Returns the log index from which a directory that this merge discovers is considered to
+    /// exist.
+    fn new_dir_index(&self) -> LogIndex {
+        match self.ctx.limits.dates_dirs_by_sync {
+            true => self.seen.min(self.ctx.log_index),
+            false => self.ctx.log_index,
         }
     }
 
@@ -554,7 +595,7 @@ impl Work<'_> {
         marker: Option<ObjectVersion>,
         since: LogIndex,
     ) -> Read<()> {
-        let attributes = inode::found(self.ctx.now, inode::DIR_MODE);
+        let attributes = inode::discovered_attributes(self.ctx.now, inode::DIR_MODE);
         let record = DirRecord {
             marker: marker.map(|version| Marker { version, key: None }),
             ..inode::new_dir(attributes, since, Loaded::None)
@@ -565,14 +606,15 @@ impl Work<'_> {
     }
 
     fn add_file(&mut self, txn: &mut Txn<'_>, name: &str, file: ListedFile) -> Read<()> {
-        let attributes = inode::found(file.modified, inode::FILE_MODE);
+        let attributes = inode::discovered_attributes(file.modified, inode::FILE_MODE);
         let id = txn.next_inode()?;
         let inode = InodeRecord::File(file.record(attributes));
-        dentry::link(txn, self.dir.id, name, id, &inode, self.ctx.at)
+        dentry::link(txn, self.dir.id, name, id, &inode, self.ctx.log_index)
     }
 
-    /// Extends what of the directory is loaded.
-    fn loaded(&mut self, txn: &mut Txn<'_>) -> Read<()> {
+    /// Extends the directory's loaded key range by the range of this merge, unless the merge is
+    /// stale.
+    fn update_loaded_range(&mut self, txn: &mut Txn<'_>) -> Read<()> {
         if self.report.stale {
             return Ok(());
         }
@@ -602,7 +644,7 @@ fn extend(loaded: &Loaded, range: &KeyRange) -> Loaded {
     }
 }
 
-fn holds_mount(txn: &Txn<'_>, path: &FsPath) -> Read<bool> {
+fn contains_mount(txn: &Txn<'_>, path: &FsPath) -> Read<bool> {
     let mounts = txn.mounts()?;
     Ok(mounts.iter().any(|mount| mount.spec.path.starts_with(path)))
 }
@@ -619,7 +661,7 @@ mod tests {
     }
 
     #[test]
-    fn l1_only_adjoining_ranges_extend_what_is_loaded() {
+    fn l1_only_adjacent_ranges_extend_the_loaded_range() {
         let none = Loaded::None;
         assert_eq!(extend(&none, &KeyRange::all()), Loaded::Complete);
         let first = extend(&none, &range("", Some("m")));

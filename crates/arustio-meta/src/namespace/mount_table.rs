@@ -1,4 +1,4 @@
-//! Which UFS stands where (N7, N8).
+//! The mount table: which store is mounted at which path (N7, N8).
 
 use arustio_types::meta::command::{Outcome, Rejection};
 use arustio_types::meta::credential::Credential;
@@ -6,53 +6,55 @@ use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::mount::{MountEntry, MountSpec};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId};
 
-use super::resolve::{self, Place};
+use super::resolve::{self, ResolvedPath};
 use super::txn::{Context, Read, Step, Txn};
-use super::{credential, dentry, directory, inode, owed, settings, tree};
+use super::{credential, dentry, directory, inode, pending_ops, settings, tree};
 use crate::engine::record::{DirRecord, InodeRecord, Loaded};
 use crate::engine::{Family, key};
 
-/// Most mounts of a cluster.
+/// The maximum number of mounts in a cluster.
 const MAX_MOUNTS: usize = 10_000;
-/// Abandoned intents and effects that an unmount ends; more is refused.
+/// The maximum number of intents and effects that a forced unmount abandons. With more, the unmount
+/// is rejected.
 const MAX_ABANDONED: usize = 100_000;
-/// Of these so many are named.
-const MAX_NAMED: usize = 1_000;
+/// The maximum number of abandoned operations that an unmount lists in its outcome. The rest are
+/// only counted.
+const MAX_ABANDONED_LISTED: usize = 1_000;
 
-fn refuse(kind: ErrorKind, path: &FsPath, message: impl Into<String>) -> super::txn::CommandAbort {
+fn reject(kind: ErrorKind, path: &FsPath, message: impl Into<String>) -> super::txn::CommandAbort {
     Rejection::on(kind, path, message).into()
 }
 
-/// Mounts a UFS.
+/// Mounts a store at `spec.path`. Repeating an identical mount succeeds and changes nothing.
 pub(crate) fn mount(txn: &mut Txn<'_>, ctx: &Context, spec: &MountSpec) -> Step<Outcome> {
     let mounts = txn.mounts()?;
     if let Some(existing) = mounts.iter().find(|mount| mount.spec.path == spec.path) {
-        return mounted_before(existing, spec);
+        return already_mounted(existing, spec);
     }
     if mounts.len() >= MAX_MOUNTS {
         let message = format!("there are {MAX_MOUNTS} mounts already; unmount one first");
-        return Err(refuse(ErrorKind::NoSpace, &spec.path, message));
+        return Err(reject(ErrorKind::NoSpace, &spec.path, message));
     }
-    refuse_overlap(&mounts, spec)?;
-    let place = mount_point(txn, ctx, &spec.path)?;
-    let id = MountId::new(txn.next(|next| &mut next.mount)?);
+    reject_overlap(&mounts, spec)?;
+    let resolved = mount_point(txn, ctx, &spec.path)?;
+    let id = MountId::new(txn.next_id(|next| &mut next.mount)?);
     credential::store(txn, id, &spec.credential)?;
     let entry = MountEntry {
         id,
         generation: 1,
-        root: place.id,
+        root: resolved.id,
         spec: without_credential(spec),
     };
     txn.put(Family::Mounts, key::mount(id), &entry);
     let DirRecord {
         attributes, parent, ..
-    } = dentry::dir_record(txn, place.id)?;
+    } = dentry::dir_record(txn, resolved.id)?;
     let record = DirRecord {
         parent,
         mount: Some(id),
-        ..inode::new_dir(attributes, ctx.at, Loaded::None)
+        ..inode::new_dir(attributes, ctx.log_index, Loaded::None)
     };
-    txn.put_inode(place.id, &InodeRecord::Dir(record));
+    txn.put_inode(resolved.id, &InodeRecord::Dir(record));
     Ok(Outcome::Mounted {
         entry,
         already: false,
@@ -66,63 +68,64 @@ fn without_credential(spec: &MountSpec) -> MountSpec {
     }
 }
 
-fn mounted_before(existing: &MountEntry, spec: &MountSpec) -> Step<Outcome> {
-    let own = &existing.spec;
-    let same = own.uri == spec.uri
-        && own.options == spec.options
-        && own.readonly == spec.readonly
-        && own.shared == spec.shared;
+fn already_mounted(existing: &MountEntry, spec: &MountSpec) -> Step<Outcome> {
+    let current = &existing.spec;
+    let same = current.uri == spec.uri
+        && current.options == spec.options
+        && current.readonly == spec.readonly
+        && current.shared == spec.shared;
     if same {
         return Ok(Outcome::Mounted {
             entry: existing.clone(),
             already: true,
         });
     }
-    let message = if own.uri == spec.uri {
+    let message = if current.uri == spec.uri {
         "it is mounted with other options; change them with arustio fs update-mount, or unmount \
          it first"
             .to_owned()
     } else {
         format!(
             "{} is mounted here; choose another path, or first: arustio fs unmount {}",
-            own.uri, own.path
+            current.uri, current.path
         )
     };
-    Err(refuse(ErrorKind::AlreadyExists, &spec.path, message))
+    Err(reject(ErrorKind::AlreadyExists, &spec.path, message))
 }
 
-/// The directory that is mounted on, made where it is missing.
-fn mount_point(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<Place> {
-    let place = match resolve::lookup(txn, path)? {
-        Ok(place) => place,
+/// Returns the directory to mount on, creating it if it is missing. Rejects a file or a directory
+/// that is not empty.
+fn mount_point(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<ResolvedPath> {
+    let resolved = match resolve::lookup(txn, path)? {
+        Ok(resolved) => resolved,
         Err(missing) => {
-            if let Some(under) = &missing.dir.under {
-                owed::await_name(txn, ctx, under, path)?;
+            if let Some(mount_ctx) = &missing.dir.mount_ctx {
+                pending_ops::await_name(txn, ctx, mount_ctx, path)?;
             }
             let count = missing.names.len();
-            let mut made = directory::make_missing(txn, ctx, &missing, count, &Loaded::None)?;
+            let mut made = directory::create_missing(txn, ctx, &missing, count, &Loaded::None)?;
             return Ok(made.pop().unwrap_or(missing.dir));
         }
     };
-    if let Some(under) = &place.under {
-        owed::await_name(txn, ctx, under, path)?;
-        owed::await_below(txn, ctx, under, path)?;
+    if let Some(mount_ctx) = &resolved.mount_ctx {
+        pending_ops::await_name(txn, ctx, mount_ctx, path)?;
+        pending_ops::await_below(txn, ctx, mount_ctx, path)?;
     }
-    match place.dir() {
+    match resolved.dir() {
         None => {
             let message = "a file stands there; mount on a directory or a path that does not exist";
-            Err(refuse(ErrorKind::NotADirectory, path, message))
+            Err(reject(ErrorKind::NotADirectory, path, message))
         }
         Some(dir) if dir.children > 0 => {
             let message = "the directory is not empty, and a mount would hide what is in it; \
                            choose an empty one or a path that does not exist";
-            Err(refuse(ErrorKind::Conflict, path, message))
+            Err(reject(ErrorKind::Conflict, path, message))
         }
-        Some(_) => Ok(place),
+        Some(_) => Ok(resolved),
     }
 }
 
-/// What tells two stores apart, and where in the store a URI points.
+/// The identity of a mount's store and the key prefix within it, used to detect overlapping mounts.
 struct Location<'s> {
     scheme: &'s str,
     authority: &'s str,
@@ -152,60 +155,61 @@ impl<'s> Location<'s> {
             && self.authority == other.authority
             && self.endpoint == other.endpoint
             && self.bound_to == other.bound_to;
-        same_store && (below(self.prefix, other.prefix) || below(other.prefix, self.prefix))
+        same_store && (is_within(self.prefix, other.prefix) || is_within(other.prefix, self.prefix))
     }
 }
 
-fn below(path: &str, ancestor: &str) -> bool {
+fn is_within(path: &str, ancestor: &str) -> bool {
     ancestor.is_empty()
         || path
             .strip_prefix(ancestor)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Two mounts may share objects only if at most one of them is writable (N7).
-fn refuse_overlap(mounts: &[MountEntry], spec: &MountSpec) -> Step<()> {
+/// Rejects a writable mount that overlaps another writable mount in the same store (N7).
+fn reject_overlap(mounts: &[MountEntry], spec: &MountSpec) -> Step<()> {
     let location = Location::of(spec);
-    let clash = mounts.iter().find(|mount| {
+    let conflict = mounts.iter().find(|mount| {
         let other = &mount.spec;
         other.path != spec.path
             && !(other.readonly || spec.readonly)
             && location.overlaps(&Location::of(other))
     });
-    match clash {
+    match conflict {
         None => Ok(()),
         Some(mount) => {
             let message = format!(
                 "{} overlaps {}, which is mounted writable at {}; mount one of them with --readonly",
                 spec.uri, mount.spec.uri, mount.spec.path
             );
-            Err(refuse(ErrorKind::Conflict, &spec.path, message))
+            Err(reject(ErrorKind::Conflict, &spec.path, message))
         }
     }
 }
 
-fn existing(txn: &Txn<'_>, path: &FsPath) -> Step<MountEntry> {
+fn find_mount(txn: &Txn<'_>, path: &FsPath) -> Step<MountEntry> {
     let mounts = txn.mounts()?;
     let found = mounts.into_iter().find(|mount| mount.spec.path == *path);
     found.ok_or_else(|| {
         let message = "nothing is mounted there; arustio fs list shows the mounts";
-        refuse(ErrorKind::NotFound, path, message)
+        reject(ErrorKind::NotFound, path, message)
     })
 }
 
-/// Replaces options and credential in place.
+/// Replaces the options and the credential of an existing mount. Rejects a change of its URI.
 pub(crate) fn update(txn: &mut Txn<'_>, spec: &MountSpec) -> Step<Outcome> {
-    let mut entry = existing(txn, &spec.path)?;
+    let mut entry = find_mount(txn, &spec.path)?;
     if entry.spec.uri != spec.uri {
         let message = format!(
             "it is a mount of {}; to put {} there, unmount it first",
             entry.spec.uri, spec.uri
         );
-        return Err(refuse(ErrorKind::Unsupported, &spec.path, message));
+        return Err(reject(ErrorKind::Unsupported, &spec.path, message));
     }
-    refuse_overlap(&txn.mounts()?, spec)?;
+    reject_overlap(&txn.mounts()?, spec)?;
     credential::store(txn, entry.id, &spec.credential)?;
-    // Nothing that was cached of another store is taken for this one's.
+    // A new generation changes the derived content ids, so blocks cached from the previous store
+    // are not reused.
     if !entry.spec.refers_to_same_data(spec) {
         entry.generation += 1;
     }
@@ -217,14 +221,15 @@ pub(crate) fn update(txn: &mut Txn<'_>, spec: &MountSpec) -> Step<Outcome> {
     })
 }
 
-/// Forgets a mount and its subtree (N8).
+/// Removes a mount and its subtree from the namespace, without changing the store (N8). Pending
+/// operations cause a rejection, unless `force` is set to abandon them.
 pub(crate) fn unmount(
     txn: &mut Txn<'_>,
     ctx: &Context,
     path: &FsPath,
     force: bool,
 ) -> Step<Outcome> {
-    let entry = existing(txn, path)?;
+    let entry = find_mount(txn, path)?;
     if let Some(inner) = txn
         .mounts()?
         .into_iter()
@@ -232,12 +237,12 @@ pub(crate) fn unmount(
     {
         let inner = inner.spec.path;
         let message = format!("the mount {inner} lies below it; first: arustio fs unmount {inner}");
-        return Err(refuse(ErrorKind::Conflict, path, message));
+        return Err(reject(ErrorKind::Conflict, path, message));
     }
     let abandoned = abandon(txn, path, &entry, force)?;
     txn.delete(Family::Mounts, key::mount(entry.id));
-    credential::forget(txn, entry.id);
-    settings::forget_below(txn, path)?;
+    credential::delete(txn, entry.id);
+    settings::delete_below(txn, path)?;
     empty_mount_point(txn, ctx, path)?;
     Ok(Outcome::Unmounted {
         mount: entry.id,
@@ -246,57 +251,58 @@ pub(crate) fn unmount(
 }
 
 fn abandon(txn: &mut Txn<'_>, path: &FsPath, entry: &MountEntry, force: bool) -> Step<Vec<String>> {
-    let (intents, effects) = owed::of_mount(txn, entry.id, MAX_ABANDONED + 1)?;
-    let open = intents.len() + effects.len();
+    let (intents, effects) = pending_ops::list_for_mount(txn, entry.id, MAX_ABANDONED + 1)?;
+    let pending_count = intents.len() + effects.len();
     let is_lost = |effect: &Effect| matches!(effect.kind, EffectKind::LostFile { .. });
     if effects.iter().any(is_lost) && !force {
         let message = "files in it dropped out of a move; print and dismiss the reports with \
                        `arustio fs pending --settle`, or use --force";
-        return Err(refuse(ErrorKind::Conflict, path, message));
+        return Err(reject(ErrorKind::Conflict, path, message));
     }
-    if open > 0 && !force {
+    if pending_count > 0 && !force {
         let message = format!(
-            "{open} writes and removals in it are not finished; wait for them (arustio fs \
+            "{pending_count} writes and removals in it are not finished; wait for them (arustio fs \
              pending), or abandon them with --force"
         );
-        return Err(refuse(ErrorKind::Conflict, path, message));
+        return Err(reject(ErrorKind::Conflict, path, message));
     }
-    if open > MAX_ABANDONED {
+    if pending_count > MAX_ABANDONED {
         let message = "more is pending than can be abandoned at once; wait for some of it";
-        return Err(refuse(ErrorKind::Conflict, path, message));
+        return Err(reject(ErrorKind::Conflict, path, message));
     }
     let mut lines = Vec::new();
     for intent in &intents {
         lines.push(format!("write of {}", intent.path));
-        owed::delete_intent(txn, intent);
+        pending_ops::delete_intent(txn, intent);
     }
     for effect in &effects {
-        let target = owed::describe_target(txn, effect)?;
+        let target = pending_ops::describe_target(txn, effect)?;
         lines.push(format!("{} on {target}", effect.kind.name()));
         if let EffectKind::DeleteTree { root, .. } = effect.kind {
             tree::discard(txn, root);
         }
-        owed::delete_effect(txn, effect);
+        pending_ops::delete_effect(txn, effect);
     }
-    if lines.len() > MAX_NAMED {
-        let more = lines.len() - MAX_NAMED;
-        lines.truncate(MAX_NAMED);
+    if lines.len() > MAX_ABANDONED_LISTED {
+        let more = lines.len() - MAX_ABANDONED_LISTED;
+        lines.truncate(MAX_ABANDONED_LISTED);
         lines.push(format!("and {more} more"));
     }
     Ok(lines)
 }
 
-/// The mount point stays, as a new and empty directory; the old one is freed bit by bit.
+/// Replaces the mount point with a new, empty directory. The old directory and its subtree are
+/// freed incrementally.
 fn empty_mount_point(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<()> {
-    let Some((old, parent)) = resolve_bare(txn, path)? else {
+    let Some((old, parent)) = resolve_ignoring_mounts(txn, path)? else {
         return Ok(());
     };
     let attributes = dentry::dir_record(txn, old)?.attributes;
-    let record = InodeRecord::Dir(inode::new_dir(attributes, ctx.at, Loaded::None));
+    let record = InodeRecord::Dir(inode::new_dir(attributes, ctx.log_index, Loaded::None));
     let id = txn.next_inode()?;
     match (parent, path.name()) {
         (Some(parent), Some(name)) => {
-            dentry::link(txn, parent, name, id, &record, ctx.at)?;
+            dentry::link(txn, parent, name, id, &record, ctx.log_index)?;
             dentry::entries_changed(txn, ctx, parent)?;
         }
         _ => {
@@ -308,22 +314,23 @@ fn empty_mount_point(txn: &mut Txn<'_>, ctx: &Context, path: &FsPath) -> Step<()
     Ok(())
 }
 
-/// A directory and its parent, without a look at mounts, whose record is gone already.
-pub(crate) fn resolve_bare(
+/// Returns the inode at `path` and its parent (`None` for the root), or `None` if the path does not
+/// exist. Does not read mount records, so it works after the mount's record has been deleted.
+pub(crate) fn resolve_ignoring_mounts(
     txn: &Txn<'_>,
     path: &FsPath,
 ) -> Read<Option<(InodeId, Option<InodeId>)>> {
-    let mut at = (txn.root()?, None);
+    let mut cursor = (txn.root()?, None);
     for name in path.components() {
-        match txn.dentry(at.0, name)? {
-            Some(entry) => at = (entry.child, Some(at.0)),
+        match txn.dentry(cursor.0, name)? {
+            Some(entry) => cursor = (entry.child, Some(cursor.0)),
             None => return Ok(None),
         }
     }
-    Ok(Some(at))
+    Ok(Some(cursor))
 }
 
-/// Every mount, by path.
+/// Returns all mounts, sorted by path.
 pub(crate) fn list(txn: &Txn<'_>) -> Read<Vec<MountEntry>> {
     let mut mounts = txn.mounts()?;
     mounts.sort_by(|a, b| a.spec.path.cmp(&b.spec.path));

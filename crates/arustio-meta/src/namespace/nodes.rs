@@ -1,8 +1,8 @@
-//! Block nodes: who they are, and what operators decided about them. Whether they live is
-//! soft state of the servers.
+//! The registry of block nodes: their identities and the operator's decisions about them. Liveness
+//! is not replicated; it is soft state on the servers.
 //!
-//! A data folder keeps its number for ever, also when its node was removed: then it is
-//! refused. A decision outlives every registration.
+//! A data directory keeps its node ID permanently. After its node is removed, it is rejected if it
+//! registers again. An operator's decisions survive re-registration.
 
 use arustio_types::cluster::{
     ClusterView, DataEndpoints, MAX_WEIGHT, NodeChange, NodeEntry, NodeInfo,
@@ -14,12 +14,13 @@ use super::txn::{Read, Step, Txn};
 use crate::engine::record::NodeRecord;
 use crate::engine::{Family, key};
 
-/// Most nodes of a cluster.
+/// The maximum number of block nodes in a cluster.
 const MAX_NODES: usize = 10_000;
-/// Longest address.
-const MAX_ADDRESS: usize = 512;
+/// The maximum length of a block node's address, in bytes.
+const MAX_ADDRESS_LEN: usize = 512;
 
-/// A node says who it is: a data directory keeps its number.
+/// Registers a block node and returns its ID in the outcome. `instance` identifies the node's data
+/// directory, which always gets the same ID. Rejects a node that was removed.
 pub(crate) fn register(
     txn: &mut Txn<'_>,
     instance: u128,
@@ -27,16 +28,21 @@ pub(crate) fn register(
     weight: u32,
     data: &DataEndpoints,
 ) -> Step<Outcome> {
-    let ways = [&data.frames, &data.socket, &data.host];
-    let long = |way: &str| way.is_empty() || way.len() > MAX_ADDRESS;
-    if long(address) || ways.into_iter().flatten().any(|way| long(way)) {
+    let endpoints = [&data.frames, &data.socket, &data.host];
+    let is_invalid = |endpoint: &str| endpoint.is_empty() || endpoint.len() > MAX_ADDRESS_LEN;
+    if is_invalid(address)
+        || endpoints
+            .into_iter()
+            .flatten()
+            .any(|endpoint| is_invalid(endpoint))
+    {
         let message = "each address of a block node has at most 512 bytes, and is not empty";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
-    let known = txn.number(Family::Nodes, &key::node_instance(instance))?;
+    let known = txn.get_u64(Family::Nodes, &key::node_instance(instance))?;
     let id = NodeId::new(match known {
         Some(id) => id,
-        None => txn.next(|next| &mut next.node)?,
+        None => txn.next_id(|next| &mut next.node)?,
     });
     let before: Option<NodeRecord> = txn.get(Family::Nodes, &key::node(id))?;
     let decided = before.as_ref().map(|before| before.overrides);
@@ -49,20 +55,20 @@ pub(crate) fn register(
         overrides: decided.unwrap_or_default(),
     };
     if record.overrides.removed {
-        return Err(gone(id).into());
+        return Err(node_removed(id).into());
     }
     if before.as_ref() == Some(&record) {
         return Ok(Outcome::NodeRegistered(id));
     }
-    let number = id.get().to_be_bytes().to_vec();
-    txn.put_raw(Family::Nodes, key::node_instance(instance), number);
+    let id_bytes = id.get().to_be_bytes().to_vec();
+    txn.put_raw(Family::Nodes, key::node_instance(instance), id_bytes);
     put(txn, &record)?;
     Ok(Outcome::NodeRegistered(id))
 }
 
-/// Its data folder is known for ever, so that nobody takes what it holds for that of a new
-/// node.
-fn gone(id: NodeId) -> Rejection {
+/// Returns the rejection for a removed node that registers again. Its data directory is remembered
+/// permanently, so that its contents are never mistaken for those of a new node.
+fn node_removed(id: NodeId) -> Rejection {
     let message = format!(
         "block node {id} was removed, and its number never comes back: give this one an \
          empty data folder, and it becomes a new node; a server that holds metadata as well goes \
@@ -71,7 +77,7 @@ fn gone(id: NodeId) -> Rejection {
     Rejection::new(ErrorKind::Conflict, message)
 }
 
-/// An operator decides about a node.
+/// Applies an operator's change to a block node: sets its weight or draining state, or removes it.
 pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<Outcome> {
     let before: Option<NodeRecord> = txn.get(Family::Nodes, &key::node(id))?;
     let Some(before) = before else {
@@ -102,7 +108,7 @@ pub(crate) fn change(txn: &mut Txn<'_>, id: NodeId, change: NodeChange) -> Step<
     Ok(Outcome::Done)
 }
 
-/// Stores a record that has changed, and with it the view.
+/// Stores a changed node record and advances the epoch of the cluster view.
 fn put(txn: &mut Txn<'_>, record: &NodeRecord) -> Read<()> {
     txn.put(Family::Nodes, key::node(record.id), record);
     let mut counters = txn.counters()?;
@@ -111,7 +117,7 @@ fn put(txn: &mut Txn<'_>, record: &NodeRecord) -> Read<()> {
     Ok(())
 }
 
-/// Every node that ever registered, by number.
+/// Returns every node that has ever registered, including removed ones, ordered by ID.
 pub(crate) fn entries(txn: &Txn<'_>) -> Read<Vec<NodeEntry>> {
     let all = key::RECORDS;
     let records: Vec<NodeRecord> = txn.records(Family::Nodes, all, all, MAX_NODES)?;
@@ -129,11 +135,11 @@ pub(crate) fn entries(txn: &Txn<'_>) -> Read<Vec<NodeEntry>> {
     Ok(records.into_iter().map(entry).collect())
 }
 
-/// Every node that registered and was not removed.
+/// Returns the cluster view: the current epoch and all registered nodes that have not been removed.
 pub(crate) fn view(txn: &Txn<'_>) -> Read<ClusterView> {
-    let there = entries(txn)?.into_iter().filter(|entry| !entry.removed);
+    let active = entries(txn)?.into_iter().filter(|entry| !entry.removed);
     Ok(ClusterView {
         epoch: txn.counters()?.epoch,
-        nodes: there.map(|entry| entry.node).collect(),
+        nodes: active.map(|entry| entry.node).collect(),
     })
 }

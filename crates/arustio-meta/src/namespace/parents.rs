@@ -80,7 +80,7 @@ pub(crate) fn backfill(engine: &dyn KvEngine) -> Read<()> {
             Some(next) => start = next,
             None => set_complete(&mut txn),
         }
-        let (mut batch, hash) = StateHash::load(engine)?.after(txn.into_changes()?);
+        let (mut batch, hash) = StateHash::load(engine)?.apply_changes(txn.into_changes()?);
         hash.store(&mut batch);
         engine.write(batch, Durability::Buffered)?;
     }
@@ -96,16 +96,18 @@ fn backfill_batch(txn: &mut Txn<'_>, start: &[u8]) -> Read<Option<Vec<u8>>> {
         &[],
         start,
         BACKFILL_BATCH,
-        &mut |at, value| {
+        &mut |dentry_key, value| {
             let entry = DentryRecord::decode_stored(value)?;
             if entry.kind == FileKind::Directory
-                && let (Some(dir), Some(name)) =
-                    (key::parent_of_dentry(at), key::name_of_dentry(at))
+                && let (Some(dir), Some(name)) = (
+                    key::parent_of_dentry(dentry_key),
+                    key::name_of_dentry(dentry_key),
+                )
             {
                 let name = name.to_owned();
                 directories.push((entry.child, Parent { dir, name }));
             }
-            next = Some([at, &[0]].concat());
+            next = Some([dentry_key, &[0]].concat());
             Ok(ControlFlow::Continue(()))
         },
     )?;

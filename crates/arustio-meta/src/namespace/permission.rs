@@ -1,8 +1,8 @@
-//! Who may do what.
+//! Permission checks.
 //!
-//! As long as nobody is authenticated, everything is allowed: a check by a name that
-//! anyone may state would only look like one. What the bits mean is written down here,
-//! in one place, for when principals can be trusted.
+//! Clients are not authenticated yet, so permission bits are not enforced: checking a user name
+//! that any client can claim would only give the appearance of security. This module defines the
+//! meaning of the bits in one place, for when principals can be trusted.
 
 use arustio_types::ErrorKind;
 use arustio_types::FsPath;
@@ -11,18 +11,19 @@ use arustio_types::meta::command::{Principal, Rejection};
 use super::resolve::MountContext;
 use crate::engine::record::Attributes;
 
-/// What somebody wants to do.
+/// A kind of access to a file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// Read a file, list a directory.
+    /// Read a file or list a directory.
     Read,
-    /// Change a file, add and remove names of a directory.
+    /// Modify a file, or add and remove entries of a directory.
     Write,
     /// Look up a name in a directory.
     Search,
 }
 
-/// Whether the bits of a file or directory grant an access.
+/// Returns `true` if the permission bits in `attributes` grant `access` to `principal`. Only the
+/// first matching class applies: owner, then group, then others.
 pub fn grants(attributes: &Attributes, principal: &Principal, access: Access) -> bool {
     let bit = match access {
         Access::Read => 0o4,
@@ -39,20 +40,20 @@ pub fn grants(attributes: &Attributes, principal: &Principal, access: Access) ->
     attributes.mode >> class & bit != 0
 }
 
-/// Refuses a change below a read-only mount (U5).
-pub(crate) fn writable(under: &MountContext, path: &FsPath) -> Result<(), Rejection> {
-    if !under.entry.spec.readonly {
+/// Rejects a change to `path` if its mount is read-only (U5).
+pub(crate) fn check_writable(mount_ctx: &MountContext, path: &FsPath) -> Result<(), Rejection> {
+    if !mount_ctx.entry.spec.readonly {
         return Ok(());
     }
     let message = format!(
         "{} is mounted read-only; mount it again without --readonly to change it",
-        under.entry.spec.path
+        mount_ctx.entry.spec.path
     );
     Err(Rejection::on(ErrorKind::ReadOnly, path, message))
 }
 
-/// Refuses permission bits that are none.
-pub(crate) fn valid_mode(mode: u32, path: &FsPath) -> Result<(), Rejection> {
+/// Rejects a mode that has bits outside `0o7777`.
+pub(crate) fn check_mode(mode: u32, path: &FsPath) -> Result<(), Rejection> {
     match mode & !0o7777 {
         0 => Ok(()),
         _ => Err(Rejection::on(
@@ -69,7 +70,7 @@ mod tests {
     use arustio_types::Timestamp;
 
     #[test]
-    fn the_first_class_that_fits_decides() {
+    fn the_first_matching_permission_class_decides() {
         let attributes = Attributes {
             mode: 0o640,
             owner: "ann".to_owned(),
@@ -77,13 +78,21 @@ mod tests {
             modified: Timestamp::default(),
             changed: Timestamp::default(),
         };
-        let who = |user: &str, group: &str| Principal {
+        let principal = |user: &str, group: &str| Principal {
             user: user.to_owned(),
             groups: vec![group.to_owned()],
         };
-        assert!(grants(&attributes, &who("ann", "x"), Access::Write));
-        assert!(grants(&attributes, &who("bob", "staff"), Access::Read));
-        assert!(!grants(&attributes, &who("bob", "staff"), Access::Write));
-        assert!(!grants(&attributes, &who("eve", "x"), Access::Read));
+        assert!(grants(&attributes, &principal("ann", "x"), Access::Write));
+        assert!(grants(
+            &attributes,
+            &principal("bob", "staff"),
+            Access::Read
+        ));
+        assert!(!grants(
+            &attributes,
+            &principal("bob", "staff"),
+            Access::Write
+        ));
+        assert!(!grants(&attributes, &principal("eve", "x"), Access::Read));
     }
 }

@@ -1,45 +1,47 @@
-//! Absence is proven, never guessed (L3).
+//! Requires proof of a fresh sync before a command relies on a path being absent (L3).
 //!
-//! The namespace knows the names it has. That a UFS has no others is only known of a
-//! look that the caller has just taken and merged; without one the answer is
-//! [`Outcome::NeedsSync`], and the client looks, merges and repeats.
+//! The namespace only knows the entries that it has loaded. That the store has no others is known
+//! only from a sync that the caller has just run and merged. Without such a proof the outcome is
+//! [`Outcome::NeedsSync`], and the client syncs, merges and retries.
 
 use arustio_types::FsPath;
 use arustio_types::meta::command::{Outcome, Proof};
 
-use super::resolve::{Missing, Place};
+use super::resolve::{MissingPath, ResolvedPath};
 use super::txn::{Context, Read, Step};
 
-/// Entries of the log after which a look is no longer recent. A look is taken for one
-/// command, milliseconds before it; that other names change meanwhile says nothing
-/// about this one, whose own changes the namespace knows.
-const MAX_AGE: u64 = 100_000;
+/// The number of log entries after which a proof is too old. A sync is run for one command,
+/// milliseconds before it. Changes to other paths in between say nothing about this path, and the
+/// namespace knows this path's own changes.
+const MAX_PROOF_AGE_ENTRIES: u64 = 100_000;
 
-/// What the caller has looked at.
+/// The proofs of recent syncs that the caller attached to a command.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Proofs<'p>(pub(crate) &'p [Proof]);
 
 impl Proofs<'_> {
-    /// Whether there is a recent look at this path.
+    /// Returns `true` if there is a proof of a recent sync of exactly `path`.
     pub(crate) fn covers(self, ctx: &Context, path: &FsPath) -> bool {
-        let recent =
-            |proof: &Proof| proof.seen <= ctx.at && ctx.at.get() - proof.seen.get() <= MAX_AGE;
+        let is_recent = |proof: &Proof| {
+            proof.seen <= ctx.log_index
+                && ctx.log_index.get() - proof.seen.get() <= MAX_PROOF_AGE_ENTRIES
+        };
         self.0
             .iter()
-            .any(|proof| proof.path == *path && recent(proof))
+            .any(|proof| proof.path == *path && is_recent(proof))
     }
 
-    /// Stops unless the name that is missing was looked at; outside mounts the namespace
-    /// is all there is.
-    pub(crate) fn absent(self, ctx: &Context, missing: &Missing) -> Step<()> {
-        if missing.dir.under.is_none() || self.covers(ctx, &first_missing(missing)?) {
+    /// Aborts with `NeedsSync` unless the first missing component was synced recently. No proof is
+    /// needed outside mounts, where the namespace is authoritative.
+    pub(crate) fn require_absence(self, ctx: &Context, missing: &MissingPath) -> Step<()> {
+        if missing.dir.mount_ctx.is_none() || self.covers(ctx, &first_missing(missing)?) {
             return Ok(());
         }
-        Err(needs_name(&missing.dir, missing.name()).into())
+        Err(needs_name_sync(&missing.dir, missing.name()).into())
     }
 
-    /// Stops unless the whole directory was looked at.
-    pub(crate) fn whole(self, ctx: &Context, dir: &FsPath) -> Step<()> {
+    /// Aborts with `NeedsSync` unless the whole directory was synced recently.
+    pub(crate) fn require_dir_sync(self, ctx: &Context, dir: &FsPath) -> Step<()> {
         match self.covers(ctx, dir) {
             true => Ok(()),
             false => Err(Outcome::NeedsSync {
@@ -51,14 +53,14 @@ impl Proofs<'_> {
     }
 }
 
-fn needs_name(dir: &Place, name: &str) -> Outcome {
+fn needs_name_sync(dir: &ResolvedPath, name: &str) -> Outcome {
     Outcome::NeedsSync {
         dir: dir.path.clone(),
         name: Some(name.to_owned()),
     }
 }
 
-/// The path of the first component that is missing.
-pub(crate) fn first_missing(missing: &Missing) -> Read<FsPath> {
+/// Returns the path of the first missing component.
+pub(crate) fn first_missing(missing: &MissingPath) -> Read<FsPath> {
     super::resolve::path_in(&missing.dir.path, missing.name())
 }

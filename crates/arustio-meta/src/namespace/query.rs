@@ -1,4 +1,4 @@
-//! Questions and answers, from the state as it is. No rule lives here.
+//! Serves read-only queries from the current state. The rules themselves are in the other modules.
 
 use std::ops::ControlFlow;
 
@@ -10,29 +10,30 @@ use arustio_types::meta::intent::Intent;
 use arustio_types::meta::query::{Absent, DetachedFile, MAX_PAGE, Query, QueryResponse, UsagePart};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, Source, UfsKey};
 
-use super::detached::Detached;
+use super::detached::DetachedTree;
 use super::proof::first_missing;
-use super::resolve::{self, Found, Missing, MountContext};
+use super::resolve::{self, MissingPath, MountContext, Resolution};
 use super::txn::{Read, Txn};
 use super::{effect, guard, inode, listing, mount_table, nodes, parents, settings, tree, usage};
 use crate::engine::record::{IdentityRecord, InodeRecord, Record};
 use crate::engine::{Family, key};
 use crate::state_machine::Applied;
 
-/// What a question needs beside the records.
+/// A read-only view of the state for one query: the records, the applied position and the cluster
+/// identity.
 #[derive(Debug)]
-pub(crate) struct View<'e> {
+pub(crate) struct QueryView<'e> {
     pub(crate) txn: Txn<'e>,
     pub(crate) applied: Applied,
     pub(crate) identity: IdentityRecord,
 }
 
-/// Answers a question.
-pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<QueryResponse> {
+/// Checks a query's guards, runs it and returns its response.
+pub(crate) fn query(view: &QueryView<'_>, query: &Query) -> Read<QueryResponse> {
     if let Query::Stat { guards, .. } | Query::List { guards, .. } = query
-        && let Some(refusal) = guard::first_failure(&view.txn, guards)?
+        && let Some(rejection) = guard::first_failure(&view.txn, guards)?
     {
-        return Ok(QueryResponse::Rejected(refusal));
+        return Ok(QueryResponse::Rejected(rejection));
     }
     match query {
         Query::Stat { path, .. } => stat(view, path),
@@ -41,7 +42,7 @@ pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<QueryResponse> {
         } => listing::page(view, path, after.as_deref(), *limit),
         Query::Locate { directory } => match parents::path_of(&view.txn, *directory)? {
             Ok(path) => stat(view, &path),
-            Err(refusal) => Ok(QueryResponse::Rejected(refusal)),
+            Err(rejection) => Ok(QueryResponse::Rejected(rejection)),
         },
         Query::Mounts => Ok(QueryResponse::Mounts(mount_table::list(&view.txn)?)),
         Query::OpenMount { mount } => open_mount(view, *mount),
@@ -50,8 +51,8 @@ pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<QueryResponse> {
             effective: settings::effective(&view.txn, path)?,
             origins: settings::origins(&view.txn, path)?,
         }),
-        Query::Pending { after, limit } => pending(view, *after, *limit),
-        Query::Detached { root, after, limit } => detached(view, *root, *after, *limit),
+        Query::Pending { after, limit } => list_pending(view, *after, *limit),
+        Query::Detached { root, after, limit } => list_detached(view, *root, *after, *limit),
         Query::Usage { path, after } => usage(view, path, after.as_ref()),
         Query::Nodes => Ok(QueryResponse::Nodes(nodes::entries(&view.txn)?)),
         Query::ClusterView => Ok(QueryResponse::ClusterView(nodes::view(&view.txn)?)),
@@ -63,43 +64,45 @@ pub(crate) fn query(view: &View<'_>, query: &Query) -> Read<QueryResponse> {
     }
 }
 
-fn stat(view: &View<'_>, path: &FsPath) -> Read<QueryResponse> {
+fn stat(view: &QueryView<'_>, path: &FsPath) -> Read<QueryResponse> {
     Ok(match resolve::find(&view.txn, path)? {
-        Found::Here(place) => {
+        Resolution::Exists(resolved) => {
             let conf = settings::effective(&view.txn, path)?;
-            let mut status = inode::status(&place, &conf, view.identity.incarnation);
+            let mut status = inode::status(&resolved, &conf, view.identity.incarnation);
             status.freshness = Some(Freshness {
                 interval: conf.effective_sync_interval(),
                 age: None,
-                dir: place.parent,
+                dir: resolved.parent,
                 names_ttl: conf.names_ttl.unwrap_or_default(),
                 append_delay: conf.append_delay.unwrap_or_default(),
-                read_only: place.under.is_some_and(|under| under.entry.spec.readonly),
+                read_only: resolved
+                    .mount_ctx
+                    .is_some_and(|mount_ctx| mount_ctx.entry.spec.readonly),
             });
             QueryResponse::Status(status)
         }
-        Found::Missing(missing) => absent(view, &missing)?,
-        Found::Blocked(file) => QueryResponse::Rejected(resolve::blocked(path, &file)),
+        Resolution::MissingPath(missing) => absent_response(view, &missing)?,
+        Resolution::Blocked(file) => QueryResponse::Rejected(resolve::not_a_directory(path, &file)),
     })
 }
 
-fn usage(view: &View<'_>, path: &FsPath, after: Option<&FsPath>) -> Read<QueryResponse> {
+fn usage(view: &QueryView<'_>, path: &FsPath, after: Option<&FsPath>) -> Read<QueryResponse> {
     Ok(match resolve::find(&view.txn, path)? {
-        Found::Here(place) => QueryResponse::Usage(UsagePart {
+        Resolution::Exists(resolved) => QueryResponse::Usage(UsagePart {
             position: view.applied.position.index,
-            ..usage::part(&view.txn, place, after)?
+            ..usage::count_part(&view.txn, resolved, after)?
         }),
-        Found::Missing(missing) => absent(view, &missing)?,
-        Found::Blocked(file) => QueryResponse::Rejected(resolve::blocked(path, &file)),
+        Resolution::MissingPath(missing) => absent_response(view, &missing)?,
+        Resolution::Blocked(file) => QueryResponse::Rejected(resolve::not_a_directory(path, &file)),
     })
 }
 
-pub(super) fn absent(view: &View<'_>, missing: &Missing) -> Read<QueryResponse> {
+pub(super) fn absent_response(view: &QueryView<'_>, missing: &MissingPath) -> Read<QueryResponse> {
     let conf = settings::effective(&view.txn, &first_missing(missing)?)?;
     Ok(QueryResponse::Absent(Absent {
         dir: missing.dir.path.clone(),
         dir_inode: missing.dir.id,
-        mount: missing.dir.under.as_ref().map(MountContext::id),
+        mount: missing.dir.mount_ctx.as_ref().map(MountContext::id),
         name: missing.name().to_owned(),
         position: view.applied.position.index,
         interval: Some(conf.effective_sync_interval()),
@@ -110,8 +113,9 @@ fn page_size(limit: usize) -> usize {
     limit.clamp(1, MAX_PAGE)
 }
 
-/// The secrets are left out: whoever holds the cluster key opens the sealed credential.
-fn open_mount(view: &View<'_>, mount: MountId) -> Read<QueryResponse> {
+/// Returns a mount's entry without its secrets. The server, which holds the cluster key, opens the
+/// sealed credential separately.
+fn open_mount(view: &QueryView<'_>, mount: MountId) -> Read<QueryResponse> {
     Ok(match view.txn.mount(mount)? {
         Some(entry) => QueryResponse::OpenedMount {
             entry,
@@ -124,8 +128,13 @@ fn open_mount(view: &View<'_>, mount: MountId) -> Read<QueryResponse> {
     })
 }
 
-/// Intents first, then effects, each oldest first.
-fn pending(view: &View<'_>, after: Option<PendingOp>, limit: usize) -> Read<QueryResponse> {
+/// Returns a page of the pending operations that follow `after`: first intents, then effects, each
+/// oldest first.
+fn list_pending(
+    view: &QueryView<'_>,
+    after: Option<PendingOp>,
+    limit: usize,
+) -> Read<QueryResponse> {
     let limit = page_size(limit);
     let (mut intents, mut effects) = (Vec::new(), Vec::new());
     let start = match after {
@@ -136,13 +145,13 @@ fn pending(view: &View<'_>, after: Option<PendingOp>, limit: usize) -> Read<Quer
     if let Some(start) = start {
         intents = page_of(view, Family::Intents, start, limit)?;
     }
-    let room = limit - intents.len();
-    if room > 0 {
+    let remaining = limit - intents.len();
+    if remaining > 0 {
         let start = match after {
             Some(PendingOp::Effect(id)) => id.get() + 1,
             _ => 0,
         };
-        effects = page_of(view, Family::Effects, start, room)?;
+        effects = page_of(view, Family::Effects, start, remaining)?;
     }
     let full = intents.len() + effects.len() == limit;
     let last_intent = intents
@@ -159,14 +168,20 @@ fn pending(view: &View<'_>, after: Option<PendingOp>, limit: usize) -> Read<Quer
     })
 }
 
-fn page_of<R: Record>(view: &View<'_>, family: Family, start: u64, limit: usize) -> Read<Vec<R>> {
+fn page_of<R: Record>(
+    view: &QueryView<'_>,
+    family: Family,
+    start: u64,
+    limit: usize,
+) -> Read<Vec<R>> {
     let txn = &view.txn;
     txn.records(family, key::RECORDS, &key::pending_op(start), limit)
 }
 
-/// Objects of a detached tree, those in a directory before its marker, the root's last.
-fn detached(
-    view: &View<'_>,
+/// Returns a page of the objects of a detached tree. A directory's contents come before its marker,
+/// and the root comes last.
+fn list_detached(
+    view: &QueryView<'_>,
     root: InodeId,
     after: Option<InodeId>,
     limit: usize,
@@ -181,15 +196,15 @@ fn detached(
     };
     let limit = page_size(limit);
     let mut files = Vec::new();
-    let mut passed = after.is_none();
-    let freed = Detached::load(txn, root)?.freed;
+    let mut past_cursor = after.is_none();
+    let freed = DetachedTree::load(txn, root)?.last_freed;
     for node in tree::walk_after(txn, root, freed.as_deref())? {
         let node = node?;
-        if !passed {
-            passed = after == Some(node.id);
+        if !past_cursor {
+            past_cursor = after == Some(node.id);
             continue;
         }
-        let record = txn.named_inode(node.id)?;
+        let record = txn.linked_inode(node.id)?;
         let source = effect::detached_source(&record, &prefix, &node.relative);
         files.push(detached_file(node.id, &record, source));
         if files.len() == limit {
@@ -197,7 +212,7 @@ fn detached(
         }
     }
     if files.len() < limit && after != Some(root) {
-        let record = txn.named_inode(root)?;
+        let record = txn.linked_inode(root)?;
         let source = effect::detached_source(&record, &prefix, "");
         files.push(detached_file(root, &record, source));
     }
@@ -224,18 +239,22 @@ fn detached_file(inode: InodeId, record: &InodeRecord, source: Option<Source>) -
     }
 }
 
-fn prefix_of(view: &View<'_>, root: InodeId) -> Read<Option<UfsKey>> {
-    if let Some(prefix) = Detached::load(&view.txn, root)?.prefix {
+fn prefix_of(view: &QueryView<'_>, root: InodeId) -> Read<Option<UfsKey>> {
+    if let Some(prefix) = DetachedTree::load(&view.txn, root)?.prefix {
         return Ok(Some(prefix));
     }
-    // A tree that an earlier release detached.
+    // An earlier release detached this tree without recording the prefix, so take it from the
+    // effect.
     let mut found = None;
     let all = key::RECORDS;
     view.txn
         .each(Family::Effects, all, all, usize::MAX, &mut |_, value| {
             let effect = Effect::decode_stored(value)?;
-            if let EffectKind::DeleteTree { prefix, root: own } = effect.kind
-                && own == root
+            if let EffectKind::DeleteTree {
+                prefix,
+                root: effect_root,
+            } = effect.kind
+                && effect_root == root
             {
                 found = Some(prefix);
                 return Ok(ControlFlow::Break(()));

@@ -1,9 +1,9 @@
-//! Which names were removed lately, so that a listing that still has them is not believed (L2).
+//! Tombstones for recently removed entries, so that a stale listing cannot resurrect them (L2).
 //!
-//! A name that is gone has no record that could say when it went. This is that record: it
-//! lies beside the names for as long as a listing may be on its way, and is then forgotten
-//! by the commands that follow. What a listing from before that time says of names that are
-//! not there is not believed at all.
+//! A removed entry has no record that could hold the log index of its removal, so a separate
+//! tombstone holds it. The tombstone is kept for as long as an older listing may be in flight, and
+//! later commands then expire it. A listing that started before an expired tombstone is not trusted
+//! to add any entry.
 
 use std::ops::ControlFlow;
 
@@ -13,64 +13,73 @@ use super::txn::{Context, Read, Txn};
 use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 
-/// Every so many entries some removals are forgotten.
-const EVERY: u64 = 16;
-/// At most so many.
-const AT_ONCE: usize = 1024;
+/// Expired tombstones are deleted once per this many log entries.
+const EXPIRY_INTERVAL_ENTRIES: u64 = 16;
+/// The maximum number of tombstones that one command deletes.
+const MAX_EXPIRED_PER_BATCH: usize = 1024;
 
-/// Remembers that a name of a directory went, or that something that covered it ended.
-pub(crate) fn note(txn: &mut Txn<'_>, ctx: &Context, dir: InodeId, name: &str) {
-    let at = ctx.at.get().to_be_bytes().to_vec();
-    txn.put_raw(Family::Jobs, key::removal(dir, name), at);
+/// Records a tombstone for `name` in `dir`, because the entry was removed or an operation that
+/// covered it has completed.
+pub(crate) fn record(txn: &mut Txn<'_>, ctx: &Context, dir: InodeId, name: &str) {
+    let index_bytes = ctx.log_index.get().to_be_bytes().to_vec();
+    txn.put_raw(Family::Jobs, key::removal(dir, name), index_bytes);
     let time = ctx.time.to_be_bytes().to_vec();
-    txn.put_raw(Family::Jobs, key::removal_by_index(ctx.at, dir, name), time);
-    let newest = ctx.at.get().to_be_bytes().to_vec();
+    txn.put_raw(
+        Family::Jobs,
+        key::removal_by_index(ctx.log_index, dir, name),
+        time,
+    );
+    let newest = ctx.log_index.get().to_be_bytes().to_vec();
     txn.put_raw(Family::Meta, key::LAST_REMOVAL.to_vec(), newest);
 }
 
-/// What is remembered of one directory.
+/// Checks a listing of one directory against the tombstones.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Removals {
     dir: InodeId,
-    /// The last removal in any directory: a look that began later needs no other answer.
+    /// The log index of the latest removal in any directory. A listing that started later needs no
+    /// tombstone lookups.
     newest: LogIndex,
-    /// The last removal that is no longer remembered, in any directory.
-    forgotten: LogIndex,
+    /// The log index of the latest removal, in any directory, whose tombstone has expired.
+    newest_expired: LogIndex,
 }
 
 impl Removals {
-    pub(crate) fn of(txn: &Txn<'_>, dir: InodeId) -> Read<Self> {
+    pub(crate) fn load(txn: &Txn<'_>, dir: InodeId) -> Read<Self> {
         Ok(Self {
             dir,
-            newest: number(txn, Family::Meta, key::LAST_REMOVAL).map(LogIndex::new)?,
-            forgotten: forgotten(txn)?,
+            newest: load_u64(txn, Family::Meta, key::LAST_REMOVAL).map(LogIndex::new)?,
+            newest_expired: newest_expired(txn)?,
         })
     }
 
-    /// Whether a look that began at `seen` is older than what is remembered.
-    pub(crate) fn forgotten_since(self, seen: LogIndex) -> bool {
-        self.forgotten > seen
+    /// Returns `true` if a tombstone newer than `seen` has expired, so that a listing that started
+    /// at `seen` can no longer be checked.
+    pub(crate) fn expired_since(self, seen: LogIndex) -> bool {
+        self.newest_expired > seen
     }
 
-    /// Whether a name was removed after a look that is not.
-    pub(crate) fn after(self, txn: &Txn<'_>, name: &str, seen: LogIndex) -> Read<bool> {
+    /// Returns `true` if `name` was removed after the log index `seen`. The result is reliable only
+    /// if [`Self::expired_since`] returns `false`.
+    pub(crate) fn removed_since(self, txn: &Txn<'_>, name: &str, seen: LogIndex) -> Read<bool> {
         if self.newest <= seen {
             return Ok(false);
         }
-        Ok(number(txn, Family::Jobs, &key::removal(self.dir, name))? > seen.get())
+        Ok(load_u64(txn, Family::Jobs, &key::removal(self.dir, name))? > seen.get())
     }
 }
 
-fn forgotten(txn: &Txn<'_>) -> Read<LogIndex> {
-    number(txn, Family::Meta, key::LAST_PRUNED_REMOVAL).map(LogIndex::new)
+fn newest_expired(txn: &Txn<'_>) -> Read<LogIndex> {
+    load_u64(txn, Family::Meta, key::LAST_PRUNED_REMOVAL).map(LogIndex::new)
 }
 
-/// A stored number; 0 where there is none.
-fn number(txn: &Txn<'_>, family: Family, at: &[u8]) -> Read<u64> {
-    txn.raw(family, at)?.map_or(Ok(0), |stored| read(&stored))
+/// Reads a stored `u64`, or returns 0 if the key does not exist.
+fn load_u64(txn: &Txn<'_>, family: Family, record_key: &[u8]) -> Read<u64> {
+    txn.raw(family, record_key)?
+        .map_or(Ok(0), |stored| decode_u64(&stored))
 }
 
-fn read(stored: &[u8]) -> Read<u64> {
+fn decode_u64(stored: &[u8]) -> Read<u64> {
     let raw = stored
         .first_chunk()
         .ok_or_else(|| StateMachineError::Corrupt {
@@ -80,35 +89,44 @@ fn read(stored: &[u8]) -> Read<u64> {
     Ok(u64::from_be_bytes(*raw))
 }
 
-/// Forgets removals that no listing on its way can be older than.
-pub(crate) fn forget(txn: &mut Txn<'_>, ctx: &Context) -> Read<()> {
-    if !ctx.at.get().is_multiple_of(EVERY) {
+/// Deletes a batch of tombstones that are older than the retention period, and so older than any
+/// listing in flight.
+pub(crate) fn expire(txn: &mut Txn<'_>, ctx: &Context) -> Read<()> {
+    if !ctx.log_index.get().is_multiple_of(EXPIRY_INTERVAL_ENTRIES) {
         return Ok(());
     }
-    let kept = u64::try_from(ctx.limits.removals_kept.as_millis()).unwrap_or(u64::MAX);
-    let oldest = ctx.time.saturating_sub(kept);
-    // Behind what was forgotten before, whose keys are gone and would cost all the same.
-    let start = key::removals_since(forgotten(txn)?);
-    let mut doomed = Vec::new();
+    let retention_millis =
+        u64::try_from(ctx.limits.removal_retention.as_millis()).unwrap_or(u64::MAX);
+    let oldest = ctx.time.saturating_sub(retention_millis);
+    // Start after the tombstones that have already expired. Their keys are deleted, but scanning
+    // over them would still cost time.
+    let start = key::removals_since(newest_expired(txn)?);
+    let mut to_delete = Vec::new();
     let all = key::REMOVALS_BY_INDEX;
-    txn.each(Family::Jobs, all, &start, AT_ONCE, &mut |at, time| {
-        if read(time)? >= oldest {
-            return Ok(ControlFlow::Break(()));
-        }
-        doomed.push(at.to_vec());
-        Ok(ControlFlow::Continue(()))
-    })?;
-    for order in &doomed {
-        let Some((index, removal)) = key::removal_of_index(order) else {
+    txn.each(
+        Family::Jobs,
+        all,
+        &start,
+        MAX_EXPIRED_PER_BATCH,
+        &mut |record_key, time| {
+            if decode_u64(time)? >= oldest {
+                return Ok(ControlFlow::Break(()));
+            }
+            to_delete.push(record_key.to_vec());
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
+    for index_key in &to_delete {
+        let Some((index, removal)) = key::removal_of_index(index_key) else {
             continue;
         };
-        txn.delete(Family::Jobs, order.clone());
-        // The name may have gone once more since.
-        if number(txn, Family::Jobs, &removal)? == index.get() {
+        txn.delete(Family::Jobs, index_key.clone());
+        // Keep the tombstone if the same name was removed again later.
+        if load_u64(txn, Family::Jobs, &removal)? == index.get() {
             txn.delete(Family::Jobs, removal);
         }
-        let mark = index.get().to_be_bytes().to_vec();
-        txn.put_raw(Family::Meta, key::LAST_PRUNED_REMOVAL.to_vec(), mark);
+        let index_bytes = index.get().to_be_bytes().to_vec();
+        txn.put_raw(Family::Meta, key::LAST_PRUNED_REMOVAL.to_vec(), index_bytes);
     }
     Ok(())
 }

@@ -1,11 +1,12 @@
-//! Moving a name inside one mount (N4, U4).
+//! Renames a file or directory within one mount (N4, U4).
 //!
-//! The namespace moves one name at one instant. Every object that lies below it owes a
-//! copy and a removal; until that is settled a moved file keeps its old source under its
-//! new name, and its content id for ever, so that nothing that is cached or open notices.
+//! The namespace moves a single entry atomically. Every object under it then needs an effect that
+//! copies it and deletes the original. Until that effect completes, a moved file keeps its old
+//! source under its new path. It keeps its content id permanently, so cached blocks and open
+//! handles are unaffected.
 //!
-//! The objects of a small directory get their effects in the same command. A larger one
-//! gets a single effect and remembers where its objects still lie; see `large`.
+//! The objects of a small directory get their effects in the same command. A larger directory gets
+//! a single effect and records the prefix that its objects still have; see `large`.
 
 mod large;
 
@@ -15,17 +16,17 @@ use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::{ErrorKind, FsPath, InodeId, MountId, WriteId};
 
 use super::proof::Proofs;
-use super::resolve::{self, Missing, MountContext, Place};
-use super::tree::Node;
+use super::resolve::{self, MissingPath, MountContext, ResolvedPath};
+use super::tree::TreeEntry;
 use super::txn::{Context, Read, Step, Txn};
-use super::{delete, dentry, directory, inode, owed, permission, tree, vacate};
+use super::{delete, dentry, directory, inode, move_conflicts, pending_ops, permission, tree};
 use crate::engine::record::{InodeRecord, Loaded, Marker};
 
 pub(crate) use large::{expand, move_early};
 
-/// What a caller of `rename` asks for.
+/// The arguments of a `RenameArgs` command.
 #[derive(Debug)]
-pub(crate) struct Rename<'c> {
+pub(crate) struct RenameArgs<'c> {
     pub(crate) from: &'c FsPath,
     pub(crate) to: &'c FsPath,
     pub(crate) replace: bool,
@@ -34,49 +35,50 @@ pub(crate) struct Rename<'c> {
     pub(crate) keep_parent: Option<WriteId>,
 }
 
-/// Where a name goes.
-struct Target {
+/// The destination of a rename.
+struct RenameTarget {
     parent: InodeId,
-    /// The file that is replaced.
-    replaced: Option<Place>,
+    /// The existing file that the rename replaces, if any.
+    replaced: Option<ResolvedPath>,
 }
 
-/// Moves a name.
-pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>) -> Step<Outcome> {
-    let source = match resolve::lookup(txn, asked.from)? {
-        Ok(place) => place,
+/// Renames a file or directory, and records the effects that move its objects in the store.
+pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, request: &RenameArgs<'_>) -> Step<Outcome> {
+    let source = match resolve::lookup(txn, request.from)? {
+        Ok(resolved) => resolved,
         Err(missing) => {
-            let refusal = delete::absent(txn, ctx, asked.from, &missing, asked.proofs)?;
-            return Err(refusal.into());
+            let rejection =
+                delete::reject_not_found(txn, ctx, request.from, &missing, request.proofs)?;
+            return Err(rejection.into());
         }
     };
-    delete::refuse_fixed(txn, &source, "moved")?;
-    if asked.from == asked.to {
+    delete::reject_root_or_mount(txn, &source, "moved")?;
+    if request.from == request.to {
         return Ok(Outcome::Renamed {
             effects: Vec::new(),
         });
     }
-    if asked.to.starts_with(asked.from) {
-        let message = format!("a directory cannot be moved into itself ({})", asked.to);
-        return Err(Rejection::on(ErrorKind::InvalidArgument, asked.from, message).into());
+    if request.to.starts_with(request.from) {
+        let message = format!("a directory cannot be moved into itself ({})", request.to);
+        return Err(Rejection::on(ErrorKind::InvalidArgument, request.from, message).into());
     }
-    if let Some(under) = &source.under {
-        permission::writable(under, asked.from)?;
+    if let Some(mount_ctx) = &source.mount_ctx {
+        permission::check_writable(mount_ctx, request.from)?;
         match source.dir() {
-            Some(_) => owed::await_name(txn, ctx, under, asked.from)?,
-            None => vacate::await_name(txn, ctx, under, asked.from)?,
+            Some(_) => pending_ops::await_name(txn, ctx, mount_ctx, request.from)?,
+            None => move_conflicts::await_name(txn, ctx, mount_ctx, request.from)?,
         }
     }
-    let target = target(txn, ctx, asked, &source)?;
-    if let (Some(under), Some(_)) = (&source.under, source.dir()) {
-        under.check_key_len(ctx, asked.to, FileKind::Directory)?;
-        owed::await_name(txn, ctx, under, asked.to)?;
-        owed::await_below(txn, ctx, under, asked.from)?;
-        owed::await_below(txn, ctx, under, asked.to)?;
+    let target = resolve_target(txn, ctx, request, &source)?;
+    if let (Some(mount_ctx), Some(_)) = (&source.mount_ctx, source.dir()) {
+        mount_ctx.check_key_len(ctx, request.to, FileKind::Directory)?;
+        pending_ops::await_name(txn, ctx, mount_ctx, request.to)?;
+        pending_ops::await_below(txn, ctx, mount_ctx, request.from)?;
+        pending_ops::await_below(txn, ctx, mount_ctx, request.to)?;
     }
     let mut effects = match source.inode.clone() {
-        InodeRecord::File(_) => move_file(txn, ctx, asked, &source, &target)?,
-        InodeRecord::Dir(_) => move_dir(txn, ctx, asked, &source, &target)?,
+        InodeRecord::File(_) => move_file(txn, ctx, request, &source, &target)?,
+        InodeRecord::Dir(_) => move_dir(txn, ctx, request, &source, &target)?,
     };
     if source.parent != Some(target.parent) {
         dentry::entries_changed(txn, ctx, target.parent)?;
@@ -84,85 +86,106 @@ pub(crate) fn rename(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>) -> St
     effects.extend(directory::keep_parent(
         txn,
         ctx,
-        asked.from,
-        asked.keep_parent,
+        request.from,
+        request.keep_parent,
     )?);
     Ok(Outcome::Renamed { effects })
 }
 
-fn target(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>, source: &Place) -> Step<Target> {
-    match resolve::lookup(txn, asked.to)? {
-        Ok(place) => {
-            if place.is_mount_point() || place.path.is_root() {
-                delete::refuse_fixed(txn, &place, "replaced")?;
+fn resolve_target(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    request: &RenameArgs<'_>,
+    source: &ResolvedPath,
+) -> Step<RenameTarget> {
+    match resolve::lookup(txn, request.to)? {
+        Ok(resolved) => {
+            if resolved.is_mount_point() || resolved.path.is_root() {
+                delete::reject_root_or_mount(txn, &resolved, "replaced")?;
             }
-            same_mount(asked, source, place.under.as_ref())?;
-            existing(txn, ctx, asked, source, place)
+            require_same_mount(request, source, resolved.mount_ctx.as_ref())?;
+            existing_target(txn, ctx, request, source, resolved)
         }
         Err(missing) => {
-            same_mount(asked, source, missing.dir.under.as_ref())?;
-            fresh(txn, ctx, asked, &missing)
+            require_same_mount(request, source, missing.dir.mount_ctx.as_ref())?;
+            new_target(txn, ctx, request, &missing)
         }
     }
 }
 
-fn same_mount(asked: &Rename<'_>, source: &Place, target: Option<&MountContext>) -> Step<()> {
-    let id = |under: Option<&MountContext>| under.map(MountContext::id);
-    if id(source.under.as_ref()) == id(target) {
+fn require_same_mount(
+    request: &RenameArgs<'_>,
+    source: &ResolvedPath,
+    target: Option<&MountContext>,
+) -> Step<()> {
+    let id = |mount_ctx: Option<&MountContext>| mount_ctx.map(MountContext::id);
+    if id(source.mount_ctx.as_ref()) == id(target) {
         return Ok(());
     }
     let message = format!(
         "{} lies in another mount, and a move stays inside one; copy it and remove the \
          original (arustio fs cp -r, then arustio fs rm -r)",
-        asked.to
+        request.to
     );
-    Err(Rejection::on(ErrorKind::Unsupported, asked.from, message).into())
+    Err(Rejection::on(ErrorKind::Unsupported, request.from, message).into())
 }
 
-fn existing(
+fn existing_target(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &Rename<'_>,
-    source: &Place,
-    place: Place,
-) -> Step<Target> {
-    let refuse = |kind, message: &str| Rejection::on(kind, asked.to, message);
-    if let Some(under) = &place.under {
-        vacate::await_name(txn, ctx, under, asked.to)?;
+    request: &RenameArgs<'_>,
+    source: &ResolvedPath,
+    resolved: ResolvedPath,
+) -> Step<RenameTarget> {
+    let reject = |kind, message: &str| Rejection::on(kind, request.to, message);
+    if let Some(mount_ctx) = &resolved.mount_ctx {
+        move_conflicts::await_name(txn, ctx, mount_ctx, request.to)?;
     }
-    if place.dir().is_some() {
+    if resolved.dir().is_some() {
         let message = "a directory of this name exists; name a path inside it, or remove it first";
         let kind = match source.dir() {
             Some(_) => ErrorKind::AlreadyExists,
             None => ErrorKind::IsADirectory,
         };
-        return Err(refuse(kind, message).into());
+        return Err(reject(kind, message).into());
     }
     if source.dir().is_some() {
         let message = "a file of this name exists, and a directory cannot replace it";
-        return Err(refuse(ErrorKind::NotADirectory, message).into());
+        return Err(reject(ErrorKind::NotADirectory, message).into());
     }
-    if !asked.replace {
+    if !request.replace {
         let message = "a file of this name exists; choose another name or replace it (--force)";
-        return Err(refuse(ErrorKind::AlreadyExists, message).into());
+        return Err(reject(ErrorKind::AlreadyExists, message).into());
     }
-    if let Some(under) = &place.under {
-        vacate::key(txn, ctx, under, asked.to)?;
+    if let Some(mount_ctx) = &resolved.mount_ctx {
+        move_conflicts::await_key_free(txn, ctx, mount_ctx, request.to)?;
     }
-    match place.parent {
-        Some(parent) => Ok(Target {
+    match resolved.parent {
+        Some(parent) => Ok(RenameTarget {
             parent,
-            replaced: Some(place),
+            replaced: Some(resolved),
         }),
-        None => Err(refuse(ErrorKind::IsADirectory, "it is the root").into()),
+        None => Err(reject(ErrorKind::IsADirectory, "it is the root").into()),
     }
 }
 
-fn fresh(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>, missing: &Missing) -> Step<Target> {
-    // A directory that brings objects along needs its prefix to itself, as a file does.
-    vacate::new_name(txn, ctx, (asked.to, FileKind::File), missing, asked.proofs)?;
-    directory::require_parent(asked.to, missing)?;
-    Ok(Target {
+fn new_target(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    request: &RenameArgs<'_>,
+    missing: &MissingPath,
+) -> Step<RenameTarget> {
+    // Check a directory as if it were a file: its objects move with it, so no other objects may
+    // remain under its prefix.
+    move_conflicts::await_creatable(
+        txn,
+        ctx,
+        (request.to, FileKind::File),
+        missing,
+        request.proofs,
+    )?;
+    directory::require_parent(request.to, missing)?;
+    Ok(RenameTarget {
         parent: missing.dir.id,
         replaced: None,
     })
@@ -171,171 +194,185 @@ fn fresh(txn: &mut Txn<'_>, ctx: &Context, asked: &Rename<'_>, missing: &Missing
 fn move_file(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &Rename<'_>,
-    source: &Place,
-    target: &Target,
+    request: &RenameArgs<'_>,
+    source: &ResolvedPath,
+    target: &RenameTarget,
 ) -> Step<Vec<Effect>> {
     let mut moved = None;
     let mut inode = source.inode.clone();
-    if let (InodeRecord::File(file), Some(under)) = (&mut inode, &source.under)
-        && let Some(object) = inode::source_of(file, asked.from, under)
+    if let (InodeRecord::File(file), Some(mount_ctx)) = (&mut inode, &source.mount_ctx)
+        && let Some(object) = inode::source_of(file, request.from, mount_ctx)
     {
-        file.content = inode::content_of(file, asked.from, under, ctx.incarnation);
+        file.content = inode::content_of(file, request.from, mount_ctx, ctx.incarnation);
         file.key = Some(object.key.clone());
-        let replaced = target.replaced.as_ref().and_then(Place::file);
-        // If the move is undone, the name returns to its object, which may not have followed its tree.
-        let home = under
+        let replaced = target.replaced.as_ref().and_then(ResolvedPath::file);
+        // If the move is undone, the entry returns to the path of its object. That differs from
+        // `request.from` if an enclosing directory move has not reached the object yet.
+        let object_path = mount_ctx
             .path_of(&object.key)
-            .filter(|_| ctx.limits.moves_give_way);
+            .filter(|_| ctx.limits.allows_changes_during_moves);
         let kind = EffectKind::Rename {
             from: object.key,
             version: object.version,
-            to: under.file_key(asked.to),
+            to: mount_ctx.file_key(request.to),
             expected: replaced.and_then(|file| file.version.clone()),
-            write_id: asked.write_id,
+            write_id: request.write_id,
             inode: source.id,
-            old_path: home.unwrap_or_else(|| asked.from.clone()),
-            new_path: asked.to.clone(),
+            old_path: object_path.unwrap_or_else(|| request.from.clone()),
+            new_path: request.to.clone(),
         };
-        moved = Some((under.id(), kind));
+        moved = Some((mount_ctx.id(), kind));
     }
-    dentry::unlink_place(txn, ctx, source)?;
-    let name = asked.to.name().unwrap_or_default();
+    dentry::unlink_resolved(txn, ctx, source)?;
+    let name = request.to.name().unwrap_or_default();
     inode::advance_ctime(inode.attributes_mut(), ctx.now);
-    dentry::link(txn, target.parent, name, source.id, &inode, ctx.at)?;
-    if let Some(place) = &target.replaced {
-        txn.delete_inode(place.id);
+    dentry::link(txn, target.parent, name, source.id, &inode, ctx.log_index)?;
+    if let Some(resolved) = &target.replaced {
+        txn.delete_inode(resolved.id);
     }
     match moved {
-        Some((mount, kind)) => Ok(owe_all(txn, ctx, mount, vec![kind])?),
+        Some((mount, kind)) => Ok(record_effects(txn, ctx, mount, vec![kind])?),
         None => Ok(Vec::new()),
     }
 }
 
-/// Owes what is to be done in a mount, in this order.
-fn owe_all(
+/// Records one effect for each of `kinds` on `mount`, in order, and returns them.
+fn record_effects(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mount: MountId,
     kinds: Vec<EffectKind>,
 ) -> Read<Vec<Effect>> {
-    let owe = |kind| owed::new_effect(txn, ctx, mount, kind);
-    kinds.into_iter().map(owe).collect()
+    let record = |kind| pending_ops::new_effect(txn, ctx, mount, kind);
+    kinds.into_iter().map(record).collect()
 }
 
 fn move_dir(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &Rename<'_>,
-    source: &Place,
-    target: &Target,
+    request: &RenameArgs<'_>,
+    source: &ResolvedPath,
+    target: &RenameTarget,
 ) -> Step<Vec<Effect>> {
-    let effects = match &source.under {
-        Some(under) => match few(txn, source.id, ctx.limits.moved_at_once)? {
-            Some(nodes) => move_few(txn, ctx, asked, source, under, nodes)?,
-            None => vec![large::begin(txn, ctx, asked, source, under)?],
-        },
+    let effects = match &source.mount_ctx {
+        Some(mount_ctx) => {
+            match entries_if_small(txn, source.id, ctx.limits.max_inline_move_entries)? {
+                Some(nodes) => move_small_dir(txn, ctx, request, source, mount_ctx, nodes)?,
+                None => vec![large::begin(txn, ctx, request, source, mount_ctx)?],
+            }
+        }
         None => {
-            refuse_too_deep(txn, ctx, asked, source)?;
+            reject_too_deep(txn, ctx, request, source)?;
             Vec::new()
         }
     };
-    dentry::unlink_place(txn, ctx, source)?;
-    let name = asked.to.name().unwrap_or_default();
-    let mut inode = txn.named_inode(source.id)?;
+    dentry::unlink_resolved(txn, ctx, source)?;
+    let name = request.to.name().unwrap_or_default();
+    let mut inode = txn.linked_inode(source.id)?;
     inode::advance_ctime(inode.attributes_mut(), ctx.now);
-    dentry::link(txn, target.parent, name, source.id, &inode, ctx.at)?;
+    dentry::link(txn, target.parent, name, source.id, &inode, ctx.log_index)?;
     Ok(effects)
 }
 
-/// Outside mounts nothing is left behind under the old name, so what is below has to have a path
-/// under the new one.
-fn refuse_too_deep(txn: &Txn<'_>, ctx: &Context, asked: &Rename<'_>, source: &Place) -> Step<()> {
-    if asked.to.as_str().len() <= asked.from.as_str().len() {
+/// Rejects moving a directory outside mounts if a path under it would become too long. There is no
+/// store in which such an entry could stay at its old path.
+fn reject_too_deep(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    request: &RenameArgs<'_>,
+    source: &ResolvedPath,
+) -> Step<()> {
+    if request.to.as_str().len() <= request.from.as_str().len() {
         return Ok(());
     }
-    let most = usize::try_from(ctx.limits.surveyed).unwrap_or(usize::MAX);
-    for node in tree::walk(txn, source.id).take(most) {
+    let limit = usize::try_from(ctx.limits.max_surveyed_entries).unwrap_or(usize::MAX);
+    for node in tree::walk(txn, source.id).take(limit) {
         let relative = node?.relative;
-        if !resolve::has_path(asked.to, &relative) {
-            return join(asked.to, &relative).map(drop);
+        if !resolve::has_path(request.to, &relative) {
+            return join(request.to, &relative).map(drop);
         }
     }
     Ok(())
 }
 
-/// Everything below a directory, if that is not much.
-fn few(txn: &Txn<'_>, root: InodeId, most: usize) -> Read<Option<Vec<Node>>> {
-    let nodes = tree::walk(txn, root).take(most + 1);
-    let nodes: Vec<Node> = nodes.collect::<Read<_>>()?;
-    Ok((nodes.len() <= most).then_some(nodes))
+/// Returns all entries under `root`, or `None` if there are more than `limit`.
+fn entries_if_small(txn: &Txn<'_>, root: InodeId, limit: usize) -> Read<Option<Vec<TreeEntry>>> {
+    let nodes = tree::walk(txn, root).take(limit + 1);
+    let nodes: Vec<TreeEntry> = nodes.collect::<Read<_>>()?;
+    Ok((nodes.len() <= limit).then_some(nodes))
 }
 
-fn move_few(
+fn move_small_dir(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &Rename<'_>,
-    source: &Place,
-    under: &MountContext,
-    nodes: Vec<Node>,
+    request: &RenameArgs<'_>,
+    source: &ResolvedPath,
+    mount_ctx: &MountContext,
+    nodes: Vec<TreeEntry>,
 ) -> Step<Vec<Effect>> {
-    let tree = Tree {
-        under,
-        old: asked.from,
-        new: asked.to,
-        write_id: asked.write_id,
+    let tree = TreeMove {
+        mount_ctx,
+        old: request.from,
+        new: request.to,
+        write_id: request.write_id,
     };
     let mut moves = Vec::new();
-    for place in loaded(txn, ctx, asked, source, nodes)? {
-        moves.extend(detach_source(txn, ctx, &tree, place, moves.len() as u64)?);
+    for resolved in loaded_entries(txn, ctx, request, source, nodes)? {
+        moves.extend(pin_source(txn, ctx, &tree, resolved, moves.len() as u64)?);
     }
     if moves.is_empty() {
-        let dir = Place {
-            path: asked.to.clone(),
+        let dir = ResolvedPath {
+            path: request.to.clone(),
             ..source.clone()
         };
-        let marker = directory::owe_marker(txn, ctx, under, &dir, asked.write_id)?;
+        let marker = directory::record_marker_effect(txn, ctx, mount_ctx, &dir, request.write_id)?;
         return Ok(vec![marker]);
     }
-    Ok(owe_all(txn, ctx, under.id(), moves)?)
+    Ok(record_effects(txn, ctx, mount_ctx.id(), moves)?)
 }
 
-/// The directory and everything below it, if its listings are complete.
-fn loaded(
+/// Resolves `nodes` and the directory itself, children first. Aborts with `NeedsSync` unless the
+/// directory, and each subdirectory that is not fully loaded, was synced recently.
+fn loaded_entries(
     txn: &Txn<'_>,
     ctx: &Context,
-    asked: &Rename<'_>,
-    source: &Place,
-    nodes: Vec<Node>,
-) -> Step<Vec<Place>> {
-    // What the namespace knew before the caller looked may be any age.
-    Proofs(asked.proofs).whole(ctx, asked.from)?;
-    let mut places = Vec::with_capacity(nodes.len() + 1);
+    request: &RenameArgs<'_>,
+    source: &ResolvedPath,
+    nodes: Vec<TreeEntry>,
+) -> Step<Vec<ResolvedPath>> {
+    // Cached metadata can be arbitrarily old, so always require a fresh sync.
+    Proofs(request.proofs).require_dir_sync(ctx, request.from)?;
+    let mut entries = Vec::with_capacity(nodes.len() + 1);
     for node in nodes {
-        let path = join(asked.from, &node.relative)?;
-        places.push(place_of(txn, node, path, source.under.clone())?);
+        let path = join(request.from, &node.relative)?;
+        entries.push(resolve_node(txn, node, path, source.mount_ctx.clone())?);
     }
-    // What is in a directory is moved before the directory.
-    places.push(source.clone());
-    for place in &places {
-        if place
+    // A directory's contents are moved before the directory itself.
+    entries.push(source.clone());
+    for resolved in &entries {
+        if resolved
             .dir()
             .is_some_and(|dir| dir.loaded != Loaded::Complete)
         {
-            Proofs(asked.proofs).whole(ctx, &place.path)?;
+            Proofs(request.proofs).require_dir_sync(ctx, &resolved.path)?;
         }
     }
-    Ok(places)
+    Ok(entries)
 }
 
-fn place_of(txn: &Txn<'_>, node: Node, path: FsPath, under: Option<MountContext>) -> Read<Place> {
-    Ok(Place {
+fn resolve_node(
+    txn: &Txn<'_>,
+    node: TreeEntry,
+    path: FsPath,
+    mount_ctx: Option<MountContext>,
+) -> Read<ResolvedPath> {
+    Ok(ResolvedPath {
         path,
         id: node.id,
-        inode: txn.named_inode(node.id)?,
+        inode: txn.linked_inode(node.id)?,
         changed_at: node.changed_at,
         parent: Some(node.parent),
-        under,
+        mount_ctx,
     })
 }
 
@@ -346,64 +383,71 @@ fn join(path: &FsPath, relative: &str) -> Step<FsPath> {
     })
 }
 
-/// A directory on its way.
-struct Tree<'t> {
-    under: &'t MountContext,
-    /// Where it was.
+/// The parameters of a directory move.
+struct TreeMove<'t> {
+    mount_ctx: &'t MountContext,
+    /// The directory's path before the move.
     old: &'t FsPath,
-    /// Where it is.
+    /// The directory's path after the move.
     new: &'t FsPath,
-    /// Seed of the write ids that the copies carry.
+    /// The base value from which the write ids of the copies are derived.
     write_id: WriteId,
 }
 
-/// Makes one inode remember where its object lies now, by its old path; says what its move owes.
-fn detach_source(
+/// Stores the current key of an inode's object in its record, and returns the rename effect that
+/// moves the object. Returns `None` if the inode has no object or needs no move.
+///
+/// `resolved` has the inode's old path. `sequence` is added to the base write id.
+fn pin_source(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    tree: &Tree<'_>,
-    place: Place,
-    number: u64,
+    tree: &TreeMove<'_>,
+    resolved: ResolvedPath,
+    sequence: u64,
 ) -> Step<Option<EffectKind>> {
-    let under = tree.under;
-    let relative = place.path.relative_to(tree.old).unwrap_or_default();
+    let mount_ctx = tree.mount_ctx;
+    let relative = resolved.path.relative_to(tree.old).unwrap_or_default();
     let new_path = join(tree.new, relative)?;
-    let kind = place.dir().map_or(FileKind::File, |_| FileKind::Directory);
-    under.check_key_len(ctx, &new_path, kind)?;
-    let mut inode = place.inode.clone();
+    let kind = resolved
+        .dir()
+        .map_or(FileKind::File, |_| FileKind::Directory);
+    mount_ctx.check_key_len(ctx, &new_path, kind)?;
+    let mut inode = resolved.inode.clone();
     let (source, to) = match &mut inode {
         InodeRecord::File(file) => {
-            let source = inode::source_of(file, &place.path, under);
-            file.content = inode::content_of(file, &place.path, under, ctx.incarnation);
+            let source = inode::source_of(file, &resolved.path, mount_ctx);
+            file.content = inode::content_of(file, &resolved.path, mount_ctx, ctx.incarnation);
             file.key = source.as_ref().map(|source| source.key.clone());
-            (source, under.file_key(&new_path))
+            (source, mount_ctx.file_key(&new_path))
         }
         InodeRecord::Dir(dir) => {
-            let source = inode::marker_of(dir, &place.path, under);
+            let source = inode::marker_of(dir, &resolved.path, mount_ctx);
             dir.marker = source.clone().map(|source| Marker {
                 version: source.version,
                 key: Some(source.key),
             });
-            (source, under.dir_key(&new_path))
+            (source, mount_ctx.dir_key(&new_path))
         }
     };
     let Some(source) = source else {
         return Ok(None);
     };
-    // It was made at the new place, or moved ahead of its turn.
-    if ctx.limits.moves_give_way && (source.key == to || owed::has_effect(txn, under.id(), &to)?) {
+    // The object was created at the new path, or it has been moved early.
+    if ctx.limits.allows_changes_during_moves
+        && (source.key == to || pending_ops::has_effect(txn, mount_ctx.id(), &to)?)
+    {
         return Ok(None);
     }
-    txn.put_inode(place.id, &inode);
-    let write_id = WriteId::new(tree.write_id.get().wrapping_add(number.into()));
+    txn.put_inode(resolved.id, &inode);
+    let write_id = WriteId::new(tree.write_id.get().wrapping_add(sequence.into()));
     Ok(Some(EffectKind::Rename {
         from: source.key,
         version: source.version,
         to,
         expected: None,
         write_id,
-        inode: place.id,
-        old_path: place.path,
+        inode: resolved.id,
+        old_path: resolved.path,
         new_path,
     }))
 }

@@ -1,8 +1,8 @@
-//! From a path to what stands there, at the instant of the command.
+//! Resolves a path to an inode and its mount, in the state that the current command sees.
 //!
-//! A walk from the root over names. Mount points are directories whose record names a
-//! mount; the last one on the way decides where the path's objects lie (longest prefix
-//! wins, N7).
+//! Resolution walks the directory entries from the root. A mount point is a directory whose record
+//! refers to a mount. The last one on the path determines where the path's objects are stored (the
+//! longest prefix wins, N7).
 
 use std::sync::Arc;
 
@@ -16,20 +16,21 @@ use super::txn::{Context, Read, Step, Txn};
 use crate::engine::record::{DentryRecord, DirRecord, FileRecord, InodeRecord};
 use crate::error::StateMachineError;
 
-/// The mount that a path lies in.
+/// The mount that contains a path, with what is needed to map between paths and object keys.
 #[derive(Debug, Clone)]
 pub(crate) struct MountContext {
     pub(crate) entry: Arc<MountEntry>,
-    /// The directory above whose objects are still being moved, where there is one.
-    origin: Option<Arc<Origin>>,
+    /// The enclosing directory whose objects are still being moved, if any.
+    origin: Option<Arc<MoveOrigin>>,
 }
 
-/// A directory that has its new name before its objects have theirs (P3).
+/// A directory that has been renamed in the namespace while its objects still have their old keys
+/// (P3).
 #[derive(Debug)]
-struct Origin {
-    /// The directory, where it is now.
+struct MoveOrigin {
+    /// The directory's new path.
     dir: FsPath,
-    /// What the keys of its objects still start with.
+    /// The old key prefix, which its objects still have.
     prefix: UfsKey,
 }
 
@@ -45,42 +46,48 @@ impl MountContext {
         self.entry.id
     }
 
-    /// Whether its store has directories that exist by themselves, and go only when they are empty.
+    /// Returns `true` if the store has real directories, which exist independently of their
+    /// contents and can be deleted only when empty.
     pub(crate) fn directories_are_real(&self) -> bool {
         self.entry.spec.uri.starts_with("file:")
     }
 
-    /// Takes note of a directory on the way whose objects lie elsewhere.
-    fn passing(&mut self, dir: &FsPath, origin: Option<&UfsKey>) {
+    /// Records that resolution has entered `dir`. `origin` is the old key prefix of its objects if
+    /// they are still being moved.
+    fn enter_dir(&mut self, dir: &FsPath, origin: Option<&UfsKey>) {
         if let Some(prefix) = origin {
-            self.origin = Some(Arc::new(Origin {
+            self.origin = Some(Arc::new(MoveOrigin {
                 dir: dir.clone(),
                 prefix: prefix.clone(),
             }));
         }
     }
 
-    /// Where the bytes of a file lie whose record does not say.
-    pub(crate) fn file_at(&self, path: &FsPath) -> UfsKey {
-        self.moving(path, "").unwrap_or_else(|| self.file_key(path))
+    /// Returns the current key of a file whose record stores none. This is the old key while an
+    /// enclosing directory is being moved.
+    pub(crate) fn current_file_key(&self, path: &FsPath) -> UfsKey {
+        self.key_before_move(path, "")
+            .unwrap_or_else(|| self.file_key(path))
     }
 
-    /// Where the marker of a directory lies whose record does not say. The keys of its names start
-    /// with the same, where theirs do not.
-    pub(crate) fn marker_at(&self, path: &FsPath) -> UfsKey {
-        self.moving(path, "/").unwrap_or_else(|| self.dir_key(path))
+    /// Returns the current key of a directory's marker if its record stores none. This is also the
+    /// key prefix of the entries that store no key, and is the old prefix while the directory or an
+    /// ancestor is being moved.
+    pub(crate) fn current_dir_key(&self, path: &FsPath) -> UfsKey {
+        self.key_before_move(path, "/")
+            .unwrap_or_else(|| self.dir_key(path))
     }
 
-    fn moving(&self, path: &FsPath, end: &str) -> Option<UfsKey> {
+    fn key_before_move(&self, path: &FsPath, suffix: &str) -> Option<UfsKey> {
         let origin = self.origin.as_ref()?;
         let prefix = &origin.prefix;
         match path.relative_to(&origin.dir)? {
             "" => Some(prefix.clone()),
-            relative => Some(UfsKey::new(&format!("{prefix}{relative}{end}"))),
+            relative => Some(UfsKey::new(&format!("{prefix}{relative}{suffix}"))),
         }
     }
 
-    /// The path below the mount point; the key of a file.
+    /// Returns `path` relative to the mount point, which is also the key of a file at that path.
     pub(crate) fn relative<'p>(&self, path: &'p FsPath) -> &'p str {
         path.relative_to(&self.entry.spec.path).unwrap_or_default()
     }
@@ -89,7 +96,7 @@ impl MountContext {
         UfsKey::new(self.relative(path))
     }
 
-    /// The prefix of everything in a directory, which is also the key of its marker;
+    /// Returns the key prefix of a directory's contents, which is also the key of its marker. It is
     /// empty for the mount point.
     pub(crate) fn dir_key(&self, path: &FsPath) -> UfsKey {
         match self.relative(path) {
@@ -112,7 +119,8 @@ impl MountContext {
         self.entry.spec.check_key_len(path, len)
     }
 
-    /// The path whose file or directory this key is; `None` where a key is no path.
+    /// Returns the path of the file or directory with this key, or `None` if the key is not a valid
+    /// path.
     pub(crate) fn path_of(&self, key: &UfsKey) -> Option<FsPath> {
         let relative = key.as_str();
         let relative = relative.strip_suffix('/').unwrap_or(relative);
@@ -120,33 +128,36 @@ impl MountContext {
     }
 }
 
-/// Whether a key is where the object of a path belongs, or where it still is as long as a directory
-/// above it is being moved.
-pub(crate) fn lies_at(txn: &Txn<'_>, path: &FsPath, key: &UfsKey) -> Read<bool> {
-    let Found::Here(place) = find(txn, path)? else {
+/// Returns `true` if `key` is where the object of `path` belongs, or where it still is while an
+/// enclosing directory is being moved.
+pub(crate) fn is_expected_key(txn: &Txn<'_>, path: &FsPath, key: &UfsKey) -> Read<bool> {
+    let Resolution::Exists(resolved) = find(txn, path)? else {
         return Ok(false);
     };
-    let expected = place.under.as_ref().map(|under| match place.inode {
-        InodeRecord::File(_) => [under.file_key(path), under.file_at(path)],
-        InodeRecord::Dir(_) => [under.dir_key(path), under.marker_at(path)],
-    });
+    let expected = resolved
+        .mount_ctx
+        .as_ref()
+        .map(|mount_ctx| match resolved.inode {
+            InodeRecord::File(_) => [mount_ctx.file_key(path), mount_ctx.current_file_key(path)],
+            InodeRecord::Dir(_) => [mount_ctx.dir_key(path), mount_ctx.current_dir_key(path)],
+        });
     Ok(expected.is_some_and(|expected| expected.contains(key)))
 }
 
-/// Something that is there.
+/// An existing file or directory, with its path, inode and mount.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct ResolvedPath {
     pub(crate) path: FsPath,
     pub(crate) id: InodeId,
     pub(crate) inode: InodeRecord,
-    /// Of the name; the birth of the root is 0.
+    /// The log index of the last change to the directory entry, or 0 for the root.
     pub(crate) changed_at: LogIndex,
-    /// The directory that holds the name; `None` for `/`.
+    /// The parent directory, or `None` for `/`.
     pub(crate) parent: Option<InodeId>,
-    pub(crate) under: Option<MountContext>,
+    pub(crate) mount_ctx: Option<MountContext>,
 }
 
-impl Place {
+impl ResolvedPath {
     pub(crate) fn file_id(&self) -> FileId {
         self.inode.file_id(self.id)
     }
@@ -165,16 +176,16 @@ impl Place {
         }
     }
 
-    /// What the record of a path at or below this place has to say of the key of its object: nothing, if
-    /// that is where whoever walks to it looks anyway. He looks at the old place as long as a directory
-    /// above it is being moved (P3).
+    /// Returns the key to store in the record of `path`, which is this path or one under it.
+    /// Returns `None` if path resolution derives `key` anyway. Resolution derives the old key while
+    /// an enclosing directory is being moved (P3).
     pub(crate) fn key_to_record(&self, path: &FsPath, key: &UfsKey) -> Option<UfsKey> {
         let derived = self
-            .under
+            .mount_ctx
             .as_ref()
-            .map(|under| match key.as_str().ends_with('/') {
-                true => under.marker_at(path),
-                false => under.file_at(path),
+            .map(|mount_ctx| match key.as_str().ends_with('/') {
+                true => mount_ctx.current_dir_key(path),
+                false => mount_ctx.current_file_key(path),
             });
         (derived.as_ref() != Some(key)).then(|| key.clone())
     }
@@ -184,112 +195,124 @@ impl Place {
     }
 }
 
-/// Something that is not there.
+/// A path that does not exist, split into its deepest existing directory and the missing
+/// components.
 #[derive(Debug, Clone)]
-pub(crate) struct Missing {
-    /// The deepest directory on the way.
-    pub(crate) dir: Place,
-    /// The components below it; the first is the one that is missing.
+pub(crate) struct MissingPath {
+    /// The deepest directory of the path that exists.
+    pub(crate) dir: ResolvedPath,
+    /// The remaining components, starting with the one that `dir` does not contain.
     pub(crate) names: Vec<String>,
 }
 
-impl Missing {
-    /// The first name that is missing.
+impl MissingPath {
+    /// Returns the first missing component.
     pub(crate) fn name(&self) -> &str {
         self.names.first().map_or("", String::as_str)
     }
 
-    /// Whether only the last component is missing.
+    /// Returns `true` if only the last component is missing.
     pub(crate) fn parent_exists(&self) -> bool {
         self.names.len() == 1
     }
 }
 
-/// What a path leads to.
+/// The result of resolving a path.
 #[derive(Debug, Clone)]
-pub(crate) enum Found {
-    Here(Place),
-    Missing(Missing),
-    /// A file stands where a directory is needed.
-    Blocked(Place),
+pub(crate) enum Resolution {
+    Exists(ResolvedPath),
+    MissingPath(MissingPath),
+    /// An ancestor of the path is this file instead of a directory.
+    Blocked(ResolvedPath),
 }
 
-/// The root of the namespace.
-pub(crate) fn root(txn: &Txn<'_>) -> Read<Place> {
+/// Resolves the root of the namespace.
+pub(crate) fn root(txn: &Txn<'_>) -> Read<ResolvedPath> {
     let id = txn.root()?;
-    let inode = txn.named_inode(id)?;
-    let mut place = Place {
+    let inode = txn.linked_inode(id)?;
+    let mut resolved = ResolvedPath {
         path: FsPath::root(),
         id,
         inode,
         changed_at: LogIndex::new(0),
         parent: None,
-        under: None,
+        mount_ctx: None,
     };
-    place.under = mount_on(txn, &place)?;
-    Ok(place)
+    resolved.mount_ctx = mount_on(txn, &resolved)?;
+    Ok(resolved)
 }
 
-/// Walks a path.
-pub(crate) fn find(txn: &Txn<'_>, path: &FsPath) -> Read<Found> {
-    let mut place = root(txn)?;
+/// Resolves `path` by walking its components from the root.
+pub(crate) fn find(txn: &Txn<'_>, path: &FsPath) -> Read<Resolution> {
+    let mut resolved = root(txn)?;
     let names: Vec<&str> = path.components().collect();
-    for (at, name) in names.iter().enumerate() {
-        if place.dir().is_none() {
-            return Ok(Found::Blocked(place));
+    for (index, name) in names.iter().enumerate() {
+        if resolved.dir().is_none() {
+            return Ok(Resolution::Blocked(resolved));
         }
-        match child(txn, &place, name)? {
-            Some(next) => place = next,
+        match child(txn, &resolved, name)? {
+            Some(next) => resolved = next,
             None => {
-                let names = names[at..].iter().map(|name| (*name).to_owned()).collect();
-                return Ok(Found::Missing(Missing { dir: place, names }));
+                let names = names[index..]
+                    .iter()
+                    .map(|name| (*name).to_owned())
+                    .collect();
+                return Ok(Resolution::MissingPath(MissingPath {
+                    dir: resolved,
+                    names,
+                }));
             }
         }
     }
-    Ok(Found::Here(place))
+    Ok(Resolution::Exists(resolved))
 }
 
-/// One name in a directory.
-pub(crate) fn child(txn: &Txn<'_>, dir: &Place, name: &str) -> Read<Option<Place>> {
+/// Resolves the entry `name` of `dir`, or returns `None` if it does not exist.
+pub(crate) fn child(txn: &Txn<'_>, dir: &ResolvedPath, name: &str) -> Read<Option<ResolvedPath>> {
     let Some(entry) = txn.dentry(dir.id, name)? else {
         return Ok(None);
     };
-    let inode = txn.named_inode(entry.child)?;
-    entered(txn, dir, name, &entry, inode).map(Some)
+    let inode = txn.linked_inode(entry.child)?;
+    resolve_entry(txn, dir, name, &entry, inode).map(Some)
 }
 
-/// What a name of a directory leads to, once both records have been read.
-pub(crate) fn entered(
+/// Resolves the entry `name` of `dir` from its dentry and inode records, which the caller has
+/// already read.
+pub(crate) fn resolve_entry(
     txn: &Txn<'_>,
-    dir: &Place,
+    dir: &ResolvedPath,
     name: &str,
     entry: &DentryRecord,
     inode: InodeRecord,
-) -> Read<Place> {
-    let mut place = Place {
+) -> Read<ResolvedPath> {
+    let mut resolved = ResolvedPath {
         path: path_in(&dir.path, name)?,
         id: entry.child,
         inode,
         changed_at: entry.changed_at,
         parent: Some(dir.id),
-        under: dir.under.clone(),
+        mount_ctx: dir.mount_ctx.clone(),
     };
-    if let Some(own) = mount_on(txn, &place)? {
-        place.under = Some(own);
+    if let Some(inner_mount) = mount_on(txn, &resolved)? {
+        resolved.mount_ctx = Some(inner_mount);
     }
-    if let (Some(under), InodeRecord::Dir(record)) = (&mut place.under, &place.inode) {
-        under.passing(&place.path, record.origin.as_ref());
+    if let (Some(mount_ctx), InodeRecord::Dir(record)) = (&mut resolved.mount_ctx, &resolved.inode)
+    {
+        mount_ctx.enter_dir(&resolved.path, record.origin.as_ref());
     }
-    Ok(place)
+    Ok(resolved)
 }
 
-/// Whether a name in a directory has a path. Some lose theirs for a while when a large directory
-/// is moved further down: nobody can ask for them, and what reads a whole directory passes them.
+/// Returns `true` if the path of `name` in `dir` fits within `MAX_PATH`.
+///
+/// An entry can exceed the limit temporarily when a large directory is moved to a longer path.
+/// Clients cannot address such an entry, and code that reads a whole directory skips it.
 pub(crate) fn has_path(dir: &FsPath, name: &str) -> bool {
     dir.as_str().len() + 1 + name.len() <= MAX_PATH
 }
 
-/// The path of a stored name.
+/// Returns the path of the stored entry `name` in `dir`. Fails with `Corrupt` if that is not a
+/// valid path.
 pub(crate) fn path_in(dir: &FsPath, name: &str) -> Read<FsPath> {
     dir.join(name).map_err(|error| StateMachineError::Corrupt {
         what: "a name of a directory",
@@ -297,31 +320,32 @@ pub(crate) fn path_in(dir: &FsPath, name: &str) -> Read<FsPath> {
     })
 }
 
-fn mount_on(txn: &Txn<'_>, place: &Place) -> Read<Option<MountContext>> {
-    let Some(id) = place.dir().and_then(|dir| dir.mount) else {
+fn mount_on(txn: &Txn<'_>, resolved: &ResolvedPath) -> Read<Option<MountContext>> {
+    let Some(id) = resolved.dir().and_then(|dir| dir.mount) else {
         return Ok(None);
     };
     let entry = txn.mount(id)?.ok_or_else(|| StateMachineError::Corrupt {
         what: "a mount",
         detail: format!(
             "{} is the mount point of mount {id}, which has no record",
-            place.path
+            resolved.path
         ),
     })?;
     Ok(Some(MountContext::new(entry)))
 }
 
-/// What is at a path, where a file on the way is the caller's mistake.
-pub(crate) fn lookup(txn: &Txn<'_>, path: &FsPath) -> Step<Result<Place, Missing>> {
+/// Resolves `path` to either an existing or a missing path. Rejects the command with
+/// `NotADirectory` if an ancestor is a file.
+pub(crate) fn lookup(txn: &Txn<'_>, path: &FsPath) -> Step<Result<ResolvedPath, MissingPath>> {
     match find(txn, path)? {
-        Found::Here(place) => Ok(Ok(place)),
-        Found::Missing(missing) => Ok(Err(missing)),
-        Found::Blocked(file) => Err(blocked(path, &file).into()),
+        Resolution::Exists(resolved) => Ok(Ok(resolved)),
+        Resolution::MissingPath(missing) => Ok(Err(missing)),
+        Resolution::Blocked(file) => Err(not_a_directory(path, &file).into()),
     }
 }
 
-/// The refusal for a path below a file.
-pub(crate) fn blocked(path: &FsPath, file: &Place) -> Rejection {
+/// Returns the `NotADirectory` rejection for a `path` whose ancestor `file` is a file.
+pub(crate) fn not_a_directory(path: &FsPath, file: &ResolvedPath) -> Rejection {
     let message = format!("{} is a file, not a directory", file.path);
     Rejection::on(ErrorKind::NotADirectory, path, message)
 }

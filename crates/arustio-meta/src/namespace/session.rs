@@ -1,14 +1,15 @@
-//! Sessions and the outcomes of their requests: exactly once, as long as they live (N2).
+//! Sessions and their recorded outcomes, which give exactly-once semantics for as long as a session
+//! lives (N2).
 //!
-//! A session is opened by a command and renewed by another; it is expired by replicated
-//! time, which only entries of the log move. Each request carries a sequence number; its
-//! outcome is recorded with it, refusals included, and given again when the request is
-//! repeated. The client says below which number it has every answer; those are forgotten,
-//! and a late copy of such a request is refused, never applied again.
+//! One command opens a session and another renews it. It expires by replicated time, which only log
+//! entries advance. Each request carries a sequence number. Its outcome, even a rejection, is
+//! recorded under that number and returned again when the request is retried. The client reports
+//! the number below which it has received every response. Those outcomes are deleted, and a late
+//! duplicate of such a request is rejected and never applied again.
 //!
-//! The lease of what a session holds is the session's. A session that its client closed
-//! takes no more commands, but its record stays until the lease would have ended, so that
-//! nobody takes over what a request of it may still touch.
+//! The intents and effects that a session holds share its lease. A session that its client has
+//! closed accepts no more commands, but its record stays until the lease would have expired. This
+//! prevents a takeover of keys that one of its requests may still modify.
 
 use std::time::Duration;
 
@@ -20,39 +21,43 @@ use crate::engine::record::SessionRecord;
 use crate::engine::{Family, Scan, key};
 use crate::error::StateMachineError;
 
-/// Shortest and longest life without renewal.
+/// The allowed range of a session's TTL (its lifetime without renewal), in milliseconds.
 const TTL_MILLIS: std::ops::RangeInclusive<u64> = 1..=24 * 60 * 60 * 1_000;
-/// Requests of one session whose outcomes are kept at once.
+/// The maximum number of unacknowledged requests per session, and so of its stored outcomes.
 const MAX_UNACKED: u64 = 4_096;
-/// Most bytes of a message that is recorded. It may quote whatever the caller has sent.
-const MAX_MESSAGE: usize = 4_096;
-/// So many outcomes are forgotten by their numbers, more are searched.
-const FEW: u64 = 16;
-/// Expired sessions forgotten with each one that is opened.
-const SWEPT: usize = 16;
-/// Sessions that one command revokes. A client has one at a time, plus expired ones not yet swept.
+/// The maximum length of a recorded rejection message, in bytes. A message can quote arbitrary
+/// input from the caller.
+const MAX_MESSAGE_LEN: usize = 4_096;
+/// Up to this many acknowledged outcomes are deleted by sequence number. A larger range is scanned
+/// for the keys that exist.
+const MAX_DELETES_WITHOUT_SCAN: u64 = 16;
+/// The maximum number of expired sessions that are deleted each time a session is opened.
+const MAX_SWEPT_SESSIONS: usize = 16;
+/// The maximum number of sessions that one command revokes. A client has one at a time, plus
+/// expired ones not yet swept.
 const MAX_REVOKED: usize = 64;
 
-/// What is to be done with a request.
+/// The decision whether to apply a request.
 #[derive(Debug)]
 pub(crate) enum Admission {
-    /// Apply it, and record what comes of it where that is wanted.
+    /// Apply the request.
     Apply {
-        /// Record the outcome under the request's number.
+        /// Whether to record the outcome under the request's sequence number.
         record: bool,
     },
-    /// Nothing: this is the answer.
-    Answered(Box<Outcome>),
+    /// Do not apply the request; respond with this outcome.
+    Respond(Box<Outcome>),
 }
 
-/// Decides whether a request is applied.
+/// Decides whether to apply a request, by checking its session and detecting retries. Also deletes
+/// the outcomes that the request acknowledges.
 pub(crate) fn admit(
     txn: &mut Txn<'_>,
     now: u64,
     id: RequestId,
     command: &Command,
 ) -> Read<Admission> {
-    let answer = |outcome| Ok(Admission::Answered(Box::new(outcome)));
+    let respond = |outcome| Ok(Admission::Respond(Box::new(outcome)));
     match command {
         Command::OpenSession { .. } | Command::RegisterNode { .. } | Command::ChangeNode { .. }
             if id.sequence == 0 =>
@@ -62,18 +67,18 @@ pub(crate) fn admit(
         _ => {}
     }
     let Some(mut session) = load(txn, id.session)? else {
-        return answer(Outcome::SessionExpired);
+        return respond(Outcome::SessionExpired);
     };
     if matches!(command, Command::CloseSession) && session.closed {
-        return answer(Outcome::Done);
+        return respond(Outcome::Done);
     }
     if session.closed || now >= session.expires_at {
-        return answer(Outcome::SessionExpired);
+        return respond(Outcome::SessionExpired);
     }
     if id.sequence == 0 {
         return match command {
             Command::KeepSession | Command::CloseSession => Ok(Admission::Apply { record: false }),
-            _ => answer(Outcome::Rejected(Rejection::new(
+            _ => respond(Outcome::Rejected(Rejection::new(
                 ErrorKind::InvalidArgument,
                 "a command that changes something needs a sequence number; this is a defect of \
                  the client",
@@ -81,29 +86,30 @@ pub(crate) fn admit(
         };
     }
     if let Some(bytes) = txn.raw(Family::Sessions, &key::outcome(id.session, id.sequence))? {
-        // Every member would stumble over it, and again after each start.
+        // Reject the request instead of failing. Otherwise every member would fail on this log
+        // entry, and again after each restart.
         let unreadable = |_| {
             let message = "this request was answered before, and its answer cannot be read any \
                            more; look at the path";
             Outcome::Rejected(Rejection::new(ErrorKind::Unknown, message))
         };
-        return answer(decode_outcome(&bytes).unwrap_or_else(unreadable));
+        return respond(decode_outcome(&bytes).unwrap_or_else(unreadable));
     }
     if id.sequence < session.first_unacked {
-        return answer(Outcome::Rejected(Rejection::new(
+        return respond(Outcome::Rejected(Rejection::new(
             ErrorKind::Unknown,
             "this request was answered before, and its answer was acknowledged; look at the path",
         )));
     }
-    // What was said to be acknowledged cannot lie behind the request that says so.
+    // A request cannot acknowledge itself or a later request.
     let first_unacked = id.first_unacked.min(id.sequence);
     if first_unacked > session.first_unacked {
-        forget_acknowledged(txn, id.session, session.first_unacked, first_unacked)?;
+        delete_acknowledged(txn, id.session, session.first_unacked, first_unacked)?;
         session.first_unacked = first_unacked;
         txn.put(Family::Sessions, key::session(id.session), &session);
     }
     if id.sequence - session.first_unacked >= MAX_UNACKED {
-        return answer(Outcome::Rejected(Rejection::new(
+        return respond(Outcome::Rejected(Rejection::new(
             ErrorKind::Unavailable,
             format!("{MAX_UNACKED} requests of this session wait for their answers; repeat later"),
         )));
@@ -122,12 +128,13 @@ pub(crate) fn decode_outcome(bytes: &[u8]) -> Read<Outcome> {
     })
 }
 
-/// An outcome that can be recorded and read again.
-pub(crate) fn recordable(mut outcome: Outcome) -> Outcome {
+/// Truncates a rejection's message to [`MAX_MESSAGE_LEN`] bytes, so that the outcome can be
+/// recorded and read back.
+pub(crate) fn truncate_message(mut outcome: Outcome) -> Outcome {
     if let Outcome::Rejected(Rejection { message, .. }) = &mut outcome
-        && message.len() > MAX_MESSAGE
+        && message.len() > MAX_MESSAGE_LEN
     {
-        let mut ends = (0..=MAX_MESSAGE).rev();
+        let mut ends = (0..=MAX_MESSAGE_LEN).rev();
         let end = ends.find(|end| message.is_char_boundary(*end));
         message.truncate(end.unwrap_or_default());
         message.push_str("...");
@@ -135,7 +142,7 @@ pub(crate) fn recordable(mut outcome: Outcome) -> Outcome {
     outcome
 }
 
-/// Records what came of a request.
+/// Records a request's outcome under its session and sequence number.
 pub(crate) fn record(txn: &mut Txn<'_>, id: RequestId, outcome: &Outcome) {
     let bytes = arustio_proto::convert::encode_outcome(outcome);
     txn.put_raw(
@@ -145,23 +152,26 @@ pub(crate) fn record(txn: &mut Txn<'_>, id: RequestId, outcome: &Outcome) {
     );
 }
 
-/// There are at most [`MAX_UNACKED`] of them. As a rule it is the last one or two, which
-/// are taken away without looking for them.
-fn forget_acknowledged(txn: &mut Txn<'_>, id: SessionId, from: u64, to: u64) -> Read<()> {
-    let doomed = if to - from <= FEW {
+/// Deletes a session's outcomes with sequence numbers in `from..to`.
+///
+/// There are at most [`MAX_UNACKED`] of them. Usually there are only one or two, which are deleted
+/// without a scan.
+fn delete_acknowledged(txn: &mut Txn<'_>, id: SessionId, from: u64, to: u64) -> Read<()> {
+    let to_delete = if to - from <= MAX_DELETES_WITHOUT_SCAN {
         let numbers = from..to;
-        numbers.map(|number| key::outcome(id, number)).collect()
+        numbers.map(|sequence| key::outcome(id, sequence)).collect()
     } else {
         let (first, end) = (key::outcome(id, from), key::outcome(id, to));
         txn.keys_in(Family::Sessions, Scan::range(&first, Some(&end)))?
     };
-    for at in doomed {
-        txn.delete(Family::Sessions, at);
+    for record_key in to_delete {
+        txn.delete(Family::Sessions, record_key);
     }
     Ok(())
 }
 
-/// Opens a session; the same nonce again is the same session.
+/// Opens a session. If a live session already has this nonce, returns that session, which makes
+/// retries idempotent.
 pub(crate) fn open(txn: &mut Txn<'_>, now: u64, nonce: u128, ttl: Duration) -> Step<Outcome> {
     sweep(txn, now)?;
     let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
@@ -169,13 +179,13 @@ pub(crate) fn open(txn: &mut Txn<'_>, now: u64, nonce: u128, ttl: Duration) -> S
         let message = "a session lives between a millisecond and a day without renewal";
         return Err(Rejection::new(ErrorKind::InvalidArgument, message).into());
     }
-    let known = txn.number(Family::Sessions, &key::session_nonce(nonce))?;
+    let known = txn.get_u64(Family::Sessions, &key::session_nonce(nonce))?;
     if let Some(id) = known.map(SessionId::new)
         && load(txn, id)?.is_some_and(|record| !record.closed && now < record.expires_at)
     {
         return Ok(Outcome::SessionOpened { session: id });
     }
-    let id = SessionId::new(txn.next(|next| &mut next.session)?);
+    let id = SessionId::new(txn.next_id(|next| &mut next.session)?);
     let record = SessionRecord {
         nonce,
         ttl,
@@ -183,20 +193,20 @@ pub(crate) fn open(txn: &mut Txn<'_>, now: u64, nonce: u128, ttl: Duration) -> S
         closed: false,
         first_unacked: 1,
     };
-    let number = id.get().to_be_bytes().to_vec();
-    txn.put_raw(Family::Sessions, key::session_nonce(nonce), number);
+    let id_bytes = id.get().to_be_bytes().to_vec();
+    txn.put_raw(Family::Sessions, key::session_nonce(nonce), id_bytes);
     store(txn, id, &record);
     Ok(Outcome::SessionOpened { session: id })
 }
 
 fn store(txn: &mut Txn<'_>, id: SessionId, record: &SessionRecord) {
     txn.put(Family::Sessions, key::session(id), record);
-    let at = key::session_expiry(record.expires_at, id);
-    txn.put_raw(Family::Sessions, at, Vec::new());
+    let record_key = key::session_expiry(record.expires_at, id);
+    txn.put_raw(Family::Sessions, record_key, Vec::new());
 }
 
-/// Renews a session.
-pub(crate) fn keep(txn: &mut Txn<'_>, now: u64, id: SessionId) -> Step<Outcome> {
+/// Extends a session's lease to one TTL from `now`.
+pub(crate) fn renew(txn: &mut Txn<'_>, now: u64, id: SessionId) -> Step<Outcome> {
     let mut record = load(txn, id)?.ok_or(Outcome::SessionExpired)?;
     txn.delete(Family::Sessions, key::session_expiry(record.expires_at, id));
     record.expires_at = record.expires_at.max(now.saturating_add(record.ttl));
@@ -204,7 +214,7 @@ pub(crate) fn keep(txn: &mut Txn<'_>, now: u64, id: SessionId) -> Step<Outcome> 
     Ok(Outcome::Done)
 }
 
-/// Ends a session; its lease runs out by itself.
+/// Closes a session to further commands. Its lease still runs until it expires.
 pub(crate) fn close(txn: &mut Txn<'_>, id: SessionId) -> Step<Outcome> {
     let mut record = load(txn, id)?.ok_or(Outcome::SessionExpired)?;
     record.closed = true;
@@ -215,8 +225,10 @@ pub(crate) fn close(txn: &mut Txn<'_>, id: SessionId) -> Step<Outcome> {
 /// Closes the sessions of an exited client, and ends their leases at `lease_end` at the latest.
 pub(crate) fn revoke(txn: &mut Txn<'_>, client: ClientId, lease_end: u64) -> Step<Outcome> {
     let mut revoked = Vec::new();
-    for at in txn.keys(Family::Sessions, &key::client_sessions(client), MAX_REVOKED)? {
-        if let Some(id) = txn.number(Family::Sessions, &at)?.map(SessionId::new)
+    for record_key in txn.keys(Family::Sessions, &key::client_sessions(client), MAX_REVOKED)? {
+        if let Some(id) = txn
+            .get_u64(Family::Sessions, &record_key)?
+            .map(SessionId::new)
             && let Some(mut record) = load(txn, id)?
         {
             txn.delete(Family::Sessions, key::session_expiry(record.expires_at, id));
@@ -229,45 +241,47 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, client: ClientId, lease_end: u64) -> Ste
     Ok(Outcome::SessionsRevoked(revoked))
 }
 
-/// Replicated milliseconds until which nobody may take over what a session holds.
+/// Returns the replicated time, in milliseconds, at which a session's lease expires and its
+/// operations can be taken over. Returns 0 for an unknown session.
 pub(crate) fn lease_end(txn: &Txn<'_>, id: SessionId) -> Read<u64> {
     Ok(load(txn, id)?.map_or(0, |record| record.expires_at))
 }
 
-/// Forgets a few sessions whose lease is over. All that were renewed since lie behind them, where
-/// nothing is read.
+/// Deletes up to [`MAX_SWEPT_SESSIONS`] sessions whose leases have expired. The index is ordered by
+/// expiry, so the scan ends before it reaches the live sessions.
 fn sweep(txn: &mut Txn<'_>, now: u64) -> Read<()> {
     let first = key::session_expiry(0, SessionId::new(0));
     let end = key::session_expiry(now, SessionId::new(u64::MAX));
-    let scan = Scan::range(&first, Some(&end)).limit(SWEPT);
-    let over = txn.keys_in(Family::Sessions, scan)?;
-    for at in over {
-        let Some(id) = key::last_number(&at).map(SessionId::new) else {
+    let scan = Scan::range(&first, Some(&end)).limit(MAX_SWEPT_SESSIONS);
+    let expired = txn.keys_in(Family::Sessions, scan)?;
+    for record_key in expired {
+        let Some(id) = key::last_number(&record_key).map(SessionId::new) else {
             continue;
         };
-        if forget(txn, id)? {
-            txn.delete(Family::Sessions, at);
+        if delete_session(txn, id)? {
+            txn.delete(Family::Sessions, record_key);
         }
     }
     Ok(())
 }
 
-/// Forgets a session, its outcomes first; says whether it is gone.
-fn forget(txn: &mut Txn<'_>, id: SessionId) -> Read<bool> {
+/// Deletes a session's outcomes and then the session itself. Returns `false` if outcomes may
+/// remain, in which case the session is kept for a later sweep.
+fn delete_session(txn: &mut Txn<'_>, id: SessionId) -> Read<bool> {
     let limit = usize::try_from(MAX_UNACKED).unwrap_or(usize::MAX);
     let first = key::outcome(id, 0);
-    let kept = txn.keys(Family::Sessions, &first[..first.len() - 8], limit)?;
-    let gone = kept.len() < limit;
-    for at in kept {
-        txn.delete(Family::Sessions, at);
+    let outcome_keys = txn.keys(Family::Sessions, &first[..first.len() - 8], limit)?;
+    let is_last_batch = outcome_keys.len() < limit;
+    for record_key in outcome_keys {
+        txn.delete(Family::Sessions, record_key);
     }
-    if !gone {
+    if !is_last_batch {
         return Ok(false);
     }
     if let Some(record) = load(txn, id)? {
         let nonce = key::session_nonce(record.nonce);
-        let number = id.get().to_be_bytes();
-        if txn.raw(Family::Sessions, &nonce)?.as_deref() == Some(&number[..]) {
+        let id_bytes = id.get().to_be_bytes();
+        if txn.raw(Family::Sessions, &nonce)?.as_deref() == Some(&id_bytes[..]) {
             txn.delete(Family::Sessions, nonce);
         }
         txn.delete(Family::Sessions, key::session(id));

@@ -1,7 +1,7 @@
-//! Settings of paths, which everything below inherits.
+//! Per-path settings, which everything under the path inherits.
 //!
-//! They belong to a path and not to what stands there: a path may be set before it
-//! exists, and keeps its settings when what it names is replaced.
+//! Settings belong to the path and not to the inode. They can be set before the path exists, and
+//! they survive when the file or directory is replaced.
 
 use arustio_types::ErrorKind;
 use arustio_types::FsPath;
@@ -13,13 +13,14 @@ use super::limits::Limits;
 use super::txn::{Read, Step, Txn};
 use crate::engine::Family;
 
-/// Set on exactly this path.
+/// Returns the settings that are set on exactly `path`, without inherited ones.
 pub(crate) fn own(txn: &Txn<'_>, path: &FsPath) -> Read<PathConf> {
     let stored = txn.get(Family::Settings, path.as_str().as_bytes())?;
     Ok(stored.unwrap_or_default())
 }
 
-/// With everything that is inherited.
+/// Returns the settings in effect for `path`: its own, combined with those inherited from its
+/// ancestors.
 pub(crate) fn effective(txn: &Txn<'_>, path: &FsPath) -> Read<PathConf> {
     if !txn.has_settings()? {
         return Ok(PathConf::default());
@@ -31,12 +32,12 @@ pub(crate) fn effective(txn: &Txn<'_>, path: &FsPath) -> Read<PathConf> {
     Ok(own(txn, path)?.inherit_from(&conf))
 }
 
-/// Where each effective value was set.
+/// Returns, for each setting in effect for `path`, the path on which it was set.
 pub(crate) fn origins(txn: &Txn<'_>, path: &FsPath) -> Read<Vec<Origin>> {
     let mut found: Vec<Origin> = Vec::new();
     let mut paths = path.ancestors();
     paths.push(path.clone());
-    // The nearest one says what holds.
+    // The setting on the nearest path takes precedence.
     for path in paths.into_iter().rev() {
         for (key, _) in own(txn, &path)?.entries() {
             if !found.iter().any(|origin| origin.key == key) {
@@ -48,21 +49,21 @@ pub(crate) fn origins(txn: &Txn<'_>, path: &FsPath) -> Read<Vec<Origin>> {
     Ok(found)
 }
 
-/// Whether anything strictly below a path is set.
+/// Returns `true` if any path strictly under `path` has settings.
 pub(crate) fn any_below(txn: &Txn<'_>, path: &FsPath) -> Read<bool> {
-    Ok(txn.has_settings()? && txn.any(Family::Settings, below(path).as_bytes())?)
+    Ok(txn.has_settings()? && txn.any(Family::Settings, child_prefix(path).as_bytes())?)
 }
 
-fn below(path: &FsPath) -> String {
+fn child_prefix(path: &FsPath) -> String {
     match path.is_root() {
         true => "/".to_owned(),
         false => format!("{path}/"),
     }
 }
 
-/// A write type that this release has; others are refused where they are asked for, so
-/// that nobody sets what every later write would stumble over.
-pub(crate) fn available(write_type: WriteType, path: &FsPath) -> Result<(), Rejection> {
+/// Rejects a write type that this release does not support. The check also runs when the setting is
+/// changed, so that a user cannot store a value that would make every later write fail.
+pub(crate) fn check_write_type(write_type: WriteType, path: &FsPath) -> Result<(), Rejection> {
     match write_type {
         WriteType::Through | WriteType::CacheThrough => Ok(()),
         WriteType::AsyncThrough | WriteType::MustCache => Err(Rejection::on(
@@ -76,7 +77,7 @@ pub(crate) fn available(write_type: WriteType, path: &FsPath) -> Result<(), Reje
     }
 }
 
-/// Changes the settings of a path.
+/// Applies `set` to the settings of `path`, then removes the keys in `unset`.
 pub(crate) fn change(
     txn: &mut Txn<'_>,
     path: &FsPath,
@@ -85,23 +86,25 @@ pub(crate) fn change(
     limits: &Limits,
 ) -> Step<Outcome> {
     if let Some(write_type) = set.write_type {
-        available(write_type, path)?;
+        check_write_type(write_type, path)?;
     }
     let mut conf = set.inherit_from(&own(txn, path)?);
-    conf.names_ttl = conf.names_ttl.filter(|_| limits.names_rest);
+    conf.names_ttl = conf.names_ttl.filter(|_| limits.supports_names_ttl);
     for key in unset {
-        conf.unset(key).map_err(|error| refused(path, error))?;
+        conf.unset(key)
+            .map_err(|error| setting_rejection(path, error))?;
     }
-    let at = path.as_str().as_bytes().to_vec();
+    let record_key = path.as_str().as_bytes().to_vec();
     match conf.is_empty() {
-        true => txn.delete(Family::Settings, at),
-        false => txn.put(Family::Settings, at, &conf),
+        true => txn.delete(Family::Settings, record_key),
+        false => txn.put(Family::Settings, record_key, &conf),
     }
     Ok(Outcome::Done)
 }
 
-/// Members of all releases answer alike, so the keys that came later are not named.
-fn refused(path: &FsPath, error: SettingError) -> Rejection {
+/// Converts a setting error to a rejection. Members of all releases must respond identically, so
+/// the message omits keys that were added later.
+fn setting_rejection(path: &FsPath, error: SettingError) -> Rejection {
     let message = match error {
         SettingError::Key(key) => {
             format!("unknown setting {key:?}; known are block.size, sync.interval and write.type")
@@ -111,12 +114,12 @@ fn refused(path: &FsPath, error: SettingError) -> Rejection {
     Rejection::on(ErrorKind::InvalidArgument, path, message)
 }
 
-/// Forgets the settings of everything below a path.
-pub(crate) fn forget_below(txn: &mut Txn<'_>, path: &FsPath) -> Read<()> {
-    for at in txn.keys(Family::Settings, below(path).as_bytes(), usize::MAX)? {
-        // The root itself starts with its own prefix.
-        if at != path.as_str().as_bytes() {
-            txn.delete(Family::Settings, at);
+/// Deletes the settings of every path strictly under `path`.
+pub(crate) fn delete_below(txn: &mut Txn<'_>, path: &FsPath) -> Read<()> {
+    for record_key in txn.keys(Family::Settings, child_prefix(path).as_bytes(), usize::MAX)? {
+        // The key of `/` matches its own child prefix, and must be kept.
+        if record_key != path.as_str().as_bytes() {
+            txn.delete(Family::Settings, record_key);
         }
     }
     Ok(())

@@ -1,10 +1,9 @@
-//! One number for the whole state, kept up to date at every write.
+//! A hash of the whole state, updated incrementally with every write.
 //!
-//! A sum over all records, so that the order in which they came does not matter and a
-//! change costs one subtraction and one addition. Replicas that applied the same entries
-//! have the same sum; another sum is a defect, found long before a client finds it. The
-//! outcomes of requests do not count: they have sentences in them, which every release may
-//! say better.
+//! It is the wrapping sum of the hashes of all records, so the order of insertion does not matter
+//! and a change costs one subtraction and one addition. Replicas that have applied the same entries
+//! have the same hash. A mismatch reveals a bug long before a client would notice it. Request
+//! outcomes are excluded, because they contain messages that any release may reword.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -16,10 +15,11 @@ use crate::engine::overlay::Change;
 use crate::engine::{Batch, EngineKind, Family, KvEngine, Scan, key};
 use crate::error::StateMachineError;
 
-/// The format of a sum that is kept; the first one had no number, and counted the outcomes as well.
-const FORMAT: u8 = 2;
+/// The format version of the stored hash. The first format had no version byte, and included
+/// request outcomes.
+const FORMAT_VERSION: u8 = 2;
 
-/// A sum over records.
+/// An order-independent hash of the records in the metadata state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StateHash(u128);
 
@@ -30,7 +30,7 @@ impl fmt::Display for StateHash {
 }
 
 impl StateHash {
-    /// The sum.
+    /// Returns the hash as an integer.
     pub const fn get(self) -> u128 {
         self.0
     }
@@ -39,15 +39,16 @@ impl StateHash {
         Self(raw)
     }
 
-    /// The sum that is kept. A folder of a release that counted more is summed up once more.
+    /// Returns the hash stored in `engine`. Recomputes it if it is missing or has the first format,
+    /// which included request outcomes.
     pub(crate) fn load(engine: &dyn KvEngine) -> Read<Self> {
-        let kept = engine.get(Family::Meta, key::STATE_HASH)?;
-        let Some(bytes) = kept.filter(|bytes| bytes.len() != size_of::<u128>()) else {
-            return Ok(Self::over(engine)?.0);
+        let stored = engine.get(Family::Meta, key::STATE_HASH)?;
+        let Some(bytes) = stored.filter(|bytes| bytes.len() != size_of::<u128>()) else {
+            return Ok(Self::compute(engine)?.0);
         };
         let (format, raw) = bytes.split_first().unzip();
         match raw.and_then(|raw| raw.try_into().ok()) {
-            Some(raw) if format == Some(&FORMAT) => Ok(Self(u128::from_be_bytes(raw))),
+            Some(raw) if format == Some(&FORMAT_VERSION) => Ok(Self(u128::from_be_bytes(raw))),
             _ => Err(StateMachineError::Corrupt {
                 what: "the sum over the state",
                 detail: "it has another length or format".to_owned(),
@@ -55,67 +56,69 @@ impl StateHash {
         }
     }
 
-    /// The sum over everything that an engine holds, and how many records that are.
-    pub(crate) fn over(engine: &dyn KvEngine) -> Read<(Self, u64)> {
-        let (mut sum, mut records) = (Self::default(), 0);
+    /// Computes the hash by scanning all of `engine`. Returns it with the total number of records.
+    pub(crate) fn compute(engine: &dyn KvEngine) -> Read<(Self, u64)> {
+        let (mut hash, mut records) = (Self::default(), 0);
         for family in EngineKind::State.families() {
-            engine.scan(*family, Scan::all(), &mut |at, value| {
+            engine.scan(*family, Scan::all(), &mut |record_key, value| {
                 records += 1;
-                if Self::counts(*family, at) {
-                    sum.add(*family, at, value);
+                if Self::is_hashed(*family, record_key) {
+                    hash.add(*family, record_key, value);
                 }
                 ControlFlow::Continue(())
             })?;
         }
-        Ok((sum, records))
+        Ok((hash, records))
     }
 
     pub(crate) fn store(self, batch: &mut Batch) {
-        let value = [&[FORMAT][..], &self.0.to_be_bytes()].concat();
+        let value = [&[FORMAT_VERSION][..], &self.0.to_be_bytes()].concat();
         batch.put(Family::Meta, key::STATE_HASH, value);
     }
 
-    /// The sum after these changes, and the batch that makes them.
-    pub(crate) fn after(self, changes: Vec<Change>) -> (Batch, Self) {
-        let mut sum = self;
+    /// Returns a write batch that applies `changes`, and the hash of the resulting state.
+    pub(crate) fn apply_changes(self, changes: Vec<Change>) -> (Batch, Self) {
+        let mut hash = self;
         let mut batch = Batch::new();
         for change in changes {
-            let (family, at) = (change.family, change.key);
-            let counts = Self::counts(family, &at);
-            if let Some(old) = change.old.as_ref().filter(|_| counts) {
-                sum.remove(family, &at, old);
+            let (family, record_key) = (change.family, change.key);
+            let is_hashed = Self::is_hashed(family, &record_key);
+            if let Some(old) = change.old.as_ref().filter(|_| is_hashed) {
+                hash.remove(family, &record_key, old);
             }
-            if let Some(new) = change.new.as_ref().filter(|_| counts) {
-                sum.add(family, &at, new);
+            if let Some(new) = change.new.as_ref().filter(|_| is_hashed) {
+                hash.add(family, &record_key, new);
             }
-            batch.set(family, at, change.new);
+            batch.set(family, record_key, change.new);
         }
-        (batch, sum)
+        (batch, hash)
     }
 
-    /// Adds a record.
-    pub(crate) fn add(&mut self, family: Family, at: &[u8], value: &[u8]) {
-        self.0 = self.0.wrapping_add(of_record(family, at, value));
+    /// Adds a record to the hash.
+    pub(crate) fn add(&mut self, family: Family, record_key: &[u8], value: &[u8]) {
+        self.0 = self.0.wrapping_add(hash_record(family, record_key, value));
     }
 
-    fn remove(&mut self, family: Family, at: &[u8], value: &[u8]) {
-        self.0 = self.0.wrapping_sub(of_record(family, at, value));
+    fn remove(&mut self, family: Family, record_key: &[u8], value: &[u8]) {
+        self.0 = self.0.wrapping_sub(hash_record(family, record_key, value));
     }
 
-    /// Whether a record counts: the position, the sum itself, and what people read do not.
-    pub(crate) fn counts(family: Family, at: &[u8]) -> bool {
+    /// Returns `true` if a record is part of the hash. The applied position, the hash itself and
+    /// request outcomes are not.
+    pub(crate) fn is_hashed(family: Family, record_key: &[u8]) -> bool {
         match family {
-            Family::Meta => at != key::APPLIED && at != key::STATE_HASH,
-            Family::Sessions => !key::is_outcome(at),
+            Family::Meta => record_key != key::APPLIED && record_key != key::STATE_HASH,
+            Family::Sessions => !key::is_outcome(record_key),
             _ => true,
         }
     }
 }
 
-fn of_record(family: Family, at: &[u8], value: &[u8]) -> u128 {
-    // In one piece: what a record has is short, and setting up a running sum costs more.
-    let mut record = Vec::with_capacity(32 + at.len() + value.len());
-    for part in [family.name().as_bytes(), at] {
+fn hash_record(family: Family, record_key: &[u8], value: &[u8]) -> u128 {
+    // Hash one contiguous buffer: records are short, so setting up a streaming hasher would cost
+    // more than the copy.
+    let mut record = Vec::with_capacity(32 + record_key.len() + value.len());
+    for part in [family.name().as_bytes(), record_key] {
         record.extend_from_slice(&(part.len() as u64).to_be_bytes());
         record.extend_from_slice(part);
     }
@@ -134,7 +137,7 @@ mod tests {
     use crate::namespace::Namespace;
 
     #[test]
-    fn what_people_read_does_not_count_and_older_folders_are_summed_up_anew() {
+    fn outcomes_are_not_hashed_and_an_old_format_hash_is_recomputed() {
         let engine = Arc::new(MemEngine::new(EngineKind::State));
         let open = || {
             Namespace::open(
@@ -143,7 +146,7 @@ mod tests {
                 Incarnation::new(1),
             )
         };
-        let sum = open().unwrap().state_hash();
+        let hash = open().unwrap().state_hash();
         let mut batch = Batch::new();
         let outcome = key::outcome(SessionId::new(1), 1);
         batch.put(
@@ -151,11 +154,11 @@ mod tests {
             outcome,
             *b"no such file, as we say it today",
         );
-        // As releases kept it that counted outcomes.
+        // Store a hash in the first format, which included outcomes.
         batch.put(Family::Meta, key::STATE_HASH, [7; 16]);
         engine.write(batch, Durability::Buffered).unwrap();
-        assert_eq!(open().unwrap().state_hash(), sum);
-        assert_eq!(StateHash::over(&*engine).unwrap().0, sum);
+        assert_eq!(open().unwrap().state_hash(), hash);
+        assert_eq!(StateHash::compute(&*engine).unwrap().0, hash);
         let mut batch = Batch::new();
         batch.put(
             Family::Sessions,
@@ -163,6 +166,6 @@ mod tests {
             *b"another state",
         );
         engine.write(batch, Durability::Buffered).unwrap();
-        assert_ne!(StateHash::over(&*engine).unwrap().0, sum);
+        assert_ne!(StateHash::compute(&*engine).unwrap().0, hash);
     }
 }

@@ -1,39 +1,40 @@
-//! Walking a subtree, bounded, and freeing those that no name leads to.
+//! Walks subtrees with bounded memory, and frees the trees that have been detached from the
+//! namespace.
 //!
-//! Taking a subtree out of the namespace costs one name. Its records are freed
-//! afterwards, a few with each command that is applied, so that no command is long and
-//! every replica frees the same ones at the same entry.
+//! Detaching a subtree removes a single directory entry. Its records are freed afterward, a few per
+//! applied command, so that no command takes long and every replica frees the same records at the
+//! same log entry.
 
 use std::collections::VecDeque;
 
 use arustio_types::meta::FileKind;
 use arustio_types::{FsPath, InodeId, LogIndex};
 
-use super::detached::Detached;
+use super::detached::DetachedTree;
 use super::txn::{Read, Txn};
 use crate::engine::record::{DentryRecord, InodeRecord, Loaded};
 use crate::engine::{Family, key};
 
-/// Names read at once.
-const PAGE: usize = 256;
+/// The number of directory entries that a walk reads per scan.
+const NAMES_PER_PAGE: usize = 256;
 
-/// A name met on a walk.
+/// A file or directory that a walk visits.
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct TreeEntry {
     pub(crate) parent: InodeId,
     pub(crate) name: String,
     pub(crate) id: InodeId,
     pub(crate) kind: FileKind,
     pub(crate) changed_at: LogIndex,
-    /// Below the root of the walk, without `/` at either end.
+    /// The path relative to the root of the walk, without a leading or trailing `/`.
     pub(crate) relative: String,
 }
 
-/// The names of a directory, read a page at a time.
+/// A cursor over the entries of a directory, which reads them one page at a time.
 pub(crate) struct NamePages {
     dir: InodeId,
     queue: VecDeque<(String, DentryRecord)>,
-    /// Where the next page starts; `None` after the last.
+    /// The name at which the next page starts, or `None` after the last page.
     next: Option<String>,
 }
 
@@ -50,8 +51,8 @@ impl NamePages {
         if self.queue.is_empty()
             && let Some(start) = self.next.take()
         {
-            let names = txn.names(self.dir, &start, None, PAGE)?;
-            if let (PAGE, Some((last, _))) = (names.len(), names.last()) {
+            let names = txn.names(self.dir, &start, None, NAMES_PER_PAGE)?;
+            if let (NAMES_PER_PAGE, Some((last, _))) = (names.len(), names.last()) {
                 self.next = Some(format!("{last}\0"));
             }
             self.queue.extend(names);
@@ -60,13 +61,14 @@ impl NamePages {
     }
 }
 
-/// A directory that a walk is in.
+/// A directory on the stack of a walk.
 struct Frame {
     names: NamePages,
-    /// Empty for the root, otherwise with a `/` at its end.
+    /// The directory's path relative to the root of the walk, with a trailing `/`. Empty for the
+    /// root.
     prefix: String,
-    /// The directory's own node; `None` for the root.
-    node: Option<Node>,
+    /// The directory's own entry, which is yielded after its children. `None` for the root.
+    node: Option<TreeEntry>,
 }
 
 impl Frame {
@@ -78,7 +80,7 @@ impl Frame {
         }
     }
 
-    fn below(node: Node) -> Self {
+    fn for_subdir(node: TreeEntry) -> Self {
         Self {
             names: NamePages::new(node.id, String::new()),
             prefix: format!("{}/", node.relative),
@@ -86,8 +88,8 @@ impl Frame {
         }
     }
 
-    fn child(&self, name: String, entry: &DentryRecord) -> Node {
-        Node {
+    fn child(&self, name: String, entry: &DentryRecord) -> TreeEntry {
+        TreeEntry {
             parent: self.names.dir,
             relative: format!("{}{name}", self.prefix),
             name,
@@ -98,21 +100,21 @@ impl Frame {
     }
 }
 
-/// Everything below a directory, children before the directory that holds them, in name
-/// order. Memory grows with depth, not with size.
+/// A post-order iterator over everything under a directory: entries are in name order, and children
+/// come before their directory. Memory use grows with the depth of the tree, not with its size.
 pub(crate) struct Walk<'t, 'e> {
     txn: &'t Txn<'e>,
     stack: Vec<Frame>,
 }
 
-/// Walks everything below a directory.
+/// Returns an iterator over all entries under `root`, excluding `root` itself.
 pub(crate) fn walk<'t, 'e>(txn: &'t Txn<'e>, root: InodeId) -> Walk<'t, 'e> {
     let stack = vec![Frame::root(root)];
     Walk { txn, stack }
 }
 
-/// As [`walk`], from behind a name that was visited before, relative to the root. Whether
-/// that is still there does not matter.
+/// Resumes a [`walk`] after the entry `after`, a path relative to `root` that need not exist any
+/// more. `None` starts from the beginning.
 pub(crate) fn walk_after<'t, 'e>(
     txn: &'t Txn<'e>,
     root: InodeId,
@@ -126,11 +128,11 @@ pub(crate) fn walk_after<'t, 'e>(
         if names.peek().is_none() {
             break;
         }
-        // Its children come before itself, so it is still to be visited.
+        // A directory comes after its children, so this ancestor has not been visited yet.
         match txn.dentry(frame.names.dir, name)? {
             Some(entry) if entry.kind == FileKind::Directory => {
                 let node = frame.child(name.to_owned(), &entry);
-                walk.stack.push(Frame::below(node));
+                walk.stack.push(Frame::for_subdir(node));
             }
             _ => break,
         }
@@ -139,7 +141,7 @@ pub(crate) fn walk_after<'t, 'e>(
 }
 
 impl Walk<'_, '_> {
-    fn step(&mut self) -> Read<Option<Node>> {
+    fn step(&mut self) -> Read<Option<TreeEntry>> {
         while let Some(frame) = self.stack.last_mut() {
             match frame.names.pop(self.txn)? {
                 Some((name, entry)) => {
@@ -147,7 +149,7 @@ impl Walk<'_, '_> {
                     if node.kind == FileKind::File {
                         return Ok(Some(node));
                     }
-                    self.stack.push(Frame::below(node));
+                    self.stack.push(Frame::for_subdir(node));
                 }
                 None => {
                     if let Some(node) = self.stack.pop().and_then(|frame| frame.node) {
@@ -161,80 +163,88 @@ impl Walk<'_, '_> {
 }
 
 impl Iterator for Walk<'_, '_> {
-    type Item = Read<Node>;
+    type Item = Read<TreeEntry>;
 
-    fn next(&mut self) -> Option<Read<Node>> {
+    fn next(&mut self) -> Option<Read<TreeEntry>> {
         self.step().transpose()
     }
 }
 
-/// What a bounded look at a subtree found.
+/// Statistics from a bounded walk of a subtree.
 #[derive(Debug, Default)]
-pub(crate) struct Survey {
-    /// Names below the root.
+pub(crate) struct SubtreeSurvey {
+    /// The number of entries visited under the root.
     pub(crate) names: u64,
-    /// Objects that a UFS has for them, markers included.
+    /// The number of objects that the store has for the visited entries, including directory
+    /// markers.
     pub(crate) objects: u64,
-    /// A directory whose listing is not complete.
+    /// The first directory found that has not been listed completely, if any.
     pub(crate) unloaded: Option<FsPath>,
-    /// The latest change of a name.
+    /// The log index of the latest change to any visited entry.
     pub(crate) newest: LogIndex,
-    /// Nothing was left out.
+    /// Whether the walk visited the whole subtree without reaching its limit.
     pub(crate) complete: bool,
 }
 
-/// Looks at a subtree, at most at so many names.
-pub(crate) fn survey(txn: &Txn<'_>, root: InodeId, path: &FsPath, limit: u64) -> Read<Survey> {
-    let mut found = Survey {
+/// Walks at most `limit` entries of the subtree at `root`, whose path is `path`, and returns
+/// statistics about them.
+pub(crate) fn survey(
+    txn: &Txn<'_>,
+    root: InodeId,
+    path: &FsPath,
+    limit: u64,
+) -> Read<SubtreeSurvey> {
+    let mut result = SubtreeSurvey {
         complete: true,
-        ..Survey::default()
+        ..SubtreeSurvey::default()
     };
-    survey_dir(txn, root, path, &mut found)?;
+    survey_dir(txn, root, path, &mut result)?;
     for node in walk(txn, root) {
         let node = node?;
-        if found.names == limit {
-            found.complete = false;
+        if result.names == limit {
+            result.complete = false;
             break;
         }
-        found.names += 1;
-        found.newest = found.newest.max(node.changed_at);
+        result.names += 1;
+        result.newest = result.newest.max(node.changed_at);
         match node.kind {
-            FileKind::File => found.objects += 1,
+            FileKind::File => result.objects += 1,
             FileKind::Directory => {
                 if let Ok(path) = path.join_relative(&node.relative) {
-                    survey_dir(txn, node.id, &path, &mut found)?;
+                    survey_dir(txn, node.id, &path, &mut result)?;
                 }
             }
         }
     }
-    Ok(found)
+    Ok(result)
 }
 
-fn survey_dir(txn: &Txn<'_>, id: InodeId, path: &FsPath, found: &mut Survey) -> Read<()> {
-    if let InodeRecord::Dir(dir) = txn.named_inode(id)? {
-        found.objects += u64::from(dir.marker.is_some());
-        if dir.loaded != Loaded::Complete && found.unloaded.is_none() {
-            found.unloaded = Some(path.clone());
+fn survey_dir(txn: &Txn<'_>, id: InodeId, path: &FsPath, survey: &mut SubtreeSurvey) -> Read<()> {
+    if let InodeRecord::Dir(dir) = txn.linked_inode(id)? {
+        survey.objects += u64::from(dir.marker.is_some());
+        if dir.loaded != Loaded::Complete && survey.unloaded.is_none() {
+            survey.unloaded = Some(path.clone());
         }
     }
     Ok(())
 }
 
-/// Leaves a directory and everything below it, to which no name leads any more, to be
-/// freed.
+/// Queues an unlinked directory and everything under it to be freed by later commands.
 pub(crate) fn discard(txn: &mut Txn<'_>, root: InodeId) {
     txn.put_raw(Family::Jobs, key::garbage(root), Vec::new());
 }
 
-/// The tree that is freed next.
+/// Returns the root of the next discarded tree to free, or `None` if there is none.
 pub(crate) fn first_discarded(txn: &Txn<'_>) -> Read<Option<InodeId>> {
     let next = txn.keys(Family::Jobs, key::RECORDS, 1)?;
-    let root = next.first().and_then(|at| key::tagged_number(at));
+    let root = next
+        .first()
+        .and_then(|record_key| key::tagged_number(record_key));
     Ok(root.map(InodeId::new))
 }
 
-/// Frees a few records of what was discarded.
-pub(crate) fn free_some(txn: &mut Txn<'_>, limit: usize) -> Read<()> {
+/// Frees up to `limit` entries of discarded trees.
+pub(crate) fn free_discarded(txn: &mut Txn<'_>, limit: usize) -> Read<()> {
     let mut budget = limit;
     while budget > 0 {
         let Some(root) = first_discarded(txn)? else {
@@ -244,7 +254,7 @@ pub(crate) fn free_some(txn: &mut Txn<'_>, limit: usize) -> Read<()> {
         if freed < budget {
             txn.delete_inode(root);
             txn.delete(Family::Jobs, key::garbage(root));
-            Detached::forget(txn, root);
+            DetachedTree::delete(txn, root);
         }
         budget -= freed;
     }
@@ -252,21 +262,22 @@ pub(crate) fn free_some(txn: &mut Txn<'_>, limit: usize) -> Read<()> {
 }
 
 fn free_below(txn: &mut Txn<'_>, root: InodeId, limit: usize) -> Read<usize> {
-    let mut noted = Detached::load(txn, root)?;
-    let left = walk_after(txn, root, noted.freed.as_deref())?;
-    let doomed: Vec<Node> = left.take(limit).collect::<Read<_>>()?;
-    for node in &doomed {
+    let mut progress = DetachedTree::load(txn, root)?;
+    let remaining = walk_after(txn, root, progress.last_freed.as_deref())?;
+    let to_delete: Vec<TreeEntry> = remaining.take(limit).collect::<Read<_>>()?;
+    for node in &to_delete {
         free(txn, node);
     }
-    if let Some(last) = doomed.last() {
-        noted.freed = Some(last.relative.clone());
-        noted.store(txn, root);
+    if let Some(last) = to_delete.last() {
+        progress.last_freed = Some(last.relative.clone());
+        progress.store(txn, root);
     }
-    Ok(doomed.len())
+    Ok(to_delete.len())
 }
 
-/// Frees one name of a detached tree. The counts of such trees are not kept.
-pub(crate) fn free(txn: &mut Txn<'_>, node: &Node) {
+/// Deletes one entry of a detached tree and its inode. Directory counts are not maintained in
+/// detached trees.
+pub(crate) fn free(txn: &mut Txn<'_>, node: &TreeEntry) {
     txn.delete(Family::Dentries, key::dentry(node.parent, &node.name));
     txn.delete_inode(node.id);
 }

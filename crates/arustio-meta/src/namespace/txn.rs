@@ -1,8 +1,8 @@
-//! Reading and changing records: typed access to an overlay of the engine.
+//! Typed access to records, through an overlay that buffers changes to the engine.
 //!
-//! One transaction spans a slice of log entries, so that a later entry sees what an
-//! earlier one did; each command works above a savepoint and leaves nothing behind when
-//! it is refused. Queries use the same type and never change anything.
+//! One transaction spans a batch of log entries, so that each entry sees the changes of the earlier
+//! ones. Each command runs under a savepoint and leaves no changes if it is rejected. Queries use
+//! the same type but never write.
 
 use std::ops::ControlFlow;
 
@@ -19,18 +19,19 @@ use crate::error::StateMachineError;
 use crate::mutation::Mutations;
 use crate::namespace::limits::Limits;
 
-/// Why a command ends early.
+/// The reason why a command ends early.
 #[derive(Debug)]
 pub(crate) enum CommandAbort {
-    /// With an answer to the caller.
-    Answer(Box<Outcome>),
-    /// The same, but what it has recorded stays: the caller sees to that, and repeats the command.
-    Prepared(Box<Outcome>),
-    /// Because this replica cannot go on.
+    /// Roll back the command's changes and respond with this outcome.
+    Respond(Box<Outcome>),
+    /// Respond with this outcome but keep the command's changes. The caller executes the effect
+    /// that was recorded, and then retries the command.
+    RespondKeepingChanges(Box<Outcome>),
+    /// A fatal error, after which this replica cannot continue.
     Fault(StateMachineError),
 }
 
-/// A step of a command.
+/// The result of one step of a command, which may abort the command.
 pub(crate) type Step<T> = Result<T, CommandAbort>;
 
 impl From<StateMachineError> for CommandAbort {
@@ -47,51 +48,53 @@ impl From<EngineError> for CommandAbort {
 
 impl From<Outcome> for CommandAbort {
     fn from(outcome: Outcome) -> Self {
-        Self::Answer(Box::new(outcome))
+        Self::Respond(Box::new(outcome))
     }
 }
 
 impl From<Rejection> for CommandAbort {
-    fn from(refusal: Rejection) -> Self {
-        Outcome::Rejected(refusal).into()
+    fn from(rejection: Rejection) -> Self {
+        Outcome::Rejected(rejection).into()
     }
 }
 
-/// A read of records.
+/// The result of reading records. An error is a storage failure or corruption, never a rejection.
 pub(crate) type Read<T> = Result<T, StateMachineError>;
 
-/// Inodes lie side by side, as merges make them, where so many numbers hold one of those
-/// that are read: to pass a record costs that much less than to look for one.
-const DENSE: u64 = 4;
+/// A set of inodes is read with one scan if at least one in this many IDs in its range is wanted,
+/// as is typical for inodes created by a merge. Skipping a record in a scan is about this many
+/// times cheaper than a point lookup.
+const MAX_DENSE_IDS_PER_INODE: u64 = 4;
 
-/// Visits a pair; `Break` ends a scan.
+/// A callback for each key/value pair of a scan. Returning `Break` ends the scan.
 pub(crate) type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> Read<ControlFlow<()>> + 'v;
 
-/// Typed access to records, pending changes included.
+/// A transaction that provides typed access to records. Reads see its uncommitted changes.
 #[derive(Debug)]
 pub(crate) struct Txn<'e> {
     overlay: Overlay<'e>,
-    /// Whether any path has settings, as long as that is known.
-    settings: Option<bool>,
+    /// Caches whether any path has settings. `None` if unknown or invalidated by a write.
+    has_settings: Option<bool>,
 }
 
 impl<'e> Txn<'e> {
     pub(crate) fn new(engine: &'e dyn KvEngine) -> Self {
         Self {
             overlay: Overlay::new(engine),
-            settings: None,
+            has_settings: None,
         }
     }
 
-    /// For a slice of entries: what is read once is remembered.
-    pub(crate) fn of_slice(engine: &'e dyn KvEngine) -> Self {
+    /// Creates a transaction for applying a batch of log entries, which caches the records that it
+    /// reads.
+    pub(crate) fn with_read_cache(engine: &'e dyn KvEngine) -> Self {
         Self {
             overlay: Overlay::with_read_cache(engine),
-            settings: None,
+            has_settings: None,
         }
     }
 
-    /// A refused command returns to here.
+    /// Sets the savepoint to which [`Self::rollback`] returns if the command is rejected.
     pub(crate) fn savepoint(&mut self) {
         self.overlay.savepoint();
     }
@@ -104,50 +107,50 @@ impl<'e> Txn<'e> {
         Ok(self.overlay.into_changes()?)
     }
 
-    /// The same, where it is known already whether any path has settings.
-    pub(crate) fn with_settings(mut self, any: bool) -> Self {
-        self.settings = Some(any);
+    /// Supplies the known result of [`Self::has_settings`], which saves a scan.
+    pub(crate) fn with_settings(mut self, has_settings: bool) -> Self {
+        self.has_settings = Some(has_settings);
         self
     }
 
-    /// Whether any path has settings.
+    /// Returns `true` if any path has settings.
     pub(crate) fn has_settings(&self) -> Read<bool> {
-        match self.settings {
-            Some(any) => Ok(any),
+        match self.has_settings {
+            Some(has_settings) => Ok(has_settings),
             None => self.any(Family::Settings, &[]),
         }
     }
 
-    pub(crate) fn raw(&self, family: Family, at: &[u8]) -> Read<Option<Vec<u8>>> {
-        Ok(self.overlay.get(family, at)?)
+    pub(crate) fn raw(&self, family: Family, record_key: &[u8]) -> Read<Option<Vec<u8>>> {
+        Ok(self.overlay.get(family, record_key)?)
     }
 
-    pub(crate) fn get<R: Record>(&self, family: Family, at: &[u8]) -> Read<Option<R>> {
-        let bytes = self.overlay.get(family, at)?;
+    pub(crate) fn get<R: Record>(&self, family: Family, record_key: &[u8]) -> Read<Option<R>> {
+        let bytes = self.overlay.get(family, record_key)?;
         bytes.map(|bytes| R::decode_stored(&bytes)).transpose()
     }
 
-    pub(crate) fn put<R: Record>(&mut self, family: Family, at: Vec<u8>, record: &R) {
-        self.put_raw(family, at, record.encode());
+    pub(crate) fn put<R: Record>(&mut self, family: Family, record_key: Vec<u8>, record: &R) {
+        self.put_raw(family, record_key, record.encode());
     }
 
-    pub(crate) fn put_raw(&mut self, family: Family, at: Vec<u8>, value: Vec<u8>) {
-        self.touch(family);
-        self.overlay.put(family, at, value);
+    pub(crate) fn put_raw(&mut self, family: Family, record_key: Vec<u8>, value: Vec<u8>) {
+        self.invalidate_cache(family);
+        self.overlay.put(family, record_key, value);
     }
 
-    pub(crate) fn delete(&mut self, family: Family, at: Vec<u8>) {
-        self.touch(family);
-        self.overlay.delete(family, at);
+    pub(crate) fn delete(&mut self, family: Family, record_key: Vec<u8>) {
+        self.invalidate_cache(family);
+        self.overlay.delete(family, record_key);
     }
 
-    fn touch(&mut self, family: Family) {
+    fn invalidate_cache(&mut self, family: Family) {
         if family == Family::Settings {
-            self.settings = None;
+            self.has_settings = None;
         }
     }
 
-    /// Visits every pair of a range.
+    /// Calls `visit` for each key/value pair in the range of `scan`.
     pub(crate) fn scan(&self, family: Family, scan: Scan<'_>, visit: &mut Visit<'_>) -> Read<()> {
         let mut fault = Ok(());
         self.overlay.scan(family, scan, &mut |found, value| {
@@ -159,7 +162,8 @@ impl<'e> Txn<'e> {
         fault
     }
 
-    /// Visits every pair whose key starts with `prefix`, from `start` on.
+    /// Calls `visit` for up to `limit` pairs whose keys start with `prefix`, beginning at the key
+    /// `start`.
     pub(crate) fn each(
         &self,
         family: Family,
@@ -173,23 +177,24 @@ impl<'e> Txn<'e> {
         self.scan(family, scan.limit(limit), visit)
     }
 
-    /// The keys of a range.
+    /// Returns the keys in the range of `scan`.
     pub(crate) fn keys_in(&self, family: Family, scan: Scan<'_>) -> Read<Vec<Vec<u8>>> {
         let mut found = Vec::new();
-        self.scan(family, scan, &mut |at, _| {
-            found.push(at.to_vec());
+        self.scan(family, scan, &mut |record_key, _| {
+            found.push(record_key.to_vec());
             Ok(ControlFlow::Continue(()))
         })?;
         Ok(found)
     }
 
-    /// The keys that start with `prefix`, at most so many.
+    /// Returns up to `limit` keys that start with `prefix`.
     pub(crate) fn keys(&self, family: Family, prefix: &[u8], limit: usize) -> Read<Vec<Vec<u8>>> {
         let end = prefix_end(prefix);
         self.keys_in(family, Scan::range(prefix, end.as_deref()).limit(limit))
     }
 
-    /// The records whose keys start with `prefix`, from `start` on, at most so many.
+    /// Returns up to `limit` decoded records whose keys start with `prefix`, beginning at the key
+    /// `start`.
     pub(crate) fn records<R: Record>(
         &self,
         family: Family,
@@ -205,9 +210,11 @@ impl<'e> Txn<'e> {
         Ok(found)
     }
 
-    /// A number that is stored by itself.
-    pub(crate) fn number(&self, family: Family, at: &[u8]) -> Read<Option<u64>> {
-        Ok(self.raw(family, at)?.and_then(|raw| key::number(&raw)))
+    /// Reads a value that is a plain `u64`. Returns `None` if it is missing or malformed.
+    pub(crate) fn get_u64(&self, family: Family, record_key: &[u8]) -> Read<Option<u64>> {
+        Ok(self
+            .raw(family, record_key)?
+            .and_then(|raw| key::number(&raw)))
     }
 
     pub(crate) fn any(&self, family: Family, prefix: &[u8]) -> Read<bool> {
@@ -226,32 +233,34 @@ impl<'e> Txn<'e> {
         self.get(Family::Inodes, &key::inode(id))
     }
 
-    /// The inode that a name leads to; without it the state is damaged.
-    pub(crate) fn named_inode(&self, id: InodeId) -> Read<InodeRecord> {
-        self.inode(id)?.ok_or_else(|| nameless(id))
+    /// Returns an inode that a directory entry refers to. Fails with `Corrupt` if it does not
+    /// exist.
+    pub(crate) fn linked_inode(&self, id: InodeId) -> Read<InodeRecord> {
+        self.inode(id)?.ok_or_else(|| missing_inode(id))
     }
 
-    /// Visits the stored records of inodes, each with its place in `ids`; in which order is
-    /// left open. Cheaper than one by one.
+    /// Calls `visit` with the index in `ids` and the encoded record of each inode, in unspecified
+    /// order. This is cheaper than reading them one by one.
     pub(crate) fn each_inode(
         &self,
         ids: &[InodeId],
         visit: &mut dyn FnMut(usize, &[u8]) -> Read<()>,
     ) -> Read<()> {
         let mut order: Vec<usize> = (0..ids.len()).collect();
-        order.sort_unstable_by_key(|at| ids[*at]);
+        order.sort_unstable_by_key(|index| ids[*index]);
         let (Some(first), Some(last)) = (order.first(), order.last()) else {
             return Ok(());
         };
         let (first, last) = (ids[*first].get(), ids[*last].get());
-        match last - first < DENSE * ids.len() as u64 {
-            true => self.inodes_in_row(ids, &order, visit),
-            false => self.inodes_apart(ids, &order, visit),
+        match last - first < MAX_DENSE_IDS_PER_INODE * ids.len() as u64 {
+            true => self.scan_inodes(ids, &order, visit),
+            false => self.get_inodes(ids, &order, visit),
         }
     }
 
-    /// One scan from the first to the last, past what lies between them.
-    fn inodes_in_row(
+    /// Reads the inodes with a single scan from the lowest ID to the highest, skipping the others
+    /// in between. `order` holds the indexes of `ids`, sorted by ID.
+    fn scan_inodes(
         &self,
         ids: &[InodeId],
         order: &[usize],
@@ -260,33 +269,35 @@ impl<'e> Txn<'e> {
         let mut wanted = order.iter().copied().peekable();
         let start = order
             .first()
-            .map_or_else(Vec::new, |at| key::inode(ids[*at]));
+            .map_or_else(Vec::new, |index| key::inode(ids[*index]));
         let mut visit = |found: &[u8], value: &[u8]| {
             let found = key::number(found).map(InodeId::new);
-            while let Some(at) = wanted.next_if(|at| Some(ids[*at]) == found) {
-                visit(at, value)?;
+            while let Some(index) = wanted.next_if(|index| Some(ids[*index]) == found) {
+                visit(index, value)?;
             }
             Ok(match wanted.peek() {
-                Some(at) if Some(ids[*at]) < found => return Err(nameless(ids[*at])),
+                Some(index) if Some(ids[*index]) < found => return Err(missing_inode(ids[*index])),
                 Some(_) => ControlFlow::Continue(()),
                 None => ControlFlow::Break(()),
             })
         };
         self.each(Family::Inodes, &[], &start, usize::MAX, &mut visit)?;
-        wanted.next().map_or(Ok(()), |at| Err(nameless(ids[at])))
+        wanted
+            .next()
+            .map_or(Ok(()), |index| Err(missing_inode(ids[index])))
     }
 
-    fn inodes_apart(
+    fn get_inodes(
         &self,
         ids: &[InodeId],
         order: &[usize],
         visit: &mut dyn FnMut(usize, &[u8]) -> Read<()>,
     ) -> Read<()> {
-        let keys: Vec<Vec<u8>> = order.iter().map(|at| key::inode(ids[*at])).collect();
+        let keys: Vec<Vec<u8>> = order.iter().map(|index| key::inode(ids[*index])).collect();
         let values = self.overlay.get_many(Family::Inodes, &keys)?;
-        for (at, value) in order.iter().zip(values) {
-            let value = value.ok_or_else(|| nameless(ids[*at]))?;
-            visit(*at, &value)?;
+        for (index, value) in order.iter().zip(values) {
+            let value = value.ok_or_else(|| missing_inode(ids[*index]))?;
+            visit(*index, &value)?;
         }
         Ok(())
     }
@@ -299,7 +310,8 @@ impl<'e> Txn<'e> {
         self.delete(Family::Inodes, key::inode(id));
     }
 
-    /// Names of a directory from `start` on and before `end`, in name order.
+    /// Returns up to `limit` entries of `dir`, in name order, from `start` (inclusive) to `end`
+    /// (exclusive).
     pub(crate) fn names(
         &self,
         dir: InodeId,
@@ -314,7 +326,8 @@ impl<'e> Txn<'e> {
         Ok(found)
     }
 
-    /// Visits them.
+    /// Calls `visit` for up to `limit` entries of `dir`, in name order, from `start` (inclusive) to
+    /// `end` (exclusive).
     pub(crate) fn each_name(
         &self,
         dir: InodeId,
@@ -329,16 +342,16 @@ impl<'e> Txn<'e> {
             None => prefix_end(&key::dentries_of(dir)),
         };
         let scan = Scan::range(&start, end.as_deref()).limit(limit);
-        self.scan(Family::Dentries, scan, &mut |at, value| {
-            let name = key::name_of_dentry(at).ok_or_else(|| unreadable_name(dir))?;
+        self.scan(Family::Dentries, scan, &mut |record_key, value| {
+            let name = key::name_of_dentry(record_key).ok_or_else(|| unreadable_name(dir))?;
             visit(name, DentryRecord::decode_stored(value)?);
             Ok(ControlFlow::Continue(()))
         })
     }
 
-    /// The inode of `/`.
+    /// Returns the inode ID of `/`.
     pub(crate) fn root(&self) -> Read<InodeId> {
-        let stored = self.number(Family::Meta, key::ROOT)?;
+        let stored = self.get_u64(Family::Meta, key::ROOT)?;
         Ok(stored.map_or(InodeId::ROOT, InodeId::new))
     }
 
@@ -351,7 +364,7 @@ impl<'e> Txn<'e> {
         self.get(Family::Mounts, &key::mount(id))
     }
 
-    /// Every mount, by number.
+    /// Returns all mounts, ordered by ID.
     pub(crate) fn mounts(&self) -> Read<Vec<MountEntry>> {
         self.records(Family::Mounts, &[], &[], usize::MAX)
     }
@@ -372,10 +385,13 @@ impl<'e> Txn<'e> {
         self.put(Family::Meta, key::COUNTERS.to_vec(), counters);
     }
 
-    /// The next number of a kind.
-    pub(crate) fn next(&mut self, pick: impl FnOnce(&mut Counters) -> &mut u64) -> Read<u64> {
+    /// Allocates the next ID from the counter that `select_counter` returns.
+    pub(crate) fn next_id(
+        &mut self,
+        select_counter: impl FnOnce(&mut Counters) -> &mut u64,
+    ) -> Read<u64> {
         let mut counters = self.counters()?;
-        let counter = pick(&mut counters);
+        let counter = select_counter(&mut counters);
         let number = *counter;
         *counter += 1;
         self.set_counters(&counters);
@@ -383,7 +399,8 @@ impl<'e> Txn<'e> {
     }
 
     pub(crate) fn next_inode(&mut self) -> Read<InodeId> {
-        self.next(|counters| &mut counters.inode).map(InodeId::new)
+        self.next_id(|counters| &mut counters.inode)
+            .map(InodeId::new)
     }
 }
 
@@ -394,32 +411,32 @@ fn unreadable_name(dir: InodeId) -> StateMachineError {
     }
 }
 
-fn nameless(id: InodeId) -> StateMachineError {
+fn missing_inode(id: InodeId) -> StateMachineError {
     StateMachineError::Corrupt {
         what: "an inode",
         detail: format!("inode {id} has a name and no record"),
     }
 }
 
-/// What a rule needs to know about the entry that it works for.
+/// The context of the log entry that is being applied: its position, time, caller and limits.
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
-    /// Where the entry stands; every change of this command carries it.
-    pub(crate) at: LogIndex,
-    /// Replicated milliseconds.
+    /// The entry's log index. Every change that the command makes is stamped with it.
+    pub(crate) log_index: LogIndex,
+    /// The entry's replicated time, in milliseconds.
     pub(crate) time: u64,
-    /// Who asks; 0 outside a session.
+    /// The caller's session, or 0 for a command outside a session.
     pub(crate) session: SessionId,
-    /// User name.
+    /// The caller's user name.
     pub(crate) user: String,
-    /// Primary group.
+    /// The caller's primary group.
     pub(crate) group: String,
-    /// Wall clock of the proposer, for modification times only.
+    /// The proposer's wall-clock time, used only for file timestamps.
     pub(crate) now: arustio_types::Timestamp,
-    /// Part of every derived content id.
+    /// The cluster's incarnation, an input to every derived content id.
     pub(crate) incarnation: arustio_types::Incarnation,
-    /// How much a command may do.
+    /// The limits and rules of the entry's feature level.
     pub(crate) limits: Limits,
-    /// What a test has broken.
-    pub(crate) rules: Mutations,
+    /// The bug that a test has injected, if any.
+    pub(crate) mutations: Mutations,
 }

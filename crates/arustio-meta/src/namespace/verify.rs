@@ -1,16 +1,16 @@
-//! Every invariant of the state, checked over all of it.
+//! Checks every invariant over the whole state.
 //!
-//! What it finds are defects of ours or of the disk: nothing that users do may lead to
-//! one. Tests run it after every random command; an operator runs it on a checkpoint or on
-//! the folder of a server that is stopped.
+//! Any problem found is a bug in Arustio or disk corruption: no user action may cause one. Tests
+//! run the check after every random command. An operator runs it on a checkpoint or on the data
+//! directory of a stopped server.
 //!
-//! Memory does not grow with the number of files: families are scanned side by side, the
-//! names that lead to an inode are counted for a stretch of inodes at a time, and what is
-//! kept for all of the state is what is owed, mounted and wrong.
+//! Memory use does not grow with the number of files. Families are scanned side by side, links to
+//! inodes are counted for one batch of inodes at a time, and only pending operations, mounts and
+//! problems are kept for the whole state.
 
-mod beside;
-mod names;
-mod owed;
+mod dentries;
+mod other_records;
+mod pending_ops;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,123 +27,125 @@ use crate::engine::{Family, KvEngine, KvEngineExt as _, Scan, key, prefix_end};
 use crate::error::StateMachineError;
 use crate::state_machine::Applied;
 
-/// Problems that are told; more are counted.
-const MAX_TOLD: usize = 1_000;
-/// Inodes that look wrong and are looked up in the trees that are being freed; more are
-/// told as they are.
+/// The maximum number of problems that a report lists. Further ones are only counted.
+const MAX_REPORTED_PROBLEMS: usize = 1_000;
+/// The maximum number of suspect inodes that are held back to check whether they are in a tree that
+/// is being freed. Further ones are reported without that check.
 const MAX_SUSPECTS: usize = 100_000;
 
-/// Something that is wrong.
+/// A violated invariant in the metadata state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    /// The inode that it is about.
+pub struct VerifyProblem {
+    /// The affected inode, if the problem concerns one.
     pub inode: Option<InodeId>,
-    /// The path that leads to that inode, where one does.
+    /// The path of the affected inode, if it is reachable from the root.
     pub path: Option<FsPath>,
-    /// What is wrong.
-    pub what: String,
+    /// A human-readable description of the problem.
+    pub description: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for VerifyProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.path, self.inode) {
-            (Some(path), Some(inode)) => write!(f, "{path} (inode {inode}): {}", self.what),
-            (None, Some(inode)) => write!(f, "inode {inode}: {}", self.what),
-            (_, None) => f.write_str(&self.what),
+            (Some(path), Some(inode)) => write!(f, "{path} (inode {inode}): {}", self.description),
+            (None, Some(inode)) => write!(f, "inode {inode}: {}", self.description),
+            (_, None) => f.write_str(&self.description),
         }
     }
 }
 
-/// What a check of the whole state found.
+/// The result of verifying the whole state: record counts and the problems found.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Verified {
-    /// The position that it reflects.
+pub struct VerifyReport {
+    /// The last log entry that was applied to the verified state.
     pub applied: Applied,
-    /// Over the state ([`StateHash`]): equal for replicas that have come to the same position.
-    pub sum: StateHash,
-    /// Records of every kind.
+    /// The [`StateHash`] computed from the records. Replicas at the same log position have the same
+    /// hash.
+    pub state_hash: StateHash,
+    /// The total number of records of all kinds.
     pub records: u64,
-    /// Files and directories, those being freed included.
+    /// The number of files and directories, including those that are being freed.
     pub inodes: u64,
-    /// The files among them.
+    /// The number of inodes that are files.
     pub files: u64,
-    /// Names.
+    /// The number of directory entries.
     pub names: u64,
-    /// Mounts.
+    /// The number of mounts.
     pub mounts: u64,
-    /// Writers' announcements.
+    /// The number of intents (unfinished writes).
     pub intents: u64,
-    /// Pieces of work owed.
+    /// The number of effects (pending store operations).
     pub effects: u64,
-    /// Sessions of clients.
+    /// The number of client sessions.
     pub sessions: u64,
-    /// Block nodes.
+    /// The number of block nodes, including removed ones.
     pub nodes: u64,
-    /// What is wrong.
-    pub problems: Vec<Problem>,
-    /// Problems beyond those.
+    /// The problems found, up to a limit of 1,000.
+    pub problems: Vec<VerifyProblem>,
+    /// The number of further problems that are not listed in `problems`.
     pub more_problems: u64,
 }
 
-impl Verified {
-    /// The directories among the inodes.
+impl VerifyReport {
+    /// Returns the number of inodes that are directories.
     pub fn directories(&self) -> u64 {
         self.inodes - self.files
     }
 
-    /// Whether nothing is wrong.
-    pub fn is_sound(&self) -> bool {
+    /// Returns `true` if no problems were found.
+    pub fn is_consistent(&self) -> bool {
         self.problems.is_empty()
     }
 
-    fn tell(&mut self, inode: Option<InodeId>, what: String) {
-        match self.problems.len() < MAX_TOLD {
-            true => self.problems.push(Problem {
+    fn add(&mut self, inode: Option<InodeId>, description: String) {
+        match self.problems.len() < MAX_REPORTED_PROBLEMS {
+            true => self.problems.push(VerifyProblem {
                 inode,
                 path: None,
-                what,
+                description,
             }),
             false => self.more_problems += 1,
         }
     }
 
-    fn wrong(&mut self, what: impl fmt::Display) {
-        self.tell(None, what.to_string());
+    fn add_problem(&mut self, description: impl fmt::Display) {
+        self.add(None, description.to_string());
     }
 
-    fn wrong_inode(&mut self, inode: InodeId, what: impl fmt::Display) {
-        self.tell(Some(inode), what.to_string());
+    fn add_inode_problem(&mut self, inode: InodeId, description: impl fmt::Display) {
+        self.add(Some(inode), description.to_string());
     }
 }
 
-struct Check<'e> {
+struct Verifier<'e> {
     engine: &'e dyn KvEngine,
     txn: Txn<'e>,
     applied: Applied,
     counters: Counters,
     root: InodeId,
     mounts: BTreeMap<MountId, MountEntry>,
-    /// Roots of trees that were taken out of the namespace.
+    /// The roots of the trees that have been detached from the namespace.
     detached: BTreeSet<InodeId>,
-    /// Inodes whose objects are being moved.
+    /// The inodes whose objects have a pending rename effect.
     moving: BTreeSet<InodeId>,
-    /// Directories whose objects are moved step by step.
+    /// The large directories whose objects are being moved in steps.
     moving_trees: BTreeSet<InodeId>,
-    /// What is wrong unless the inode lies in a tree that was taken out: counts of those
-    /// are not kept.
+    /// Problems that are reported only if the inode is not in a detached tree, because counts are
+    /// not maintained in those.
     suspects: BTreeMap<InodeId, Vec<String>>,
-    /// Where the objects of some inodes lie by their own records, though nothing moves them: that
-    /// has to be where their paths say.
-    placed: BTreeMap<InodeId, UfsKey>,
-    report: Verified,
+    /// The explicit keys stored in inodes that have no pending rename. Each must match the key that
+    /// the inode's path implies.
+    explicit_keys: BTreeMap<InodeId, UfsKey>,
+    report: VerifyReport,
 }
 
-/// Checks every invariant of the state in an engine.
-pub fn verify(engine: &dyn KvEngine) -> Result<Verified, StateMachineError> {
+/// Checks every invariant of the state in `engine`, and returns a report of the violations. Fails
+/// if the engine cannot be read or a record cannot be decoded.
+pub fn verify(engine: &dyn KvEngine) -> Result<VerifyReport, StateMachineError> {
     let txn = Txn::new(engine);
     let mounts = txn.mounts()?;
     let applied: Applied = txn.get(Family::Meta, key::APPLIED)?.unwrap_or_default();
-    let mut check = Check {
+    let mut verifier = Verifier {
         engine,
         applied,
         counters: txn.counters()?,
@@ -154,124 +156,131 @@ pub fn verify(engine: &dyn KvEngine) -> Result<Verified, StateMachineError> {
         moving: BTreeSet::new(),
         moving_trees: BTreeSet::new(),
         suspects: BTreeMap::new(),
-        placed: BTreeMap::new(),
-        report: Verified {
+        explicit_keys: BTreeMap::new(),
+        report: VerifyReport {
             applied,
-            ..Verified::default()
+            ..VerifyReport::default()
         },
     };
-    check.report.mounts = check.mounts.len() as u64;
-    check.meta()?;
-    check.intents()?;
-    check.effects()?;
-    check.garbage()?;
-    check.inodes()?;
-    let named_once = check.names()?;
-    check.mounts()?;
-    check.credentials()?;
-    check.settings()?;
-    check.sessions()?;
-    check.nodes()?;
-    check.hash()?;
-    check.trees(named_once)?;
-    Ok(check.report)
+    verifier.report.mounts = verifier.mounts.len() as u64;
+    verifier.check_meta()?;
+    verifier.check_intents()?;
+    verifier.check_effects()?;
+    verifier.check_garbage()?;
+    verifier.check_inodes()?;
+    let no_duplicate_links = verifier.check_link_counts()?;
+    verifier.check_mounts()?;
+    verifier.check_credentials()?;
+    verifier.check_settings()?;
+    verifier.check_sessions()?;
+    verifier.check_nodes()?;
+    verifier.check_hash()?;
+    verifier.check_reachability(no_duplicate_links)?;
+    Ok(verifier.report)
 }
 
-/// Visits a pair.
+/// A callback for each key/value pair of a scan.
 type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> Read<()> + 'v;
 
-/// Visits every pair of a family whose key starts with `prefix`.
+/// Calls `visit` for each pair of `family` whose key starts with `prefix`.
 fn each(engine: &dyn KvEngine, family: Family, prefix: &[u8], visit: &mut Visit<'_>) -> Read<()> {
     let end = prefix_end(prefix);
     let scan = Scan::range(prefix, end.as_deref());
-    engine.try_scan(family, scan, |at, value| {
-        visit(at, value).map(ControlFlow::Continue)
+    engine.try_scan(family, scan, |record_key, value| {
+        visit(record_key, value).map(ControlFlow::Continue)
     })
 }
 
-fn odd_key(family: Family) -> StateMachineError {
+fn malformed_key(family: Family) -> StateMachineError {
     StateMachineError::Corrupt {
         what: "a key",
         detail: format!("the family {family} has a key of another form"),
     }
 }
 
-impl Check<'_> {
-    fn meta(&mut self) -> Read<()> {
+impl Verifier<'_> {
+    fn check_meta(&mut self) -> Read<()> {
         let report = &mut self.report;
-        each(self.engine, Family::Meta, &[], &mut |at, _| {
-            if !key::ALL_META.contains(&at) {
-                let at = String::from_utf8_lossy(at);
-                report.wrong(format!("the family meta has an entry {at:?} of no meaning"));
+        each(self.engine, Family::Meta, &[], &mut |record_key, _| {
+            if !key::ALL_META.contains(&record_key) {
+                let record_key = String::from_utf8_lossy(record_key);
+                report.add_problem(format!(
+                    "the family meta has an entry {record_key:?} of no meaning"
+                ));
             }
             Ok(())
         })
     }
 
-    /// A number that its counter has not reached yet would be given again.
-    fn given(&mut self, what: &str, id: u64, next: u64) {
+    /// Reports a problem if `id` is not below its counter `next`, because the ID would be issued
+    /// again.
+    fn check_id_issued(&mut self, kind: &str, id: u64, next: u64) {
         if id >= next {
-            self.report.wrong(format!(
-                "{what} {id} exists, and the next one will be numbered {next}"
+            self.report.add_problem(format!(
+                "{kind} {id} exists, and the next one will be numbered {next}"
             ));
         }
     }
 
-    fn suspect(&mut self, inode: InodeId, what: String) {
+    fn defer_problem(&mut self, inode: InodeId, description: String) {
         match self.suspects.len() < MAX_SUSPECTS {
-            true => self.suspects.entry(inode).or_default().push(what),
-            false => self.report.wrong_inode(inode, what),
+            true => self.suspects.entry(inode).or_default().push(description),
+            false => self.report.add_inode_problem(inode, description),
         }
     }
 
-    fn hash(&mut self) -> Read<()> {
-        let (sum, records) = StateHash::over(self.engine)?;
-        (self.report.sum, self.report.records) = (sum, records);
-        let kept = StateHash::load(self.engine)?;
-        if sum != kept {
-            self.report.wrong(format!(
-                "the sum over the state is {sum} and was kept as {kept}"
+    fn check_hash(&mut self) -> Read<()> {
+        let (state_hash, records) = StateHash::compute(self.engine)?;
+        (self.report.state_hash, self.report.records) = (state_hash, records);
+        let stored = StateHash::load(self.engine)?;
+        if state_hash != stored {
+            self.report.add_problem(format!(
+                "the sum over the state is {state_hash} and was kept as {stored}"
             ));
         }
         Ok(())
     }
 
-    /// Everything hangs on the root or on a tree that was taken out; suspects in the
-    /// latter are acquitted, and problems get their paths. Where names lead to one inode
-    /// twice there may be circles, which a walk would not leave.
-    fn trees(&mut self, named_once: bool) -> Read<()> {
+    /// Checks that every entry is reachable from the root or from a detached tree. Also drops the
+    /// deferred problems of inodes in detached trees, reports the others, and adds paths to the
+    /// problems.
+    ///
+    /// The walks are skipped unless `no_duplicate_links` is set, because an inode with two entries
+    /// can form a cycle.
+    fn check_reachability(&mut self, no_duplicate_links: bool) -> Read<()> {
         let mut reached = 0_u64;
-        for top in self.detached.iter().filter(|_| named_once) {
-            self.suspects.remove(top);
-            self.placed.remove(top);
-            for node in tree::walk(&self.txn, *top) {
+        for tree_root in self.detached.iter().filter(|_| no_duplicate_links) {
+            self.suspects.remove(tree_root);
+            self.explicit_keys.remove(tree_root);
+            for node in tree::walk(&self.txn, *tree_root) {
                 let inode = node?.id;
                 self.suspects.remove(&inode);
-                self.placed.remove(&inode);
+                self.explicit_keys.remove(&inode);
                 reached += 1;
             }
         }
         for (inode, problems) in std::mem::take(&mut self.suspects) {
-            for what in problems {
-                self.report.wrong_inode(inode, what);
+            for description in problems {
+                self.report.add_inode_problem(inode, description);
             }
         }
-        if !named_once {
+        if !no_duplicate_links {
             return Ok(());
         }
         let problems = self.report.problems.iter();
-        let about: BTreeSet<InodeId> = problems.filter_map(|one| one.inode).collect();
+        let problem_inodes: BTreeSet<InodeId> =
+            problems.filter_map(|problem| problem.inode).collect();
         let mut paths = BTreeMap::from([(self.root, FsPath::root())]);
         let mut misplaced = Vec::new();
         for node in tree::walk(&self.txn, self.root) {
             let node = node?;
             reached += 1;
-            let key = self.placed.get(&node.id);
-            if (key.is_some() || about.contains(&node.id))
+            let key = self.explicit_keys.get(&node.id);
+            if (key.is_some() || problem_inodes.contains(&node.id))
                 && let Ok(path) = FsPath::root().join_relative(&node.relative)
             {
-                if let Some(key) = key.filter(|_| !about.contains(&node.id))
-                    && resolve::lies_at(&self.txn, &path, key)?
+                if let Some(key) = key.filter(|_| !problem_inodes.contains(&node.id))
+                    && resolve::is_expected_key(&self.txn, &path, key)?
                 {
                     continue;
                 }
@@ -280,16 +289,16 @@ impl Check<'_> {
             }
         }
         for inode in misplaced {
-            let what = "its object lies elsewhere, and no rename says so";
-            self.report.wrong_inode(inode, what);
+            let description = "its object lies elsewhere, and no rename says so";
+            self.report.add_inode_problem(inode, description);
         }
         for problem in &mut self.report.problems {
             problem.path = problem.inode.and_then(|inode| paths.get(&inode).cloned());
         }
         if reached != self.report.names {
-            let lost = self.report.names.abs_diff(reached);
-            self.report.wrong(format!(
-                "{lost} names are reached neither from the root nor from a tree that is being freed"
+            let unreachable = self.report.names.abs_diff(reached);
+            self.report.add_problem(format!(
+                "{unreachable} names are reached neither from the root nor from a tree that is being freed"
             ));
         }
         Ok(())

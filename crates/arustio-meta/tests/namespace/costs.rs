@@ -47,7 +47,7 @@ fn n8_forgetting_a_mount_costs_the_same_for_each_name_however_many_there_are() {
         // Each command frees some, if enough time has passed.
         let mut most = purse.take();
         let mut sum = most;
-        for _ in 0..=files / Limits::SERVER.freed {
+        for _ in 0..=files / Limits::SERVER.max_freed_entries {
             world.hurry("time +1000");
             world.hurry("c1 keep");
             let paid = purse.take();
@@ -55,7 +55,7 @@ fn n8_forgetting_a_mount_costs_the_same_for_each_name_however_many_there_are() {
             sum += paid;
         }
         assert!(
-            most < 10 * Limits::SERVER.freed as u64,
+            most < 10 * Limits::SERVER.max_freed_entries as u64,
             "one command read {most}"
         );
         assert_eq!(world.namespace.verify().unwrap().inodes, 2);

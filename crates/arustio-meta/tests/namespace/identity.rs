@@ -395,7 +395,7 @@ fn n12_locate_does_not_find_deleted_directories() {
     ] {
         // Nothing is freed, so the records and their parent pointers still exist.
         let mut world = populated(Limits {
-            freed: 0,
+            max_freed_entries: 0,
             ..Limits::SERVER
         });
         let inodes = ["/data/d", "/data/d/s"].map(|at| stat(&world, at).inode);
@@ -468,7 +468,7 @@ fn n12_a_cycle_of_parent_pointers_ends_the_walk_and_is_reported_by_verify() {
     assert!(
         problems
             .iter()
-            .any(|problem| problem.what.contains("parent pointer"))
+            .any(|problem| problem.description.contains("parent pointer"))
     );
 
     let entry = DentryRecord {

@@ -45,7 +45,7 @@ fn n3_after_a_crash_the_state_is_that_of_some_earlier_position() {
     for kept in 0..=world.engine.unsynced() {
         let survived = Arc::new(world.engine.after_crash(kept));
         let again = Namespace::open(survived, ClusterId::new(7), Incarnation::new(1)).unwrap();
-        assert!(again.verify().unwrap().is_sound());
+        assert!(again.verify().unwrap().is_consistent());
         if kept > 0 {
             let applied = again.applied().position.index.get();
             // One batch founded the state, one opened the session.
@@ -169,7 +169,7 @@ fn a_snapshot_carries_everything() {
     let mut to = fresh();
     assert_eq!(to.install(&copy).unwrap(), applied);
     assert_eq!(to.state_hash(), from.state_hash());
-    assert!(to.verify().unwrap().is_sound());
+    assert!(to.verify().unwrap().is_consistent());
     // The state of another cluster is not taken for ours.
     let engine = Arc::new(MemEngine::new(EngineKind::State));
     engine.restore(&copy).unwrap();
@@ -426,7 +426,7 @@ fn n4_a_large_directory_moves_at_once_and_its_objects_follow_step_by_step() {
         let told = world.run("c1 expand e1");
         objects += told.matches("rename d/").count();
         steps += 1;
-        assert!(world.namespace.verify().unwrap().is_sound());
+        assert!(world.namespace.verify().unwrap().is_consistent());
         if !told.contains("rename-tree") {
             break;
         }
@@ -538,7 +538,7 @@ fn n4_usage_of_many_names_comes_in_parts_and_counts_each_once() {
     assert_eq!(bytes, files * 3);
     assert!(parts > 2, "{parts} parts");
     let verified = world.namespace.verify().unwrap();
-    assert!(verified.is_sound(), "{:?}", verified.problems);
+    assert!(verified.is_consistent(), "{:?}", verified.problems);
 }
 
 #[test]
@@ -619,7 +619,7 @@ fn a_check_finds_what_is_broken_and_says_where() {
             .any(|one| one.contains("the sum over the state"));
         assert!(sum, "{what}: {told:#?}");
     }
-    assert!(world.namespace.verify().unwrap().is_sound());
+    assert!(world.namespace.verify().unwrap().is_consistent());
 }
 
 fn deleting(family: Family, at: Vec<u8>) -> Batch {

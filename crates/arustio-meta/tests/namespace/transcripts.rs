@@ -26,12 +26,12 @@ fn replay(text: &str) -> String {
         if let Some(limits) = line.strip_prefix("---") {
             world = World::with(match limits.trim() {
                 "tiny" => Limits::TINY,
-                "level 3" => Limits::SERVERS[2],
-                "level 4" => Limits::SERVERS[3],
-                "level 6" => Limits::SERVERS[5],
-                "level 7" => Limits::SERVERS[6],
+                "level 3" => Limits::BY_LEVEL[2],
+                "level 4" => Limits::BY_LEVEL[3],
+                "level 6" => Limits::BY_LEVEL[5],
+                "level 7" => Limits::BY_LEVEL[6],
                 "tiny, level 5" => Limits {
-                    moves_give_way: false,
+                    allows_changes_during_moves: false,
                     ..Limits::TINY
                 },
                 _ => Limits::SERVER,

@@ -102,7 +102,7 @@ impl World {
 
 fn open(engine: Arc<dyn KvEngine>, limits: Limits) -> Namespace {
     let namespace = Namespace::open(engine, ClusterId::new(7), Incarnation::new(1));
-    namespace.unwrap().limited(limits)
+    namespace.unwrap().with_limits(limits)
 }
 
 fn path(text: &str) -> FsPath {
@@ -229,7 +229,11 @@ impl World {
     /// Panics unless every invariant holds.
     pub(crate) fn check(&self, line: &str) {
         let found = self.namespace.verify().unwrap();
-        assert!(found.is_sound(), "after {line:?}: {:#?}", found.problems);
+        assert!(
+            found.is_consistent(),
+            "after {line:?}: {:#?}",
+            found.problems
+        );
         self.check_listings(line);
     }
 

@@ -16,7 +16,7 @@ use arustio_meta::MetadataStore;
 use arustio_meta::consensus::MonotonicClock;
 use arustio_meta::state_machine::StateMachine as _;
 use arustio_meta::store::{RaftRole, ReadOptions};
-use arustio_meta::sync_table::Moment;
+use arustio_meta::sync_table::SyncTime;
 use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as wire;
@@ -141,7 +141,7 @@ impl MetadataService for Metadata {
             let syncs = &self.late.there()?.syncs;
             let below = request.below.into_iter().take(MAX_SYNCED_SUBDIRS);
             let below: Vec<InodeId> = below.map(InodeId::new).collect();
-            syncs.looked_below(request.ticket, &below);
+            syncs.record_synced_subdirs(request.ticket, &below);
             syncs.finish(request.ticket, request.looked);
             Ok(wire::EndSyncResponse {})
         };
@@ -351,15 +351,15 @@ impl MetadataNode {
         if let (Some(known), Some(name)) = (&mut status.freshness, status.path.name()) {
             let look = known
                 .dir
-                .and_then(|dir| self.syncs.look(dir, name, self.moment()));
+                .and_then(|dir| self.syncs.last_sync_and_age(dir, name, self.moment()));
             known.age = look.map(|(_, age)| age);
             status.checked_at = status.checked_at.or(look.map(|(at, _)| at));
         }
         status
     }
 
-    fn moment(&self) -> Moment {
-        Moment {
+    fn moment(&self) -> SyncTime {
+        SyncTime {
             elapsed: self.monotonic.now(),
             wall: SystemClock.now(),
         }
@@ -369,7 +369,7 @@ impl MetadataNode {
         let dir: InodeId = page.dir.inode;
         page.dir.checked_at = self.syncs.checked_at(dir, None);
         let whole = page.dir.checked_at;
-        if !self.syncs.knows_names(dir) && !page.entries.has_directories() {
+        if !self.syncs.has_child_entries(dir) && !page.entries.has_directories() {
             page.entries.set_checked(|_| whole);
             return page;
         }
@@ -393,7 +393,7 @@ impl MetadataNode {
         let applied = self
             .store
             .with_state(|state| state.applied().position.index);
-        let turn: SyncLockResult = self.syncs.ask(&request, applied, self.moment());
+        let turn: SyncLockResult = self.syncs.acquire(&request, applied, self.moment());
         Ok(wire::BeginSyncResponse {
             turn: Some((&turn).into()),
         })

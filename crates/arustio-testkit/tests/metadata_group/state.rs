@@ -74,7 +74,11 @@ fn restored(bytes: &[u8]) -> Namespace {
     };
     let mut from = bytes;
     let done = backup::restore(&mut from, &log, &*state, identity).unwrap();
-    assert!(done.verified.is_sound(), "{:?}", done.verified.problems);
+    assert!(
+        done.verified.is_consistent(),
+        "{:?}",
+        done.verified.problems
+    );
     let cluster = done.summary.header.cluster;
     Namespace::open(state, cluster, identity.incarnation).unwrap()
 }

@@ -1,14 +1,15 @@
-//! Moving a directory that is too large for one command.
+//! Moves a directory that is too large for one command.
 //!
 //! ```text
-//! rename     the name moves, whatever lies below; the directory keeps the prefix of its
-//!            objects (its origin), and one effect lies on both prefixes
-//! expand     the next names in the order of a walk get their keys and effects of their
-//!            own, as the objects of a small directory do at once; the last ends the tree
+//! rename     moves the entry, whatever is under it; the directory records the old prefix of
+//!            its objects (its origin), and one effect covers both prefixes
+//! expand     gives the next entries in walk order explicit keys and their own effects, as a
+//!            small directory's entries get immediately; the last step ends the tree's effect
 //! ```
 //!
-//! The walk goes on behind the last name that was reached, whoever the executor is. Names come and go
-//! meanwhile ([`vacate`](crate::namespace::vacate)), but none comes whose object the walk would have to move.
+//! The walk resumes after the last entry that it reached, even if the executor changes. Entries can
+//! be added and removed concurrently ([`move_conflicts`](crate::namespace::move_conflicts)), but
+//! never one whose object the walk would have to move.
 
 use std::time::Duration;
 
@@ -17,98 +18,111 @@ use arustio_types::meta::command::{Outcome, PendingOn, PendingOp, Rejection};
 use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
 use arustio_types::{EffectId, ErrorKind, FsPath, SessionId};
 
-use super::{Proofs, Rename, Tree, detach_source, owe_all, place_of};
+use super::{Proofs, RenameArgs, TreeMove, pin_source, record_effects, resolve_node};
 use crate::engine::record::InodeRecord;
-use crate::namespace::resolve::{MountContext, Place};
-use crate::namespace::tree::{self, Node};
+use crate::namespace::resolve::{MountContext, ResolvedPath};
+use crate::namespace::tree::{self, TreeEntry};
 use crate::namespace::txn::{Context, Read, Step, Txn};
-use crate::namespace::{dentry, directory, owed};
+use crate::namespace::{dentry, directory, pending_ops};
 
-/// No rename on a local disk takes so long while somebody sees to it.
+/// The age after which a pending rename is considered stuck. On a local disk, no rename with a live
+/// executor takes this long.
 const STUCK_AFTER_MILLIS: u64 = 20_000;
 
-/// Lets a directory find its objects where they are, and owes their move. That everything
-/// below is loaded is taken at the word of a caller who has just looked at it.
+/// Starts moving a large directory: records the current prefix of its objects, and creates the
+/// effect for the whole tree. Trusts the caller's proof of a fresh sync that everything under the
+/// directory is loaded.
 pub(super) fn begin(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    asked: &Rename<'_>,
-    source: &Place,
-    under: &MountContext,
+    request: &RenameArgs<'_>,
+    source: &ResolvedPath,
+    mount_ctx: &MountContext,
 ) -> Step<Effect> {
-    Proofs(asked.proofs).whole(ctx, asked.from)?;
-    let from = under.dir_key(asked.from);
+    Proofs(request.proofs).require_dir_sync(ctx, request.from)?;
+    let from = mount_ctx.dir_key(request.from);
     let mut record = dentry::dir_record(txn, source.id)?;
     record.origin = Some(from.clone());
     txn.put_inode(source.id, &InodeRecord::Dir(record));
     let kind = EffectKind::RenameTree(TreeRename {
         from,
-        to: under.dir_key(asked.to),
+        to: mount_ctx.dir_key(request.to),
         root: source.id,
-        write_id: asked.write_id,
-        old_path: asked.from.clone(),
-        new_path: asked.to.clone(),
+        write_id: request.write_id,
+        old_path: request.from.clone(),
+        new_path: request.to.clone(),
         after: None,
         moved: 0,
     });
-    Ok(owed::new_effect(txn, ctx, under.id(), kind)?)
+    Ok(pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)?)
 }
 
-/// Gives the next names effects of their own. Those come first in the outcome; the effect
-/// of the tree follows if it is not done.
+/// Records individual rename effects for the next batch of entries of a moving tree. The outcome
+/// lists them first, followed by the tree's effect if more entries remain.
 pub(crate) fn expand(txn: &mut Txn<'_>, ctx: &Context, id: EffectId) -> Step<Outcome> {
-    let effect = owed::own_effect(txn, ctx, id)?;
-    let mut moving = moving(&effect)?;
-    let under = owed::mount_of(txn, effect.mount)?;
-    let most = ctx.limits.moved_in_a_step;
-    let left = tree::walk_after(txn, moving.root, moving.after.as_deref())?;
-    let nodes: Vec<Node> = left.take(most).collect::<Read<_>>()?;
-    let last = nodes.len() < most;
-    let mut effects = step(txn, ctx, &under, &mut moving, nodes)?;
-    if last {
-        effects.extend(end(txn, ctx, &under, &effect, &moving)?);
+    let effect = pending_ops::held_effect(txn, ctx, id)?;
+    let mut tree_rename = as_tree_rename(&effect)?;
+    let mount_ctx = pending_ops::mount_of(txn, effect.mount)?;
+    let limit = ctx.limits.max_entries_per_move_step;
+    let remaining = tree::walk_after(txn, tree_rename.root, tree_rename.after.as_deref())?;
+    let nodes: Vec<TreeEntry> = remaining.take(limit).collect::<Read<_>>()?;
+    let is_last_step = nodes.len() < limit;
+    let mut effects = move_batch(txn, ctx, &mount_ctx, &mut tree_rename, nodes)?;
+    if is_last_step {
+        effects.extend(finish_tree(txn, ctx, &mount_ctx, &effect, &tree_rename)?);
     } else {
         let effect = Effect {
-            kind: EffectKind::RenameTree(moving),
+            kind: EffectKind::RenameTree(tree_rename),
             last_error: None,
             ..effect
         };
-        owed::put_effect(txn, &effect);
+        pending_ops::put_effect(txn, &effect);
         effects.push(effect);
     }
     Ok(Outcome::Renamed { effects })
 }
 
-/// Gives one name of a tree that moves its effect ahead of the walk, unless it needs none. The effect
-/// belongs to nobody: whoever needs it done takes it at once.
+/// Records the rename effect for one entry of a moving tree before the walk reaches it. Returns
+/// `None` if the entry needs no move. The effect has no executor, so a client that needs it can
+/// claim it immediately.
 pub(crate) fn move_early(
     txn: &mut Txn<'_>,
     ctx: &Context,
     mut tree: Effect,
-    place: Place,
+    resolved: ResolvedPath,
 ) -> Step<Option<EffectId>> {
-    let mut moving = moving(&tree)?;
-    let under = owed::mount_of(txn, tree.mount)?;
-    let relative = place.path.relative_to(&moving.new_path).unwrap_or_default();
-    let Ok(path) = moving.old_path.join_relative(relative) else {
+    let mut tree_rename = as_tree_rename(&tree)?;
+    let mount_ctx = pending_ops::mount_of(txn, tree.mount)?;
+    let relative = resolved
+        .path
+        .relative_to(&tree_rename.new_path)
+        .unwrap_or_default();
+    let Ok(path) = tree_rename.old_path.join_relative(relative) else {
         return Ok(None);
     };
-    let old = Place { path, ..place };
-    let Some(kind) = detach_source(txn, ctx, &tree_of(&moving, &under), old, moving.moved)? else {
+    let old = ResolvedPath { path, ..resolved };
+    let Some(kind) = pin_source(
+        txn,
+        ctx,
+        &tree_of(&tree_rename, &mount_ctx),
+        old,
+        tree_rename.moved,
+    )?
+    else {
         return Ok(None);
     };
-    moving.moved += 1;
-    tree.kind = EffectKind::RenameTree(moving);
-    owed::put_effect(txn, &tree);
-    let mut effect = owed::new_effect(txn, ctx, under.id(), kind)?;
+    tree_rename.moved += 1;
+    tree.kind = EffectKind::RenameTree(tree_rename);
+    pending_ops::put_effect(txn, &tree);
+    let mut effect = pending_ops::new_effect(txn, ctx, mount_ctx.id(), kind)?;
     effect.executor = SessionId::new(0);
-    owed::put_effect(txn, &effect);
+    pending_ops::put_effect(txn, &effect);
     Ok(Some(effect.id))
 }
 
-fn moving(effect: &Effect) -> Step<TreeRename> {
+fn as_tree_rename(effect: &Effect) -> Step<TreeRename> {
     match &effect.kind {
-        EffectKind::RenameTree(moving) => Ok(moving.clone()),
+        EffectKind::RenameTree(tree_rename) => Ok(tree_rename.clone()),
         other => {
             let message = format!("this effect is a {} and moves no directory", other.name());
             Err(Rejection::new(ErrorKind::InvalidArgument, message).into())
@@ -116,61 +130,75 @@ fn moving(effect: &Effect) -> Step<TreeRename> {
     }
 }
 
-fn tree_of<'t>(moving: &'t TreeRename, under: &'t MountContext) -> Tree<'t> {
-    Tree {
-        under,
-        old: &moving.old_path,
-        new: &moving.new_path,
-        write_id: moving.write_id,
+fn tree_of<'t>(tree_rename: &'t TreeRename, mount_ctx: &'t MountContext) -> TreeMove<'t> {
+    TreeMove {
+        mount_ctx,
+        old: &tree_rename.old_path,
+        new: &tree_rename.new_path,
+        write_id: tree_rename.write_id,
     }
 }
 
-fn step(
+fn move_batch(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    under: &MountContext,
-    moving: &mut TreeRename,
-    nodes: Vec<Node>,
+    mount_ctx: &MountContext,
+    tree_rename: &mut TreeRename,
+    nodes: Vec<TreeEntry>,
 ) -> Step<Vec<Effect>> {
     let mut moves = Vec::new();
     for node in nodes {
-        moving.after = Some(node.relative.clone());
-        let old = moving.old_path.join_relative(&node.relative);
-        let new = moving.new_path.join_relative(&node.relative);
-        if !new.is_ok_and(|new| under.check_key_len(ctx, &new, node.kind).is_ok()) {
-            leave(txn, ctx, &node)?;
+        tree_rename.after = Some(node.relative.clone());
+        let old = tree_rename.old_path.join_relative(&node.relative);
+        let new = tree_rename.new_path.join_relative(&node.relative);
+        if !new.is_ok_and(|new| mount_ctx.check_key_len(ctx, &new, node.kind).is_ok()) {
+            drop_unmovable(txn, ctx, &node)?;
             if let (FileKind::File, Ok(old)) = (node.kind, old) {
-                let paths = (old, moving.new_path.clone());
+                let paths = (old, tree_rename.new_path.clone());
                 let reason = "its new path would be too long, so it stays at the old one";
-                owed::report_lost_file(txn, ctx, under.id(), paths, reason)?;
+                pending_ops::report_lost_file(txn, ctx, mount_ctx.id(), paths, reason)?;
             }
             continue;
         }
-        // A name that is too long for the old place was made at the new one.
+        // An entry whose old path would be too long must have been created at the new path.
         let Ok(old) = old else { continue };
-        let place = place_of(txn, node, old, Some(under.clone()))?;
-        let tree = tree_of(moving, under);
-        let Some(one) = detach_source(txn, ctx, &tree, place, moving.moved)? else {
+        let resolved = resolve_node(txn, node, old, Some(mount_ctx.clone()))?;
+        let tree = tree_of(tree_rename, mount_ctx);
+        let Some(rename_effect) = pin_source(txn, ctx, &tree, resolved, tree_rename.moved)? else {
             continue;
         };
-        await_emptied(txn, ctx, under, &one)?;
-        moves.push(one);
-        moving.moved += 1;
+        await_dir_emptied(txn, ctx, mount_ctx, &rename_effect)?;
+        moves.push(rename_effect);
+        tree_rename.moved += 1;
     }
-    Ok(owe_all(txn, ctx, under.id(), moves)?)
+    Ok(record_effects(txn, ctx, mount_ctx.id(), moves)?)
 }
 
-/// A real directory would stay behind if it were moved while somebody else still takes a file out of it.
-/// That takes a moment; what has been there for longer is stuck, and holds nothing up.
-fn await_emptied(txn: &Txn<'_>, ctx: &Context, under: &MountContext, one: &EffectKind) -> Step<()> {
-    if ctx.limits.moves_give_way
-        && under.directories_are_real()
-        && let EffectKind::Rename { from, .. } = one
+/// Aborts with `Outcome::Pending` if `rename_effect` moves a real directory (in a `file://` store)
+/// while another client is still moving a file out of it, because the directory would be left
+/// behind.
+///
+/// Such a move takes only a moment. An effect that has failed or is older than
+/// [`STUCK_AFTER_MILLIS`] is considered stuck and does not block.
+fn await_dir_emptied(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    rename_effect: &EffectKind,
+) -> Step<()> {
+    if ctx.limits.allows_changes_during_moves
+        && mount_ctx.directories_are_real()
+        && let EffectKind::Rename { from, .. } = rename_effect
         && from.as_str().ends_with('/')
     {
-        for other in owed::effects_below(txn, under.id(), from, 2 * ctx.limits.moved_in_a_step)? {
+        for other in pending_ops::effects_below(
+            txn,
+            mount_ctx.id(),
+            from,
+            2 * ctx.limits.max_entries_per_move_step,
+        )? {
             let is_recent = ctx.time < other.recorded_time.saturating_add(STUCK_AFTER_MILLIS);
-            if other.recorded_at < ctx.at && other.last_error.is_none() && is_recent {
+            if other.recorded_at < ctx.log_index && other.last_error.is_none() && is_recent {
                 let pending = PendingOn {
                     on: from.to_string(),
                     what: "a file that leaves the directory".to_owned(),
@@ -184,49 +212,66 @@ fn await_emptied(txn: &Txn<'_>, ctx: &Context, under: &MountContext, one: &Effec
     Ok(())
 }
 
-/// A name whose path would be too long where it is now stays where its object is: it goes
-/// here, and the next look at the old place finds it there.
-fn leave(txn: &mut Txn<'_>, ctx: &Context, node: &Node) -> Read<()> {
+/// Removes an entry whose new path would be too long. Its object stays at the old key, where the
+/// next sync of the old path finds it.
+fn drop_unmovable(txn: &mut Txn<'_>, ctx: &Context, node: &TreeEntry) -> Read<()> {
     dentry::unlink(txn, ctx, node.parent, &node.name)?;
     dentry::entries_changed(txn, ctx, node.parent)?;
     txn.delete_inode(node.id);
     Ok(())
 }
 
-/// The directory itself comes last, with its marker; where nothing was moved it gets one.
-fn end(
+/// Ends the tree's effect after the last batch, and returns the effect that moves the directory's
+/// own marker, if any. If there was nothing at all to move, returns an effect that writes a marker
+/// instead.
+fn finish_tree(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    under: &MountContext,
+    mount_ctx: &MountContext,
     effect: &Effect,
-    moving: &TreeRename,
+    tree_rename: &TreeRename,
 ) -> Step<Vec<Effect>> {
-    let mut record = dentry::dir_record(txn, moving.root)?;
+    let mut record = dentry::dir_record(txn, tree_rename.root)?;
     record.origin = None;
-    let marked = record.marker.is_some();
+    let has_marker = record.marker.is_some();
     let inode = InodeRecord::Dir(record);
-    txn.put_inode(moving.root, &inode);
-    owed::delete_effect(txn, effect);
-    dentry::touch_path(txn, ctx, &moving.old_path)?;
-    dentry::touch_path(txn, ctx, &moving.new_path)?;
-    let at = |path: &FsPath| Place {
+    txn.put_inode(tree_rename.root, &inode);
+    pending_ops::delete_effect(txn, effect);
+    dentry::touch_path(txn, ctx, &tree_rename.old_path)?;
+    dentry::touch_path(txn, ctx, &tree_rename.new_path)?;
+    let resolve_at = |path: &FsPath| ResolvedPath {
         path: path.clone(),
-        id: moving.root,
+        id: tree_rename.root,
         inode: inode.clone(),
-        changed_at: ctx.at,
+        changed_at: ctx.log_index,
         parent: None,
-        under: Some(under.clone()),
+        mount_ctx: Some(mount_ctx.clone()),
     };
     // A delete that emptied the directory during the move may already have recorded its marker.
-    if !marked && moving.moved == 0 && !owed::has_effect(txn, under.id(), &moving.to)? {
-        let dir = at(&moving.new_path);
-        let marker = directory::owe_marker(txn, ctx, under, &dir, moving.write_id)?;
+    if !has_marker
+        && tree_rename.moved == 0
+        && !pending_ops::has_effect(txn, mount_ctx.id(), &tree_rename.to)?
+    {
+        let dir = resolve_at(&tree_rename.new_path);
+        let marker =
+            directory::record_marker_effect(txn, ctx, mount_ctx, &dir, tree_rename.write_id)?;
         return Ok(vec![marker]);
     }
-    let tree = tree_of(moving, under);
-    let own = detach_source(txn, ctx, &tree, at(&moving.old_path), moving.moved)?;
-    if let Some(own) = &own {
-        await_emptied(txn, ctx, under, own)?;
+    let tree = tree_of(tree_rename, mount_ctx);
+    let marker_effect = pin_source(
+        txn,
+        ctx,
+        &tree,
+        resolve_at(&tree_rename.old_path),
+        tree_rename.moved,
+    )?;
+    if let Some(marker_effect) = &marker_effect {
+        await_dir_emptied(txn, ctx, mount_ctx, marker_effect)?;
     }
-    Ok(owe_all(txn, ctx, under.id(), own.into_iter().collect())?)
+    Ok(record_effects(
+        txn,
+        ctx,
+        mount_ctx.id(),
+        marker_effect.into_iter().collect(),
+    )?)
 }

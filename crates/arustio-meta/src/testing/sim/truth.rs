@@ -58,8 +58,8 @@ pub(super) fn open(
         incarnation,
         ..
     } = identity(0);
-    let namespace = Namespace::open(engine, cluster, incarnation)?.breaking(broken);
-    Ok(namespace.leveled(vec![Limits::SERVER, Limits::TINY]))
+    let namespace = Namespace::open(engine, cluster, incarnation)?.with_mutation(broken);
+    Ok(namespace.with_limits_by_level(vec![Limits::SERVER, Limits::TINY]))
 }
 
 impl Truth {

@@ -306,7 +306,7 @@ impl<'t> World<'t> {
             .namespace
             .verify()
             .map_err(|error| broken(error.to_string()))?;
-        match found.is_sound() {
+        match found.is_consistent() {
             true => Ok(()),
             false => {
                 let problems = found.problems.iter().map(ToString::to_string);

@@ -17,7 +17,7 @@ use std::time::Duration;
 use arustio_client::pace::Pace;
 use arustio_meta::Consensus;
 use arustio_meta::engine::KvEngine;
-use arustio_meta::inspect::Watch;
+use arustio_meta::inspect::ScanMonitor;
 use arustio_meta::namespace::Namespace;
 use arustio_proto::failure::Failure;
 use arustio_proto::raft::v1::SnapshotData;
@@ -79,7 +79,7 @@ impl Copies {
             return Err(Failure::new(ErrorKind::Conflict, message));
         };
         let (to, from) = mpsc::channel(WAITING);
-        let watch = Arc::new(Watch::default());
+        let watch = Arc::new(ScanMonitor::default());
         let stop = self.tasks.stopping();
         let out = Out {
             to,
@@ -105,7 +105,7 @@ impl Copies {
 /// The answer: what the job sends, and how far it is meanwhile.
 fn feed<T: Send + 'static>(
     from: mpsc::Receiver<Result<T, Status>>,
-    watch: Arc<Watch>,
+    watch: Arc<ScanMonitor>,
     seen: fn(u64) -> T,
     stop: CancellationToken,
 ) -> Answers<T> {
@@ -117,7 +117,7 @@ fn feed<T: Send + 'static>(
                 biased;
                 () = stop.cancelled() => return Some((Err(stopping().into()), None)),
                 item = from.recv() => item?,
-                () = tokio::time::sleep(BEAT) => Ok(seen(watch.seen())),
+                () = tokio::time::sleep(BEAT) => Ok(seen(watch.records_scanned())),
             };
             Some((item, Some(from)))
         }
@@ -129,7 +129,7 @@ fn feed<T: Send + 'static>(
 async fn read<T: Clone + Send + 'static>(
     store: Arc<Consensus<Namespace>>,
     state: Arc<dyn KvEngine>,
-    watch: &Arc<Watch>,
+    watch: &Arc<ScanMonitor>,
     out: &Out<T>,
     job: impl FnOnce(&dyn KvEngine, &Out<T>) -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -142,7 +142,7 @@ async fn read<T: Clone + Send + 'static>(
     let work = blocking(move || {
         // Closed before the folder is removed, which is dropped last.
         let engine = state.open_copy(copy.dir.path()).map_err(failure)?;
-        job(&watched.over(&*engine), &sends)
+        job(&watched.wrap(&*engine), &sends)
     });
     let mut work = std::pin::pin!(work);
     let gone = tokio::select! {

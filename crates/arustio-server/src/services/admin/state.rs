@@ -8,7 +8,7 @@ use arustio_meta::backup::{self, BackupSummary};
 use arustio_meta::consensus::StateCheckpoint;
 use arustio_meta::engine::{EngineKind, KvEngine};
 use arustio_meta::error::StoreError;
-use arustio_meta::inspect::{self, Verified};
+use arustio_meta::inspect::{self, VerifyReport};
 use arustio_meta::namespace::Namespace;
 use arustio_meta::{Consensus, ReadOptions};
 use arustio_proto::admin::v1 as wire;
@@ -180,7 +180,7 @@ fn dumped(
     let mut pieces = out.pieces(|piece| dump_says(Dump::Piece(piece)));
     let shown = match path {
         None => inspect::dump(engine, EngineKind::State.families(), &mut pieces),
-        Some(path) => inspect::dump_below(engine, path, &mut pieces),
+        Some(path) => inspect::dump_subtree(engine, path, &mut pieces),
     };
     let records = shown.map_err(failure)?;
     sent(pieces.finish())?;
@@ -192,12 +192,12 @@ fn dumped(
     Ok(dump_says(Dump::Made(made)))
 }
 
-fn report(found: &Verified, most: usize, member: NodeId) -> wire::StateReport {
+fn report(found: &VerifyReport, most: usize, member: NodeId) -> wire::StateReport {
     let (problems, more_problems) = told(found, most);
     wire::StateReport {
         answered_by: member.get(),
         index: found.applied.position.index.get(),
-        sum: Some(found.sum.get().into()),
+        sum: Some(found.state_hash.get().into()),
         records: found.records,
         files: found.files,
         directories: found.directories(),
@@ -213,7 +213,7 @@ fn report(found: &Verified, most: usize, member: NodeId) -> wire::StateReport {
 }
 
 /// The first problems in words, and how many there are beyond those.
-fn told(found: &Verified, most: usize) -> (Vec<String>, u64) {
+fn told(found: &VerifyReport, most: usize) -> (Vec<String>, u64) {
     let mut room = MOST_BYTES;
     let mut problems = Vec::new();
     for problem in found.problems.iter().take(most) {

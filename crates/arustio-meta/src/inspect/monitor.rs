@@ -1,7 +1,7 @@
-//! An engine that counts what is read from it, and stops when nobody waits for the answer.
+//! An engine wrapper that counts scanned records and supports cancellation.
 //!
-//! A check or a dump of a large state takes minutes on a thread of its own. Whoever asked
-//! for it sees that it goes on, and when he has gone it ends at the next record.
+//! Verifying or dumping a large state takes minutes on a separate thread. The wrapper lets the
+//! caller report progress, and aborts the work at the next record once the caller has gone away.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -9,33 +9,34 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::engine::{Batch, Durability, EngineError, EngineKind, Family, KvEngine, Scan, Visit};
 
-/// How far a look into a state is, and whether anybody waits for it.
+/// The progress counter and cancellation flag of a scan over the metadata state.
 #[derive(Debug, Default)]
-pub struct Watch {
-    seen: AtomicU64,
+pub struct ScanMonitor {
+    records_scanned: AtomicU64,
     stopped: AtomicBool,
 }
 
-impl Watch {
-    /// Records looked at so far; some are looked at more than once.
-    pub fn seen(&self) -> u64 {
-        self.seen.load(Ordering::Relaxed)
+impl ScanMonitor {
+    /// Returns the number of records scanned so far. A record that is scanned repeatedly counts
+    /// each time.
+    pub fn records_scanned(&self) -> u64 {
+        self.records_scanned.load(Ordering::Relaxed)
     }
 
-    /// Nobody waits any more: the next look fails.
+    /// Cancels the scan: the next read through a [`MonitoredEngine`] fails.
     pub fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
     }
 
-    /// The engine, watched.
-    pub fn over<'e>(&'e self, engine: &'e dyn KvEngine) -> Watched<'e> {
-        Watched {
+    /// Wraps `engine` so that this monitor counts its scanned records and can cancel its reads.
+    pub fn wrap<'e>(&'e self, engine: &'e dyn KvEngine) -> MonitoredEngine<'e> {
+        MonitoredEngine {
             engine,
-            watch: self,
+            monitor: self,
         }
     }
 
-    fn look(&self, kind: EngineKind) -> Result<(), EngineError> {
+    fn check_stopped(&self, kind: EngineKind) -> Result<(), EngineError> {
         match self.stopped.load(Ordering::Relaxed) {
             true => Err(EngineError::Abandoned { kind }),
             false => Ok(()),
@@ -43,21 +44,21 @@ impl Watch {
     }
 }
 
-/// See [`Watch::over`].
+/// An engine whose reads a [`ScanMonitor`] counts and can cancel. Created by [`ScanMonitor::wrap`].
 #[derive(Debug)]
-pub struct Watched<'e> {
+pub struct MonitoredEngine<'e> {
     engine: &'e dyn KvEngine,
-    watch: &'e Watch,
+    monitor: &'e ScanMonitor,
 }
 
 #[deny(clippy::missing_trait_methods)]
-impl KvEngine for Watched<'_> {
+impl KvEngine for MonitoredEngine<'_> {
     fn kind(&self) -> EngineKind {
         self.engine.kind()
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        self.watch.look(self.kind())?;
+        self.monitor.check_stopped(self.kind())?;
         self.engine.get(family, key)
     }
 
@@ -66,7 +67,7 @@ impl KvEngine for Watched<'_> {
         family: Family,
         keys: &[Vec<u8>],
     ) -> Result<Vec<Option<Vec<u8>>>, EngineError> {
-        self.watch.look(self.kind())?;
+        self.monitor.check_stopped(self.kind())?;
         self.engine.get_many(family, keys)
     }
 
@@ -78,8 +79,8 @@ impl KvEngine for Watched<'_> {
     ) -> Result<(), EngineError> {
         let mut stopped = Ok(());
         self.engine.scan(family, scan, &mut |key, value| {
-            self.watch.seen.fetch_add(1, Ordering::Relaxed);
-            stopped = self.watch.look(self.engine.kind());
+            self.monitor.records_scanned.fetch_add(1, Ordering::Relaxed);
+            stopped = self.monitor.check_stopped(self.engine.kind());
             match stopped {
                 Ok(()) => visit(key, value),
                 Err(_) => ControlFlow::Break(()),

@@ -1,8 +1,9 @@
-//! What is announced and owed: who holds it, what it lies on, who has to wait (P2, P4, P5).
+//! Pending operations (intents and effects): which session holds them, which keys they cover, and
+//! which commands must wait for them (P2, P4, P5).
 //!
-//! The lease of an intent or effect is the lease of the session that holds it. It may be
-//! taken over when that lease is over and no unanswered request can arrive any more; the
-//! same two conditions keep a superseded holder's requests and commands out.
+//! An intent or effect shares the lease of the session that holds it. It can be taken over once
+//! that lease has expired and no in-doubt request can still reach the store. The same two
+//! conditions fence off the requests and commands of a superseded holder.
 
 use std::time::Duration;
 
@@ -18,17 +19,17 @@ use crate::engine::{Family, key};
 use crate::error::StateMachineError;
 use crate::mutation::Mutation;
 
-/// Longest that an unanswered request is said to travel: the lease, the 15 minutes after
-/// which S3 refuses a dated request, and what clocks may run apart, twice.
-const MAX_UNANSWERED: Duration = Duration::from_secs(20 * 60);
+/// The longest time for which a request is considered in doubt. It covers the lease, the 15 minutes
+/// after which S3 rejects a signed request, and twice the clock skew.
+const MAX_IN_DOUBT: Duration = Duration::from_secs(20 * 60);
 
-// ---------- storing ----------
+// ---------- storage ----------
 
 pub(crate) fn put_intent(txn: &mut Txn<'_>, intent: &Intent) {
     let id = intent.id.get();
     txn.put(Family::Intents, key::pending_op(id), intent);
-    let at = key::pending_op_by_key(intent.mount, &intent.key, id);
-    txn.put_raw(Family::Intents, at, Vec::new());
+    let index_key = key::pending_op_by_key(intent.mount, &intent.key, id);
+    txn.put_raw(Family::Intents, index_key, Vec::new());
 }
 
 pub(crate) fn delete_intent(txn: &mut Txn<'_>, intent: &Intent) {
@@ -40,7 +41,7 @@ pub(crate) fn delete_intent(txn: &mut Txn<'_>, intent: &Intent) {
     );
 }
 
-/// Records work that the caller owes from now on (P1).
+/// Records a new effect with the caller's session as its executor, and returns it (P1).
 pub(crate) fn new_effect(
     txn: &mut Txn<'_>,
     ctx: &Context,
@@ -48,12 +49,12 @@ pub(crate) fn new_effect(
     kind: EffectKind,
 ) -> Read<Effect> {
     let effect = Effect {
-        id: EffectId::new(txn.next(|next| &mut next.effect)?),
+        id: EffectId::new(txn.next_id(|next| &mut next.effect)?),
         mount,
         kind,
         executor: ctx.session,
         in_doubt_until: 0,
-        recorded_at: ctx.at,
+        recorded_at: ctx.log_index,
         recorded_time: ctx.time,
         last_error: None,
     };
@@ -75,7 +76,9 @@ pub(crate) fn report_lost_file(
         return Ok(());
     }
     let reports = txn.keys(Family::Effects, &key::lost_files(mount), limit)?;
-    if let Some(id) = reports.get(limit - 1).and_then(|at| key::last_number(at))
+    if let Some(id) = reports
+        .get(limit - 1)
+        .and_then(|index_key| key::last_number(index_key))
         && let Some(mut report) = txn.effect(EffectId::new(id))?
         && let EffectKind::LostFile { others, .. } = &mut report.kind
     {
@@ -97,19 +100,20 @@ pub(crate) fn report_lost_file(
 
 pub(crate) fn put_effect(txn: &mut Txn<'_>, effect: &Effect) {
     txn.put(Family::Effects, key::pending_op(effect.id.get()), effect);
-    for at in index_keys(effect) {
-        txn.put_raw(Family::Effects, at, Vec::new());
+    for index_key in index_keys(effect) {
+        txn.put_raw(Family::Effects, index_key, Vec::new());
     }
 }
 
 pub(crate) fn delete_effect(txn: &mut Txn<'_>, effect: &Effect) {
     txn.delete(Family::Effects, key::pending_op(effect.id.get()));
-    for at in index_keys(effect) {
-        txn.delete(Family::Effects, at);
+    for index_key in index_keys(effect) {
+        txn.delete(Family::Effects, index_key);
     }
 }
 
-/// Where an effect is found by what it lies on.
+/// Returns the index keys by which an effect is found from the object keys or prefixes that it
+/// covers.
 pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
     let (mount, id) = (effect.mount, effect.id.get());
     match &effect.kind {
@@ -131,78 +135,84 @@ pub(crate) fn index_keys(effect: &Effect) -> Vec<Vec<u8>> {
     }
 }
 
-// ---------- who has to wait ----------
+// ---------- conflicts ----------
 
-/// What lies on a name: on the key of its file, on that of its directory, or on a tree
-/// that it would be part of.
-pub(crate) fn on_name(
+/// Returns a pending operation that covers `path`, if any: one on its file key, on its directory
+/// key, or on a tree that contains it.
+pub(crate) fn covering_path(
     txn: &Txn<'_>,
-    under: &MountContext,
+    mount_ctx: &MountContext,
     path: &FsPath,
 ) -> Read<Option<PendingOp>> {
-    let relative = under.relative(path);
-    let mount = under.id();
+    let relative = mount_ctx.relative(path);
+    let mount = mount_ctx.id();
     let keys = [relative.to_owned(), format!("{relative}/")];
     for exact in &keys {
         let prefix = key::pending_ops_on_key(mount, exact);
-        if let Some(id) = first(txn, Family::Intents, &prefix)? {
+        if let Some(id) = first_id(txn, Family::Intents, &prefix)? {
             return Ok(Some(PendingOp::Intent(IntentId::new(id))));
         }
-        if let Some(id) = first(txn, Family::Effects, &prefix)? {
+        if let Some(id) = first_id(txn, Family::Effects, &prefix)? {
             return Ok(Some(PendingOp::Effect(EffectId::new(id))));
         }
     }
-    tree_around(txn, under, path)
+    enclosing_tree_effect(txn, mount_ctx, path)
 }
 
-/// Whether an effect lies on exactly this key.
+/// Returns `true` if an effect is pending on exactly this key.
 pub(crate) fn has_effect(txn: &Txn<'_>, mount: MountId, key: &UfsKey) -> Read<bool> {
     let prefix = key::pending_ops_on_key(mount, key.as_str());
-    Ok(first(txn, Family::Effects, &prefix)?.is_some())
+    Ok(first_id(txn, Family::Effects, &prefix)?.is_some())
 }
 
-/// Whether a name of a directory may have to be left alone: something lies below it, or
-/// it is part of a tree that is removed or moved.
-pub(crate) fn guards(txn: &Txn<'_>, under: &MountContext, dir: &FsPath) -> Read<bool> {
-    Ok(tree_around(txn, under, dir)?.is_some() || below(txn, under, dir)?.is_some())
+/// Returns `true` if a pending operation may cover an entry of `dir`: one is pending under the
+/// directory, or the directory is part of a tree that is being deleted or moved.
+pub(crate) fn affects_dir(txn: &Txn<'_>, mount_ctx: &MountContext, dir: &FsPath) -> Read<bool> {
+    Ok(enclosing_tree_effect(txn, mount_ctx, dir)?.is_some()
+        || first_below(txn, mount_ctx, dir)?.is_some())
 }
 
-/// The removal or move of a tree that a path lies in, or is the top of.
-pub(crate) fn tree_around(
+/// Returns the pending delete or move of a tree that contains `path` or is rooted at it, if any.
+pub(crate) fn enclosing_tree_effect(
     txn: &Txn<'_>,
-    under: &MountContext,
+    mount_ctx: &MountContext,
     path: &FsPath,
 ) -> Read<Option<PendingOp>> {
-    let key = under.dir_key(path);
-    let (mount, key) = (under.id(), key.as_str());
-    for (at, _) in key.match_indices('/') {
-        let prefix = key::tree_ops_on_prefix(mount, &key[..=at]);
-        if let Some(id) = first(txn, Family::Effects, &prefix)? {
+    let key = mount_ctx.dir_key(path);
+    let (mount, key) = (mount_ctx.id(), key.as_str());
+    for (slash, _) in key.match_indices('/') {
+        let prefix = key::tree_ops_on_prefix(mount, &key[..=slash]);
+        if let Some(id) = first_id(txn, Family::Effects, &prefix)? {
             return Ok(Some(PendingOp::Effect(EffectId::new(id))));
         }
     }
     Ok(None)
 }
 
-/// What lies on any key below a directory, its own marker included.
-pub(crate) fn below(txn: &Txn<'_>, under: &MountContext, dir: &FsPath) -> Read<Option<PendingOp>> {
-    let prefix = under.dir_key(dir);
-    let (mount, prefix) = (under.id(), prefix.as_str());
-    if let Some(id) = first(txn, Family::Intents, &key::pending_ops_under(mount, prefix))? {
+/// Returns a pending operation on any key under `dir`, including the directory's own marker, if
+/// there is one.
+pub(crate) fn first_below(
+    txn: &Txn<'_>,
+    mount_ctx: &MountContext,
+    dir: &FsPath,
+) -> Read<Option<PendingOp>> {
+    let prefix = mount_ctx.dir_key(dir);
+    let (mount, prefix) = (mount_ctx.id(), prefix.as_str());
+    if let Some(id) = first_id(txn, Family::Intents, &key::pending_ops_under(mount, prefix))? {
         return Ok(Some(PendingOp::Intent(IntentId::new(id))));
     }
     for index in [
         key::pending_ops_under(mount, prefix),
         key::tree_ops_under(mount, prefix),
     ] {
-        if let Some(id) = first(txn, Family::Effects, &index)? {
+        if let Some(id) = first_id(txn, Family::Effects, &index)? {
             return Ok(Some(PendingOp::Effect(EffectId::new(id))));
         }
     }
     Ok(None)
 }
 
-/// The first effects of single objects below a prefix.
+/// Returns up to `limit` single-object effects on keys under `prefix`, in key order.
 pub(crate) fn effects_below(
     txn: &Txn<'_>,
     mount: MountId,
@@ -211,72 +221,81 @@ pub(crate) fn effects_below(
 ) -> Read<Vec<Effect>> {
     let index = key::pending_ops_under(mount, prefix.as_str());
     let found = txn.keys(Family::Effects, &index, limit)?;
-    let ids = found.iter().filter_map(|at| key::last_number(at));
+    let ids = found
+        .iter()
+        .filter_map(|index_key| key::last_number(index_key));
     ids.filter_map(|id| txn.effect(EffectId::new(id)).transpose())
         .collect()
 }
 
-fn first(txn: &Txn<'_>, family: Family, prefix: &[u8]) -> Read<Option<u64>> {
+fn first_id(txn: &Txn<'_>, family: Family, prefix: &[u8]) -> Read<Option<u64>> {
     let keys = txn.keys(family, prefix, 1)?;
     Ok(keys.first().and_then(|found| key::last_number(found)))
 }
 
-/// Stops a command on a name on which something is owed or announced, a tree around it included.
+/// Aborts the command with `Outcome::Pending` if an intent or effect covers `path`, including an
+/// effect on a tree that contains it.
 pub(crate) fn await_name(
     txn: &Txn<'_>,
     ctx: &Context,
-    under: &MountContext,
+    mount_ctx: &MountContext,
     path: &FsPath,
 ) -> Step<()> {
-    match on_name(txn, under, path)? {
-        Some(owed) => Err(pending(txn, ctx, owed)?.into()),
+    match covering_path(txn, mount_ctx, path)? {
+        Some(pending_op) => Err(pending_outcome(txn, ctx, pending_op)?.into()),
         None => Ok(()),
     }
 }
 
-/// Stops a command on a whole directory below which something is owed or announced.
+/// Aborts the command with `Outcome::Pending` if an intent or effect is pending anywhere under
+/// `dir`.
 pub(crate) fn await_below(
     txn: &Txn<'_>,
     ctx: &Context,
-    under: &MountContext,
+    mount_ctx: &MountContext,
     dir: &FsPath,
 ) -> Step<()> {
-    match below(txn, under, dir)? {
-        Some(owed) => Err(pending(txn, ctx, owed)?.into()),
+    match first_below(txn, mount_ctx, dir)? {
+        Some(pending_op) => Err(pending_outcome(txn, ctx, pending_op)?.into()),
         None => Ok(()),
     }
 }
 
-/// The answer to a command that has to wait.
-pub(crate) fn pending(txn: &Txn<'_>, ctx: &Context, owed: PendingOp) -> Read<Outcome> {
+/// Builds the `Outcome::Pending` for a command that must wait for `pending_op`, including how soon
+/// the caller may take it over.
+pub(crate) fn pending_outcome(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    pending_op: PendingOp,
+) -> Read<Outcome> {
     let missing = || StateMachineError::Corrupt {
         what: "the index of intents and effects",
-        detail: format!("{owed:?} lies on a key and has no record"),
+        detail: format!("{pending_op:?} lies on a key and has no record"),
     };
-    let (on, what, holder, until) = match owed {
+    let (target, description, holder, until) = match pending_op {
         PendingOp::Intent(id) => {
             let intent = txn.intent(id)?.ok_or_else(missing)?;
             let until = intent.in_doubt_until;
-            let what = "a write that is not finished".to_owned();
-            (intent.path.to_string(), what, intent.holder, until)
+            let description = "a write that is not finished".to_owned();
+            (intent.path.to_string(), description, intent.holder, until)
         }
         PendingOp::Effect(id) => {
             let effect = txn.effect(id)?.ok_or_else(missing)?;
-            let on = describe_target(txn, &effect)?;
-            let what = format!("a {} that the store has not finished", effect.kind.name());
-            (on, what, effect.executor, effect.in_doubt_until)
+            let target = describe_target(txn, &effect)?;
+            let description = format!("a {} that the store has not finished", effect.kind.name());
+            (target, description, effect.executor, effect.in_doubt_until)
         }
     };
-    let wait = wait_for(txn, ctx, holder, until)?;
+    let wait = millis_until_claimable(txn, ctx, holder, until)?;
     Ok(Outcome::Pending(PendingOn {
-        on,
-        what,
-        pending_op: owed,
+        on: target,
+        what: description,
+        pending_op,
         claimable_in: Duration::from_millis(wait),
     }))
 }
 
-/// The path that people know an effect by.
+/// Returns the path that identifies an effect in messages, or its key if the key maps to no path.
 pub(crate) fn describe_target(txn: &Txn<'_>, effect: &Effect) -> Read<String> {
     let key = match &effect.kind {
         EffectKind::Delete { key, .. } | EffectKind::PutMarker { key, .. } => key,
@@ -292,28 +311,35 @@ pub(crate) fn describe_target(txn: &Txn<'_>, effect: &Effect) -> Read<String> {
     Ok(path.map_or_else(|| key.to_string(), |path| path.to_string()))
 }
 
-// ---------- taking over ----------
+// ---------- takeover ----------
 
-/// Milliseconds until the caller may take over what `holder` holds.
-fn wait_for(txn: &Txn<'_>, ctx: &Context, holder: SessionId, unanswered_until: u64) -> Read<u64> {
-    if holder == ctx.session || ctx.rules.has(Mutation::TwoExecutors) {
+/// Returns the number of milliseconds until the caller may take over an operation from `holder`, or
+/// 0 if it may do so now.
+fn millis_until_claimable(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    holder: SessionId,
+    in_doubt_until: u64,
+) -> Read<u64> {
+    if holder == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
         return Ok(0);
     }
-    let unanswered_until = match is_silent(ctx, unanswered_until) {
+    let in_doubt_until = match in_doubt_expired(ctx, in_doubt_until) {
         true => 0,
-        false => unanswered_until,
+        false => in_doubt_until,
     };
     let lease = session::lease_end(txn, holder)?;
-    Ok(lease.max(unanswered_until).saturating_sub(ctx.time))
+    Ok(lease.max(in_doubt_until).saturating_sub(ctx.time))
 }
 
-/// Takes over an intent or effect (P4, W3).
-pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, owed: PendingOp) -> Step<Outcome> {
-    match owed {
+/// Transfers an intent or effect to the caller's session (P4, W3). Aborts with `Outcome::Pending`
+/// until the holder's lease and in-doubt requests have expired.
+pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, pending_op: PendingOp) -> Step<Outcome> {
+    match pending_op {
         PendingOp::Intent(id) => {
             let mut intent = txn.intent(id)?.ok_or(Outcome::Superseded)?;
-            if wait_for(txn, ctx, intent.holder, intent.in_doubt_until)? > 0 {
-                return Err(pending(txn, ctx, owed)?.into());
+            if millis_until_claimable(txn, ctx, intent.holder, intent.in_doubt_until)? > 0 {
+                return Err(pending_outcome(txn, ctx, pending_op)?.into());
             }
             intent.holder = ctx.session;
             put_intent(txn, &intent);
@@ -322,8 +348,8 @@ pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, owed: PendingOp) -> Step<O
         PendingOp::Effect(id) => {
             let is_work = |effect: &Effect| !matches!(effect.kind, EffectKind::LostFile { .. });
             let mut effect = txn.effect(id)?.filter(is_work).ok_or(Outcome::Superseded)?;
-            if wait_for(txn, ctx, effect.executor, effect.in_doubt_until)? > 0 {
-                return Err(pending(txn, ctx, owed)?.into());
+            if millis_until_claimable(txn, ctx, effect.executor, effect.in_doubt_until)? > 0 {
+                return Err(pending_outcome(txn, ctx, pending_op)?.into());
             }
             effect.executor = ctx.session;
             put_effect(txn, &effect);
@@ -332,69 +358,73 @@ pub(crate) fn claim(txn: &mut Txn<'_>, ctx: &Context, owed: PendingOp) -> Step<O
     }
 }
 
-/// The intent, if the caller holds it.
-pub(crate) fn own_intent(txn: &Txn<'_>, ctx: &Context, id: IntentId) -> Step<Intent> {
+/// Returns an intent that the caller holds. Aborts with `Outcome::Superseded` if it no longer
+/// exists or has another holder.
+pub(crate) fn held_intent(txn: &Txn<'_>, ctx: &Context, id: IntentId) -> Step<Intent> {
     let intent = txn.intent(id)?.ok_or(Outcome::Superseded)?;
-    match intent.holder == ctx.session || ctx.rules.has(Mutation::TwoExecutors) {
+    match intent.holder == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
         true => Ok(intent),
         false => Err(Outcome::Superseded.into()),
     }
 }
 
-/// The effect, if the caller executes it.
-pub(crate) fn own_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Effect> {
+/// Returns an effect that the caller executes. Aborts with `Outcome::Superseded` if it no longer
+/// exists or has another executor.
+pub(crate) fn held_effect(txn: &Txn<'_>, ctx: &Context, id: EffectId) -> Step<Effect> {
     let effect = txn.effect(id)?.ok_or(Outcome::Superseded)?;
-    match effect.executor == ctx.session || ctx.rules.has(Mutation::TwoExecutors) {
+    match effect.executor == ctx.session || ctx.mutations.has(Mutation::TwoExecutors) {
         true => Ok(effect),
         false => Err(Outcome::Superseded.into()),
     }
 }
 
-/// Stops a command that would end something while a request without an answer may still
-/// be carried out (P5).
-pub(crate) fn await_silence(
+/// Aborts a command that would complete `pending_op` while the store may still execute an in-doubt
+/// request (P5). `target` is the path to show in messages.
+pub(crate) fn await_in_doubt_expiry(
     ctx: &Context,
-    owed: PendingOp,
-    on: String,
-    unanswered_until: u64,
+    pending_op: PendingOp,
+    target: String,
+    in_doubt_until: u64,
 ) -> Step<()> {
-    if is_silent(ctx, unanswered_until) {
+    if in_doubt_expired(ctx, in_doubt_until) {
         return Ok(());
     }
-    let left = unanswered_until.saturating_sub(ctx.time);
+    let remaining_millis = in_doubt_until.saturating_sub(ctx.time);
     let pending = PendingOn {
-        on,
+        on: target,
         what: "a request that got no answer and may still be carried out".to_owned(),
-        pending_op: owed,
-        claimable_in: Duration::from_millis(left),
+        pending_op,
+        claimable_in: Duration::from_millis(remaining_millis),
     };
     Err(Outcome::Pending(pending).into())
 }
 
-/// Whether no request without an answer can be carried out any more.
-pub(crate) fn is_silent(ctx: &Context, unanswered_until: u64) -> bool {
-    unanswered_until <= ctx.time || ctx.rules.has(Mutation::EndTooEarly)
+/// Returns `true` if the replicated time has reached `in_doubt_until`, so that the store can no
+/// longer execute an in-doubt request.
+pub(crate) fn in_doubt_expired(ctx: &Context, in_doubt_until: u64) -> bool {
+    in_doubt_until <= ctx.time || ctx.mutations.has(Mutation::EndTooEarly)
 }
 
-/// Replicated milliseconds until which a request may still arrive.
-pub(crate) fn silent_at(ctx: &Context, at_most: Duration) -> u64 {
-    let millis = at_most.min(MAX_UNANSWERED).as_millis();
+/// Returns the replicated time, in milliseconds, at which a request expires if it can reach the
+/// store for `in_doubt_for` from now. The duration is capped at [`MAX_IN_DOUBT`].
+pub(crate) fn in_doubt_deadline(ctx: &Context, at_most: Duration) -> u64 {
+    let millis = at_most.min(MAX_IN_DOUBT).as_millis();
     ctx.time
         .saturating_add(u64::try_from(millis).unwrap_or(u64::MAX))
 }
 
 /// Records that a request got no response (P5), and optionally releases an intent (P4).
-pub(crate) fn note_unanswered(
+pub(crate) fn record_in_doubt(
     txn: &mut Txn<'_>,
     ctx: &Context,
-    owed: PendingOp,
+    pending_op: PendingOp,
     at_most: Duration,
     release: bool,
 ) -> Step<Outcome> {
-    let until = silent_at(ctx, at_most);
-    match owed {
+    let until = in_doubt_deadline(ctx, at_most);
+    match pending_op {
         PendingOp::Intent(id) => {
-            let mut intent = own_intent(txn, ctx, id)?;
+            let mut intent = held_intent(txn, ctx, id)?;
             intent.in_doubt_until = intent.in_doubt_until.max(until);
             if release && ctx.limits.releases_intents {
                 intent.holder = SessionId::new(0);
@@ -402,7 +432,7 @@ pub(crate) fn note_unanswered(
             put_intent(txn, &intent);
         }
         PendingOp::Effect(id) => {
-            let mut effect = own_effect(txn, ctx, id)?;
+            let mut effect = held_effect(txn, ctx, id)?;
             effect.in_doubt_until = effect.in_doubt_until.max(until);
             put_effect(txn, &effect);
         }
@@ -410,27 +440,30 @@ pub(crate) fn note_unanswered(
     Ok(Outcome::Done)
 }
 
-/// Ids of everything announced or owed on a mount.
-pub(crate) fn of_mount(
+/// Returns the pending intents and effects of a mount, including lost-file reports. Reads at most
+/// `limit` entries of each index.
+pub(crate) fn list_for_mount(
     txn: &Txn<'_>,
     mount: MountId,
     limit: usize,
 ) -> Read<(Vec<Intent>, Vec<Effect>)> {
     let index = key::pending_ops_under(mount, "");
-    let numbers = |keys: Vec<Vec<u8>>| -> std::collections::BTreeSet<u64> {
-        keys.iter().filter_map(|at| key::last_number(at)).collect()
+    let ids_of = |keys: Vec<Vec<u8>>| -> std::collections::BTreeSet<u64> {
+        keys.iter()
+            .filter_map(|index_key| key::last_number(index_key))
+            .collect()
     };
     let mut intents = Vec::new();
-    for id in numbers(txn.keys(Family::Intents, &index, limit)?) {
+    for id in ids_of(txn.keys(Family::Intents, &index, limit)?) {
         intents.extend(txn.intent(IntentId::new(id))?);
     }
-    let mut ids = numbers(txn.keys(Family::Effects, &index, limit)?);
-    ids.extend(numbers(txn.keys(
+    let mut ids = ids_of(txn.keys(Family::Effects, &index, limit)?);
+    ids.extend(ids_of(txn.keys(
         Family::Effects,
         &key::tree_ops_under(mount, ""),
         limit,
     )?));
-    ids.extend(numbers(txn.keys(
+    ids.extend(ids_of(txn.keys(
         Family::Effects,
         &key::lost_files(mount),
         limit,
@@ -442,7 +475,8 @@ pub(crate) fn of_mount(
     Ok((intents, effects))
 }
 
-/// The mount of an effect or intent, with what it needs to find paths.
+/// Returns the context for mapping between a mount's keys and paths. Aborts with
+/// `Outcome::Superseded` if the mount no longer exists.
 pub(crate) fn mount_of(txn: &Txn<'_>, mount: MountId) -> Step<MountContext> {
     let entry = txn.mount(mount)?.ok_or(Outcome::Superseded)?;
     Ok(MountContext::new(entry))

@@ -1,0 +1,212 @@
+//! Decides what a command on a single path waits for while an enclosing tree is still being moved
+//! (P2, ADR 0035).
+//!
+//! The command waits only for the objects on its own keys, not for the whole tree. An executor
+//! sends requests only for single-object effects, so no request is in flight for an object that the
+//! walk has not reached. Such an object can be deleted or moved elsewhere immediately. If the
+//! command needs its key or its path, the object is moved early.
+//!
+//! A path under the tree's old location and the corresponding path under its new location are
+//! called twins here.
+
+use arustio_types::FsPath;
+use arustio_types::meta::FileKind;
+use arustio_types::meta::command::{PendingOp, Proof};
+use arustio_types::meta::effect::{Effect, EffectKind, TreeRename};
+
+use super::proof::{Proofs, first_missing};
+use super::resolve::{self, MissingPath, MountContext, Resolution, ResolvedPath};
+use super::txn::{CommandAbort, Context, Read, Step, Txn};
+use super::{pending_ops, permission, rename};
+use crate::engine::record::Loaded;
+
+/// A directory move in progress, in which some objects do not have their own effects yet.
+struct MovingTree {
+    effect: Effect,
+    tree: TreeRename,
+}
+
+impl MovingTree {
+    /// Returns the move whose old or new location contains `path`, if any. Returns `None` if the
+    /// feature level does not allow changes during moves.
+    fn enclosing(
+        txn: &Txn<'_>,
+        ctx: &Context,
+        mount_ctx: &MountContext,
+        path: &FsPath,
+    ) -> Read<Option<Self>> {
+        let Some(PendingOp::Effect(id)) = pending_ops::enclosing_tree_effect(txn, mount_ctx, path)?
+        else {
+            return Ok(None);
+        };
+        let effect = txn
+            .effect(id)?
+            .filter(|_| ctx.limits.allows_changes_during_moves);
+        Ok(effect.and_then(|effect| match effect.kind.clone() {
+            EffectKind::RenameTree(tree) => Some(Self { effect, tree }),
+            _ => None,
+        }))
+    }
+
+    /// Resolves `path` in the tree's new location, using its twin if `path` is under the old one.
+    /// Returns `None` if nothing exists there.
+    fn resolve_at_new_path(&self, txn: &Txn<'_>, path: &FsPath) -> Read<Option<ResolvedPath>> {
+        let twin = match path.relative_to(&self.tree.old_path) {
+            Some(relative) => self.tree.new_path.join_relative(relative).ok(),
+            None => Some(path.clone()),
+        };
+        let found = twin.map(|twin| resolve::find(txn, &twin)).transpose()?;
+        Ok(match found {
+            Some(Resolution::Exists(resolved)) => Some(resolved),
+            _ => None,
+        })
+    }
+}
+
+/// Aborts with `Outcome::Pending` if an operation is pending on the keys of `path`, or if the path
+/// is in a tree that is being deleted. Does not wait for an enclosing directory move.
+pub(crate) fn await_name(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    path: &FsPath,
+) -> Step<()> {
+    await_own_keys(txn, ctx, mount_ctx, path).map(drop)
+}
+
+/// Waits like [`await_name`], and returns the enclosing directory move that the command need not
+/// wait for, if any.
+fn await_own_keys(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    path: &FsPath,
+) -> Step<Option<MovingTree>> {
+    let Some(pending_op) = pending_ops::covering_path(txn, mount_ctx, path)? else {
+        return Ok(None);
+    };
+    match MovingTree::enclosing(txn, ctx, mount_ctx, path)? {
+        Some(moving) if pending_op == PendingOp::Effect(moving.effect.id) => Ok(Some(moving)),
+        _ => Err(pending_ops::pending_outcome(txn, ctx, pending_op)?.into()),
+    }
+}
+
+/// Aborts a command that writes the key of `path` until no object has to move to or from that key.
+/// If a directory move has not reached that object yet, records an effect that moves it early.
+pub(crate) fn await_key_free(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    path: &FsPath,
+) -> Step<()> {
+    if let Some(moving) = await_own_keys(txn, ctx, mount_ctx, path)?
+        && let Some(resolved) = moving.resolve_at_new_path(txn, path)?
+        && let Some(effect) = rename::move_early(txn, ctx, moving.effect, resolved)?
+    {
+        let pending = pending_ops::pending_outcome(txn, ctx, PendingOp::Effect(effect))?;
+        return Err(CommandAbort::RespondKeepingChanges(Box::new(pending)));
+    }
+    Ok(())
+}
+
+/// Aborts a command that creates `path` and its missing ancestors until their keys are free and
+/// their absence from the store is proven (L3). Returns the initial loaded state for the
+/// directories that it creates.
+pub(crate) fn await_creatable(
+    txn: &mut Txn<'_>,
+    ctx: &Context,
+    (path, kind): (&FsPath, FileKind),
+    missing: &MissingPath,
+    proofs: &[Proof],
+) -> Step<Loaded> {
+    let Some(mount_ctx) = &missing.dir.mount_ctx else {
+        return Ok(Loaded::Complete);
+    };
+    permission::check_writable(mount_ctx, path)?;
+    mount_ctx.check_key_len(ctx, path, kind)?;
+    // A new directory can share its prefix with objects that have not moved away yet, but they
+    // would hide a new file (U3).
+    let is_leaving = pending_departure(txn, ctx, mount_ctx, &first_missing(missing)?)?.is_some();
+    if is_leaving
+        && kind == FileKind::File
+        && let Some(pending_op) = pending_departure(txn, ctx, mount_ctx, path)?
+    {
+        return Err(pending_ops::pending_outcome(txn, ctx, pending_op)?.into());
+    }
+    let mut prefix_path = missing.dir.path.clone();
+    for name in &missing.names {
+        prefix_path = resolve::path_in(&prefix_path, name)?;
+        await_key_free(txn, ctx, mount_ctx, &prefix_path)?;
+    }
+    if is_leaving {
+        // A sync would only find the departing objects, and would prove nothing.
+        return Ok(Loaded::None);
+    }
+    Proofs(proofs).require_absence(ctx, missing)?;
+    Ok(Loaded::Complete)
+}
+
+/// Aborts a command that is about to fail with `NotFound` until it is certain that `path` does not
+/// exist in the store.
+pub(crate) fn confirm_missing(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    path: &FsPath,
+    missing: &MissingPath,
+    proofs: &[Proof],
+) -> Step<()> {
+    let Some(mount_ctx) = &missing.dir.mount_ctx else {
+        return Ok(());
+    };
+    permission::check_writable(mount_ctx, path)?;
+    // Do not request a sync where its result would not be trusted (L2).
+    let mut is_hidden = pending_departure(txn, ctx, mount_ctx, &first_missing(missing)?)?.is_some();
+    let mut prefix_path = missing.dir.path.clone();
+    for name in &missing.names {
+        prefix_path = resolve::path_in(&prefix_path, name)?;
+        is_hidden |= await_own_keys(txn, ctx, mount_ctx, &prefix_path)?.is_some();
+    }
+    match is_hidden {
+        true => Ok(()),
+        false => Proofs(proofs).require_absence(ctx, missing),
+    }
+}
+
+/// Aborts the deletion of a directory without entries until no objects remain under its marker
+/// either. A real directory cannot be deleted before its contents.
+pub(crate) fn await_empty_dir(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    path: &FsPath,
+) -> Step<()> {
+    pending_ops::await_below(txn, ctx, mount_ctx, path)?;
+    if let Some(pending_op) = pending_departure(txn, ctx, mount_ctx, path)? {
+        return Err(pending_ops::pending_outcome(txn, ctx, pending_op)?.into());
+    }
+    match mount_ctx.path_of(&mount_ctx.current_dir_key(path)) {
+        Some(twin) if twin != *path => pending_ops::await_below(txn, ctx, mount_ctx, &twin),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the pending operation that still keeps objects under `path` in the store, although the
+/// namespace has no entries there. Returns `None` if there is none.
+fn pending_departure(
+    txn: &Txn<'_>,
+    ctx: &Context,
+    mount_ctx: &MountContext,
+    path: &FsPath,
+) -> Read<Option<PendingOp>> {
+    if !ctx.limits.allows_changes_during_moves {
+        return Ok(None);
+    }
+    if let Some(moving) = MovingTree::enclosing(txn, ctx, mount_ctx, path)?
+        && let Some(twin) = moving.resolve_at_new_path(txn, path)?
+        && twin.path != *path
+        && twin.dir().is_some()
+    {
+        return Ok(Some(PendingOp::Effect(moving.effect.id)));
+    }
+    pending_ops::first_below(txn, mount_ctx, path)
+}

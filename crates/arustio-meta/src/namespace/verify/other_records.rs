@@ -1,0 +1,169 @@
+//! Verifies the records outside the directory tree: mounts, credentials, settings, sessions and
+//! block nodes.
+
+use std::collections::BTreeMap;
+
+use arustio_types::meta::setting::PathConf;
+use arustio_types::{FsPath, MountId, SessionId};
+
+use super::{Verifier, each, malformed_key};
+use crate::engine::record::{InodeRecord, NodeRecord, Record, SessionRecord};
+use crate::engine::{Family, key};
+use crate::namespace::txn::Read;
+use crate::namespace::{mount_table, session};
+
+impl Verifier<'_> {
+    pub(super) fn check_mounts(&mut self) -> Read<()> {
+        let mut paths = BTreeMap::new();
+        for mount in std::mem::take(&mut self.mounts).into_values() {
+            let (id, path) = (mount.id, &mount.spec.path);
+            self.check_id_issued("mount", id.get(), self.counters.mount);
+            let mounted_id = match self.txn.inode(mount.root)? {
+                Some(InodeRecord::Dir(dir)) => dir.mount,
+                Some(InodeRecord::File(_)) | None => None,
+            };
+            let found = mount_table::resolve_ignoring_mounts(&self.txn, path)?;
+            if mounted_id != Some(id) || found.map(|(inode, _)| inode) != Some(mount.root) {
+                let description = format!("mount {id} of {path} does not stand on its directory");
+                self.report.add_problem(description);
+            }
+            if let Some(other) = paths.insert(path.clone(), id) {
+                self.report
+                    .add_problem(format!("{path} is the mount point of {other} and of {id}"));
+            }
+            self.mounts.insert(id, mount);
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_credentials(&mut self) -> Read<()> {
+        each(
+            self.engine,
+            Family::Credentials,
+            &[],
+            &mut |record_key, _| {
+                let id = key::number(record_key).map(MountId::new);
+                if id.is_none_or(|id| !self.mounts.contains_key(&id)) {
+                    self.report.add_problem("a credential belongs to no mount");
+                }
+                Ok(())
+            },
+        )
+    }
+
+    pub(super) fn check_settings(&mut self) -> Read<()> {
+        each(
+            self.engine,
+            Family::Settings,
+            &[],
+            &mut |record_key, value| {
+                let path = std::str::from_utf8(record_key)
+                    .ok()
+                    .and_then(|record_key| FsPath::new(record_key).ok());
+                let path = path.ok_or_else(|| malformed_key(Family::Settings))?;
+                if PathConf::decode_stored(value)?.is_empty() {
+                    self.report
+                        .add_problem(format!("the settings of {path} are stored and empty"));
+                }
+                Ok(())
+            },
+        )
+    }
+
+    /// Checks that each session is indexed by its nonce and its expiry, and that deleted sessions
+    /// have left no records.
+    pub(super) fn check_sessions(&mut self) -> Read<()> {
+        each(
+            self.engine,
+            Family::Sessions,
+            &[],
+            &mut |record_key, value| {
+                let parsed = key::session_entry(record_key)
+                    .ok_or_else(|| malformed_key(Family::Sessions))?;
+                match parsed {
+                    key::SessionEntry::Record(id) => {
+                        self.report.sessions += 1;
+                        self.check_session(id, &SessionRecord::decode_stored(value)?)
+                    }
+                    key::SessionEntry::Outcome(id, sequence) => {
+                        session::decode_outcome(value)?;
+                        let known = self.session_record(id)?;
+                        if known.is_none_or(|record| sequence < record.first_unacked) {
+                            self.report.add_problem(format!(
+                            "the outcome of request {sequence} of session {id} is kept for nobody"
+                        ));
+                        }
+                        Ok(())
+                    }
+                    key::SessionEntry::Nonce => {
+                        let id =
+                            key::number(value).ok_or_else(|| malformed_key(Family::Sessions))?;
+                        let id = SessionId::new(id);
+                        if self.session_record(id)?.is_none() {
+                            self.report.add_problem(format!(
+                                "a nonce leads to session {id}, which is gone"
+                            ));
+                        }
+                        Ok(())
+                    }
+                    key::SessionEntry::Expiry(expires_at, id) => {
+                        let known = self.session_record(id)?;
+                        if known.is_none_or(|record| record.expires_at != expires_at) {
+                            self.report.add_problem(format!(
+                                "session {id} does not expire at {expires_at}"
+                            ));
+                        }
+                        Ok(())
+                    }
+                }
+            },
+        )
+    }
+
+    fn session_record(&self, id: SessionId) -> Read<Option<SessionRecord>> {
+        self.txn.get(Family::Sessions, &key::session(id))
+    }
+
+    fn check_session(&mut self, id: SessionId, record: &SessionRecord) -> Read<()> {
+        self.check_id_issued("session", id.get(), self.counters.session);
+        let expiry = key::session_expiry(record.expires_at, id);
+        let nonce = key::session_nonce(record.nonce);
+        for (record_key, description) in [(expiry, "its expiry"), (nonce, "its nonce")] {
+            if self.txn.raw(Family::Sessions, &record_key)?.is_none() {
+                self.report
+                    .add_problem(format!("session {id} is not found by {description}"));
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_nodes(&mut self) -> Read<()> {
+        let mut index_entries = 0_u64;
+        each(self.engine, Family::Nodes, &[], &mut |record_key, value| {
+            if !record_key.starts_with(key::RECORDS) {
+                index_entries += 1;
+                return Ok(());
+            }
+            let node = NodeRecord::decode_stored(value)?;
+            self.report.nodes += 1;
+            self.check_id_issued("block node", node.id.get(), self.counters.node);
+            let id_bytes = node.id.get().to_be_bytes();
+            let by_instance = self
+                .txn
+                .raw(Family::Nodes, &key::node_instance(node.instance))?;
+            if by_instance.as_deref() != Some(&id_bytes[..]) {
+                let id = node.id;
+                self.report
+                    .add_problem(format!("block node {id} is not found by its data folder"));
+            }
+            Ok(())
+        })?;
+        if index_entries != self.report.nodes {
+            self.report.add_problem(format!(
+                "{index_entries} data folders lead to {} block nodes",
+                self.report.nodes
+            ));
+        }
+        Ok(())
+    }
+}

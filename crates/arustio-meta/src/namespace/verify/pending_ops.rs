@@ -1,0 +1,158 @@
+//! Verifies pending operations: each intent and effect refers to records that exist, and is indexed
+//! by its keys.
+
+use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::intent::Intent;
+use arustio_types::{MountId, SessionId};
+
+use super::{Verifier, each, malformed_key};
+use crate::engine::key::JobEntry;
+use crate::engine::record::Record;
+use crate::engine::{Family, key};
+use crate::namespace::pending_ops;
+use crate::namespace::txn::Read;
+
+impl Verifier<'_> {
+    pub(super) fn check_intents(&mut self) -> Read<()> {
+        let mut last_id = 0;
+        each(
+            self.engine,
+            Family::Intents,
+            key::RECORDS,
+            &mut |_, value| {
+                let intent = Intent::decode_stored(value)?;
+                self.report.intents += 1;
+                last_id = intent.id.get();
+                self.check_mount_and_holder("intent", last_id, intent.mount, intent.holder);
+                let record_key = key::pending_op_by_key(intent.mount, &intent.key, last_id);
+                self.check_indexed(Family::Intents, &record_key, last_id)
+            },
+        )?;
+        self.check_id_issued("intent", last_id, self.counters.intent);
+        self.check_one_intent_per_key()?;
+        self.check_index_size(Family::Intents, self.report.intents, self.report.intents)
+    }
+
+    fn check_mount_and_holder(&mut self, kind: &str, id: u64, mount: MountId, session: SessionId) {
+        if !self.mounts.contains_key(&mount) {
+            self.report
+                .add_problem(format!("{kind} {id} is of mount {mount}, which is gone"));
+        }
+        if session.get() >= self.counters.session {
+            self.report.add_problem(format!(
+                "{kind} {id} is held by session {session}, which never was"
+            ));
+        }
+    }
+
+    fn check_indexed(&mut self, family: Family, record_key: &[u8], id: u64) -> Read<()> {
+        if self.txn.raw(family, record_key)?.is_none() {
+            self.report
+                .add_problem(format!("{id} of {family} is not in the index of its keys"));
+        }
+        Ok(())
+    }
+
+    /// Checks that no key has two intents. They would be adjacent in the index.
+    fn check_one_intent_per_key(&mut self) -> Read<()> {
+        let mut previous: Vec<u8> = Vec::new();
+        each(self.engine, Family::Intents, &[], &mut |record_key, _| {
+            if record_key.starts_with(key::RECORDS) {
+                return Ok(());
+            }
+            let key_prefix = &record_key[..record_key.len().saturating_sub(8)];
+            if previous == key_prefix {
+                let id =
+                    key::last_number(record_key).ok_or_else(|| malformed_key(Family::Intents))?;
+                self.report
+                    .add_problem(format!("intent {id} lies on the key of another one"));
+            }
+            previous = key_prefix.to_vec();
+            Ok(())
+        })
+    }
+
+    /// Checks that `family` contains exactly `records` records and `entries` index entries, and
+    /// nothing else.
+    fn check_index_size(&mut self, family: Family, records: u64, entries: u64) -> Read<()> {
+        let mut actual = 0;
+        each(self.engine, family, &[], &mut |_, _| {
+            actual += 1;
+            Ok(())
+        })?;
+        if actual != records + entries {
+            self.report.add_problem(format!(
+                "{family} has {actual} entries instead of {records} records and {entries} of the index"
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_effects(&mut self) -> Read<()> {
+        let (mut last_id, mut entries) = (0, 0);
+        each(
+            self.engine,
+            Family::Effects,
+            key::RECORDS,
+            &mut |_, value| {
+                let effect = Effect::decode_stored(value)?;
+                self.report.effects += 1;
+                last_id = effect.id.get();
+                self.check_mount_and_holder("effect", last_id, effect.mount, effect.executor);
+                self.check_referenced_inode(&effect)?;
+                for record_key in pending_ops::index_keys(&effect) {
+                    entries += 1;
+                    self.check_indexed(Family::Effects, &record_key, last_id)?;
+                }
+                Ok(())
+            },
+        )?;
+        self.check_id_issued("effect", last_id, self.counters.effect);
+        self.check_index_size(Family::Effects, self.report.effects, entries)
+    }
+
+    fn check_referenced_inode(&mut self, effect: &Effect) -> Read<()> {
+        let inode = match &effect.kind {
+            EffectKind::Delete { .. } | EffectKind::LostFile { .. } => return Ok(()),
+            EffectKind::DeleteTree { root, .. } => {
+                self.detached.insert(*root);
+                *root
+            }
+            EffectKind::Rename { inode, .. } => {
+                self.moving.insert(*inode);
+                *inode
+            }
+            EffectKind::RenameTree(tree) => {
+                self.moving_trees.insert(tree.root);
+                tree.root
+            }
+            EffectKind::PutMarker { dir, .. } => *dir,
+        };
+        if self.txn.inode(inode)?.is_none() {
+            let description = format!("effect {} refers to it, and it is gone", effect.id);
+            self.report.add_inode_problem(inode, description);
+        }
+        Ok(())
+    }
+
+    /// Checks that each tree queued for freeing exists and has no pending delete effect, and
+    /// records its root as detached.
+    pub(super) fn check_garbage(&mut self) -> Read<()> {
+        each(self.engine, Family::Jobs, &[], &mut |record_key, _| {
+            let root =
+                match key::job_entry(record_key).ok_or_else(|| malformed_key(Family::Jobs))? {
+                    JobEntry::Garbage(root) => root,
+                    JobEntry::Removal | JobEntry::Detached(_) => return Ok(()),
+                };
+            if !self.detached.insert(root) {
+                let description = "the tree below it is to be freed and to be removed";
+                self.report.add_inode_problem(root, description);
+            }
+            if self.txn.inode(root)?.is_none() {
+                let description = "the tree below it is to be freed, and it is gone";
+                self.report.add_inode_problem(root, description);
+            }
+            Ok(())
+        })
+    }
+}
