@@ -1,4 +1,4 @@
-//! What keys cost to make and to read, and a batch on each engine.
+//! Benchmarks key encoding and decoding, and batch writes on each storage engine.
 #![expect(missing_docs, reason = "criterion's macros make undocumented items")]
 
 use std::hint::black_box;
@@ -9,8 +9,8 @@ use arustio_meta::engine::{RocksConfig, RocksEngine};
 use arustio_types::{InodeId, MountId, UfsKey};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 
-/// Names in one batch: about what so many creations write.
-const NAMES: u64 = 64;
+/// Number of files per batch. Each one writes about as much as creating a file does.
+const FILES_PER_BATCH: u64 = 64;
 
 fn keys(c: &mut Criterion) {
     let mut group = c.benchmark_group("key");
@@ -24,16 +24,16 @@ fn keys(c: &mut Criterion) {
     group.bench_function("owed_on", |b| {
         b.iter(|| key::pending_op_by_key(black_box(mount), black_box(&object), 7));
     });
-    let found = key::dentry(parent, name);
+    let dentry_key = key::dentry(parent, name);
     group.bench_function("name_of_dentry", |b| {
-        b.iter(|| key::name_of_dentry(black_box(&found)).map(str::len));
+        b.iter(|| key::name_of_dentry(black_box(&dentry_key)).map(str::len));
     });
     group.finish();
 }
 
 fn batch(from: u64) -> Batch {
     let mut batch = Batch::new();
-    for number in from..from + NAMES {
+    for number in from..from + FILES_PER_BATCH {
         let name = format!("file-{number:012}.parquet");
         batch.put(Family::Dentries, key::dentry(InodeId::ROOT, &name), [1; 12]);
         batch.put(Family::Inodes, key::inode(InodeId::new(number)), [2; 60]);
@@ -43,11 +43,11 @@ fn batch(from: u64) -> Batch {
 
 fn write(c: &mut Criterion, name: &str, engine: &dyn KvEngine, durability: Durability) {
     let mut group = c.benchmark_group("engine/batch");
-    group.throughput(Throughput::Elements(NAMES));
+    group.throughput(Throughput::Elements(FILES_PER_BATCH));
     let mut next = 0;
     group.bench_function(name, |b| {
         let setup = || {
-            next += NAMES;
+            next += FILES_PER_BATCH;
             batch(next)
         };
         let write = |batch| engine.write(batch, durability).expect("the engine writes");
@@ -64,9 +64,9 @@ fn engines(c: &mut Criterion) {
         ("rocksdb buffered", Durability::Buffered),
         ("rocksdb synced", Durability::Synced),
     ] {
-        let folder = tempfile::tempdir().expect("a folder for a benchmark");
+        let dir = tempfile::tempdir().expect("a folder for a benchmark");
         let config = RocksConfig::default_for(EngineKind::State);
-        let path = folder.path().join("state");
+        let path = dir.path().join("state");
         let engine = RocksEngine::open(EngineKind::State, &path, config);
         write(c, name, &engine.expect("a new engine opens"), durability);
     }

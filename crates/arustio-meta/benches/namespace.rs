@@ -1,5 +1,5 @@
-//! What the rules cost: slices of committed commands as they are applied, and questions,
-//! over each engine and before any consensus or network.
+//! Benchmarks the namespace state machine on each storage engine, without Raft or a network:
+//! applying batches of committed commands, and running queries.
 #![expect(missing_docs, reason = "criterion's macros make undocumented items")]
 
 use std::cell::RefCell;
@@ -19,20 +19,20 @@ use arustio_types::meta::{Command, Outcome, Query, RequestContext};
 use arustio_types::{ClusterId, FsPath, Incarnation, LogIndex, RequestId, SessionId, WriteId};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 
-/// Commands in one slice: a lone writer, some, a busy round.
-const SLICES: [u64; 3] = [1, 16, 256];
-/// Entries of the directory that is looked at.
-const ENTRIES: u64 = 10_000;
-/// Entries of a page.
-const PAGES: [usize; 2] = [100, 1_000];
+/// Commands per applied batch, for a single writer, a few writers and a busy server.
+const BATCH_SIZES: [u64; 3] = [1, 16, 256];
+/// Number of entries in the directory that the query benchmarks read.
+const DIR_ENTRIES: u64 = 10_000;
+/// Page sizes of the listing benchmark, in entries.
+const PAGE_SIZES: [usize; 2] = [100, 1_000];
 
-/// A namespace, and the one session that changes it.
-struct World {
+/// A namespace and the single session that modifies it.
+struct Fixture {
     namespace: Namespace,
-    last: u64,
+    last_index: u64,
     session: SessionId,
     sequence: u64,
-    made: u64,
+    op_count: u64,
 }
 
 fn path(text: &str) -> FsPath {
@@ -51,40 +51,43 @@ fn mkdir(text: &str) -> Command {
     }
 }
 
-impl World {
-    /// One directory to write into, and one that has entries already.
+impl Fixture {
+    /// Creates a namespace with an empty directory, `/new`, and a populated one, `/full`.
     fn new(engine: Arc<dyn KvEngine>) -> Self {
         let opened = Namespace::open(engine, ClusterId::new(1), Incarnation::new(1));
-        let mut world = Self {
+        let mut fixture = Self {
             namespace: opened.expect("an empty namespace opens"),
-            last: 0,
+            last_index: 0,
             session: SessionId::default(),
             sequence: 0,
-            made: 0,
+            op_count: 0,
         };
         let open = Command::OpenSession {
             nonce: 1,
             ttl: Duration::from_secs(3_600),
         };
         let payload = Namespace::encode(&RequestContext::default(), &open);
-        let opened = world.apply(&[payload]).into_iter().flatten();
+        let opened = fixture.apply(&[payload]).into_iter().flatten();
         let session = |outcome| match outcome {
             Outcome::SessionOpened { session } => Some(session),
             _ => None,
         };
         let mut sessions = opened.filter_map(session);
-        world.session = sessions.next().expect("a session is opened");
-        world.fill();
-        world
+        fixture.session = sessions.next().expect("a session is opened");
+        fixture.populate();
+        fixture
     }
 
-    fn fill(&mut self) {
+    fn populate(&mut self) {
         let mut commands = vec![mkdir("/new"), mkdir("/full"), mkdir("/full/moved")];
-        let entries = (1..ENTRIES).map(|number| mkdir(&format!("/full/entry-{number:06}")));
+        let entries = (1..DIR_ENTRIES).map(|number| mkdir(&format!("/full/entry-{number:06}")));
         commands.extend(entries);
-        let payloads: Vec<_> = commands.iter().map(|one| self.encode(one)).collect();
-        for some in payloads.chunks(256) {
-            self.apply(some);
+        let payloads: Vec<_> = commands
+            .iter()
+            .map(|command| self.encode(command))
+            .collect();
+        for chunk in payloads.chunks(256) {
+            self.apply(chunk);
         }
     }
 
@@ -102,20 +105,20 @@ impl World {
         Namespace::encode(&context, command)
     }
 
-    fn creations(&mut self, count: u64) -> Vec<Vec<u8>> {
-        let numbers = self.made..self.made + count;
-        self.made += count;
+    fn next_mkdirs(&mut self, count: u64) -> Vec<Vec<u8>> {
+        let numbers = self.op_count..self.op_count + count;
+        self.op_count += count;
         let create = |number| self.encode(&mkdir(&format!("/new/entry-{number:012}")));
         numbers.map(create).collect()
     }
 
-    /// There, and back the next time.
+    /// Encodes a rename that alternately moves a directory from `/full` to `/new` and back.
     fn rename(&mut self) -> Vec<Vec<u8>> {
-        let (there, back) = (path("/full/moved"), path("/new/moved"));
-        self.made += 1;
-        let (from, to) = match self.made % 2 {
-            1 => (there, back),
-            _ => (back, there),
+        let (full_path, new_path) = (path("/full/moved"), path("/new/moved"));
+        self.op_count += 1;
+        let (from, to) = match self.op_count % 2 {
+            1 => (full_path, new_path),
+            _ => (new_path, full_path),
         };
         let rename = Command::Rename {
             from,
@@ -129,7 +132,7 @@ impl World {
         vec![self.encode(&rename)]
     }
 
-    /// Applies a slice; everything in it has to succeed.
+    /// Applies a batch of encoded commands. Panics if any of them is rejected.
     fn apply(&mut self, payloads: &[Vec<u8>]) -> Vec<Option<Outcome>> {
         let entry = |(index, payload)| LogEntry {
             position: LogPosition {
@@ -142,52 +145,52 @@ impl World {
             members: None,
         };
         let payloads = payloads.iter().map(Vec::as_slice);
-        let entries: Vec<_> = (self.last + 1..).zip(payloads).map(entry).collect();
+        let entries: Vec<_> = (self.last_index + 1..).zip(payloads).map(entry).collect();
         let outcomes = self.namespace.apply(&entries).expect("entries apply");
-        self.last += entries.len() as u64;
-        let refused = |outcome: &&Option<Outcome>| {
+        self.last_index += entries.len() as u64;
+        let is_rejected = |outcome: &&Option<Outcome>| {
             matches!(
                 outcome,
                 Some(Outcome::Rejected(_) | Outcome::SessionExpired)
             )
         };
-        let refused = outcomes.iter().find(refused);
-        assert!(refused.is_none(), "{refused:?}");
+        let rejected = outcomes.iter().find(is_rejected);
+        assert!(rejected.is_none(), "{rejected:?}");
         outcomes
     }
 }
 
-fn changes(c: &mut Criterion, name: &str, world: &mut World) {
+fn bench_commands(c: &mut Criterion, name: &str, fixture: &mut Fixture) {
     let mut group = c.benchmark_group(format!("namespace/{name}"));
-    let world = RefCell::new(world);
-    for slice in SLICES {
-        group.throughput(Throughput::Elements(slice));
-        group.bench_function(format!("create {slice}"), |b| {
-            let setup = || world.borrow_mut().creations(slice);
-            let apply = |payloads: Vec<_>| world.borrow_mut().apply(&payloads);
+    let fixture = RefCell::new(fixture);
+    for batch_size in BATCH_SIZES {
+        group.throughput(Throughput::Elements(batch_size));
+        group.bench_function(format!("create {batch_size}"), |b| {
+            let setup = || fixture.borrow_mut().next_mkdirs(batch_size);
+            let apply = |payloads: Vec<_>| fixture.borrow_mut().apply(&payloads);
             b.iter_batched(setup, apply, BatchSize::SmallInput);
         });
     }
-    // An even number has been made, so that the first move is one there.
-    world.borrow_mut().made &= !1;
+    // Make the counter even, so that the first rename goes from `/full` to `/new`.
+    fixture.borrow_mut().op_count &= !1;
     group.throughput(Throughput::Elements(1));
     group.bench_function("rename 1", |b| {
-        let setup = || world.borrow_mut().rename();
-        let apply = |payloads: Vec<_>| world.borrow_mut().apply(&payloads);
+        let setup = || fixture.borrow_mut().rename();
+        let apply = |payloads: Vec<_>| fixture.borrow_mut().apply(&payloads);
         b.iter_batched(setup, apply, BatchSize::SmallInput);
     });
     group.finish();
 }
 
-fn questions(c: &mut Criterion, name: &str, world: &World) {
+fn bench_queries(c: &mut Criterion, name: &str, fixture: &Fixture) {
     let mut group = c.benchmark_group(format!("namespace/{name}"));
-    let ask = |query: Query| world.namespace.query(query).expect("it answers");
+    let run_query = |query: Query| fixture.namespace.query(query).expect("it answers");
     let stat = Query::Stat {
         path: path("/full/entry-004711"),
         guards: Vec::new(),
     };
-    group.bench_function("stat", |b| b.iter(|| ask(black_box(stat.clone()))));
-    for limit in PAGES {
+    group.bench_function("stat", |b| b.iter(|| run_query(black_box(stat.clone()))));
+    for limit in PAGE_SIZES {
         let list = Query::List {
             path: path("/full"),
             after: Some("entry-004711".to_owned()),
@@ -196,27 +199,27 @@ fn questions(c: &mut Criterion, name: &str, world: &World) {
         };
         group.throughput(Throughput::Elements(limit as u64));
         group.bench_function(format!("list page of {limit}"), |b| {
-            b.iter(|| ask(black_box(list.clone())));
+            b.iter(|| run_query(black_box(list.clone())));
         });
     }
     group.finish();
 }
 
-fn all(c: &mut Criterion, name: &str, engine: Arc<dyn KvEngine>) {
-    let mut world = World::new(engine);
-    questions(c, name, &world);
-    changes(c, name, &mut world);
+fn bench_engine(c: &mut Criterion, name: &str, engine: Arc<dyn KvEngine>) {
+    let mut fixture = Fixture::new(engine);
+    bench_queries(c, name, &fixture);
+    bench_commands(c, name, &mut fixture);
 }
 
 fn namespace(c: &mut Criterion) {
-    all(c, "memory", Arc::new(MemEngine::new(EngineKind::State)));
+    bench_engine(c, "memory", Arc::new(MemEngine::new(EngineKind::State)));
     #[cfg(feature = "rocksdb")]
     {
-        let folder = tempfile::tempdir().expect("a folder for a benchmark");
+        let dir = tempfile::tempdir().expect("a folder for a benchmark");
         let config = RocksConfig::default_for(EngineKind::State);
-        let path = folder.path().join("state");
+        let path = dir.path().join("state");
         let engine = RocksEngine::open(EngineKind::State, &path, config);
-        all(c, "rocksdb", Arc::new(engine.expect("a new engine opens")));
+        bench_engine(c, "rocksdb", Arc::new(engine.expect("a new engine opens")));
     }
 }
 

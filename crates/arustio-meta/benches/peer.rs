@@ -1,5 +1,5 @@
-//! What agreement costs: rounds of proposals at one and at three members, and a beat of
-//! the clock, all in one thread over engines in memory.
+//! Benchmarks Raft overhead for groups of one and three members: batches of proposals, and a clock
+//! tick. Everything runs on one thread with in-memory engines.
 #![expect(missing_docs, reason = "criterion's macros make undocumented items")]
 
 use std::hint::black_box;
@@ -17,14 +17,14 @@ fn peer(c: &mut Criterion) {
         let mut bench = c.benchmark_group(format!("peer/{size} members"));
         let mut idle = group(size);
         bench.bench_function("beat", |b| b.iter(|| idle.tick()));
-        // Another one, whose session sees no time pass.
+        // Use a separate group that is never ticked, so that its session cannot expire.
         let mut stepped = group(size);
         for commands in [1, 16, 256] {
             bench.throughput(Throughput::Elements(commands));
             bench.bench_function(format!("propose {commands}"), |b| {
                 b.iter(|| {
-                    let made = stepped.propose(black_box(commands));
-                    assert_eq!(made.expect("engines in memory do not fail"), commands);
+                    let created = stepped.propose(black_box(commands));
+                    assert_eq!(created.expect("engines in memory do not fail"), commands);
                 });
             });
         }

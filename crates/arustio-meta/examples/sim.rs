@@ -1,5 +1,5 @@
-//! Plays seeds of the simulation on several threads and ends with a table; one seed is
-//! told line by line. `cargo xtask sim` builds and starts it.
+//! Runs simulation seeds on several threads and prints a summary table. With `--trace`, runs a
+//! single seed and prints every event. `cargo xtask sim` builds and starts this program.
 
 #![expect(
     clippy::print_stdout,
@@ -13,72 +13,72 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arustio_meta::testing::Mutation;
-use arustio_meta::testing::sim::{self, FailedSeed, Report, Setup, Tally};
+use arustio_meta::testing::sim::{self, FailedSeed, Report, Setup, SimFaultCounts};
 use parking_lot::Mutex;
 
 const USAGE: &str = "usage: sim [--seeds N] [--seed FIRST] [--peers 3|5] [--steps N] \
                      [--threads N] [--mutation NAME] [--trace]";
-/// Failures after which no further seed is started.
-const ENOUGH: usize = 10;
-/// Between two lines of progress.
-const SPEAK_EVERY: Duration = Duration::from_secs(10);
+/// Number of failed seeds after which no new seed is started.
+const MAX_FAILURES: usize = 10;
+/// Interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy)]
-struct Asked {
+struct Options {
     seeds: u64,
-    first: u64,
+    first_seed: u64,
     threads: u64,
     trace: bool,
     setup: Setup,
 }
 
 fn main() -> ExitCode {
-    let asked = match parse(std::env::args().skip(1)) {
-        Ok(asked) => asked,
-        Err(why) => {
-            eprintln!("sim: {why}\n{USAGE}");
+    let options = match parse(std::env::args().skip(1)) {
+        Ok(options) => options,
+        Err(error) => {
+            eprintln!("sim: {error}\n{USAGE}");
             return ExitCode::from(2);
         }
     };
-    match asked.trace {
-        true => trace(asked),
-        false => play(asked),
+    match options.trace {
+        true => trace(options),
+        false => run_seeds(options),
     }
 }
 
-fn parse(mut words: impl Iterator<Item = String>) -> Result<Asked, String> {
+fn parse(mut args: impl Iterator<Item = String>) -> Result<Options, String> {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-    let mut asked = Asked {
+    let mut options = Options {
         seeds: 100,
-        first: 1,
+        first_seed: 1,
         threads: cores,
         trace: false,
         setup: Setup::default(),
     };
-    while let Some(flag) = words.next() {
+    while let Some(flag) = args.next() {
         if flag == "--trace" {
-            asked.trace = true;
+            options.trace = true;
             continue;
         }
-        let value = words.next().ok_or(format!("{flag} needs a value"))?;
+        let value = args.next().ok_or(format!("{flag} needs a value"))?;
         let number = || {
             let parsed = value.parse::<u64>();
             parsed.map_err(|_| format!("{flag} {value}: not a number"))
         };
         match flag.as_str() {
-            "--seeds" => asked.seeds = number()?,
-            "--seed" => asked.first = number()?,
-            "--threads" => asked.threads = number()?.max(1),
-            "--steps" => asked.setup.steps = number()?,
-            "--peers" => asked.setup.peers = Some(peers(number()?)?),
-            "--mutation" => asked.setup.broken = Some(mutation(&value)?),
+            "--seeds" => options.seeds = number()?,
+            "--seed" => options.first_seed = number()?,
+            "--threads" => options.threads = number()?.max(1),
+            "--steps" => options.setup.steps = number()?,
+            "--peers" => options.setup.peers = Some(parse_peers(number()?)?),
+            "--mutation" => options.setup.mutation = Some(parse_mutation(&value)?),
             _ => return Err(format!("there is no flag {flag}")),
         }
     }
-    Ok(asked)
+    Ok(options)
 }
 
-fn peers(count: u64) -> Result<u8, String> {
+fn parse_peers(count: u64) -> Result<u8, String> {
     match count {
         3 => Ok(3),
         5 => Ok(5),
@@ -86,14 +86,16 @@ fn peers(count: u64) -> Result<u8, String> {
     }
 }
 
-fn mutation(name: &str) -> Result<Mutation, String> {
-    let known = || Mutation::ALL.map(Mutation::name).join(", ");
-    Mutation::from_name(name).ok_or_else(|| format!("--mutation {name}: one of {}", known()))
+fn parse_mutation(name: &str) -> Result<Mutation, String> {
+    let valid_names = || Mutation::ALL.map(Mutation::name).join(", ");
+    Mutation::from_name(name).ok_or_else(|| format!("--mutation {name}: one of {}", valid_names()))
 }
 
-/// One seed, told.
-fn trace(asked: Asked) -> ExitCode {
-    match sim::tell(asked.first, asked.setup, &mut |line| println!("{line}")) {
+/// Runs a single seed and prints every event.
+fn trace(options: Options) -> ExitCode {
+    match sim::run_traced(options.first_seed, options.setup, &mut |line| {
+        println!("{line}")
+    }) {
         Ok(report) => {
             println!(
                 "seed {} found nothing; trace {:016x}",
@@ -109,92 +111,101 @@ fn trace(asked: Asked) -> ExitCode {
 }
 
 #[derive(Debug, Default)]
-struct Found {
+struct Results {
     reports: Vec<Report>,
     failures: Vec<FailedSeed>,
 }
 
-fn play(asked: Asked) -> ExitCode {
+fn run_seeds(options: Options) -> ExitCode {
     let start = Instant::now();
-    let next = AtomicU64::new(asked.first);
-    let end = asked.first.saturating_add(asked.seeds);
-    let found = Mutex::new(Found::default());
-    let spoken = Mutex::new(start);
+    let next = AtomicU64::new(options.first_seed);
+    let end = options.first_seed.saturating_add(options.seeds);
+    let results = Mutex::new(Results::default());
+    let last_progress = Mutex::new(start);
     std::thread::scope(|scope| {
-        for _ in 0..asked.threads {
+        for _ in 0..options.threads {
             scope.spawn(|| {
-                while found.lock().failures.len() < ENOUGH {
+                while results.lock().failures.len() < MAX_FAILURES {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     if seed >= end {
                         break;
                     }
-                    one(seed, asked, &found);
-                    speak(asked, &found, &spoken);
+                    run_seed(seed, options, &results);
+                    print_progress(options, &results, &last_progress);
                 }
             });
         }
     });
-    let found = found.into_inner();
-    table(&found, start.elapsed());
-    for failure in &found.failures {
-        println!("\n{failure}\nreplay: {}", replay(asked, failure.seed));
+    let results = results.into_inner();
+    print_summary(&results, start.elapsed());
+    for failure in &results.failures {
+        println!(
+            "\n{failure}\nreplay: {}",
+            replay_command(options, failure.seed)
+        );
     }
-    match found.failures.is_empty() {
+    match results.failures.is_empty() {
         true => ExitCode::SUCCESS,
         false => ExitCode::FAILURE,
     }
 }
 
-fn one(seed: u64, asked: Asked, found: &Mutex<Found>) {
-    let result = sim::run(seed, asked.setup);
-    let mut found = found.lock();
+fn run_seed(seed: u64, options: Options, results: &Mutex<Results>) {
+    let result = sim::run(seed, options.setup);
+    let mut results = results.lock();
     match result {
-        Ok(report) => found.reports.push(report),
+        Ok(report) => results.reports.push(report),
         Err(failure) => {
             eprintln!("sim: {failure}");
-            found.failures.push(*failure);
+            results.failures.push(*failure);
         }
     }
 }
 
-fn speak(asked: Asked, found: &Mutex<Found>, spoken: &Mutex<Instant>) {
-    let mut spoken = spoken.lock();
-    if spoken.elapsed() >= SPEAK_EVERY {
-        *spoken = Instant::now();
-        let found = found.lock();
-        let (done, failed) = (found.reports.len(), found.failures.len());
-        eprintln!("sim: {done} of {} seeds done, {failed} failed", asked.seeds);
+fn print_progress(options: Options, results: &Mutex<Results>, last_progress: &Mutex<Instant>) {
+    let mut last_progress = last_progress.lock();
+    if last_progress.elapsed() >= PROGRESS_INTERVAL {
+        *last_progress = Instant::now();
+        let results = results.lock();
+        let (done, failed) = (results.reports.len(), results.failures.len());
+        eprintln!(
+            "sim: {done} of {} seeds done, {failed} failed",
+            options.seeds
+        );
     }
 }
 
-fn replay(asked: Asked, seed: u64) -> String {
+fn replay_command(options: Options, seed: u64) -> String {
     let mut line = format!("cargo xtask sim --seed {seed} --trace");
-    if let Some(peers) = asked.setup.peers {
+    if let Some(peers) = options.setup.peers {
         line += &format!(" --peers {peers}");
     }
-    if asked.setup.steps != Setup::default().steps {
-        line += &format!(" --steps {}", asked.setup.steps);
+    if options.setup.steps != Setup::default().steps {
+        line += &format!(" --steps {}", options.setup.steps);
     }
-    if let Some(broken) = asked.setup.broken {
-        line += &format!(" --mutation {}", broken.name());
+    if let Some(mutation) = options.setup.mutation {
+        line += &format!(" --mutation {}", mutation.name());
     }
     line
 }
 
-fn table(found: &Found, time: Duration) {
-    let sum = |of: fn(&Report) -> u64| found.reports.iter().map(of).sum::<u64>();
-    let least = |of: fn(&Report) -> u64| found.reports.iter().map(of).min().unwrap_or(0);
-    let mut faults = Tally::default();
-    for report in &found.reports {
+fn print_summary(results: &Results, time: Duration) {
+    let sum = |metric: fn(&Report) -> u64| results.reports.iter().map(metric).sum::<u64>();
+    let min = |metric: fn(&Report) -> u64| results.reports.iter().map(metric).min().unwrap_or(0);
+    let mut faults = SimFaultCounts::default();
+    for report in &results.reports {
         faults.add(&report.faults);
     }
     let row = |name: &str, value: u64| println!("{name:<38} {value:>12}");
-    row("seeds", (found.reports.len() + found.failures.len()) as u64);
+    row(
+        "seeds",
+        (results.reports.len() + results.failures.len()) as u64,
+    );
     row("steps", sum(|report| report.steps));
-    row("  in the shortest seed", least(|report| report.steps));
+    row("  in the shortest seed", min(|report| report.steps));
     row("client operations", sum(|report| report.operations));
     row("calls in histories", sum(|report| report.calls));
-    row("  in the shortest seed", least(|report| report.calls));
+    row("  in the shortest seed", min(|report| report.calls));
     row("entries decided on", sum(|report| report.entries));
     row(
         "faults from the schedule",
@@ -202,12 +213,12 @@ fn table(found: &Found, time: Duration) {
     );
     row(
         "  in the shortest seed",
-        least(|report| report.faults.scheduled()),
+        min(|report| report.faults.scheduled()),
     );
     print!("{faults}");
     row("histories checked", sum(|report| report.histories));
     row("  given up undecided", sum(|report| report.undecided));
-    row("violations", found.failures.len() as u64);
+    row("violations", results.failures.len() as u64);
     let virtual_time = sum(|report| report.virtual_time.as_secs());
     row("seconds there", virtual_time);
     println!("{:<38} {:>12.1}", "seconds here", time.as_secs_f64());

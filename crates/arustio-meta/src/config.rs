@@ -1,8 +1,8 @@
-//! Settings of the consensus and of the storage, as data.
+//! Settings for Raft and its storage.
 //!
-//! A [`MetaConfig`] is parsed by whoever knows files and flags; [`MetaConfig::validate`]
-//! turns it into a [`CheckedMetaConfig`], which is what the builders take. Components (engine,
-//! clock, transport, seed) are given beside it, never inside.
+//! The application parses a [`MetaConfig`] from its files and flags. [`MetaConfig::validate`] turns
+//! it into the [`CheckedMetaConfig`] that the builders take. Dependencies (engine, clock,
+//! transport, RNG seed) are passed separately and are never part of the configuration.
 
 use std::time::Duration;
 
@@ -11,58 +11,59 @@ use arustio_types::unit::duration;
 use arustio_types::{ByteSize, Classify, ErrorKind};
 use serde::{Deserialize, Serialize};
 
-/// The most that [`MetaConfig::max_message`] may be.
+/// Upper limit for [`MetaConfig::max_message`], in bytes.
 pub const MAX_MESSAGE: usize = 16 << 20;
 
-/// Settings of a metadata node.
+/// Raft and storage settings of a metadata server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetaConfig {
-    /// One beat of the group's clock.
+    /// Interval of the Raft clock tick. Heartbeat and election timeouts are multiples of it.
     #[serde(with = "duration")]
     pub tick: Duration,
-    /// Beats between two heartbeats of the leader.
+    /// Number of ticks between the leader's heartbeats.
     pub heartbeat_ticks: u32,
-    /// Beats without a leader before an election, at least; at most twice as many.
+    /// Minimum number of ticks without a leader before a member starts an election. The actual
+    /// timeout is between this value and twice this value.
     pub election_ticks: u32,
-    /// Requests that may wait for the consensus thread, and requests that may wait inside
-    /// it for a majority; more are refused as busy.
+    /// Maximum number of requests queued for the consensus thread, and also the maximum number
+    /// waiting for a quorum. Further requests are rejected as busy.
     pub queue: usize,
-    /// Most bytes of one command in the log.
+    /// Maximum size of one command in the Raft log.
     pub max_command: ByteSize,
-    /// Most bytes of commands in one synced write.
+    /// Maximum total size of the commands in one synced log write.
     pub max_batch: ByteSize,
-    /// Most bytes of one message to another member.
+    /// Maximum size of one Raft message to another member.
     pub max_message: ByteSize,
-    /// Messages under way to one member.
+    /// Maximum number of in-flight Raft messages to one member.
     pub max_inflight: usize,
-    /// Most bytes that are proposed and not yet committed.
+    /// Maximum total size of the entries that are proposed but not yet committed.
     pub max_uncommitted: ByteSize,
-    /// Most bytes of the newest log entries that are kept in memory.
+    /// Size of the in-memory cache of the most recent log entries.
     pub log_cache: ByteSize,
-    /// Bytes of applied entries after which the log is compacted. Four times as many are
-    /// kept where a member that answers still needs them, and any number for one that was sent a
-    /// copy of the state.
+    /// Total size of applied entries at which the Raft log is compacted. The log may grow to four
+    /// times this size while a responsive member still needs the entries, and without limit for a
+    /// member that is catching up after a snapshot.
     pub compact_after: ByteSize,
-    /// Applied entries that compaction leaves, for members that lag a little.
+    /// Number of applied entries that compaction retains for members that lag slightly.
     pub compact_keep: u64,
-    /// Free bytes on the disk of the log below which a leader takes only what makes room, and
-    /// keeps no entries for members that lag.
+    /// Minimum free space on the Raft log's disk. Below it, the leader accepts only commands that
+    /// free space, and stops retaining entries for lagging members.
     pub reserve: ByteSize,
-    /// Entries that a learner may lag behind when it becomes a voter.
+    /// Maximum number of entries by which a learner may lag when it is promoted to voter.
     pub promote_lag: u64,
-    /// Entries between two comparisons of the state that the members hold.
+    /// Number of log entries between checks that all members have the same state hash.
     pub check_every: u64,
-    /// Bytes of a snapshot that are sent to another member in a second: beside what clients
-    /// need, and far from what a disk or a network can do.
+    /// Rate limit for sending a snapshot to another member, in bytes per second. The default is
+    /// well below disk and network throughput, to leave bandwidth for clients.
     pub snapshot_rate: ByteSize,
 }
 
 impl Default for MetaConfig {
     fn default() -> Self {
         Self {
-            // Election after 0.6 to 1.2 s: a new leader within 1.5 s, and two missed
-            // heartbeats of a busy machine do not depose anybody.
+            // An election starts after 0.6 to 1.2 s. That yields a new leader within 1.5 s, yet two
+            // missed heartbeats on a busy machine do not depose the leader.
             tick: Duration::from_millis(50),
             heartbeat_ticks: 2,
             election_ticks: 12,
@@ -84,53 +85,56 @@ impl Default for MetaConfig {
 }
 
 impl MetaConfig {
-    /// Refuses settings that cannot work together.
+    /// Validates the settings.
+    ///
+    /// # Errors
+    /// Fails if a setting is out of range or conflicts with another one.
     pub fn validate(self) -> Result<CheckedMetaConfig, MetaConfigError> {
-        let refuse = |setting, reason| Err(MetaConfigError { setting, reason });
+        let invalid = |setting, reason| Err(MetaConfigError { setting, reason });
         if self.tick < Duration::from_millis(1) || self.tick > Duration::from_secs(10) {
-            return refuse("tick", "it must lie between 1ms and 10s");
+            return invalid("tick", "it must lie between 1ms and 10s");
         }
         if self.heartbeat_ticks == 0 {
-            return refuse("heartbeat_ticks", "it must be at least 1");
+            return invalid("heartbeat_ticks", "it must be at least 1");
         }
         if self.election_ticks <= self.heartbeat_ticks || self.election_ticks > 10_000 {
             let reason = "it must be greater than heartbeat_ticks and at most 10000";
-            return refuse("election_ticks", reason);
+            return invalid("election_ticks", reason);
         }
         if self.queue == 0 {
-            return refuse("queue", "it must be at least 1");
+            return invalid("queue", "it must be at least 1");
         }
         if self.max_inflight == 0 {
-            return refuse("max_inflight", "it must be at least 1");
+            return invalid("max_inflight", "it must be at least 1");
         }
-        // What is longer could be agreed upon and never be applied.
+        // A larger command could be committed but never applied.
         if self.max_command == ByteSize(0) || self.max_command.get() > MAX_COMMAND_BYTES as u64 {
-            return refuse("max_command", "it must lie between 1 B and 4 MiB");
+            return invalid("max_command", "it must lie between 1 B and 4 MiB");
         }
         if self.max_batch < self.max_command {
-            return refuse("max_batch", "it must be at least max_command");
+            return invalid("max_batch", "it must be at least max_command");
         }
         if self.max_message.get() > MAX_MESSAGE as u64 {
-            return refuse("max_message", "it must be at most 16 MiB");
+            return invalid("max_message", "it must be at most 16 MiB");
         }
         if self.max_uncommitted < self.max_batch || self.max_uncommitted < self.max_message {
             let reason = "it must be at least max_batch and max_message";
-            return refuse("max_uncommitted", reason);
+            return invalid("max_uncommitted", reason);
         }
         if self.compact_after == ByteSize(0) {
-            return refuse("compact_after", "it must be at least 1 B");
+            return invalid("compact_after", "it must be at least 1 B");
         }
         if self.check_every == 0 {
-            return refuse("check_every", "it must be at least 1");
+            return invalid("check_every", "it must be at least 1");
         }
         if self.snapshot_rate < ByteSize::kib(64) {
-            return refuse("snapshot_rate", "it must be at least 64 KiB");
+            return invalid("snapshot_rate", "it must be at least 64 KiB");
         }
         Ok(CheckedMetaConfig(self))
     }
 }
 
-/// Settings that can work.
+/// A [`MetaConfig`] that has passed [`MetaConfig::validate`].
 #[derive(Debug, Clone)]
 pub struct CheckedMetaConfig(MetaConfig);
 
@@ -141,7 +145,7 @@ impl std::ops::Deref for CheckedMetaConfig {
     }
 }
 
-/// A setting that cannot work.
+/// The error returned when a [`MetaConfig`] setting is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the setting {setting} makes no sense: {reason}")]
 pub struct MetaConfigError {
@@ -160,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_valid_and_nonsense_is_refused() {
+    fn defaults_are_valid_and_invalid_settings_are_rejected() {
         assert!(MetaConfig::default().validate().is_ok());
         let config = MetaConfig {
             election_ticks: 2,

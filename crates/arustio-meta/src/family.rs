@@ -1,29 +1,30 @@
-//! The two engines of a server, and the families of keys in them.
+//! The two storage engines of a metadata server, and their column families.
 //!
-//! They stand by themselves, because errors name them as well as [`crate::engine`].
+//! These types have their own module because both the error types and [`crate::engine`] use them.
 
 use std::fmt;
 
-/// Which of the two engines of a server.
+/// Identifies one of the two storage engines of a metadata server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum EngineKind {
-    /// Everything that is replicated.
+    /// The engine that holds the replicated state.
     State,
-    /// Raft log, hard state, member identity: never part of a snapshot.
+    /// The engine that holds the Raft log, the hard state and the member's identity. It is never
+    /// included in a snapshot.
     Log,
 }
 
 impl EngineKind {
-    /// The families that such an engine has.
+    /// Returns the column families that an engine of this kind has.
     pub const fn families(self) -> &'static [Family] {
         match self {
-            // All but the last one, which is the log's.
+            // Every family except the last, `Family::Log`.
             EngineKind::State => Family::ALL.split_at(Family::ALL.len() - 1).0,
             EngineKind::Log => &[Family::Log, Family::Meta],
         }
     }
 
-    /// The word that names it on disk and in messages.
+    /// Returns the name used for this engine on disk and in messages.
     pub const fn name(self) -> &'static str {
         match self {
             EngineKind::State => "state",
@@ -32,38 +33,38 @@ impl EngineKind {
     }
 }
 
-/// A separate key space inside an engine.
+/// A column family: a separate key space within a storage engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
-    /// Parent inode and name to child.
+    /// Directory entries: maps a parent inode and a name to the child.
     Dentries,
-    /// Inode to its record.
+    /// Inode records, keyed by inode ID.
     Inodes,
-    /// Mount id to its entry.
+    /// Mount table entries, keyed by mount ID.
     Mounts,
-    /// Sealed secrets of mounts.
+    /// Sealed (encrypted) credentials of mounts.
     Credentials,
-    /// Writers' announcements (W3).
+    /// Intents: writes that have started but not finished (W3).
     Intents,
-    /// Work owed to a UFS (P1).
+    /// Effects: pending operations on a store (P1).
     Effects,
-    /// Settings of paths.
+    /// Per-path settings.
     Settings,
-    /// Block nodes.
+    /// Records of registered block nodes.
     Nodes,
-    /// Sessions and the outcomes of their requests (N2).
+    /// Client sessions and the recorded outcomes of their requests (N2).
     Sessions,
-    /// Jobs of the servers.
+    /// Records of server-side jobs.
     Jobs,
-    /// Format version, applied position, counters, replicated time; in the log engine
-    /// hard state, membership, identity.
+    /// Engine-wide metadata. In the state engine: the format version, applied position, counters
+    /// and replicated time. In the log engine: the hard state, membership and member identity.
     Meta,
-    /// Raft entries by index; log engine only.
+    /// Raft log entries, keyed by index. Exists only in the log engine.
     Log,
 }
 
 impl Family {
-    /// Every family of either engine.
+    /// All column families of both engines.
     pub const ALL: &'static [Family] = &[
         Family::Dentries,
         Family::Inodes,
@@ -79,7 +80,7 @@ impl Family {
         Family::Log,
     ];
 
-    /// Its name on disk; never changes.
+    /// Returns the family's on-disk name, which must never change.
     pub const fn name(self) -> &'static str {
         match self {
             Family::Dentries => "dentries",
@@ -97,7 +98,7 @@ impl Family {
         }
     }
 
-    /// The family with this name.
+    /// Returns the family with the given on-disk name, or `None` if there is none.
     pub fn from_name(name: &str) -> Option<Family> {
         Family::ALL.iter().copied().find(|f| f.name() == name)
     }

@@ -1,13 +1,14 @@
-//! The metadata store: the replicated namespace without a transport.
+//! The metadata store: a Raft-replicated namespace, independent of any transport.
 //!
-//! Three layers, each a seam with a fake and a conformance suite. The [`engine`] keeps
-//! ordered keys in families and survives crashes. A [`state_machine`] turns committed
-//! entries into batches of that engine, deterministically. [`consensus`] agrees on the
-//! order of entries with raft-rs, and offers the state to its process as a [`store`].
+//! The crate has three layers, each behind an interface with a test double and a conformance suite.
+//! The [`engine`] is an ordered, crash-safe key-value store with column families. A
+//! [`state_machine`] deterministically turns committed log entries into engine write batches.
+//! [`consensus`] orders the entries using raft-rs, and exposes the replicated state to the rest of
+//! the process as a [`store`].
 //!
-//! This crate knows no gRPC, no object store, no environment and no configuration file:
-//! a server composes it. Raft types are named inside `consensus` only, RocksDB inside
-//! `engine/rocks.rs` only.
+//! This crate does not use gRPC, object stores, environment variables or configuration files; the
+//! server wires those up. Raft library types appear only in `consensus`, and RocksDB only in
+//! `engine/rocks.rs`.
 #![forbid(unsafe_code)]
 
 pub mod backup;

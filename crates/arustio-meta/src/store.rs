@@ -1,8 +1,8 @@
-//! What a metadata node offers to its own process: two verbs and a status.
+//! The in-process interface of a metadata server: propose a command, run a query, get the status.
 //!
-//! A narrow waist of *propose* and *query* makes retry, metrics and simulation one
-//! wrapper each. Everything that is specific to the namespace lies in the types of the
-//! [`StateMachine`]; everything that is specific to Raft lies behind this trait.
+//! With only two operations, retries, metrics and simulation each need just one wrapper. Everything
+//! specific to the namespace is in the associated types of the [`StateMachine`], and everything
+//! specific to Raft is hidden behind this trait.
 
 use std::time::Duration;
 
@@ -14,48 +14,48 @@ use tokio::sync::watch;
 pub use crate::error::StoreError;
 use crate::state_machine::{LogPosition, StateMachine};
 
-/// What this member is in its group at the moment.
+/// A member's current role in its Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RaftRole {
-    /// Follows, or looks for a leader.
+    /// The member follows a leader or is waiting to discover one.
     #[default]
     Follower,
-    /// Asks to be elected.
+    /// The member is campaigning to become the leader.
     Candidate,
-    /// Orders the commands.
+    /// The member is the leader and decides the order of commands.
     Leader,
-    /// No longer takes part.
+    /// The member has stopped and no longer participates in the group.
     Stopped,
 }
 
-/// How a metadata node is doing.
+/// The Raft status of a metadata server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct StoreStatus {
-    /// Who this is.
+    /// This server's member ID.
     pub member: NodeId,
-    /// What it is.
+    /// This server's role in the Raft group.
     pub role: RaftRole,
-    /// The current term.
+    /// The current Raft term.
     pub term: u64,
-    /// Who leads, where known.
+    /// The leader's member ID, or `None` if no leader is known.
     pub leader: Option<NodeId>,
-    /// Last entry known to be committed.
+    /// Index of the last log entry known to be committed.
     pub commit: LogIndex,
-    /// Last entry applied here.
+    /// Index of the last log entry applied on this server.
     pub applied: LogIndex,
 }
 
-/// How a query is answered.
+/// Consistency level and timeout of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadOptions {
-    /// How fresh the answer has to be.
+    /// How up to date the response must be.
     pub consistency: Consistency,
-    /// How long the caller waits.
+    /// How long the caller waits for the response before the query times out.
     pub deadline: Duration,
 }
 
 impl ReadOptions {
-    /// How long a query waits where nobody says so: longer than any election.
+    /// The default query timeout, chosen to be longer than any leader election.
     pub const DEADLINE: Duration = Duration::from_secs(10);
 }
 
@@ -74,44 +74,46 @@ impl From<Consistency> for ReadOptions {
     }
 }
 
-/// What came of a proposal.
+/// The result of a proposal that was committed and applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposed<O> {
-    /// The outcome, refusals by the namespace included.
+    /// The command's outcome, which may be a rejection by the namespace.
     pub outcome: O,
-    /// The entry that carried it; a repeated request gets its own.
+    /// Position of the log entry that carried the command. A retried request gets a new entry.
     pub position: LogPosition,
 }
 
-/// A replicated state in this process.
+/// The in-process handle to a replicated state machine.
 ///
 /// # Contract
-/// - **Who calls**: any task of any runtime that has timers. Every call ends: answered,
-///   refused, or unknown, at the latest when the deadline has passed.
-/// - **Durable on return**: a proposal that returned is committed by a majority, synced,
-///   and applied here: a `Stale` query at this node sees it. So is a refused one: the
-///   refusal is recorded for the request id.
-/// - **Errors**: see [`StoreError`]; an error of `propose` never means "it did not
-///   happen" unless the variant says that it was refused. Repeating with the same request
-///   id is always safe.
-/// - **Dropping the future** of `propose` does not withdraw the command; dropping that of
-///   `query` costs nothing.
+/// - **Callers**: any task on any runtime that has timers enabled. Every call returns by its
+///   deadline, with a result, a rejection or an unknown outcome.
+/// - **Durable on return**: when `propose` succeeds, the command is committed by a quorum, synced
+///   to disk and applied on this server, so a `Stale` query on this server sees it. This also holds
+///   if the outcome is a rejection, which is recorded under the request ID.
+/// - **Errors**: see [`StoreError`]. After an error from `propose`, the command may still have
+///   taken effect, unless the variant says that it was rejected. Retrying with the same request ID
+///   is always safe.
+/// - **Cancellation**: dropping the future of `propose` does not withdraw the command. Dropping the
+///   future of `query` has no side effects.
 #[async_trait]
 pub trait MetadataStore<S: StateMachine>: Send + Sync {
-    /// Has a command agreed upon and applied. The deadline is that of the context.
+    /// Replicates and applies a command, and returns its outcome. The deadline is taken from
+    /// `context`.
     async fn propose(
         &self,
         context: RequestContext,
         command: S::Command,
     ) -> Result<Proposed<S::Outcome>, StoreError>;
 
-    /// Answers a question from this node's state, once it is as fresh as asked.
+    /// Runs a query on this server's state, once that state satisfies the requested consistency
+    /// level.
     async fn query(&self, query: S::Query, options: ReadOptions) -> Result<S::Answer, StoreError>;
 
-    /// How this node is doing now.
+    /// Returns this server's current Raft status.
     fn status(&self) -> StoreStatus;
 
-    /// Sees every change of role, term and leader; the positions in it are those of that
-    /// moment.
+    /// Returns a receiver that is notified whenever the role, term or leader changes. The log
+    /// indexes in the status are those at the time of the change.
     fn watch(&self) -> watch::Receiver<StoreStatus>;
 }

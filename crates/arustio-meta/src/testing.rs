@@ -1,10 +1,12 @@
-//! Fakes, faulty wrappers and conformance suites for tests of this crate and others.
+//! Test doubles, fault injection and conformance suites for this crate's tests and those of other
+//! crates.
 //!
-//! [`engine_conformance`] is the first test of every implementation of
-//! [`crate::engine::KvEngine`]; [`faulty`] breaks one at a chosen write; [`register`] is
-//! the smallest state machine that shows a lost or a repeated command. [`sim`] plays whole
-//! groups with their clients and an object store from a seed; [`history`] says whether
-//! what clients saw can have happened; a [`Mutation`] shows that somebody notices.
+//! - [`engine_conformance`] is the suite that every [`crate::engine::KvEngine`] must pass.
+//! - [`faulty`] wraps an engine and makes a chosen write fail.
+//! - [`register`] is a minimal state machine that exposes lost or duplicated commands.
+//! - [`sim`] deterministically simulates a Raft group, its clients and an object store.
+//! - [`history`] checks that the results seen by clients are linearizable.
+//! - A [`Mutation`] injects a deliberate bug, to verify that these checks catch it.
 
 pub use crate::mutation::Mutation;
 

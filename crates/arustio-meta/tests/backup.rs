@@ -1,4 +1,5 @@
-//! Backups: what is written is restored as a new life of the cluster, and nothing else is.
+//! Tests of metadata backups and dumps. A valid backup restores as a new incarnation of the
+//! cluster, and any other input is rejected.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
@@ -43,7 +44,7 @@ const SCRIPT: [&str; 14] = [
     "time +5000",
 ];
 
-fn lost_world() -> World {
+fn populated_world() -> World {
     let mut world = World::default();
     for line in SCRIPT {
         world.run(line);
@@ -51,14 +52,14 @@ fn lost_world() -> World {
     world
 }
 
-fn written(engine: &dyn KvEngine) -> (Vec<u8>, BackupSummary) {
+fn write_backup(engine: &dyn KvEngine) -> (Vec<u8>, BackupSummary) {
     let mut bytes = Vec::new();
-    let made = Timestamp::from_millis(1_700_000_000_000);
-    let summary = backup::write(engine, &mut bytes, made).unwrap();
+    let created_at = Timestamp::from_millis(1_700_000_000_000);
+    let summary = backup::write(engine, &mut bytes, created_at).unwrap();
     (bytes, summary)
 }
 
-fn reborn() -> MemberIdentity {
+fn restored_identity() -> MemberIdentity {
     MemberIdentity {
         cluster: ClusterId::default(),
         incarnation: Incarnation::new(2),
@@ -80,7 +81,7 @@ impl Target {
     }
 
     fn restore(&self, mut bytes: &[u8]) -> Result<backup::Restored, BackupError> {
-        backup::restore(&mut bytes, &*self.log, &*self.state, reborn())
+        backup::restore(&mut bytes, &*self.log, &*self.state, restored_identity())
     }
 
     fn namespace(&self) -> Namespace {
@@ -103,14 +104,14 @@ fn stat(namespace: &Namespace, path: &str) -> arustio_types::meta::FileStatus {
     }
 }
 
-/// A client of the restored cluster, straight at the state machine.
-struct Direct {
+/// A client of the restored cluster that applies commands directly to the state machine.
+struct DirectClient {
     namespace: Namespace,
     index: u64,
     now: u64,
 }
 
-impl Direct {
+impl DirectClient {
     fn new(namespace: Namespace) -> Self {
         let applied = namespace.applied();
         Self {
@@ -170,15 +171,15 @@ fn mkdir(path: &str) -> Command {
 }
 
 #[test]
-fn n9_a_restored_cluster_has_the_same_names_and_no_number_twice() {
-    let lost = lost_world();
-    let (bytes, summary) = written(&*lost.engine);
+fn n9_restored_cluster_has_the_same_entries_and_never_reuses_ids() {
+    let original = populated_world();
+    let (bytes, summary) = write_backup(&*original.engine);
     assert_eq!(summary.header.cluster, ClusterId::new(7));
     let target = Target::empty();
     let restored = target.restore(&bytes).unwrap();
     assert_eq!(restored.summary, summary);
     assert!(restored.verified.is_consistent(), "{:?}", restored.verified);
-    let before = lost.namespace.verify().unwrap();
+    let before = original.namespace.verify().unwrap();
     assert_eq!(restored.verified.inodes, before.inodes);
     assert_eq!(restored.verified.names, before.names);
     assert_eq!(restored.verified.intents, before.intents);
@@ -186,10 +187,10 @@ fn n9_a_restored_cluster_has_the_same_names_and_no_number_twice() {
     assert_eq!(restored.verified.sessions, 0);
 
     let namespace = target.namespace();
-    // A content that its writer named is the same; one that follows from an object is not
-    // taken for anything that the lost future cached.
+    // A content ID chosen by a writer survives the restore. An ID derived from an object changes,
+    // so that it cannot match anything that the old cluster cached after the backup.
     let (old, new) = (
-        stat(&lost.namespace, "/data/n"),
+        stat(&original.namespace, "/data/n"),
         stat(&namespace, "/data/n"),
     );
     assert_eq!(old.content_id(), new.content_id());
@@ -198,27 +199,30 @@ fn n9_a_restored_cluster_has_the_same_names_and_no_number_twice() {
         (ClusterId::new(7), Incarnation::new(2))
     );
 
-    let mut direct = Direct::new(namespace);
-    // Sessions of the lost future are unknown, and their numbers are not given again.
-    assert_eq!(direct.apply(1, 90, &mkdir("/x")), Outcome::SessionExpired);
-    let session = direct.open();
+    let mut client = DirectClient::new(namespace);
+    // The old cluster's sessions are unknown, and their IDs are not reused.
+    assert_eq!(client.apply(1, 90, &mkdir("/x")), Outcome::SessionExpired);
+    let session = client.open();
     assert!(session > 1 << 32);
-    let made = direct.apply(session, 1, &mkdir("/x"));
-    assert!(matches!(made, Outcome::DirectoryCreated { .. }), "{made:?}");
-    assert!(stat(&direct.namespace, "/x").inode.get() > 1 << 32);
-    assert!(direct.namespace.verify().unwrap().is_consistent());
+    let outcome = client.apply(session, 1, &mkdir("/x"));
+    assert!(
+        matches!(outcome, Outcome::DirectoryCreated { .. }),
+        "{outcome:?}"
+    );
+    assert!(stat(&client.namespace, "/x").inode.get() > 1 << 32);
+    assert!(client.namespace.verify().unwrap().is_consistent());
 }
 
 #[test]
-fn n9_contents_that_follow_from_objects_are_new_after_a_restore() {
-    let mut lost = World::default();
-    lost.run("c1 mount /data mem://b");
-    lost.run("c1 merge /data a=A1");
-    let (bytes, _) = written(&*lost.engine);
+fn n9_derived_content_ids_change_after_a_restore() {
+    let mut original = World::default();
+    original.run("c1 mount /data mem://b");
+    original.run("c1 merge /data a=A1");
+    let (bytes, _) = write_backup(&*original.engine);
     let target = Target::empty();
     target.restore(&bytes).unwrap();
     let (old, new) = (
-        stat(&lost.namespace, "/data/a"),
+        stat(&original.namespace, "/data/a"),
         stat(&target.namespace(), "/data/a"),
     );
     assert_eq!(old.source, new.source);
@@ -226,31 +230,31 @@ fn n9_contents_that_follow_from_objects_are_new_after_a_restore() {
 }
 
 #[test]
-fn p5_what_was_owed_is_taken_over_when_the_lost_clients_are_surely_silent() {
-    let lost = lost_world();
-    let (bytes, _) = written(&*lost.engine);
+fn p5_restored_pending_ops_are_claimable_only_after_old_leases_expire() {
+    let original = populated_world();
+    let (bytes, _) = write_backup(&*original.engine);
     let target = Target::empty();
     target.restore(&bytes).unwrap();
-    let mut direct = Direct::new(target.namespace());
-    let session = direct.open();
+    let mut client = DirectClient::new(target.namespace());
+    let session = client.open();
     let claim = Command::Claim {
         pending_op: PendingOp::Intent(IntentId::new(2)),
     };
-    let waits = direct.apply(session, 1, &claim);
-    let Outcome::Pending(pending) = waits else {
-        panic!("{waits:?}");
+    let outcome = client.apply(session, 1, &claim);
+    let Outcome::Pending(pending) = outcome else {
+        panic!("{outcome:?}");
     };
     assert_eq!(pending.claimable_in, Duration::from_secs(60));
-    direct.now += 60_000;
-    let claimed = direct.apply(session, 2, &claim);
+    client.now += 60_000;
+    let claimed = client.apply(session, 2, &claim);
     assert!(matches!(claimed, Outcome::IntentClaimed(_)), "{claimed:?}");
-    assert!(direct.namespace.verify().unwrap().is_consistent());
+    assert!(client.namespace.verify().unwrap().is_consistent());
 }
 
 #[test]
-fn c1_a_backup_has_no_credential_and_says_which_mounts_had_one() {
-    let lost = lost_world();
-    let (bytes, summary) = written(&*lost.engine);
+fn c1_backup_omits_credentials_and_lists_the_mounts_that_had_them() {
+    let original = populated_world();
+    let (bytes, summary) = write_backup(&*original.engine);
     assert!(!bytes.windows(8).any(|part| part == b"hushhush"));
     assert_eq!(summary.header.credential_mounts, [MountId::new(1)]);
     let target = Target::empty();
@@ -264,14 +268,14 @@ fn c1_a_backup_has_no_credential_and_says_which_mounts_had_one() {
 }
 
 #[tokio::test]
-async fn n9_a_restored_member_leads_its_group_of_one_from_the_position_of_the_backup() {
-    let lost = lost_world();
-    let (bytes, summary) = written(&*lost.engine);
+async fn n9_restored_member_becomes_leader_and_continues_from_the_backup_index() {
+    let original = populated_world();
+    let (bytes, summary) = write_backup(&*original.engine);
     let target = Target::empty();
     target.restore(&bytes).unwrap();
     let identity = MemberIdentity {
         cluster: ClusterId::new(7),
-        ..reborn()
+        ..restored_identity()
     };
     let config = MetaConfig::default().validate().unwrap();
     let log = Arc::clone(&target.log) as Arc<dyn KvEngine>;
@@ -290,7 +294,7 @@ async fn n9_a_restored_member_leads_its_group_of_one_from_the_position_of_the_ba
     };
     let opened = store.propose(context.clone(), open.clone()).await.unwrap();
     assert!(opened.position.index > summary.header.applied.position.index);
-    // A client of the lost life is told so.
+    // A client of the old incarnation gets a `Stale` error.
     let old = RequestContext {
         incarnation: Incarnation::new(1),
         ..context
@@ -304,25 +308,25 @@ async fn n9_a_restored_member_leads_its_group_of_one_from_the_position_of_the_ba
     store.close().await.unwrap();
 }
 
-/// Nothing that was refused may pass for a state.
-fn refused(bytes: &[u8]) -> BackupError {
+/// Asserts that restoring `bytes` fails and leaves no usable state behind. Returns the error.
+fn expect_rejected(bytes: &[u8]) -> BackupError {
     let target = Target::empty();
     let error = target.restore(bytes).unwrap_err();
     let identity = target.state.get(Family::Meta, b"identity").unwrap();
     assert_eq!(identity, None);
-    let mut again = bytes;
+    let mut reader = bytes;
     assert_eq!(
-        backup::check(&mut again).unwrap_err().to_string(),
+        backup::check(&mut reader).unwrap_err().to_string(),
         error.to_string()
     );
     error
 }
 
 #[test]
-fn a_backup_that_is_cut_anywhere_is_refused() {
-    let (bytes, _) = written(&*lost_world().engine);
+fn a_backup_truncated_at_any_length_is_rejected() {
+    let (bytes, _) = write_backup(&*populated_world().engine);
     for length in 0..bytes.len() {
-        let error = refused(&bytes[..length]);
+        let error = expect_rejected(&bytes[..length]);
         match length < 8 {
             true => assert!(matches!(error, BackupError::NotABackup)),
             false => assert!(
@@ -334,27 +338,31 @@ fn a_backup_that_is_cut_anywhere_is_refused() {
 }
 
 #[test]
-fn a_backup_with_any_flipped_bit_is_refused() {
-    let (bytes, _) = written(&*lost_world().engine);
-    for at in 0..bytes.len() {
+fn a_backup_with_any_flipped_bit_is_rejected() {
+    let (bytes, _) = write_backup(&*populated_world().engine);
+    for offset in 0..bytes.len() {
         let mut damaged = bytes.clone();
-        damaged[at] ^= 1 << (at % 8);
-        let error = refused(&damaged);
-        assert_ne!(error.kind(), ErrorKind::Internal, "{at}: {error}");
+        damaged[offset] ^= 1 << (offset % 8);
+        let error = expect_rejected(&damaged);
+        assert_ne!(error.kind(), ErrorKind::Internal, "{offset}: {error}");
     }
     let longer = [&bytes[..], b"x"].concat();
-    assert!(refused(&longer).to_string().contains("something follows"));
+    assert!(
+        expect_rejected(&longer)
+            .to_string()
+            .contains("something follows")
+    );
 }
 
 #[test]
-fn a_backup_of_a_later_release_and_other_files_are_refused_with_advice() {
-    let (bytes, _) = written(&*lost_world().engine);
+fn newer_formats_and_non_backup_files_are_rejected_with_advice() {
+    let (bytes, _) = write_backup(&*populated_world().engine);
     let mut newer = bytes.clone();
     newer[11] = 2;
-    let error = refused(&newer);
+    let error = expect_rejected(&newer);
     assert_eq!(error.kind(), ErrorKind::Unsupported);
     assert!(error.to_string().contains("format 2"), "{error}");
-    let error = refused(b"{\"not\": \"a backup\"}");
+    let error = expect_rejected(b"{\"not\": \"a backup\"}");
     assert!(
         error.to_string().contains("admin metadata backup"),
         "{error}"
@@ -362,9 +370,9 @@ fn a_backup_of_a_later_release_and_other_files_are_refused_with_advice() {
 }
 
 #[test]
-fn a_backup_is_not_restored_over_anything() {
-    let lost = lost_world();
-    let (bytes, _) = written(&*lost.engine);
+fn restore_does_not_overwrite_existing_state() {
+    let original = populated_world();
+    let (bytes, _) = write_backup(&*original.engine);
     let target = Target::empty();
     target.restore(&bytes).unwrap();
     let error = target.restore(&bytes).unwrap_err();
@@ -372,14 +380,14 @@ fn a_backup_is_not_restored_over_anything() {
     assert!(error.to_string().contains("empty data folder"), "{error}");
 }
 
-/// The file that the first release would have written, byte for byte.
+/// Uses a golden file with the exact bytes that the first release would have written.
 #[test]
 fn a_backup_of_the_first_format_is_still_read_and_restored() {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/backup");
-    let path = folder.join("format1.backup");
+    let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/backup");
+    let path = dir.join("format1.backup");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::create_dir_all(&folder).unwrap();
-        std::fs::write(&path, written(&*lost_world().engine).0).unwrap();
+        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::write(&path, write_backup(&*populated_world().engine).0).unwrap();
     }
     let stored = std::fs::read(&path).unwrap();
     let summary = backup::check(&mut &stored[..]).unwrap();
@@ -391,12 +399,12 @@ fn a_backup_of_the_first_format_is_still_read_and_restored() {
 
 #[test]
 fn a_dump_shows_every_record_once_and_no_secret() {
-    let lost = lost_world();
+    let original = populated_world();
     let families = EngineKind::State.families();
     let mut out = Vec::new();
-    let lines = inspect::dump(&*lost.engine, families, &mut out).unwrap();
+    let lines = inspect::dump(&*original.engine, families, &mut out).unwrap();
     let count = |family: &Family| {
-        let pairs = lost.engine.scan_to_vec(*family, Scan::all()).unwrap();
+        let pairs = original.engine.scan_to_vec(*family, Scan::all()).unwrap();
         pairs.len() as u64
     };
     assert_eq!(lines, families.iter().map(count).sum::<u64>());
@@ -412,12 +420,12 @@ fn a_dump_shows_every_record_once_and_no_secret() {
 }
 
 #[test]
-fn a_dump_of_a_path_shows_what_is_at_and_below_it_and_nothing_else() {
-    let lost = lost_world();
+fn a_dump_of_a_path_shows_only_that_subtree() {
+    let original = populated_world();
     let dump = |path: &str| {
         let mut out = Vec::new();
         let path = FsPath::new(path).unwrap();
-        let lines = inspect::dump_subtree(&*lost.engine, &path, &mut out)?;
+        let lines = inspect::dump_subtree(&*original.engine, &path, &mut out)?;
         let text = String::from_utf8(out).unwrap();
         assert_eq!(text.lines().count() as u64, lines);
         Ok::<_, inspect::DumpError>(text)
@@ -444,18 +452,18 @@ fn a_dump_of_a_path_shows_what_is_at_and_below_it_and_nothing_else() {
 }
 
 #[test]
-fn a_look_that_nobody_waits_for_any_more_ends() {
-    let lost = lost_world();
+fn verify_and_backup_stop_when_canceled() {
+    let original = populated_world();
     let watch = inspect::ScanMonitor::default();
-    let watched = watch.wrap(&*lost.engine);
+    let watched = watch.wrap(&*original.engine);
     let found = inspect::verify(&watched).unwrap();
     assert!(found.is_consistent() && watch.records_scanned() > found.records);
-    assert_eq!(found.state_hash, lost.namespace.state_hash());
-    assert_eq!(found.applied, lost.namespace.applied());
+    assert_eq!(found.state_hash, original.namespace.state_hash());
+    assert_eq!(found.applied, original.namespace.applied());
     assert_eq!(found.files + found.directories(), found.inodes);
     watch.stop();
     let error = inspect::verify(&watched).unwrap_err();
     assert!(error.to_string().contains("nobody waits"), "{error}");
-    let made = Timestamp::from_millis(0);
-    assert!(backup::write(&watched, &mut Vec::new(), made).is_err());
+    let created_at = Timestamp::from_millis(0);
+    assert!(backup::write(&watched, &mut Vec::new(), created_at).is_err());
 }

@@ -1,8 +1,8 @@
-//! What every engine must do, as one suite.
+//! The conformance suite that every storage engine must pass.
 //!
-//! An implementation hands in a [`EngineFactory`] that opens a fresh engine in a folder and, where
-//! it can, opens the same folder again. [`run`] panics with the name of the case that
-//! failed, so a test is one line.
+//! An implementation provides an [`EngineFactory`], which creates an engine in a directory and, if
+//! the engine is persistent, reopens it. [`run`] panics if a case fails, so the calling test is one
+//! line.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -11,27 +11,27 @@ use crate::engine::{
     Batch, Durability, EngineError, EngineKind, Family, KvEngine, KvEngineExt as _, Scan,
 };
 
-/// How to make engines of one implementation.
+/// Creates and reopens instances of the engine under test.
 ///
 /// # Contract
-/// Called by [`run`] on one thread; every folder is used for one engine at a time. May panic
-/// where an engine cannot be made, which fails the test.
+/// [`run`] calls it from a single thread and uses each directory for one engine at a time. It may
+/// panic if an engine cannot be created, which fails the test.
 pub trait EngineFactory {
-    /// The implementation.
+    /// The engine type under test.
     type Engine: KvEngine;
 
-    /// An empty engine.
-    fn fresh(&self, kind: EngineKind, folder: &Path) -> Self::Engine;
+    /// Creates an empty engine in `dir`.
+    fn fresh(&self, kind: EngineKind, dir: &Path) -> Self::Engine;
 
-    /// The same engine after a clean or unclean end of its process; `None` where nothing
-    /// outlives the process.
-    fn reopen(&self, engine: Self::Engine, folder: &Path) -> Option<Self::Engine>;
+    /// Reopens `engine` as if its process had exited or crashed. Returns `None` if the engine is
+    /// not persistent.
+    fn reopen(&self, engine: Self::Engine, dir: &Path) -> Option<Self::Engine>;
 }
 
 type Case<B> = fn(&B, &Path);
 
-/// Runs every case in folders of their own below `scratch`.
-pub fn run<B: EngineFactory>(bench: &B, scratch: &Path) {
+/// Runs every conformance case, each in its own subdirectory of `scratch`. Panics if one fails.
+pub fn run<B: EngineFactory>(factory: &B, scratch: &Path) {
     let cases: [(&str, Case<B>); 10] = [
         ("values", values),
         ("families", families),
@@ -41,14 +41,14 @@ pub fn run<B: EngineFactory>(bench: &B, scratch: &Path) {
         ("durable_index", durable_index),
         ("reopening", reopening),
         ("checkpoints", checkpoints),
-        ("copies", copies),
-        ("refusals", refusals),
+        ("copies", checkpoint_copies),
+        ("refusals", unknown_families),
     ];
     for (name, case) in cases {
         tracing::info!(case = name, "engine conformance");
-        let folder = scratch.join(name);
-        std::fs::create_dir(&folder).expect("the scratch folder is writable");
-        case(bench, &folder);
+        let dir = scratch.join(name);
+        std::fs::create_dir(&dir).expect("the scratch folder is writable");
+        case(factory, &dir);
     }
 }
 
@@ -74,8 +74,8 @@ fn keys(engine: &impl KvEngine, family: Family, scan: Scan<'_>) -> String {
     keys.collect::<Vec<_>>().join(" ")
 }
 
-fn values<B: EngineFactory>(bench: &B, folder: &Path) {
-    let engine = bench.fresh(EngineKind::State, &folder.join("e"));
+fn values<B: EngineFactory>(factory: &B, dir: &Path) {
+    let engine = factory.fresh(EngineKind::State, &dir.join("e"));
     assert_eq!(engine.kind(), EngineKind::State);
     assert_eq!(get(&engine, Family::Inodes, "a"), None);
     put(&engine, Family::Inodes, &[("a", "1"), ("b", "")]);
@@ -83,11 +83,14 @@ fn values<B: EngineFactory>(bench: &B, folder: &Path) {
     assert_eq!(get(&engine, Family::Inodes, "b").as_deref(), Some(""));
     put(&engine, Family::Inodes, &[("a", "2")]);
     assert_eq!(get(&engine, Family::Inodes, "a").as_deref(), Some("2"));
-    let several = ["", "a", "aa", "b", "c"].map(|key| key.as_bytes().to_vec());
-    let several = engine.get_many(Family::Inodes, &several);
-    let several = several.expect("a known family is read");
-    let some = |value: &str| Some(value.as_bytes().to_vec());
-    assert_eq!(several, [None, some("2"), None, some(""), None]);
+    let lookup_keys = ["", "a", "aa", "b", "c"].map(|key| key.as_bytes().to_vec());
+    let values = engine.get_many(Family::Inodes, &lookup_keys);
+    let values = values.expect("a known family is read");
+    let found_value = |value: &str| Some(value.as_bytes().to_vec());
+    assert_eq!(
+        values,
+        [None, found_value("2"), None, found_value(""), None]
+    );
     let none = engine.get_many(Family::Inodes, &[]);
     assert!(none.expect("a known family is read").is_empty());
     let mut batch = Batch::new();
@@ -98,9 +101,9 @@ fn values<B: EngineFactory>(bench: &B, folder: &Path) {
     assert_eq!(get(&engine, Family::Inodes, "a"), None);
 }
 
-fn families<B: EngineFactory>(bench: &B, folder: &Path) {
+fn families<B: EngineFactory>(factory: &B, dir: &Path) {
     for kind in [EngineKind::State, EngineKind::Log] {
-        let engine = bench.fresh(kind, &folder.join(kind.name()));
+        let engine = factory.fresh(kind, &dir.join(kind.name()));
         for family in kind.families() {
             put(&engine, *family, &[("key", family.name())]);
         }
@@ -113,8 +116,8 @@ fn families<B: EngineFactory>(bench: &B, folder: &Path) {
     }
 }
 
-fn scans<B: EngineFactory>(bench: &B, folder: &Path) {
-    let engine = bench.fresh(EngineKind::State, &folder.join("e"));
+fn scans<B: EngineFactory>(factory: &B, dir: &Path) {
+    let engine = factory.fresh(EngineKind::State, &dir.join("e"));
     let family = Family::Dentries;
     let pairs = [("b", ""), ("a", ""), ("c", ""), ("ba", ""), ("\u{ff}", "")];
     put(&engine, family, &pairs);
@@ -139,8 +142,8 @@ fn scans<B: EngineFactory>(bench: &B, folder: &Path) {
     assert_eq!(seen, 1);
 }
 
-fn ranges<B: EngineFactory>(bench: &B, folder: &Path) {
-    let engine = bench.fresh(EngineKind::Log, &folder.join("e"));
+fn ranges<B: EngineFactory>(factory: &B, dir: &Path) {
+    let engine = factory.fresh(EngineKind::Log, &dir.join("e"));
     put(
         &engine,
         Family::Log,
@@ -156,8 +159,8 @@ fn ranges<B: EngineFactory>(bench: &B, folder: &Path) {
     assert_eq!(get(&engine, Family::Log, "b"), None);
 }
 
-fn order_in_a_batch<B: EngineFactory>(bench: &B, folder: &Path) {
-    let engine = bench.fresh(EngineKind::State, &folder.join("e"));
+fn order_in_a_batch<B: EngineFactory>(factory: &B, dir: &Path) {
+    let engine = factory.fresh(EngineKind::State, &dir.join("e"));
     let mut batch = Batch::new();
     batch.put(Family::Meta, "a", "1");
     batch.delete(Family::Meta, "a");
@@ -170,8 +173,8 @@ fn order_in_a_batch<B: EngineFactory>(bench: &B, folder: &Path) {
     assert_eq!(get(&engine, Family::Meta, "b"), None);
 }
 
-fn durable_index<B: EngineFactory>(bench: &B, folder: &Path) {
-    let engine = bench.fresh(EngineKind::State, &folder.join("e"));
+fn durable_index<B: EngineFactory>(factory: &B, dir: &Path) {
+    let engine = factory.fresh(EngineKind::State, &dir.join("e"));
     assert_eq!(engine.durable_index(), 0);
     let write = |durability| {
         let mut batch = Batch::new();
@@ -186,12 +189,12 @@ fn durable_index<B: EngineFactory>(bench: &B, folder: &Path) {
     assert_eq!(engine.durable_index(), 3);
 }
 
-fn reopening<B: EngineFactory>(bench: &B, folder: &Path) {
-    let path = folder.join("e");
-    let engine = bench.fresh(EngineKind::State, &path);
+fn reopening<B: EngineFactory>(factory: &B, dir: &Path) {
+    let path = dir.join("e");
+    let engine = factory.fresh(EngineKind::State, &path);
     put(&engine, Family::Inodes, &[("a", "1")]);
     put(&engine, Family::Sessions, &[("b", "2")]);
-    let Some(engine) = bench.reopen(engine, &path) else {
+    let Some(engine) = factory.reopen(engine, &path) else {
         return;
     };
     assert_eq!(get(&engine, Family::Inodes, "a").as_deref(), Some("1"));
@@ -199,18 +202,18 @@ fn reopening<B: EngineFactory>(bench: &B, folder: &Path) {
     assert_eq!(engine.durable_index(), 0);
 }
 
-fn checkpoints<B: EngineFactory>(bench: &B, folder: &Path) {
-    let path = folder.join("e");
-    let engine = bench.fresh(EngineKind::State, &path);
+fn checkpoints<B: EngineFactory>(factory: &B, dir: &Path) {
+    let path = dir.join("e");
+    let engine = factory.fresh(EngineKind::State, &path);
     put(&engine, Family::Inodes, &[("a", "1")]);
     put(&engine, Family::Meta, &[("applied", "1")]);
-    let copy = folder.join("copy");
+    let copy = dir.join("copy");
     engine.checkpoint(&copy).expect("a checkpoint is made");
     assert!(engine.checkpoint(&copy).is_err(), "the folder exists");
     put(&engine, Family::Inodes, &[("a", "2"), ("b", "2")]);
 
-    let other_path = folder.join("other");
-    let other = bench.fresh(EngineKind::State, &other_path);
+    let other_path = dir.join("other");
+    let other = factory.fresh(EngineKind::State, &other_path);
     put(&other, Family::Inodes, &[("z", "old")]);
     other.restore(&copy).expect("a checkpoint is restored");
     assert_eq!(keys(&other, Family::Inodes, Scan::all()), "a");
@@ -218,22 +221,22 @@ fn checkpoints<B: EngineFactory>(bench: &B, folder: &Path) {
     assert_eq!(get(&other, Family::Meta, "applied").as_deref(), Some("1"));
     put(&other, Family::Inodes, &[("c", "3")]);
     assert_eq!(keys(&other, Family::Inodes, Scan::all()), "a c");
-    if let Some(other) = bench.reopen(other, &other_path) {
+    if let Some(other) = factory.reopen(other, &other_path) {
         assert_eq!(keys(&other, Family::Inodes, Scan::all()), "a c");
     }
 
     engine.restore(&copy).expect("the copy is still there");
     assert_eq!(keys(&engine, Family::Inodes, Scan::all()), "a");
-    assert!(engine.restore(&folder.join("nowhere")).is_err());
+    assert!(engine.restore(&dir.join("nowhere")).is_err());
     assert_eq!(keys(&engine, Family::Inodes, Scan::all()), "a");
 }
 
-fn copies<B: EngineFactory>(bench: &B, folder: &Path) {
-    let engine = bench.fresh(EngineKind::State, &folder.join("e"));
+fn checkpoint_copies<B: EngineFactory>(factory: &B, dir: &Path) {
+    let engine = factory.fresh(EngineKind::State, &dir.join("e"));
     put(&engine, Family::Inodes, &[("a", "1"), ("b", "1")]);
     engine.flush().expect("it settles");
     put(&engine, Family::Meta, &[("applied", "1")]);
-    let path = folder.join("copy");
+    let path = dir.join("copy");
     engine.checkpoint(&path).expect("a checkpoint is made");
     put(&engine, Family::Inodes, &[("a", "2"), ("c", "2")]);
     let copy = engine.open_copy(&path).expect("a copy is opened");
@@ -246,26 +249,34 @@ fn copies<B: EngineFactory>(bench: &B, folder: &Path) {
     assert_eq!(applied.expect("a copy is read"), Some(b"1".to_vec()));
     assert_eq!(get(&engine, Family::Inodes, "a").as_deref(), Some("2"));
     drop(copy);
-    assert!(engine.open_copy(&folder.join("nowhere")).is_err());
-    // It is still one from which an engine can be restored.
+    assert!(engine.open_copy(&dir.join("nowhere")).is_err());
+    // Opening the checkpoint must leave it usable for a restore.
     engine.restore(&path).expect("the copy is as it was");
     assert_eq!(keys(&engine, Family::Inodes, Scan::all()), "a b");
 }
 
-fn refusals<B: EngineFactory>(bench: &B, folder: &Path) {
-    let engine = bench.fresh(EngineKind::Log, &folder.join("e"));
-    let refused = |error| matches!(error, EngineError::NoSuchFamily { .. });
-    assert!(engine.get(Family::Inodes, b"a").is_err_and(refused));
-    assert!(engine.approximate_size(Family::Inodes).is_err_and(refused));
+fn unknown_families<B: EngineFactory>(factory: &B, dir: &Path) {
+    let engine = factory.fresh(EngineKind::Log, &dir.join("e"));
+    let is_no_such_family = |error| matches!(error, EngineError::NoSuchFamily { .. });
+    assert!(
+        engine
+            .get(Family::Inodes, b"a")
+            .is_err_and(is_no_such_family)
+    );
+    assert!(
+        engine
+            .approximate_size(Family::Inodes)
+            .is_err_and(is_no_such_family)
+    );
     assert!(
         engine
             .scan_to_vec(Family::Inodes, Scan::all())
-            .is_err_and(refused)
+            .is_err_and(is_no_such_family)
     );
     let mut batch = Batch::new();
     batch.put(Family::Log, "a", "1");
     batch.put(Family::Inodes, "a", "1");
     let written = engine.write(batch, Durability::Buffered);
-    assert!(written.is_err_and(refused));
+    assert!(written.is_err_and(is_no_such_family));
     assert_eq!(get(&engine, Family::Log, "a"), None);
 }

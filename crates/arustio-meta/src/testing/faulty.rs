@@ -1,7 +1,7 @@
-//! An engine that fails at a chosen write, before or after the write took effect.
+//! An engine wrapper that fails a chosen write, either before or after the write takes effect.
 //!
-//! One [`FaultPlan`] is shared by every engine of a server, so that "the n-th write" counts
-//! across them and a crash test can stop at each boundary in turn.
+//! All engines of a server share one [`FaultPlan`]. Writes are therefore numbered across engines,
+//! and a crash test can inject a failure at every write boundary.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,16 +11,16 @@ use parking_lot::Mutex;
 
 use crate::engine::{Batch, Durability, EngineError, EngineKind, Family, KvEngine, Scan, Visit};
 
-/// What happens to the write that fails.
+/// Whether an injected failure happens before or after the write takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteFault {
-    /// It never reached the engine.
+    /// The write fails without reaching the engine.
     Before,
-    /// It took effect, but the caller learns of a failure.
+    /// The write takes effect, but the caller receives an error.
     After,
 }
 
-/// When to fail. Syncs and restores count as writes.
+/// Specifies which write of a [`FaultyEngine`] fails. Syncs and restores count as writes.
 #[derive(Debug, Default)]
 pub struct FaultPlan {
     plan: Mutex<Plan>,
@@ -33,35 +33,36 @@ struct Plan {
 }
 
 impl FaultPlan {
-    /// Fails the write with this number (the first is 1) and every later one.
+    /// Makes write number `write` (counting from 1) and all later writes fail.
     pub fn fail_at(&self, write: u64, fault: WriteFault) {
         self.plan.lock().fail = Some((write, fault));
     }
 
-    /// Whether a write has failed.
-    pub fn struck(&self) -> bool {
+    /// Returns `true` if a failure has been injected.
+    pub fn has_triggered(&self) -> bool {
         let plan = self.plan.lock();
-        plan.fail.is_some_and(|(at, _)| plan.writes >= at)
+        plan.fail
+            .is_some_and(|(first_failing, _)| plan.writes >= first_failing)
     }
 
-    /// Writes so far, failed ones included.
+    /// Returns the number of writes attempted so far, including failed ones.
     pub fn writes(&self) -> u64 {
         self.plan.lock().writes
     }
 
-    fn next(&self) -> Option<WriteFault> {
+    fn next_write_fault(&self) -> Option<WriteFault> {
         let mut plan = self.plan.lock();
         plan.writes += 1;
-        let (at, fault) = plan.fail?;
+        let (first_failing, fault) = plan.fail?;
         match plan.writes {
-            write if write == at => Some(fault),
-            write if write > at => Some(WriteFault::Before),
+            write if write == first_failing => Some(fault),
+            write if write > first_failing => Some(WriteFault::Before),
             _ => None,
         }
     }
 }
 
-/// An engine whose writes fail by plan.
+/// An engine wrapper whose writes fail according to a [`FaultPlan`].
 #[derive(Debug)]
 pub struct FaultyEngine<E> {
     inner: Arc<E>,
@@ -69,21 +70,24 @@ pub struct FaultyEngine<E> {
 }
 
 impl<E: KvEngine> FaultyEngine<E> {
-    /// Wraps an engine; several may share their faults.
+    /// Wraps `inner`. Several engines may share the same fault plan.
     pub fn new(inner: Arc<E>, faults: Arc<FaultPlan>) -> Self {
         Self { inner, faults }
     }
 
-    fn faulty<T>(&self, call: impl FnOnce(&E) -> Result<T, EngineError>) -> Result<T, EngineError> {
-        match self.faults.next() {
+    fn with_faults<T>(
+        &self,
+        call: impl FnOnce(&E) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        match self.faults.next_write_fault() {
             None => call(&self.inner),
-            Some(WriteFault::Before) => Err(injected()),
-            Some(WriteFault::After) => call(&self.inner).and_then(|_| Err(injected())),
+            Some(WriteFault::Before) => Err(injected_error()),
+            Some(WriteFault::After) => call(&self.inner).and_then(|_| Err(injected_error())),
         }
     }
 }
 
-fn injected() -> EngineError {
+fn injected_error() -> EngineError {
     EngineError::Io {
         action: "write",
         path: PathBuf::from("faulty engine"),
@@ -119,11 +123,11 @@ impl<E: KvEngine> KvEngine for FaultyEngine<E> {
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
-        self.faulty(|engine| engine.write(batch, durability))
+        self.with_faults(|engine| engine.write(batch, durability))
     }
 
     fn make_durable(&self) -> Result<(), EngineError> {
-        self.faulty(E::make_durable)
+        self.with_faults(E::make_durable)
     }
 
     fn durable_index(&self) -> u64 {
@@ -139,7 +143,7 @@ impl<E: KvEngine> KvEngine for FaultyEngine<E> {
     }
 
     fn restore(&self, from: &Path) -> Result<(), EngineError> {
-        self.faulty(|engine| engine.restore(from))
+        self.with_faults(|engine| engine.restore(from))
     }
 
     fn open_copy(&self, from: &Path) -> Result<Box<dyn KvEngine>, EngineError> {

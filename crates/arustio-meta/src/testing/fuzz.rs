@@ -1,7 +1,7 @@
-//! What no bytes may do to the records of the state engine, for a fuzzer and for tests.
+//! Fuzz target for the record decoders of the state engine, also used by property tests.
 //!
-//! The first byte says which record the others are taken for. Panics where one is decoded
-//! that does not decode to the same again.
+//! The first input byte selects the record type, and the rest is decoded as that type. The target
+//! panics if a decoded record does not survive an encode-decode round trip.
 
 use std::fmt::Debug;
 
@@ -16,7 +16,8 @@ use crate::engine::record::{
 };
 use crate::state_machine::Applied;
 
-/// Records as they are stored.
+/// Decodes `bytes` as a stored record of the type selected by the first byte. Panics if the record
+/// does not round-trip.
 pub fn records(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else {
         return;
@@ -45,7 +46,7 @@ fn record<R: Record + PartialEq + Debug>(bytes: &[u8]) {
     }
 }
 
-/// The two ways to read an inode agree.
+/// Checks that `InodeRecord` and `InodeView` decode `bytes` identically.
 fn inode(bytes: &[u8]) {
     record::<InodeRecord>(bytes);
     let viewed = InodeView::decode_stored(bytes).ok().map(InodeRecord::from);
@@ -72,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn every_seed_is_sound() {
+    fn every_corpus_seed_round_trips() {
         assert!(seeds().len() > 10);
         seeds().iter().for_each(|seed| records(seed));
     }
@@ -81,7 +82,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(5000))]
 
         #[test]
-        fn damaged_records_are_refused_or_sound(
+        fn corrupt_records_are_rejected_or_round_trip(
             seed in select(seeds()),
             damage in vec((any::<Index>(), any::<u8>()), 0..6),
             cut in any::<Index>(),
@@ -99,7 +100,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_refused_or_sound(bytes in vec(any::<u8>(), 0..200), kind in 0..11u8) {
+        fn arbitrary_bytes_are_rejected_or_round_trip(bytes in vec(any::<u8>(), 0..200), kind in 0..11u8) {
             records(&[&[kind], &bytes[..]].concat());
         }
     }

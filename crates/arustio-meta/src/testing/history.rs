@@ -1,88 +1,90 @@
-//! Whether a history of calls is linearizable: whether some order of them explains every
-//! answer and keeps calls that did not overlap in their order (Wing and Gong's search, with
-//! Lowe's memory of situations that were tried).
+//! A linearizability checker for histories of namespace calls.
 //!
-//! A history is about a few names that calls may connect; histories of names that nothing
-//! connects are checked apart, so that the search stays small. What a call did whose
-//! answer never came is unknown: it may have taken effect at any time since it was called,
-//! or may never do so.
+//! A history is linearizable if some sequential order of its calls explains every result and
+//! preserves the order of calls that did not overlap. The checker uses Wing and Gong's search with
+//! Lowe's memoization of visited states.
+//!
+//! Each history covers a few names that calls such as rename can relate to each other. Unrelated
+//! names go into separate histories to keep the search small. A call that got no response is in
+//! doubt: it may take effect at any time after its invocation, or never.
 
 use std::collections::HashSet;
 
-/// Most calls of one history: the set of those that are placed is one number.
+/// Maximum number of calls in one history. The set of linearized calls is a `u128` bitmask.
 pub const MAX_EVENTS: usize = 128;
 
-/// What was asked for, of names by their number. A token stands for what a name leads to.
+/// An operation in a history. Names are identified by index, and a token of type `T` identifies the
+/// file or directory that a name refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Call<T> {
-    /// The name must be free, and leads to this from then on.
+    /// Creates the name with the given token. The name must not exist.
     Create(usize, T),
-    /// The name leads to this from then on, whatever it led to.
+    /// Sets the name to the given token, whether or not the name exists.
     Write(usize, T),
-    /// What does the name lead to?
+    /// Reads the token of the name.
     Stat(usize),
-    /// Which names are there?
+    /// Lists the names that exist.
     List,
-    /// The name goes.
+    /// Deletes the name.
     Delete(usize),
-    /// The first name goes, the second leads where it led; the second must be free.
+    /// Renames the first name to the second, which must not exist.
     Rename(usize, usize),
-    /// As before, and what the second led to is replaced.
+    /// Renames the first name to the second, replacing the second if it exists.
     Replace(usize, usize),
 }
 
-/// What came of it.
+/// The result of a [`Call`], as observed by the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallOutcome<T> {
-    /// It was done.
+    /// The modification succeeded.
     Done,
-    /// The name leads there.
+    /// A stat found the name, with this token.
     Seen(T),
-    /// These names are there.
+    /// A listing returned these names.
     Listed(Vec<usize>),
-    /// There is no such name.
+    /// The name does not exist.
     NotFound,
-    /// The name is taken.
+    /// The name already exists.
     Exists,
-    /// It was certainly not done, for a reason that says nothing about the names.
-    Nothing,
-    /// Nobody knows.
+    /// The call definitely had no effect, and its failure reveals nothing about the names.
+    NoEffect,
+    /// The call is in doubt: it may or may not have taken effect.
     Unknown,
 }
 
-/// A call and its answer, in the time of a counter.
+/// One call in a history, with its result and logical timestamps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event<T> {
-    /// What was asked for.
+    /// The operation that was invoked.
     pub call: Call<T>,
-    /// What came of it.
-    pub answer: CallOutcome<T>,
-    /// When it was called.
+    /// The result that the client observed.
+    pub outcome: CallOutcome<T>,
+    /// Logical time at which the call was invoked.
     pub called: u64,
-    /// When the answer came.
+    /// Logical time at which the call returned.
     pub returned: u64,
 }
 
-/// What a search has found.
+/// The result of a linearizability check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is an order.
+    /// Some sequential order explains the history.
     Linearizable,
-    /// There is none.
-    Not,
-    /// The search was given up.
+    /// No sequential order explains the history.
+    NotLinearizable,
+    /// The history was too long, or the search reached its limit.
     Undecided,
 }
 
 type State<T> = Vec<Option<T>>;
 
-/// The state after an event, if it could have been answered so in this state.
+/// Returns the state after `event`, or `None` if the event's result is impossible in `state`.
 fn apply<T: Copy + PartialEq>(state: &State<T>, event: &Event<T>) -> Option<State<T>> {
     let mut next = state.clone();
-    let unknown = event.answer == CallOutcome::Unknown;
-    let done = event.answer == CallOutcome::Done || unknown;
-    let fits = match (event.call, &event.answer) {
-        (_, CallOutcome::Nothing) => true,
+    let unknown = event.outcome == CallOutcome::Unknown;
+    let done = event.outcome == CallOutcome::Done || unknown;
+    let is_consistent = match (event.call, &event.outcome) {
+        (_, CallOutcome::NoEffect) => true,
         (Call::Create(at, token), _) if done => next[at].replace(token).is_none(),
         (Call::Create(at, _), CallOutcome::Exists) => state[at].is_some(),
         (Call::Write(at, token), _) if done => {
@@ -92,8 +94,8 @@ fn apply<T: Copy + PartialEq>(state: &State<T>, event: &Event<T>) -> Option<Stat
         (Call::Stat(at), CallOutcome::Seen(token)) => state[at] == Some(*token),
         (Call::Stat(at), CallOutcome::NotFound) => state[at].is_none(),
         (Call::List, CallOutcome::Listed(names)) => {
-            let there = (0..state.len()).filter(|at| state[*at].is_some());
-            there.eq(names.iter().copied())
+            let existing = (0..state.len()).filter(|at| state[*at].is_some());
+            existing.eq(names.iter().copied())
         }
         (Call::Delete(at), _) if done => next[at].take().is_some(),
         (Call::Delete(at), CallOutcome::NotFound) => state[at].is_none(),
@@ -108,55 +110,61 @@ fn apply<T: Copy + PartialEq>(state: &State<T>, event: &Event<T>) -> Option<Stat
         (Call::Rename(_, to), CallOutcome::Exists) => state[to].is_some(),
         _ => false,
     };
-    fits.then_some(next)
+    is_consistent.then_some(next)
 }
 
-/// Searches for an order in at most so many situations; tries none twice.
-pub fn check<T>(names: usize, events: &[Event<T>], most: usize) -> Verdict
+/// Checks whether `events`, a history over `names` names, is linearizable. Visits at most
+/// `max_states` distinct search states, each only once.
+pub fn check<T>(names: usize, events: &[Event<T>], max_states: usize) -> Verdict
 where
     T: Copy + PartialEq + Eq + std::hash::Hash,
 {
-    let tells = |event: &&Event<T>| {
-        let asks = matches!(event.call, Call::Stat(_) | Call::List);
-        event.answer != CallOutcome::Nothing && !(asks && event.answer == CallOutcome::Unknown)
+    let is_informative = |event: &&Event<T>| {
+        let is_read = matches!(event.call, Call::Stat(_) | Call::List);
+        event.outcome != CallOutcome::NoEffect
+            && !(is_read && event.outcome == CallOutcome::Unknown)
     };
-    let mut events: Vec<Event<T>> = events.iter().filter(tells).cloned().collect();
+    let mut events: Vec<Event<T>> = events.iter().filter(is_informative).cloned().collect();
     for event in &mut events {
-        if event.answer == CallOutcome::Unknown {
+        if event.outcome == CallOutcome::Unknown {
             event.returned = u64::MAX;
         }
     }
     if events.len() > MAX_EVENTS {
         return Verdict::Undecided;
     }
-    let must = |i: usize| u128::from(events[i].answer != CallOutcome::Unknown) << i;
-    let needed: u128 = (0..events.len()).map(must).sum();
-    let mut tried = HashSet::new();
-    let mut open = vec![(0u128, vec![None; names])];
-    while let Some((done, state)) = open.pop() {
-        if done & needed == needed {
+    let required_bit = |i: usize| u128::from(events[i].outcome != CallOutcome::Unknown) << i;
+    let required: u128 = (0..events.len()).map(required_bit).sum();
+    let mut visited = HashSet::new();
+    let mut stack = vec![(0u128, vec![None; names])];
+    while let Some((linearized, state)) = stack.pop() {
+        if linearized & required == required {
             return Verdict::Linearizable;
         }
-        if !tried.insert((done, state.clone())) {
+        if !visited.insert((linearized, state.clone())) {
             continue;
         }
-        if tried.len() > most {
+        if visited.len() > max_states {
             return Verdict::Undecided;
         }
-        let left = || (0..events.len()).filter(|i| done & (1 << i) == 0);
-        // Whoever was called after another one had returned comes after it.
-        let bound = left().map(|i| events[i].returned).min().unwrap_or(u64::MAX);
-        // The earliest comes off the stack first.
-        for i in left().filter(|i| events[*i].called <= bound).rev() {
+        let remaining = || (0..events.len()).filter(|i| linearized & (1 << i) == 0);
+        // A call invoked after another one returned must be linearized after it.
+        let bound = remaining()
+            .map(|i| events[i].returned)
+            .min()
+            .unwrap_or(u64::MAX);
+        // Push in reverse, so that the earliest call is popped first.
+        for i in remaining().filter(|i| events[*i].called <= bound).rev() {
             if let Some(next) = apply(&state, &events[i]) {
-                open.push((done | 1 << i, next));
+                stack.push((linearized | 1 << i, next));
             }
         }
     }
-    Verdict::Not
+    Verdict::NotLinearizable
 }
 
-/// Whether there is an order; the history is small enough to be decided.
+/// Returns `true` if `events` is linearizable. The search is unbounded, so use this only for small
+/// histories.
 pub fn linearizable<T>(names: usize, events: &[Event<T>]) -> bool
 where
     T: Copy + PartialEq + Eq + std::hash::Hash,
@@ -168,26 +176,26 @@ where
 mod tests {
     use super::*;
 
-    fn event(call: Call<u8>, answer: CallOutcome<u8>, called: u64, returned: u64) -> Event<u8> {
+    fn event(call: Call<u8>, outcome: CallOutcome<u8>, called: u64, returned: u64) -> Event<u8> {
         Event {
             call,
-            answer,
+            outcome,
             called,
             returned,
         }
     }
 
     #[test]
-    fn an_acknowledged_name_that_is_not_seen_is_no_history() {
-        let made = event(Call::Create(0, 1), CallOutcome::Done, 0, 1);
+    fn missing_an_acknowledged_create_is_not_linearizable() {
+        let created = event(Call::Create(0, 1), CallOutcome::Done, 0, 1);
         let missed = |called| event(Call::Stat(0), CallOutcome::NotFound, called, 3);
-        assert!(!linearizable(1, &[made.clone(), missed(2)]));
-        // While it is being made both are possible.
-        assert!(linearizable(1, &[made, missed(0)]));
+        assert!(!linearizable(1, &[created.clone(), missed(2)]));
+        // A stat that overlaps the create may or may not see the name.
+        assert!(linearizable(1, &[created, missed(0)]));
     }
 
     #[test]
-    fn a_name_that_comes_back_is_no_history() {
+    fn a_name_reappearing_after_rename_is_not_linearizable() {
         let events = [
             event(Call::Create(0, 1), CallOutcome::Done, 0, 1),
             event(Call::Rename(0, 1), CallOutcome::Done, 2, 3),
@@ -199,25 +207,25 @@ mod tests {
     }
 
     #[test]
-    fn a_call_without_an_answer_may_take_effect_late_or_never_but_not_twice() {
-        let lost = event(Call::Create(0, 1), CallOutcome::Unknown, 0, 1);
-        let stat = |answer, called| event(Call::Stat(0), answer, called, called + 1);
+    fn in_doubt_call_may_take_effect_late_or_never_but_not_twice() {
+        let in_doubt = event(Call::Create(0, 1), CallOutcome::Unknown, 0, 1);
+        let stat = |outcome, called| event(Call::Stat(0), outcome, called, called + 1);
         let seen = || stat(CallOutcome::Seen(1), 8);
         assert!(linearizable(
             1,
-            &[lost.clone(), stat(CallOutcome::NotFound, 4)]
+            &[in_doubt.clone(), stat(CallOutcome::NotFound, 4)]
         ));
-        let late = [lost.clone(), stat(CallOutcome::NotFound, 4), seen()];
+        let late = [in_doubt.clone(), stat(CallOutcome::NotFound, 4), seen()];
         assert!(linearizable(1, &late));
-        let gone = event(Call::Delete(0), CallOutcome::Done, 5, 6);
+        let deleted = event(Call::Delete(0), CallOutcome::Done, 5, 6);
         assert!(!linearizable(
             1,
-            &[stat(CallOutcome::Seen(1), 2), lost, gone, seen()]
+            &[stat(CallOutcome::Seen(1), 2), in_doubt, deleted, seen()]
         ));
     }
 
     #[test]
-    fn a_list_sees_one_instant() {
+    fn a_listing_is_atomic() {
         let events = [
             event(Call::Create(0, 1), CallOutcome::Done, 0, 1),
             event(Call::Replace(0, 1), CallOutcome::Done, 2, 9),

@@ -1,8 +1,8 @@
-//! The smallest state machine that shows a lost or a repeated command: lists of numbers.
+//! A minimal state machine that exposes lost or duplicated commands.
 //!
-//! A command appends a number to a list; its outcome is the length that the list has
-//! then. Requests of a session are remembered for ever, so a repeated one gets its old
-//! outcome. Everything lies in the family `inodes` of a state engine.
+//! The state is a set of lists of numbers. A command appends a number to a list, and its outcome is
+//! the list's new length. Outcomes of session requests are recorded permanently, so a retry returns
+//! the original outcome. The lists are stored in the `inodes` family of a state engine.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -17,40 +17,41 @@ use crate::state_machine::{
     StateMachineError,
 };
 
-const APPLIED: &[u8] = b"applied";
-const MEMBERS: &[u8] = b"members";
+const APPLIED_KEY: &[u8] = b"applied";
+const MEMBERS_KEY: &[u8] = b"members";
 
-/// Appends a number to a list.
+/// A command that appends a number to one of the lists of a [`Register`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Append {
-    /// Which list.
+    /// ID of the list to append to.
     pub list: u8,
-    /// What is appended.
+    /// The number to append.
     pub number: u64,
 }
 
-/// Lists of numbers over a state engine.
+/// A test state machine that stores lists of numbers in a state engine.
 #[derive(Debug)]
 pub struct Register {
     engine: Arc<dyn KvEngine>,
     applied: Applied,
-    knows: FeatureLevel,
+    supported_level: FeatureLevel,
 }
 
 impl Register {
-    /// Opens what an engine holds.
+    /// Opens the register stored in `engine`. Fails if the applied position cannot be read.
     pub fn open(engine: Arc<dyn KvEngine>) -> Result<Self, StateMachineError> {
         let applied = read_applied(engine.as_ref())?;
         Ok(Self {
             engine,
             applied,
-            knows: FeatureLevel::FIRST,
+            supported_level: FeatureLevel::FIRST,
         })
     }
 
-    /// Another release is installed. From the second level on a number is appended as its tenfold.
-    pub fn learn(&mut self, knows: FeatureLevel) {
-        self.knows = knows;
+    /// Simulates an upgrade to a release that supports `supported_level`. From the second feature
+    /// level on, numbers are multiplied by 10 before they are appended.
+    pub fn upgrade(&mut self, supported_level: FeatureLevel) {
+        self.supported_level = supported_level;
     }
 }
 
@@ -76,11 +77,11 @@ impl StateMachine for Register {
         let mut overlay = Overlay::new(self.engine.as_ref());
         let mut outcomes = Vec::with_capacity(entries.len());
         for entry in entries {
-            if entry.level > self.knows {
+            if entry.level > self.supported_level {
                 return Err(StateMachineError::NewerFormat {
                     what: "an entry",
                     found: entry.level.get(),
-                    supported: self.knows.get(),
+                    supported: self.supported_level.get(),
                 });
             }
             let factor = if entry.level > FeatureLevel::FIRST {
@@ -94,7 +95,7 @@ impl StateMachine for Register {
             };
             outcomes.push(outcome);
             if let Some(members) = entry.members {
-                overlay.put(Family::Meta, MEMBERS, members.to_vec());
+                overlay.put(Family::Meta, MEMBERS_KEY, members.to_vec());
             }
         }
         if let Some(last) = entries.last() {
@@ -107,7 +108,7 @@ impl StateMachine for Register {
                 self.applied.position.term,
                 self.applied.time.millis(),
             ];
-            overlay.put(Family::Meta, APPLIED, encode_list(&numbers));
+            overlay.put(Family::Meta, APPLIED_KEY, encode_list(&numbers));
         }
         self.engine
             .write(overlay.into_batch(), Durability::Buffered)?;
@@ -129,7 +130,7 @@ impl StateMachine for Register {
     }
 
     fn members(&self) -> Result<Option<Vec<u8>>, StateMachineError> {
-        Ok(self.engine.get(Family::Meta, MEMBERS)?)
+        Ok(self.engine.get(Family::Meta, MEMBERS_KEY)?)
     }
 
     fn hash(&self) -> Option<u128> {
@@ -166,15 +167,15 @@ fn append(
     payload: &[u8],
     factor: u64,
 ) -> Result<u64, StateMachineError> {
-    let (&[list], rest) = payload.split_first_chunk().ok_or_else(damaged)?;
-    let (number, request) = rest.split_first_chunk::<8>().ok_or_else(damaged)?;
+    let (&[list], rest) = payload.split_first_chunk().ok_or_else(corruption_error)?;
+    let (number, request) = rest.split_first_chunk::<8>().ok_or_else(corruption_error)?;
     let number = u64::from_be_bytes(*number).wrapping_mul(factor);
     if request.ends_with(&[0; 8]) {
         return append_number(overlay, list, number);
     }
     if let Some(outcome) = overlay.get(Family::Sessions, request)? {
         let recorded = decode_list(&outcome)?;
-        return recorded.first().copied().ok_or_else(damaged);
+        return recorded.first().copied().ok_or_else(corruption_error);
     }
     let outcome = append_number(overlay, list, number)?;
     overlay.put(Family::Sessions, request, encode_list(&[outcome]));
@@ -194,7 +195,7 @@ fn append_number(
 }
 
 fn read_applied(engine: &dyn KvEngine) -> Result<Applied, StateMachineError> {
-    let Some(bytes) = engine.get(Family::Meta, APPLIED)? else {
+    let Some(bytes) = engine.get(Family::Meta, APPLIED_KEY)? else {
         return Ok(Applied::default());
     };
     match decode_list(&bytes)?.as_slice() {
@@ -202,7 +203,7 @@ fn read_applied(engine: &dyn KvEngine) -> Result<Applied, StateMachineError> {
             position: LogPosition::new(*index, *term),
             time: ReplicatedTime::from_millis(*time),
         }),
-        _ => Err(damaged()),
+        _ => Err(corruption_error()),
     }
 }
 
@@ -213,12 +214,12 @@ fn encode_list(numbers: &[u64]) -> Vec<u8> {
 fn decode_list(bytes: &[u8]) -> Result<Vec<u64>, StateMachineError> {
     let (numbers, rest) = bytes.as_chunks::<8>();
     if !rest.is_empty() {
-        return Err(damaged());
+        return Err(corruption_error());
     }
     Ok(numbers.iter().map(|n| u64::from_be_bytes(*n)).collect())
 }
 
-fn damaged() -> StateMachineError {
+fn corruption_error() -> StateMachineError {
     StateMachineError::Corrupt {
         what: "a register",
         detail: "its length is wrong".to_owned(),

@@ -1,36 +1,38 @@
-//! Whole groups played from a seed: synchronous members over disks that crash, a network
-//! that loses, doubles and reorders, clients that repeat, and an object store whose
-//! requests travel on after their sender has died.
+//! Deterministic simulation of a Raft group, its clients and an object store.
+//!
+//! Members run synchronously on disks that lose unsynced writes in a crash. The network drops,
+//! duplicates and reorders messages. Clients retry, and their requests to the object store can
+//! still execute after the client has died.
 //!
 //! ```text
-//!  clients --requests--> members (the real ones, over the real namespace) --> truth
-//!     |                     ^ messages, snapshots, crashes, clocks, changes     |
-//!     +--- requests ---> store <------------------- judged by ------------------+
+//!  clients --requests--> members (real Raft and namespace code) --> reference replica
+//!     |                     ^ messages, snapshots, faults, membership changes   |
+//!     +--- requests ---> store <---------------- checked against ---------------+
 //! ```
 //!
-//! Everything happens on one calendar of virtual time; every chance comes from one seed,
-//! so the same seed gives the same [`Report::trace`] and a failure can be replayed with
-//! every line of what happened. Faults come until enough has been done (at least 1,000
-//! steps, 100 calls and 10 faults); then they stop, and everything must heal: a leader,
-//! all members level, everybody answered, everything owed done, namespace and store
-//! equal. The invariants are asked after each step, the histories of what clients saw at
+//! All events go through one queue in virtual time, and all randomness comes from one seed. The
+//! same seed therefore yields the same [`Report::trace`], and a failure can be replayed with a full
+//! event log. Faults are injected until the run has done enough work (at least 1,000 steps, 100
+//! calls and 10 faults). Then they stop and the system must recover: a leader is elected, all
+//! members catch up, every request gets a response, all pending operations complete, and the
+//! namespace matches the store. Invariants are checked after every step, and client histories at
 //! the end.
 //!
-//! What it deliberately does not play: the transport's bytes, RocksDB, directories under
-//! a mount, and stores that disobey conditions.
+//! Deliberately not simulated: the transport's wire format, RocksDB, directories under a mount, and
+//! stores that ignore preconditions.
 
-mod calendar;
 mod client;
-mod flavour;
+mod event_queue;
+pub mod faults;
+mod histories;
 mod invariants;
 mod network;
-mod oracle;
+mod observed;
 mod port;
+mod profile;
+mod reference;
 mod server;
 mod store;
-pub mod tally;
-mod truth;
-mod watched;
 mod world;
 
 #[cfg(test)]
@@ -39,27 +41,27 @@ mod tests;
 use std::fmt;
 use std::time::Duration;
 
-pub use invariants::Finding;
-pub use tally::Tally;
+pub use faults::SimFaultCounts;
+pub use invariants::InvariantViolation;
 
 use crate::testing::Mutation;
-use flavour::Flavour;
+use profile::Profile;
 use world::World;
 
-/// Calls of clients in a seed, at least.
-pub const OPERATIONS: u64 = 100;
-/// Faults from the schedule of a seed, at least.
-pub const FAULTS: u64 = 10;
+/// Minimum number of client calls recorded in histories per seed.
+pub const MIN_CALLS: u64 = 100;
+/// Minimum number of scheduled faults per seed.
+pub const MIN_FAULTS: u64 = 10;
 
-/// What is played.
+/// Parameters of a simulation run.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
-    /// Members that found the group, 3 or 5; unset: three for even seeds, five for odd.
+    /// Number of initial members, 3 or 5. `None` means 3 for even seeds and 5 for odd seeds.
     pub peers: Option<u8>,
-    /// Steps before the faults may stop.
+    /// Minimum number of steps before fault injection stops.
     pub steps: u64,
-    /// A rule that is broken, to see who notices.
-    pub broken: Option<Mutation>,
+    /// A deliberate bug to inject, to verify that an invariant check catches it.
+    pub mutation: Option<Mutation>,
 }
 
 impl Default for Setup {
@@ -67,45 +69,45 @@ impl Default for Setup {
         Self {
             peers: None,
             steps: 1_500,
-            broken: None,
+            mutation: None,
         }
     }
 }
 
-/// What a seed has shown.
+/// Statistics of a simulation run that passed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// Which.
+    /// The seed of the run.
     pub seed: u64,
-    /// The same for the same seed.
+    /// A hash of the run's execution. The same seed always yields the same hash.
     pub trace: u64,
-    /// Events.
+    /// Number of events processed.
     pub steps: u64,
-    /// Things that clients did.
+    /// Number of operations that clients performed.
     pub operations: u64,
-    /// Those that stand in a history.
+    /// Number of client calls recorded in histories for the linearizability check.
     pub calls: u64,
-    /// Histories that were judged.
+    /// Number of histories recorded for the linearizability check.
     pub histories: u64,
-    /// Histories whose search was given up.
+    /// Number of histories whose linearizability check reached its search limit.
     pub undecided: u64,
-    /// Entries that the group has decided on.
+    /// Number of log entries that the group committed.
     pub entries: u64,
-    /// What went wrong on purpose.
-    pub faults: Tally,
-    /// How long it took, there.
+    /// Number of injected faults of each kind.
+    pub faults: SimFaultCounts,
+    /// Duration of the run in virtual time.
     pub virtual_time: Duration,
 }
 
-/// A seed that found something.
+/// A simulation run that violated an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedSeed {
-    /// Which.
+    /// The seed that reproduces the failure.
     pub seed: u64,
-    /// After so many steps.
+    /// Number of steps executed when the violation was detected.
     pub step: u64,
-    /// What.
-    pub finding: Finding,
+    /// The violation that was detected.
+    pub violation: InvariantViolation,
 }
 
 impl fmt::Display for FailedSeed {
@@ -113,32 +115,32 @@ impl fmt::Display for FailedSeed {
         let Self {
             seed,
             step,
-            finding,
+            violation,
         } = self;
-        write!(f, "seed {seed}, step {step}: {finding}")
+        write!(f, "seed {seed}, step {step}: {violation}")
     }
 }
 
-/// Plays a seed.
+/// Runs the simulation for one seed. Fails at the first invariant violation.
 pub fn run(seed: u64, setup: Setup) -> Result<Report, Box<FailedSeed>> {
-    play(World::new(seed, setup, None), seed)
+    run_world(World::new(seed, setup, None), seed)
 }
 
-/// Plays a seed and tells everything that happens, a line each.
-pub fn tell(
+/// Runs the simulation like [`run`], and passes a line describing each event to `logger`.
+pub fn run_traced(
     seed: u64,
     setup: Setup,
-    teller: &mut dyn FnMut(&str),
+    logger: &mut dyn FnMut(&str),
 ) -> Result<Report, Box<FailedSeed>> {
-    play(World::new(seed, setup, Some(teller)), seed)
+    run_world(World::new(seed, setup, Some(logger)), seed)
 }
 
-fn play(mut world: World<'_>, seed: u64) -> Result<Report, Box<FailedSeed>> {
-    world.play().map_err(|finding| {
+fn run_world(mut world: World<'_>, seed: u64) -> Result<Report, Box<FailedSeed>> {
+    world.run_to_completion().map_err(|violation| {
         Box::new(FailedSeed {
             seed,
             step: world.steps(),
-            finding,
+            violation,
         })
     })
 }

@@ -1,37 +1,38 @@
-//! What commands cost, counted in keys that are read: it does not grow with what happened
-//! before, and work on a tree grows with the tree and not with its square.
+//! Tests of the cost of commands, measured in keys read. The cost must not grow with past activity,
+//! and work on a tree must be linear in its size, not quadratic.
 
 use std::sync::Arc;
 
-use crate::toll::{Purse, Toll};
+use crate::counting_engine::{CountingEngine, ReadCounter};
 use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
 
-/// A world whose reads are counted.
-fn counted() -> (World, Arc<Purse>) {
-    let purse = Arc::new(Purse::default());
-    let paid = Arc::clone(&purse);
-    let world = World::over(Limits::SERVER, |engine| Arc::new(Toll::new(engine, paid)));
-    (world, purse)
+/// Returns a namespace whose engine reads are counted, and the counter.
+fn counting_world() -> (World, Arc<ReadCounter>) {
+    let reads = Arc::new(ReadCounter::default());
+    let engine_reads = Arc::clone(&reads);
+    let world = World::with_wrapper(Limits::SERVER, |engine| {
+        Arc::new(CountingEngine::new(engine, engine_reads))
+    });
+    (world, reads)
 }
 
-/// A mount with so many files in one directory.
-fn mounted(files: usize) -> (World, Arc<Purse>) {
-    let (mut world, purse) = counted();
-    world.hurry("c1 mount /data mem://b");
-    world.hurry("c1 merge /data d/=D");
-    let names: Vec<String> = (0..files).map(|at| format!(" f{at:06}=V")).collect();
+/// Returns a read-counting namespace with a mount that has `files` files in one directory.
+fn mounted(files: usize) -> (World, Arc<ReadCounter>) {
+    let (mut world, reads) = counting_world();
+    world.run_unchecked("c1 mount /data mem://b");
+    world.run_unchecked("c1 merge /data d/=D");
+    let names: Vec<String> = (0..files).map(|index| format!(" f{index:06}=V")).collect();
     for page in names.chunks(1_000) {
         let from = page[0].trim().split('=').next().unwrap();
-        world.hurry(&format!("c1 merge /data/d from={from}{}", page.concat()));
+        world.run_unchecked(&format!("c1 merge /data/d from={from}{}", page.concat()));
     }
-    purse.take();
-    (world, purse)
+    reads.take();
+    (world, reads)
 }
 
-/// Whether the second of two costs is no more than five times the first, for four times the
-/// work.
-fn grows_evenly(cost: impl Fn(usize) -> u64) {
+/// Asserts that four times as many files cost at most five times as much.
+fn assert_linear_cost(cost: impl Fn(usize) -> u64) {
     let (small, large) = (cost(2_000), cost(8_000));
     assert!(
         large <= 5 * small,
@@ -40,23 +41,23 @@ fn grows_evenly(cost: impl Fn(usize) -> u64) {
 }
 
 #[test]
-fn n8_forgetting_a_mount_costs_the_same_for_each_name_however_many_there_are() {
-    grows_evenly(|files| {
-        let (mut world, purse) = mounted(files);
-        world.hurry("c1 unmount /data");
-        // Each command frees some, if enough time has passed.
-        let mut most = purse.take();
-        let mut sum = most;
+fn n8_unmount_cost_is_linear_in_the_number_of_files() {
+    assert_linear_cost(|files| {
+        let (mut world, reads) = mounted(files);
+        world.run_unchecked("c1 unmount /data");
+        // Each command frees some inodes, provided that enough time has passed.
+        let mut max_cost = reads.take();
+        let mut sum = max_cost;
         for _ in 0..=files / Limits::SERVER.max_freed_entries {
-            world.hurry("time +1000");
-            world.hurry("c1 keep");
-            let paid = purse.take();
-            most = most.max(paid);
-            sum += paid;
+            world.run_unchecked("time +1000");
+            world.run_unchecked("c1 keep");
+            let cost = reads.take();
+            max_cost = max_cost.max(cost);
+            sum += cost;
         }
         assert!(
-            most < 10 * Limits::SERVER.max_freed_entries as u64,
-            "one command read {most}"
+            max_cost < 10 * Limits::SERVER.max_freed_entries as u64,
+            "one command read {max_cost}"
         );
         assert_eq!(world.namespace.verify().unwrap().inodes, 2);
         sum
@@ -64,14 +65,14 @@ fn n8_forgetting_a_mount_costs_the_same_for_each_name_however_many_there_are() {
 }
 
 #[test]
-fn p4_removing_a_tree_costs_the_same_for_each_object_however_many_there_are() {
-    grows_evenly(|files| {
-        let (mut world, purse) = mounted(files);
-        let told = world.hurry("c1 rm /data/d r proof=/data/d");
-        let root = told.split("inode ").nth(1).unwrap();
+fn p4_tree_removal_cost_is_linear_in_the_number_of_objects() {
+    assert_linear_cost(|files| {
+        let (mut world, reads) = mounted(files);
+        let response = world.run_unchecked("c1 rm /data/d r proof=/data/d");
+        let root = response.split("inode ").nth(1).unwrap();
         let root = root.split(')').next().unwrap().to_owned();
         loop {
-            let page = world.hurry(&format!("detached {root} limit=500"));
+            let page = world.run_unchecked(&format!("detached {root} limit=500"));
             let inodes = page.lines().filter_map(|line| line.split(' ').next());
             let inodes: Vec<&str> = inodes
                 .filter(|inode| *inode != root && *inode != "more")
@@ -79,50 +80,50 @@ fn p4_removing_a_tree_costs_the_same_for_each_object_however_many_there_are() {
             if inodes.is_empty() {
                 break;
             }
-            world.hurry(&format!("c1 free e1 {}", inodes.join(" ")));
+            world.run_unchecked(&format!("c1 free e1 {}", inodes.join(" ")));
         }
-        world.hurry("c1 finish e1");
-        let paid = purse.take();
+        world.run_unchecked("c1 finish e1");
+        let cost = reads.take();
         assert_eq!(world.run("pending"), "nothing");
-        paid
+        cost
     });
 }
 
-/// What a line costs now, and after much that came and went.
-fn costs_the_same(line: &str, busy: impl Fn(&mut World, usize)) {
-    let (mut world, purse) = mounted(10);
-    for at in 0..10 {
-        busy(&mut world, at);
+/// Asserts that `line` reads about as many keys after 1,500 rounds of `churn` as after 10.
+fn assert_cost_unaffected(line: &str, churn: impl Fn(&mut World, usize)) {
+    let (mut world, reads) = mounted(10);
+    for index in 0..10 {
+        churn(&mut world, index);
     }
-    // The first time may have to look for what is still there.
-    world.hurry(line);
-    purse.take();
-    world.hurry(line);
-    let before = purse.take();
-    for at in 10..1_500 {
-        busy(&mut world, at);
+    // Warm up: the first run may have to scan for the live keys.
+    world.run_unchecked(line);
+    reads.take();
+    world.run_unchecked(line);
+    let before = reads.take();
+    for index in 10..1_500 {
+        churn(&mut world, index);
     }
-    // What went since then is passed by whoever comes next, and not by everybody.
-    world.hurry(line);
-    purse.take();
-    world.hurry(line);
-    let after = purse.take();
+    // Only the next run should have to skip the new tombstones, not every later one.
+    world.run_unchecked(line);
+    reads.take();
+    world.run_unchecked(line);
+    let after = reads.take();
     assert!(
         after <= before + 20,
         "{line}: {before} keys read before, {after} after"
     );
 }
 
-fn write_a_file(world: &mut World, at: usize) {
-    let path = format!("/data/d/new{at:06}");
-    let begun = world.hurry(&format!("c1 begin {path} proof={path}"));
-    let intent = begun.split(' ').nth(1).unwrap().to_owned();
-    world.hurry(&format!("c1 commit {intent} v=N"));
+fn write_a_file(world: &mut World, index: usize) {
+    let path = format!("/data/d/new{index:06}");
+    let response = world.run_unchecked(&format!("c1 begin {path} proof={path}"));
+    let intent = response.split(' ').nth(1).unwrap().to_owned();
+    world.run_unchecked(&format!("c1 commit {intent} v=N"));
 }
 
-fn remove_a_file(world: &mut World, at: usize) {
-    write_a_file(world, at);
-    let removed = world.hurry(&format!("c1 rm /data/d/new{at:06}"));
+fn remove_a_file(world: &mut World, index: usize) {
+    write_a_file(world, index);
+    let removed = world.run_unchecked(&format!("c1 rm /data/d/new{index:06}"));
     let effect = removed
         .lines()
         .nth(1)
@@ -131,28 +132,28 @@ fn remove_a_file(world: &mut World, at: usize) {
         .split(' ')
         .next()
         .unwrap();
-    world.hurry(&format!("c1 finish {effect}"));
+    world.run_unchecked(&format!("c1 finish {effect}"));
 }
 
 #[test]
-fn sessions_that_were_renewed_make_none_slower_to_open() {
-    costs_the_same("c2 open", |world, _| {
-        world.hurry("time +1");
-        world.hurry("c1 keep");
+fn session_renewals_do_not_slow_down_opening_a_session() {
+    assert_cost_unaffected("c2 open", |world, _| {
+        world.run_unchecked("time +1");
+        world.run_unchecked("c1 keep");
     });
 }
 
 #[test]
-fn finished_writes_and_removals_make_nothing_slower_that_looks_for_open_ones() {
-    costs_the_same("pending limit=100", remove_a_file);
-    costs_the_same("c1 merge /data from=x", remove_a_file);
-    costs_the_same("c1 merge /data/d from=x", remove_a_file);
+fn completed_operations_do_not_slow_down_scans_for_pending_ones() {
+    assert_cost_unaffected("pending limit=100", remove_a_file);
+    assert_cost_unaffected("c1 merge /data from=x", remove_a_file);
+    assert_cost_unaffected("c1 merge /data/d from=x", remove_a_file);
 }
 
 #[test]
-fn trees_that_are_gone_make_no_command_slower() {
-    costs_the_same("c1 keep", |world, at| {
-        world.hurry(&format!("c1 mkdir /gone{at}/in parents"));
-        world.hurry(&format!("c1 rm /gone{at} r"));
+fn deleted_trees_do_not_slow_down_later_commands() {
+    assert_cost_unaffected("c1 keep", |world, index| {
+        world.run_unchecked(&format!("c1 mkdir /gone{index}/in parents"));
+        world.run_unchecked(&format!("c1 rm /gone{index} r"));
     });
 }

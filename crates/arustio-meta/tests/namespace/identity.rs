@@ -40,8 +40,8 @@ fn populated(limits: Limits) -> World {
 
 /// Writes a file with extra arguments for `begin` and `commit`, and returns its status.
 fn write(world: &mut World, at: &str, begin: &str, commit: &str) -> FileStatus {
-    let begun = expect(world, &format!("c1 begin {at} proof={at} {begin}"), "begun");
-    let intent = begun.split(' ').nth(1).unwrap();
+    let response = expect(world, &format!("c1 begin {at} proof={at} {begin}"), "begun");
+    let intent = response.split(' ').nth(1).unwrap();
     let version = world.position();
     expect(
         world,
@@ -72,7 +72,7 @@ fn drain(world: &mut World, mut after_step: impl FnMut(&mut World)) {
 fn locate(world: &World, directory: InodeId) -> Result<String, ErrorKind> {
     match world.namespace.query(Query::Locate { directory }).unwrap() {
         QueryResponse::Status(status) => Ok(status.path.to_string()),
-        QueryResponse::Rejected(refusal) => Err(refusal.kind),
+        QueryResponse::Rejected(rejection) => Err(rejection.kind),
         other => panic!("{other:?}"),
     }
 }
@@ -360,7 +360,7 @@ fn n12_queries_check_guards_including_one_on_their_own_path() {
     };
     let response = world.namespace.query(query).unwrap();
     assert!(
-        matches!(response, QueryResponse::Rejected(refusal) if refusal.kind == ErrorKind::Moved)
+        matches!(response, QueryResponse::Rejected(rejection) if rejection.kind == ErrorKind::Moved)
     );
 
     let guard = format!("guard=/data/d@{}", stat(&world, "/data/d").id);
@@ -438,7 +438,7 @@ fn n12_a_state_without_parent_pointers_is_backfilled_when_it_is_opened() {
     // More entries than one batch of the backfill, all sorted before the last directories.
     for page in 0..11 {
         let files: String = (0..1_000).map(|n| format!(" f{page:02}{n:03}=V")).collect();
-        world.hurry(&format!("c1 merge /data from=f{page:02}{files}"));
+        world.run_unchecked(&format!("c1 merge /data from=f{page:02}{files}"));
     }
     let expected = world.namespace.state_hash();
     let paths = ["/data", "/data/d", "/data/d/s"];

@@ -1,4 +1,5 @@
-//! The rules of the namespace, on an engine in memory: no clock, no disk, no other member.
+//! Tests of the namespace state machine on the in-memory engine, without a real clock, a disk or
+//! Raft.
 
 #![expect(
     clippy::unwrap_used,
@@ -7,10 +8,10 @@
 )]
 
 mod costs;
+mod counting_engine;
+mod guarantees;
 mod identity;
 mod moves;
-mod promises;
-mod toll;
 mod transcripts;
 mod wire;
 mod world;

@@ -1,6 +1,6 @@
-//! Moves and removals of whole directories, carried out against a store, one effect after the
-//! other in any order: at every moment each name leads to an object that is there, and in the
-//! end nothing is left where it was (N4, P3, U1).
+//! Property tests for renaming and deleting whole directories. The effects are executed against a
+//! model store, one at a time and in any order. After every step each file must refer to an
+//! existing object, and at the end no object may remain at its old key (N4, P3, U1).
 
 use std::collections::BTreeMap;
 
@@ -12,40 +12,41 @@ use arustio_types::{FsPath, Source};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// A store, and a client who does what he owes it.
+/// A namespace, a model object store and a client that executes the pending effects.
 #[derive(Debug)]
-struct House {
+struct Harness {
     world: World,
-    /// Identities by key.
+    /// The store's contents: the version of each object, by key.
     objects: BTreeMap<String, String>,
     written: u32,
-    /// The version that a version is a copy of.
+    /// Maps the version of each copied object to the version that it was copied from.
     copied_from: BTreeMap<String, String>,
-    /// Effects as they were told: their name, and what they are.
-    owed: BTreeMap<String, String>,
+    /// The pending effects: the text description of each, by effect ID.
+    pending: BTreeMap<String, String>,
 }
 
-impl House {
-    /// Two levels of directories, some with markers, under `/data/d`.
+impl Harness {
+    /// Creates `files` files in two levels of directories under `/data/d`. Some of the directories
+    /// have markers.
     fn new(limits: Limits, files: usize) -> Self {
-        let mut house = Self {
+        let mut harness = Self {
             world: World::with(limits),
             objects: BTreeMap::new(),
             written: 0,
             copied_from: BTreeMap::new(),
-            owed: BTreeMap::new(),
+            pending: BTreeMap::new(),
         };
-        house.world.run("c1 mount /data mem://b");
+        harness.world.run("c1 mount /data mem://b");
         for dir in ["d/", "d/s/", "d/s/deep/"] {
-            house.put(dir);
+            harness.put(dir);
         }
         for at in 0..files {
             let dir = ["d/", "d/s/", "d/s/deep/", "d/bare/"][at % 4];
-            house.put(&format!("{dir}f{at}"));
+            harness.put(&format!("{dir}f{at}"));
         }
-        house.put("other");
-        house.look("/data");
-        house
+        harness.put("other");
+        harness.sync("/data");
+        harness
     }
 
     fn put(&mut self, key: &str) -> String {
@@ -55,8 +56,8 @@ impl House {
         version
     }
 
-    /// Lists a directory of the store, and everything below it, into the namespace.
-    fn look(&mut self, dir: &str) {
+    /// Recursively lists `dir` in the store and merges the listings into the namespace.
+    fn sync(&mut self, dir: &str) {
         let prefix = dir.trim_start_matches("/data").trim_start_matches('/');
         let prefix = match prefix {
             "" => String::new(),
@@ -82,8 +83,8 @@ impl House {
             let entries = names.range(from.clone()..).map(|(_, entry)| entry.as_str());
             let entries: Vec<&str> = entries.collect();
             let line = format!("c1 merge {dir} from={from} {}", entries.join(" "));
-            let told = self.world.run(&line);
-            let Some((_, reached)) = told.split_once(", reached ") else {
+            let response = self.world.run(&line);
+            let Some((_, reached)) = response.split_once(", reached ") else {
                 break;
             };
             from = reached.trim_matches('"').to_owned();
@@ -91,43 +92,45 @@ impl House {
         for name in names.keys().filter_map(|name| name.strip_suffix('/')) {
             let below = format!("{dir}/{name}");
             if self.world.run(&format!("stat {below}")).starts_with("dir") {
-                self.look(&below);
+                self.sync(&below);
             }
         }
     }
 
-    /// Runs a line and notes what is owed after it.
+    /// Runs a script line and records the effects in its response.
     fn run(&mut self, line: &str) -> String {
-        let told = self.world.run(line);
-        for effect in told.lines() {
+        let response = self.world.run(line);
+        for effect in response.lines() {
             let effect = effect.trim_start().trim_start_matches("settled; now ");
             let effect = effect.trim_start_matches("claimed ");
-            if let Some((id, what)) = effect.split_once(' ')
+            if let Some((id, description)) = effect.split_once(' ')
                 && id
                     .strip_prefix('e')
                     .is_some_and(|id| id.parse::<u64>().is_ok())
             {
-                self.owed.insert(id.to_owned(), what.to_owned());
+                self.pending.insert(id.to_owned(), description.to_owned());
             }
         }
-        told
+        response
     }
 
-    /// Runs a line as a client does: it finishes what it is told to wait for, which is never a tree.
-    fn insist(&mut self, line: &str) -> String {
+    /// Runs a script line like a real client: executes any effect that blocks it, then retries.
+    /// Asserts that the blocking effect is never a whole-tree operation.
+    fn run_until_unblocked(&mut self, line: &str) -> String {
         loop {
-            let told = self.run(line);
-            let Some(pending) = told.strip_prefix("pending ") else {
-                return told;
+            let response = self.run(line);
+            let Some(blocker) = response.strip_prefix("pending ") else {
+                return response;
             };
-            let (id, _) = pending.split_once(' ').unwrap();
+            let (id, _) = blocker.split_once(' ').unwrap();
             self.run(&format!("c1 claim {id}"));
-            assert!(!self.owed[id].contains("tree"), "{line}: {told}");
-            self.carry_out(id);
+            assert!(!self.pending[id].contains("tree"), "{line}: {response}");
+            self.execute(id);
         }
     }
 
-    /// What a look proves of a path: those names on the way of which the store has nothing.
+    /// Returns the `proof=` arguments that a sync would yield for `key`: one for each path along it
+    /// that has no objects under it in the store.
     fn proofs(&self, key: &str) -> String {
         let ends = key.match_indices('/').map(|(at, _)| at).chain([key.len()]);
         let is_free = |name: &&str| {
@@ -138,30 +141,33 @@ impl House {
         free.flat_map(|name| [" proof=/data/", name]).collect()
     }
 
-    /// Makes the directories above a key.
-    fn make_parents(&mut self, key: &str) {
+    /// Creates the parent directories of `key`.
+    fn create_parents(&mut self, key: &str) {
         let (dir, _) = key.rsplit_once('/').unwrap();
-        // What is finished on the way may leave a prefix empty, which a second look then proves.
-        let made = (0..2).any(|_| {
+        // Executing a blocking effect may empty a prefix. The second attempt can then prove that.
+        let created = (0..2).any(|_| {
             let line = format!("c1 mkdir /data/{dir} parents exist_ok{}", self.proofs(dir));
-            self.insist(&line).starts_with("made")
+            self.run_until_unblocked(&line).starts_with("made")
         });
-        assert!(made, "{dir}");
+        assert!(created, "{dir}");
     }
 
-    /// Makes or replaces a file, under the conditions of a store.
+    /// Creates or replaces a file, checking the write's precondition as a store would. Returns the
+    /// new version.
     fn write(&mut self, key: &str) -> String {
-        self.make_parents(key);
-        let told = self.insist(&format!("c1 begin /data/{key}{}", self.proofs(key)));
-        let words: Vec<&str> = told.split(' ').collect();
-        let there = self.objects.get(key).map(String::as_str);
-        assert_eq!(words[5].strip_prefix('@'), there, "{told}");
+        self.create_parents(key);
+        let response =
+            self.run_until_unblocked(&format!("c1 begin /data/{key}{}", self.proofs(key)));
+        let words: Vec<&str> = response.split(' ').collect();
+        let current_version = self.objects.get(key).map(String::as_str);
+        assert_eq!(words[5].strip_prefix('@'), current_version, "{response}");
         let version = self.put(key);
         self.run(&format!("c1 commit {} v={version}", words[1]));
         version
     }
 
-    /// The bytes of all files by their paths, each named by the version that had them first.
+    /// Returns the contents of every file by path. Contents are identified by their original
+    /// version, before any copy.
     fn files(&self) -> BTreeMap<String, String> {
         let files = self.sources("/data").into_iter().filter(|(_, dir, _)| !dir);
         let bytes = |(path, _, source): (FsPath, bool, Source)| {
@@ -177,15 +183,15 @@ impl House {
         files.map(bytes).collect()
     }
 
-    /// Carries one effect out.
-    fn settle(&mut self, which: Index) {
-        let ids: Vec<String> = self.owed.keys().cloned().collect();
-        self.carry_out(which.get::<String>(&ids));
+    /// Executes the pending effect that `which` selects.
+    fn execute_one(&mut self, which: Index) {
+        let ids: Vec<String> = self.pending.keys().cloned().collect();
+        self.execute(which.get::<String>(&ids));
     }
 
-    fn carry_out(&mut self, id: &str) {
-        let what = self.owed.remove(id).unwrap();
-        let words: Vec<&str> = what.split(' ').collect();
+    fn execute(&mut self, id: &str) {
+        let description = self.pending.remove(id).unwrap();
+        let words: Vec<&str> = description.split(' ').collect();
         let object = |text: &str| {
             let (key, version) = text.rsplit_once('@').unwrap();
             (key.to_owned(), version.to_owned())
@@ -193,14 +199,14 @@ impl House {
         match words[0] {
             "rename" => {
                 let (from, version) = object(words[1]);
-                assert_eq!(self.objects.get(&from), Some(&version), "{what}");
+                assert_eq!(self.objects.get(&from), Some(&version), "{description}");
                 let copy = self.put(words[3]);
                 self.run(&format!("c1 settle {id} v={copy}"));
                 self.copied_from.insert(copy, version);
             }
             "delete" => {
                 let (key, version) = object(words[1]);
-                assert_eq!(self.objects.remove(&key), Some(version), "{what}");
+                assert_eq!(self.objects.remove(&key), Some(version), "{description}");
                 self.run(&format!("c1 finish {id}"));
             }
             "marker" => {
@@ -220,7 +226,8 @@ impl House {
             for line in page.lines().filter(|line| !line.starts_with("more")) {
                 let (inode, source) = line.split_once(' ').unwrap();
                 if let Some((key, version)) = source.rsplit_once('@') {
-                    // A page that was removed and not freed comes again.
+                    // A page whose objects were deleted but whose inodes were not freed is returned
+                    // again.
                     let removed = self.objects.remove(key);
                     assert!(removed.is_none_or(|removed| removed == version), "{line}");
                 }
@@ -234,7 +241,7 @@ impl House {
         self.run(&format!("c1 finish {id}"));
     }
 
-    /// Everything below a directory that has an object, and where that is.
+    /// Returns every entry under `dir` that has an object, as `(path, is_dir, source)`.
     fn sources(&self, dir: &str) -> Vec<(FsPath, bool, Source)> {
         let mut found = Vec::new();
         let mut dirs = vec![FsPath::new(dir).unwrap()];
@@ -258,14 +265,14 @@ impl House {
         found
     }
 
-    /// Panics unless every name leads to an object that is there.
+    /// Asserts that every entry refers to an existing object, and that no file is lost.
     fn check(&self, files: usize) {
         let sources = self.sources("/data");
         for (path, _, source) in &sources {
-            let there = self.objects.get(source.key.as_str());
+            let current_version = self.objects.get(source.key.as_str());
             let version = source.version.identity.as_str();
             assert_eq!(
-                there.map(String::as_str),
+                current_version.map(String::as_str),
                 Some(version),
                 "{path} is at {}",
                 source.key
@@ -275,8 +282,9 @@ impl House {
         assert_eq!(found, files + 1, "no file is lost");
     }
 
-    /// Panics unless the store holds what the namespace has, under its names, and no more.
-    fn check_at_rest(&self) {
+    /// Asserts that the store holds exactly the namespace's objects, each at the key that matches
+    /// its path.
+    fn check_final_state(&self) {
         let mut sources = self.sources("/data");
         sources.sort_by(|a, b| a.2.key.cmp(&b.2.key));
         for (path, is_dir, source) in &sources {
@@ -295,24 +303,24 @@ fn limits() -> impl Strategy<Value = Limits> {
     prop::sample::select(vec![Limits::TINY, Limits::SERVER])
 }
 
-/// What happens while a tree moves.
+/// An operation that runs while a directory rename is in progress.
 #[derive(Debug, Clone)]
-enum Meanwhile {
+enum ConcurrentOp {
     Write(String),
     Remove(Index),
     Move(Index, String),
-    Settle(Index),
-    Look,
+    ExecuteEffect(Index),
+    Sync,
 }
 
-fn meanwhile() -> impl Strategy<Value = Meanwhile> {
+fn concurrent_op() -> impl Strategy<Value = ConcurrentOp> {
     let key = || "[de]/(f0|f4|s/f1|s/deep/f2|bare/f3|s/new|new/f)";
     prop_oneof![
-        2 => key().prop_map(Meanwhile::Write),
-        1 => any::<Index>().prop_map(Meanwhile::Remove),
-        2 => (any::<Index>(), key()).prop_map(|(from, to)| Meanwhile::Move(from, to)),
-        5 => any::<Index>().prop_map(Meanwhile::Settle),
-        1 => Just(Meanwhile::Look),
+        2 => key().prop_map(ConcurrentOp::Write),
+        1 => any::<Index>().prop_map(ConcurrentOp::Remove),
+        2 => (any::<Index>(), key()).prop_map(|(from, to)| ConcurrentOp::Move(from, to)),
+        5 => any::<Index>().prop_map(ConcurrentOp::ExecuteEffect),
+        1 => Just(ConcurrentOp::Sync),
     ]
 }
 
@@ -320,87 +328,87 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn n4_whatever_follows_first_every_file_is_read_where_it_is(
+    fn n4_every_file_stays_readable_in_any_order_of_rename_effects(
         limits in limits(),
         files in 0..14_usize,
         order in prop::collection::vec(any::<Index>(), 64),
         back in any::<bool>(),
     ) {
-        let mut house = House::new(limits, files);
-        house.check(files);
+        let mut harness = Harness::new(limits, files);
+        harness.check(files);
         let mut order = order.into_iter().cycle();
         let mut moves = vec!["c1 mv /data/d /data/e proof=/data/e proof=/data/d"];
         if back {
             moves.push("c1 mv /data/e/s /data/d proof=/data/d proof=/data/e/s");
         }
         for line in moves {
-            let told = house.run(line);
-            prop_assert!(told.starts_with("renamed"), "{}", told);
-            while !house.owed.is_empty() {
-                house.settle(order.next().unwrap());
-                house.check(files);
+            let response = harness.run(line);
+            prop_assert!(response.starts_with("renamed"), "{}", response);
+            while !harness.pending.is_empty() {
+                harness.execute_one(order.next().unwrap());
+                harness.check(files);
             }
-            house.check_at_rest();
+            harness.check_final_state();
         }
-        // A look at the store afterwards finds nothing new.
-        let before = house.sources("/data");
-        house.look("/data");
-        prop_assert_eq!(house.sources("/data"), before);
+        // A later sync finds no changes.
+        let before = harness.sources("/data");
+        harness.sync("/data");
+        prop_assert_eq!(harness.sources("/data"), before);
     }
 
     #[test]
-    fn p2_files_below_both_places_change_without_waiting_for_the_tree(
+    fn p2_files_under_both_paths_can_change_during_a_tree_rename(
         limits in limits(),
-        steps in prop::collection::vec(meanwhile(), 0..40),
+        steps in prop::collection::vec(concurrent_op(), 0..40),
         last in any::<Index>(),
     ) {
-        let mut house = House::new(limits, 8);
-        house.run("c1 mv /data/d /data/e proof=/data/e proof=/data/d");
-        let mut files = house.files();
+        let mut harness = Harness::new(limits, 8);
+        harness.run("c1 mv /data/d /data/e proof=/data/e proof=/data/d");
+        let mut files = harness.files();
         for step in steps {
             let names: Vec<String> = files.keys().cloned().collect();
             match step {
-                Meanwhile::Write(key) => drop(files.insert(key.clone(), house.write(&key))),
-                Meanwhile::Remove(which) if names.len() > 1 => {
-                    house.insist(&format!("c1 rm /data/{}", which.get(&names)));
+                ConcurrentOp::Write(key) => drop(files.insert(key.clone(), harness.write(&key))),
+                ConcurrentOp::Remove(which) if names.len() > 1 => {
+                    harness.run_until_unblocked(&format!("c1 rm /data/{}", which.get(&names)));
                     files.remove(which.get(&names));
                 }
-                Meanwhile::Move(which, to) => {
-                    house.make_parents(&to);
-                    let (from, proofs) = (which.get(&names), house.proofs(&to));
-                    house.insist(&format!("c1 mv /data/{from} /data/{to} replace{proofs}"));
+                ConcurrentOp::Move(which, to) => {
+                    harness.create_parents(&to);
+                    let (from, proofs) = (which.get(&names), harness.proofs(&to));
+                    harness.run_until_unblocked(&format!("c1 mv /data/{from} /data/{to} replace{proofs}"));
                     let bytes = files.remove(from).unwrap();
                     files.insert(to, bytes);
                 }
-                Meanwhile::Settle(which) if !house.owed.is_empty() => house.settle(which),
-                Meanwhile::Look => house.look("/data"),
-                Meanwhile::Remove(_) | Meanwhile::Settle(_) => {}
+                ConcurrentOp::ExecuteEffect(which) if !harness.pending.is_empty() => harness.execute_one(which),
+                ConcurrentOp::Sync => harness.sync("/data"),
+                ConcurrentOp::Remove(_) | ConcurrentOp::ExecuteEffect(_) => {}
             }
-            house.check(files.len() - 1);
-            prop_assert_eq!(&house.files(), &files);
+            harness.check(files.len() - 1);
+            prop_assert_eq!(&harness.files(), &files);
         }
-        while !house.owed.is_empty() {
-            house.settle(last);
+        while !harness.pending.is_empty() {
+            harness.execute_one(last);
         }
-        house.check_at_rest();
-        house.look("/data");
-        prop_assert_eq!(house.files(), files);
+        harness.check_final_state();
+        harness.sync("/data");
+        prop_assert_eq!(harness.files(), files);
     }
 
     #[test]
-    fn l3_a_tree_that_is_removed_leaves_nothing_in_the_store(
+    fn l3_deleting_a_tree_leaves_none_of_its_objects_in_the_store(
         limits in limits(),
         files in 0..14_usize,
         which in any::<Index>(),
     ) {
-        let mut house = House::new(limits, files);
-        let told = house.run("c1 rm /data/d r proof=/data/d");
-        prop_assert!(told.starts_with("deleted"), "{}", told);
-        while !house.owed.is_empty() {
-            house.settle(which);
+        let mut harness = Harness::new(limits, files);
+        let response = harness.run("c1 rm /data/d r proof=/data/d");
+        prop_assert!(response.starts_with("deleted"), "{}", response);
+        while !harness.pending.is_empty() {
+            harness.execute_one(which);
         }
-        prop_assert_eq!(house.objects.keys().collect::<Vec<_>>(), ["other"]);
-        house.look("/data");
-        prop_assert_eq!(house.sources("/data").len(), 1);
+        prop_assert_eq!(harness.objects.keys().collect::<Vec<_>>(), ["other"]);
+        harness.sync("/data");
+        prop_assert_eq!(harness.sources("/data").len(), 1);
     }
 }

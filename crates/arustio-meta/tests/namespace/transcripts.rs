@@ -1,8 +1,8 @@
-//! The rules of the namespace as transcripts: what is said, what is answered.
+//! Golden tests of the namespace: transcripts of commands and their responses.
 //!
-//! A transcript in `testdata/namespace` is a list of commands, each followed by its answer
-//! in lines that start with `> `. `UPDATE_TRANSCRIPTS=1` writes the answers anew; read the
-//! difference before you keep it.
+//! A transcript in `testdata/namespace` is a list of commands, each followed by its response on
+//! lines that start with `> `. Set `UPDATE_TRANSCRIPTS=1` to regenerate the responses, and review
+//! the diff before you commit it.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,15 +14,16 @@ fn folder() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata/namespace")
 }
 
-/// Runs a transcript and returns it with the answers that were given. A line `---` starts
-/// again from nothing, `--- tiny` with commands that do very little at once, `--- level 3` by the
-/// rules of an earlier level.
+/// Runs a transcript and returns it with the actual responses.
+///
+/// A `---` line starts over with an empty namespace. `--- tiny` does so with very small per-command
+/// work limits, and `--- level 3` with the limits of that earlier feature level.
 fn replay(text: &str) -> String {
     let mut world = World::default();
-    let mut told = String::new();
+    let mut actual = String::new();
     for line in text.lines().filter(|line| !line.starts_with('>')) {
-        told.push_str(line);
-        told.push('\n');
+        actual.push_str(line);
+        actual.push('\n');
         if let Some(limits) = line.strip_prefix("---") {
             world = World::with(match limits.trim() {
                 "tiny" => Limits::TINY,
@@ -37,28 +38,28 @@ fn replay(text: &str) -> String {
                 _ => Limits::SERVER,
             });
         } else if !line.trim().is_empty() && !line.starts_with('#') {
-            for answer in world.run(line).lines() {
-                told.push_str("> ");
-                told.push_str(answer);
-                told.push('\n');
+            for response in world.run(line).lines() {
+                actual.push_str("> ");
+                actual.push_str(response);
+                actual.push('\n');
             }
         }
     }
-    told
+    actual
 }
 
 fn check(name: &str) {
     let file = folder().join(format!("{name}.txt"));
     let expected = fs::read_to_string(&file).unwrap();
-    let told = replay(&expected);
+    let actual = replay(&expected);
     if std::env::var_os("UPDATE_TRANSCRIPTS").is_some() {
-        fs::write(&file, &told).unwrap();
+        fs::write(&file, &actual).unwrap();
         return;
     }
-    for (line, (said, wanted)) in told.lines().zip(expected.lines()).enumerate() {
-        assert_eq!(said, wanted, "{name}.txt, line {}", line + 1);
+    for (line, (actual_line, expected_line)) in actual.lines().zip(expected.lines()).enumerate() {
+        assert_eq!(actual_line, expected_line, "{name}.txt, line {}", line + 1);
     }
-    assert_eq!(told, expected, "{name}.txt");
+    assert_eq!(actual, expected, "{name}.txt");
 }
 
 macro_rules! transcripts {

@@ -1,5 +1,5 @@
-//! Whatever a client can send is answered: no command that the wire accepts ends a member, and
-//! what was recorded can be given again (N2).
+//! Tests that every command a client can send gets a response. No command that the wire format
+//! accepts may crash a member, and a recorded outcome can be returned again on a retry (N2).
 
 use crate::world::World;
 use arustio_meta::namespace::limits::Limits;
@@ -15,7 +15,7 @@ use arustio_types::{
 };
 use proptest::prelude::*;
 
-/// Some of everything: files, directories, work that is announced and owed.
+/// Returns a namespace with files, directories, a pending intent and pending effects.
 fn populated(limits: Limits) -> World {
     let mut world = World::with(limits);
     for line in [
@@ -33,8 +33,9 @@ fn populated(limits: Limits) -> World {
     world
 }
 
-/// Applies a command twice under one number, through the bytes of the log.
-fn twice(world: &mut World, sequence: u64, command: &Command) -> Outcome {
+/// Applies a command twice with the same request ID, through the log encoding. Asserts that the
+/// outcome can be decoded and that the retry returns the same one, except for session commands.
+fn apply_twice(world: &mut World, sequence: u64, command: &Command) -> Outcome {
     let context = RequestContext {
         id: RequestId {
             session: SessionId::new(1),
@@ -46,27 +47,27 @@ fn twice(world: &mut World, sequence: u64, command: &Command) -> Outcome {
     };
     let outcome = world.apply(&context, command);
     let bytes = convert::encode_outcome(&outcome);
-    let read = convert::decode_outcome(&bytes);
+    let decoded = convert::decode_outcome(&bytes);
     assert!(
-        read.is_ok(),
-        "{command:?} is answered by what cannot be read: {read:?}"
+        decoded.is_ok(),
+        "{command:?} is answered by what cannot be read: {decoded:?}"
     );
-    let again = world.apply(&context, command);
-    let session = matches!(
+    let retried = world.apply(&context, command);
+    let is_session_command = matches!(
         command,
         Command::OpenSession { .. } | Command::CloseSession | Command::KeepSession
     );
     assert!(
-        session || again == outcome,
-        "{command:?}: {outcome:?}, then {again:?}"
+        is_session_command || retried == outcome,
+        "{command:?}: {outcome:?}, then {retried:?}"
     );
     world.check(&format!("{command:?}"));
     outcome
 }
 
-/// Brings a command to where something is.
-fn aim(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command {
-    let owed = |owed| match owed {
+/// Rewrites a random command's paths and IDs so that it is likely to target existing state.
+fn retarget(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command {
+    let retarget_op = |retarget_op| match retarget_op {
         PendingOp::Intent(_) => PendingOp::Intent(IntentId::new(number)),
         PendingOp::Effect(_) => PendingOp::Effect(EffectId::new(number)),
     };
@@ -74,29 +75,31 @@ fn aim(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command {
     let mut command = command;
     match &mut command {
         Command::Mount(spec) | Command::UpdateMount(spec) => spec.path = path,
-        Command::Unmount { path: own, .. }
-        | Command::Mkdir { path: own, .. }
-        | Command::Delete { path: own, .. }
-        | Command::SetAttributes { path: own, .. }
-        | Command::SetConf { path: own, .. } => *own = path,
-        Command::BeginWrite(asked) => asked.path = path,
-        Command::Rename { from, to: own, .. } => (*from, *own) = (path, to.clone()),
+        Command::Unmount { path: target, .. }
+        | Command::Mkdir { path: target, .. }
+        | Command::Delete { path: target, .. }
+        | Command::SetAttributes { path: target, .. }
+        | Command::SetConf { path: target, .. } => *target = path,
+        Command::BeginWrite(request) => request.path = path,
+        Command::Rename {
+            from, to: target, ..
+        } => (*from, *target) = (path, to.clone()),
         Command::Merge(merge) => merge.dir = path,
-        Command::Claim { pending_op: own }
+        Command::Claim { pending_op: target }
         | Command::NoteInDoubt {
-            pending_op: own, ..
-        } => *own = owed(*own),
+            pending_op: target, ..
+        } => *target = retarget_op(*target),
         Command::RecordUpload { intent, .. } | Command::AbortWrite { intent } => {
             *intent = IntentId::new(number);
         }
-        Command::CommitWrite(asked) => asked.intent = IntentId::new(number),
-        Command::CopyCompleted { effect: own, .. }
-        | Command::FinishEffect { effect: own, .. }
-        | Command::FreeDetached { effect: own, .. }
-        | Command::ExpandRename { effect: own }
-        | Command::UndoRename { effect: own }
-        | Command::DropRename { effect: own, .. }
-        | Command::EffectFailed { effect: own, .. } => *own = effect,
+        Command::CommitWrite(request) => request.intent = IntentId::new(number),
+        Command::CopyCompleted { effect: target, .. }
+        | Command::FinishEffect { effect: target, .. }
+        | Command::FreeDetached { effect: target, .. }
+        | Command::ExpandRename { effect: target }
+        | Command::UndoRename { effect: target }
+        | Command::DropRename { effect: target, .. }
+        | Command::EffectFailed { effect: target, .. } => *target = effect,
         Command::OpenSession { .. }
         | Command::KeepSession
         | Command::CloseSession
@@ -107,8 +110,8 @@ fn aim(command: Command, at: &FsPath, to: &FsPath, number: u64) -> Command {
     command
 }
 
-fn place() -> impl Strategy<Value = FsPath> {
-    let some = [
+fn sample_path() -> impl Strategy<Value = FsPath> {
+    let paths = [
         "/",
         "/data",
         "/data/a",
@@ -118,21 +121,21 @@ fn place() -> impl Strategy<Value = FsPath> {
         "/data/new",
         "/plain",
     ];
-    prop::sample::select(some.to_vec()).prop_map(|path| FsPath::new(path).unwrap())
+    prop::sample::select(paths.to_vec()).prop_map(|path| FsPath::new(path).unwrap())
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn n2_no_command_ends_a_member_and_each_is_answered_the_same_twice(
+    fn n2_no_command_crashes_a_member_and_retries_get_the_same_outcome(
         tiny in any::<bool>(),
-        commands in prop::collection::vec((command(), place(), place(), 1..6_u64, any::<bool>()), 1..12),
+        commands in prop::collection::vec((command(), sample_path(), sample_path(), 1..6_u64, any::<bool>()), 1..12),
     ) {
         let mut world = populated(if tiny { Limits::TINY } else { Limits::SERVER });
-        for (sequence, (command, at, to, number, aimed)) in (100..).zip(commands) {
-            let mut command = match aimed {
-                true => aim(command, &at, &to, number),
+        for (sequence, (command, at, to, number, is_retargeted)) in (100..).zip(commands) {
+            let mut command = match is_retargeted {
+                true => retarget(command, &at, &to, number),
                 false => command,
             };
             if let Command::Merge(merge) = &mut command
@@ -141,12 +144,12 @@ proptest! {
                 merge.dir_inode = status.inode;
                 merge.mount = status.mount.unwrap_or_default();
             }
-            twice(&mut world, sequence, &command);
+            apply_twice(&mut world, sequence, &command);
         }
     }
 
     #[test]
-    fn w1_a_file_that_the_store_has_appears_whatever_attributes_it_was_to_have(
+    fn w1_an_uploaded_file_is_published_even_with_invalid_attributes(
         attributes in attribute_change(),
     ) {
         let mut world = populated(Limits::SERVER);
@@ -159,19 +162,19 @@ proptest! {
             attributes: attributes.clone(),
             in_doubt: None,
         });
-        let Outcome::Committed(status) = twice(&mut world, 100, &publish) else {
+        let Outcome::Committed(status) = apply_twice(&mut world, 100, &publish) else {
             panic!("{attributes:?} keeps a file from its name");
         };
         let names = [&attributes.owner, &attributes.group];
-        let possible = attributes.mode.is_none_or(|mode| mode <= 0o7777)
+        let is_valid = attributes.mode.is_none_or(|mode| mode <= 0o7777)
             && names.into_iter().flatten().all(|name| name.len() <= 255);
-        let given = match possible {
+        let expected = match is_valid {
             true => attributes,
             false => AttributeChange::default(),
         };
-        prop_assert_eq!(status.mode, given.mode.unwrap_or(0o644));
-        prop_assert_eq!(status.owner, given.owner.unwrap_or_default());
-        prop_assert_eq!(status.modified, given.modified.unwrap_or(Timestamp::from_millis(5)));
+        prop_assert_eq!(status.mode, expected.mode.unwrap_or(0o644));
+        prop_assert_eq!(status.owner, expected.owner.unwrap_or_default());
+        prop_assert_eq!(status.modified, expected.modified.unwrap_or(Timestamp::from_millis(5)));
     }
 }
 
@@ -180,21 +183,22 @@ fn path(text: &str) -> FsPath {
 }
 
 #[test]
-fn a_refusal_that_quotes_what_it_was_sent_can_be_given_again() {
+fn a_rejection_that_quotes_a_huge_argument_can_be_replayed() {
     let mut world = populated(Limits::SERVER);
     let unset = |text: String| Command::SetConf {
         path: path("/data"),
         set: PathConf::default(),
         unset: vec![text],
     };
-    let long = twice(&mut world, 100, &unset("x".repeat(65_500)));
+    let long = apply_twice(&mut world, 100, &unset("x".repeat(65_500)));
     assert!(matches!(long, Outcome::Rejected(_)), "{long:?}");
-    twice(&mut world, 101, &unset("ß☃".repeat(13_000)));
-    twice(&mut world, 102, &Command::KeepSession);
+    apply_twice(&mut world, 101, &unset("ß☃".repeat(13_000)));
+    apply_twice(&mut world, 102, &Command::KeepSession);
 }
 
-/// Of names below one directory, each with a path of nearly the longest that there may be.
-fn deep(world: &mut World, at: &str) -> FsPath {
+/// Creates nested directories under `at` until the path is close to the maximum length, and returns
+/// the deepest one.
+fn create_deep_path(world: &mut World, at: &str) -> FsPath {
     let first = path(at).join(&"p".repeat(200)).unwrap();
     let mut path = first.clone();
     while path.as_str().len() + 201 <= MAX_PATH {
@@ -205,9 +209,9 @@ fn deep(world: &mut World, at: &str) -> FsPath {
 }
 
 #[test]
-fn u3_a_name_without_room_for_its_path_is_passed_over_and_ends_nobody() {
+fn u3_merge_skips_an_entry_whose_path_would_be_too_long() {
     let mut world = populated(Limits::SERVER);
-    let dir = deep(&mut world, "/data/e");
+    let dir = create_deep_path(&mut world, "/data/e");
     for effect in 3..40 {
         world.run(&format!("c1 finish e{effect} marker=M"));
     }
@@ -225,23 +229,23 @@ fn u3_a_name_without_room_for_its_path_is_passed_over_and_ends_nobody() {
             })
             .to_vec(),
     });
-    let Outcome::Merged(report) = twice(&mut world, 100, &merge) else {
+    let Outcome::Merged(report) = apply_twice(&mut world, 100, &merge) else {
         unreachable!("a merge is answered by a report");
     };
     assert_eq!((report.added, report.moved_on), (1, false));
 }
 
 #[test]
-fn n6_a_move_that_would_leave_names_without_a_path_is_refused() {
+fn n6_a_rename_that_would_make_paths_too_long_is_rejected() {
     let mut world = populated(Limits::SERVER);
-    deep(&mut world, "/plain");
-    let told = world.run(&format!("c1 mv /plain /{}", "q".repeat(250)));
-    assert!(told.starts_with("InvalidPath"), "{told}");
+    create_deep_path(&mut world, "/plain");
+    let response = world.run(&format!("c1 mv /plain /{}", "q".repeat(250)));
+    assert!(response.starts_with("InvalidPath"), "{response}");
     assert_eq!(world.run("c1 mv /plain /short"), "renamed");
 }
 
 #[test]
-fn a_range_of_a_merge_costs_no_more_than_names_can_be_long() {
+fn a_merge_with_an_oversized_key_range_is_handled() {
     let mut world = populated(Limits::SERVER);
     let status = world.status(&path("/data")).unwrap();
     let merge = Command::Merge(Merge {
@@ -255,5 +259,5 @@ fn a_range_of_a_merge_costs_no_more_than_names_can_be_long() {
         },
         entries: Vec::new(),
     });
-    twice(&mut world, 100, &merge);
+    apply_twice(&mut world, 100, &merge);
 }

@@ -1,8 +1,8 @@
-//! A namespace on the engine in memory, with clients that speak a tiny language.
+//! A test fixture: a namespace on the in-memory engine, driven by a small scripting language.
 //!
-//! One line is one command or question; the answer is one or more lines of text. Every
-//! command goes through the same bytes as in the log, and every one is followed by a check
-//! of all invariants of the state.
+//! Each script line is one command or query, and its response is one or more lines of text. Every
+//! command is encoded as it would be in the Raft log, and is followed by a check of all state
+//! invariants.
 
 #![expect(
     clippy::unwrap_used,
@@ -10,8 +10,8 @@
     reason = "a helper of tests: what it cannot read is a mistake in a test"
 )]
 
-#[path = "world/tell.rs"]
-mod tell;
+#[path = "world/render.rs"]
+mod render;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,10 +38,10 @@ use arustio_types::{
     ClusterId, ContentId, EffectId, FsPath, Incarnation, InodeId, IntentId, LogIndex, NodeId,
     ObjectVersion, RequestId, SessionId, Timestamp, WriteId,
 };
-use tell::{tell, tell_answer};
+use render::{render_outcome, render_response};
 
-/// Sessions of a test live so long unless it says otherwise, in milliseconds.
-const TTL: u64 = 60_000;
+/// The session TTL in milliseconds, unless the script specifies one.
+const DEFAULT_SESSION_TTL_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 struct Client {
@@ -50,19 +50,19 @@ struct Client {
     sent: Vec<(RequestContext, Command)>,
 }
 
-/// A namespace and its clients.
+/// A namespace under test and the sessions of its scripted clients.
 #[derive(Debug)]
 pub(crate) struct World {
-    /// Its engine; crashes on demand.
+    /// The namespace's storage engine, which can simulate a crash.
     pub(crate) engine: Arc<MemEngine>,
-    /// The state machine.
+    /// The namespace state machine.
     pub(crate) namespace: Namespace,
     limits: Limits,
     clients: BTreeMap<String, Client>,
-    marks: BTreeMap<String, LogIndex>,
+    bookmarks: BTreeMap<String, LogIndex>,
     index: u64,
     now: u64,
-    minted: u128,
+    last_id: u128,
     /// The clients' wall clock, if it is stopped.
     stopped_clock: Option<Timestamp>,
 }
@@ -74,27 +74,27 @@ impl Default for World {
 }
 
 impl World {
-    /// A namespace in which commands do no more at once than this.
+    /// Creates an empty namespace with the given per-command work limits.
     pub(crate) fn with(limits: Limits) -> Self {
-        Self::over(limits, |engine| engine)
+        Self::with_wrapper(limits, |engine| engine)
     }
 
-    /// The same, which reads and writes through another engine above its own.
-    pub(crate) fn over(
+    /// Creates an empty namespace that accesses its engine through the wrapper that `wrap` returns.
+    pub(crate) fn with_wrapper(
         limits: Limits,
-        wrapped: impl FnOnce(Arc<dyn KvEngine>) -> Arc<dyn KvEngine>,
+        wrap: impl FnOnce(Arc<dyn KvEngine>) -> Arc<dyn KvEngine>,
     ) -> Self {
         let engine = Arc::new(MemEngine::crashing(EngineKind::State));
-        let namespace = open(wrapped(Arc::<MemEngine>::clone(&engine)), limits);
+        let namespace = open(wrap(Arc::<MemEngine>::clone(&engine)), limits);
         Self {
             engine,
             namespace,
             limits,
             clients: BTreeMap::new(),
-            marks: BTreeMap::new(),
+            bookmarks: BTreeMap::new(),
             index: 0,
             now: 0,
-            minted: 0,
+            last_id: 0,
             stopped_clock: None,
         }
     }
@@ -109,34 +109,37 @@ fn path(text: &str) -> FsPath {
     FsPath::new(text).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// The words of a line: flags, `key=value` pairs, and the rest in order.
+/// A parsed script line: its positional words and flags in order, and its `key=value` pairs.
 #[derive(Debug, Default)]
-struct Words<'l> {
-    plain: Vec<&'l str>,
+struct ScriptLine<'l> {
+    positional: Vec<&'l str>,
     pairs: Vec<(&'l str, &'l str)>,
 }
 
-impl<'l> Words<'l> {
+impl<'l> ScriptLine<'l> {
     fn parse(line: &'l str) -> Self {
-        let mut words = Self::default();
+        let mut args = Self::default();
         for word in line.split_whitespace() {
-            match word.split_once('=').filter(|(key, _)| PAIRS.contains(key)) {
-                Some(pair) => words.pairs.push(pair),
-                None => words.plain.push(word),
+            match word
+                .split_once('=')
+                .filter(|(key, _)| PAIR_KEYS.contains(key))
+            {
+                Some(pair) => args.pairs.push(pair),
+                None => args.positional.push(word),
             }
         }
-        words
+        args
     }
 
     fn at(&self, index: usize) -> &'l str {
-        self.plain
+        self.positional
             .get(index)
             .copied()
             .unwrap_or_else(|| panic!("word {index} is missing"))
     }
 
     fn flag(&self, name: &str) -> bool {
-        self.plain.contains(&name)
+        self.positional.contains(&name)
     }
 
     fn value(&self, key: &str) -> Option<&'l str> {
@@ -151,11 +154,11 @@ impl<'l> Words<'l> {
     }
 
     fn rest(&self, from: usize) -> String {
-        self.plain[from.min(self.plain.len())..].join(" ")
+        self.positional[from.min(self.positional.len())..].join(" ")
     }
 }
 
-const PAIRS: [&str; 27] = [
+const PAIR_KEYS: [&str; 27] = [
     "guard",
     "id",
     "source",
@@ -186,47 +189,47 @@ const PAIRS: [&str; 27] = [
 ];
 
 impl World {
-    /// Runs a line, checks everything, and tells what came of it.
+    /// Runs a script line, checks all invariants, and returns the response.
     pub(crate) fn run(&mut self, line: &str) -> String {
-        let answer = self.hurry(line);
+        let response = self.run_unchecked(line);
         self.check(line);
-        answer
+        response
     }
 
-    /// Runs a line without a look at the rest.
-    pub(crate) fn hurry(&mut self, line: &str) -> String {
-        let words = Words::parse(line);
-        match words.at(0) {
+    /// Runs a script line without checking invariants, and returns the response.
+    pub(crate) fn run_unchecked(&mut self, line: &str) -> String {
+        let args = ScriptLine::parse(line);
+        match args.at(0) {
             "time" => {
-                self.now += words.at(1).trim_start_matches('+').parse::<u64>().unwrap();
+                self.now += args.at(1).trim_start_matches('+').parse::<u64>().unwrap();
                 format!("{} ms", self.now)
             }
             "mark" => {
-                self.marks
-                    .insert(words.at(1).to_owned(), LogIndex::new(self.index));
-                format!("{} = {}", words.at(1), self.index)
+                self.bookmarks
+                    .insert(args.at(1).to_owned(), LogIndex::new(self.index));
+                format!("{} = {}", args.at(1), self.index)
             }
             "stop-clock" => {
-                self.stopped_clock = Some(Timestamp::from_millis(words.at(1).parse().unwrap()));
+                self.stopped_clock = Some(Timestamp::from_millis(args.at(1).parse().unwrap()));
                 "stopped".to_owned()
             }
             "restart" => self.restart(usize::MAX),
-            "node" => self.outside(Command::RegisterNode {
-                instance: words.at(1).parse().unwrap(),
-                address: words.at(2).to_owned(),
-                weight: words.at(3).parse().unwrap(),
+            "node" => self.run_without_session(Command::RegisterNode {
+                instance: args.at(1).parse().unwrap(),
+                address: args.at(2).to_owned(),
+                weight: args.at(3).parse().unwrap(),
                 data: arustio_types::cluster::DataEndpoints::default(),
             }),
-            "weigh" => self.decide(&words, NodeChange::Weight(words.at(2).parse().unwrap())),
-            "drain" => self.decide(&words, NodeChange::Draining(words.at(2) == "on")),
-            "drop-node" => self.decide(&words, NodeChange::Remove),
+            "weigh" => self.change_node(&args, NodeChange::Weight(args.at(2).parse().unwrap())),
+            "drain" => self.change_node(&args, NodeChange::Draining(args.at(2) == "on")),
+            "drop-node" => self.change_node(&args, NodeChange::Remove),
             "stat" | "ls" | "du" | "mounts" | "pending" | "detached" | "get-conf" | "nodes"
-            | "all-nodes" => self.ask(&words),
-            client => self.command(client, &words),
+            | "all-nodes" => self.run_query(&args),
+            client => self.command(client, &args),
         }
     }
 
-    /// Panics unless every invariant holds.
+    /// Panics if any invariant is violated. `line` is included in the message.
     pub(crate) fn check(&self, line: &str) {
         let found = self.namespace.verify().unwrap();
         assert!(
@@ -237,7 +240,7 @@ impl World {
         self.check_listings(line);
     }
 
-    /// Panics unless every listing tells of each name what a look at the name tells.
+    /// Panics if any listed entry differs from a stat of its path.
     fn check_listings(&self, line: &str) {
         let mut dirs = vec![FsPath::root()];
         while let Some(dir) = dirs.pop() {
@@ -258,33 +261,33 @@ impl World {
         }
     }
 
-    /// The server loses power; `kept` of its unsynced batches reached the disk. Entries
-    /// that are lost would come again from the log.
-    pub(crate) fn restart(&mut self, kept: usize) -> String {
-        self.engine = Arc::new(self.engine.after_crash(kept));
+    /// Simulates a power failure in which the first `surviving` unsynced batches reach the disk,
+    /// then reopens the namespace. A real server would replay the lost entries from the Raft log.
+    pub(crate) fn restart(&mut self, surviving: usize) -> String {
+        self.engine = Arc::new(self.engine.after_crash(surviving));
         self.namespace = open(Arc::<MemEngine>::clone(&self.engine), self.limits);
         let applied = self.namespace.applied().position.index;
         self.index = applied.get();
         format!("at {applied}")
     }
 
-    /// The current position.
+    /// Returns the index of the last applied log entry.
     pub(crate) fn position(&self) -> LogIndex {
         LogIndex::new(self.index)
     }
 
-    fn decide(&mut self, words: &Words<'_>, change: NodeChange) -> String {
-        let node = NodeId::new(words.at(1).parse().unwrap());
-        self.outside(Command::ChangeNode { node, change })
+    fn change_node(&mut self, args: &ScriptLine<'_>, change: NodeChange) -> String {
+        let node = NodeId::new(args.at(1).parse().unwrap());
+        self.run_without_session(Command::ChangeNode { node, change })
     }
 
-    fn outside(&mut self, command: Command) -> String {
+    fn run_without_session(&mut self, command: Command) -> String {
         let context = RequestContext::default();
         let outcome = self.apply(&context, &command);
-        tell(&outcome)
+        render_outcome(&outcome)
     }
 
-    /// Applies a command through the bytes of the log.
+    /// Encodes a command as a log entry, applies it, and returns its outcome.
     pub(crate) fn apply(&mut self, context: &RequestContext, command: &Command) -> Outcome {
         self.index += 1;
         let payload = Namespace::encode(context, command);
@@ -321,10 +324,10 @@ impl World {
     }
 
     fn open_session(&mut self, name: &str, ttl: u64) -> String {
-        self.minted += 1;
+        self.last_id += 1;
         let command = Command::OpenSession {
             // The upper half is the client id: 2 for `c2`.
-            nonce: name[1..].parse::<u128>().unwrap_or_default() << 64 | self.minted,
+            nonce: name[1..].parse::<u128>().unwrap_or_default() << 64 | self.last_id,
             ttl: Duration::from_millis(ttl),
         };
         let outcome = self.apply(&RequestContext::default(), &command);
@@ -335,27 +338,27 @@ impl World {
             };
             self.clients.insert(name.to_owned(), client);
         }
-        tell(&outcome)
+        render_outcome(&outcome)
     }
 
-    fn command(&mut self, name: &str, words: &Words<'_>) -> String {
-        if words.at(1) == "open" {
-            return self.open_session(name, words.number("ttl").unwrap_or(TTL));
+    fn command(&mut self, name: &str, args: &ScriptLine<'_>) -> String {
+        if args.at(1) == "open" {
+            return self.open_session(name, args.number("ttl").unwrap_or(DEFAULT_SESSION_TTL_MS));
         }
         if !self.clients.contains_key(name) {
-            self.open_session(name, TTL);
+            self.open_session(name, DEFAULT_SESSION_TTL_MS);
         }
-        if words.at(1) == "repeat" {
-            // `repeat 2` is the request before the last.
-            let ago: usize = words.plain.get(2).map_or(1, |n| n.parse().unwrap());
+        if args.at(1) == "repeat" {
+            // `repeat` resends the last request, and `repeat 2` the one before it.
+            let ago: usize = args.positional.get(2).map_or(1, |n| n.parse().unwrap());
             let sent = &self.clients[name].sent;
             let Some(at) = sent.len().checked_sub(ago) else {
                 return "nothing to repeat".to_owned();
             };
             let (context, command) = sent[at].clone();
-            return tell(&self.apply(&context, &command));
+            return render_outcome(&self.apply(&context, &command));
         }
-        let command = self.parse(words);
+        let command = self.parse(args);
         let client = self.clients.entry(name.to_owned()).or_default();
         client.sequence += 1;
         let sequence = client.sequence;
@@ -364,18 +367,18 @@ impl World {
         if let Some(client) = self.clients.get_mut(name) {
             client.sent.push((context, command));
         }
-        tell(&outcome)
+        render_outcome(&outcome)
     }
 
     fn position_named(&self, name: &str) -> LogIndex {
         match name.parse() {
             Ok(index) => index,
-            Err(_) => self.marks[name],
+            Err(_) => self.bookmarks[name],
         }
     }
 
-    fn proofs(&self, words: &Words<'_>) -> Vec<Proof> {
-        let given = words.pairs.iter().filter(|(key, _)| *key == "proof");
+    fn proofs(&self, args: &ScriptLine<'_>) -> Vec<Proof> {
+        let given = args.pairs.iter().filter(|(key, _)| *key == "proof");
         given
             .map(|(_, text)| {
                 let (of, seen) = match text.split_once('@') {
@@ -390,126 +393,128 @@ impl World {
             .collect()
     }
 
-    fn write_id(&mut self, words: &Words<'_>) -> WriteId {
-        self.minted += 1;
-        WriteId::new(words.number("write_id").map_or(self.minted, u128::from))
+    fn write_id(&mut self, args: &ScriptLine<'_>) -> WriteId {
+        self.last_id += 1;
+        WriteId::new(args.number("write_id").map_or(self.last_id, u128::from))
     }
 
-    fn parse(&mut self, words: &Words<'_>) -> Command {
-        let (proofs, guards) = (self.proofs(words), guards(words));
-        let keep_parent = words.flag("keep_parent").then(|| self.write_id(words));
-        match words.at(1) {
+    fn parse(&mut self, args: &ScriptLine<'_>) -> Command {
+        let (proofs, guards) = (self.proofs(args), guards(args));
+        let keep_parent = args.flag("keep_parent").then(|| self.write_id(args));
+        match args.at(1) {
             "keep" => Command::KeepSession,
             "close" => Command::CloseSession,
             "revoke" => Command::RevokeSessions {
-                client: words.at(2)[1..].parse().unwrap(),
-                in_doubt_for: millis(words.at(3)),
+                client: args.at(2)[1..].parse().unwrap(),
+                in_doubt_for: millis(args.at(3)),
             },
-            "mount" => Command::Mount(mount_spec(words)),
-            "update-mount" => Command::UpdateMount(mount_spec(words)),
+            "mount" => Command::Mount(mount_spec(args)),
+            "update-mount" => Command::UpdateMount(mount_spec(args)),
             "unmount" => Command::Unmount {
-                path: path(words.at(2)),
-                force: words.flag("force"),
+                path: path(args.at(2)),
+                force: args.flag("force"),
             },
             "mkdir" => Command::Mkdir {
-                path: path(words.at(2)),
-                parents: words.flag("parents"),
-                exist_ok: words.flag("exist_ok"),
-                write_id: self.write_id(words),
-                attributes: attributes(words),
+                path: path(args.at(2)),
+                parents: args.flag("parents"),
+                exist_ok: args.flag("exist_ok"),
+                write_id: self.write_id(args),
+                attributes: attributes(args),
                 proofs,
                 guards,
             },
             "begin" => Command::BeginWrite(BeginWrite {
-                path: path(words.at(2)),
-                mode: match words.flag("excl") {
+                path: path(args.at(2)),
+                mode: match args.flag("excl") {
                     true => CreateMode::Exclusive,
                     false => CreateMode::Overwrite,
                 },
-                parents: words.flag("parents"),
-                write_id: self.write_id(words),
-                content: ContentId::new(self.minted),
-                write_type: words.value("type").map(|text| text.parse().unwrap()),
+                parents: args.flag("parents"),
+                write_id: self.write_id(args),
+                content: ContentId::new(self.last_id),
+                write_type: args.value("type").map(|text| text.parse().unwrap()),
                 block_size: None,
                 proofs,
                 guards,
-                id: words.value("id").map(|id| id.parse().unwrap()),
-                replaces: self.replaced_content(words),
-                attributes: attributes(words),
+                id: args.value("id").map(|id| id.parse().unwrap()),
+                replaces: self.replaced_content(args),
+                attributes: attributes(args),
             }),
             "rm" => Command::Delete {
-                path: path(words.at(2)),
-                recursive: words.flag("r"),
-                arustio_only: words.flag("only"),
+                path: path(args.at(2)),
+                recursive: args.flag("r"),
+                arustio_only: args.flag("only"),
                 proofs,
                 guards,
                 keep_parent,
             },
             "mv" => Command::Rename {
-                from: path(words.at(2)),
-                to: path(words.at(3)),
-                replace: words.flag("replace"),
-                write_id: self.write_id(words),
+                from: path(args.at(2)),
+                to: path(args.at(3)),
+                replace: args.flag("replace"),
+                write_id: self.write_id(args),
                 proofs,
                 guards,
                 keep_parent,
             },
-            "merge" => Command::Merge(self.merge(words)),
-            "conf" => conf(words),
+            "merge" => Command::Merge(self.merge(args)),
+            "conf" => conf(args),
             "chmod" => Command::SetAttributes {
-                path: path(words.at(2)),
+                path: path(args.at(2)),
                 change: AttributeChange {
-                    mode: Some(u32::from_str_radix(words.at(3), 8).unwrap()),
+                    mode: Some(u32::from_str_radix(args.at(3), 8).unwrap()),
                     ..AttributeChange::default()
                 },
-                expected: attributes(words),
+                expected: attributes(args),
                 guards,
             },
             "utime" => Command::SetAttributes {
-                path: path(words.at(2)),
+                path: path(args.at(2)),
                 change: AttributeChange {
-                    modified: Some(Timestamp::from_millis(words.at(3).parse().unwrap())),
+                    modified: Some(Timestamp::from_millis(args.at(3).parse().unwrap())),
                     ..AttributeChange::default()
                 },
-                expected: attributes(words),
+                expected: attributes(args),
                 guards,
             },
-            _ => owed_command(words),
+            _ => pending_op_command(args),
         }
     }
 
     /// The flag `replaces` stands for the file's current content, `replaces_other` for another one.
-    fn replaced_content(&self, words: &Words<'_>) -> Option<ContentId> {
-        if words.flag("replaces_other") {
+    fn replaced_content(&self, args: &ScriptLine<'_>) -> Option<ContentId> {
+        if args.flag("replaces_other") {
             return Some(ContentId::new(u128::MAX));
         }
-        let current = self.status(&path(words.at(2)))?.content_id();
-        current.filter(|_| words.flag("replaces"))
+        let current = self.status(&path(args.at(2)))?.content_id();
+        current.filter(|_| args.flag("replaces"))
     }
 
-    fn merge(&self, words: &Words<'_>) -> Merge {
-        let dir = path(words.at(2));
-        let place = self.status(&dir);
-        let seen = words
+    fn merge(&self, args: &ScriptLine<'_>) -> Merge {
+        let dir = path(args.at(2));
+        let status = self.status(&dir);
+        let seen = args
             .value("seen")
             .map_or(self.position(), |name| self.position_named(name));
         Merge {
-            dir_inode: place.as_ref().map_or(InodeId::new(0), |place| place.inode),
-            mount: place.and_then(|place| place.mount).unwrap_or_default(),
+            dir_inode: status
+                .as_ref()
+                .map_or(InodeId::new(0), |status| status.inode),
+            mount: status.and_then(|status| status.mount).unwrap_or_default(),
             dir,
             seen,
             range: KeyRange {
-                from: words.value("from").unwrap_or_default().to_owned(),
-                to: words.value("to").map(str::to_owned),
+                from: args.value("from").unwrap_or_default().to_owned(),
+                to: args.value("to").map(str::to_owned),
             },
-            entries: words.plain[3..]
+            entries: args.positional[3..]
                 .iter()
-                .map(|text| merge_entry(text, words))
+                .map(|text| merge_entry(text, args))
                 .collect(),
         }
     }
 
-    /// What is known of a path.
+    /// Returns the status of the path `of`, or `None` if it does not exist.
     pub(crate) fn status(&self, of: &FsPath) -> Option<FileStatus> {
         let query = Query::Stat {
             path: of.clone(),
@@ -521,51 +526,51 @@ impl World {
         }
     }
 
-    fn ask(&self, words: &Words<'_>) -> String {
-        let query = match words.at(0) {
+    fn run_query(&self, args: &ScriptLine<'_>) -> String {
+        let query = match args.at(0) {
             "stat" => Query::Stat {
-                path: path(words.at(1)),
-                guards: guards(words),
+                path: path(args.at(1)),
+                guards: guards(args),
             },
             "ls" => Query::List {
-                path: path(words.at(1)),
-                after: words.value("after").map(str::to_owned),
-                limit: words
+                path: path(args.at(1)),
+                after: args.value("after").map(str::to_owned),
+                limit: args
                     .number("limit")
                     .map_or(1_000, |n| usize::try_from(n).unwrap()),
-                guards: guards(words),
+                guards: guards(args),
             },
             "mounts" => Query::Mounts,
             "pending" => Query::Pending {
-                after: words.value("after").map(owed),
-                limit: words
+                after: args.value("after").map(parse_pending_op),
+                limit: args
                     .number("limit")
                     .map_or(1_000, |n| usize::try_from(n).unwrap()),
             },
             "detached" => Query::Detached {
-                root: words.at(1).parse().unwrap(),
-                after: words.number("after").map(InodeId::new),
-                limit: words
+                root: args.at(1).parse().unwrap(),
+                after: args.number("after").map(InodeId::new),
+                limit: args
                     .number("limit")
                     .map_or(1_000, |n| usize::try_from(n).unwrap()),
             },
             "du" => Query::Usage {
-                path: path(words.at(1)),
-                after: words.value("after").map(path),
+                path: path(args.at(1)),
+                after: args.value("after").map(path),
             },
             "get-conf" => Query::Conf {
-                path: path(words.at(1)),
+                path: path(args.at(1)),
             },
             "all-nodes" => Query::Nodes,
             _ => Query::ClusterView,
         };
-        tell_answer(&self.namespace.query(query).unwrap())
+        render_response(&self.namespace.query(query).unwrap())
     }
 }
 
 /// Parses every `guard=/path@id`.
-fn guards(words: &Words<'_>) -> Vec<Guard> {
-    let given = words.pairs.iter().filter(|(key, _)| *key == "guard");
+fn guards(args: &ScriptLine<'_>) -> Vec<Guard> {
+    let given = args.pairs.iter().filter(|(key, _)| *key == "guard");
     let guard = |text: &str| {
         let (at, id) = text.split_once('@').unwrap();
         Guard {
@@ -576,53 +581,53 @@ fn guards(words: &Words<'_>) -> Vec<Guard> {
     given.map(|(_, text)| guard(text)).collect()
 }
 
-/// `mode=600 owner=ann group=staff`, or some of them.
-fn attributes(words: &Words<'_>) -> AttributeChange {
+/// Parses the optional arguments `mode=600 owner=ann group=staff`.
+fn attributes(args: &ScriptLine<'_>) -> AttributeChange {
     AttributeChange {
-        mode: words
+        mode: args
             .value("mode")
             .map(|mode| u32::from_str_radix(mode, 8).unwrap()),
-        owner: words.value("owner").map(str::to_owned),
-        group: words.value("group").map(str::to_owned),
+        owner: args.value("owner").map(str::to_owned),
+        group: args.value("group").map(str::to_owned),
         modified: None,
     }
 }
 
-fn mount_spec(words: &Words<'_>) -> MountSpec {
-    let options = words.pairs.iter().filter(|(key, _)| *key == "opt");
+fn mount_spec(args: &ScriptLine<'_>) -> MountSpec {
+    let options = args.pairs.iter().filter(|(key, _)| *key == "opt");
     MountSpec {
-        path: path(words.at(2)),
-        uri: words.at(3).to_owned(),
+        path: path(args.at(2)),
+        uri: args.at(3).to_owned(),
         options: options
             .filter_map(|(_, text)| text.split_once(':'))
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect(),
-        credential: match words.value("credential") {
+        credential: match args.value("credential") {
             Some(sealed) => Credential::Sealed(sealed.as_bytes().to_vec()),
             None => Credential::Provider,
         },
-        readonly: words.flag("ro"),
+        readonly: args.flag("ro"),
         shared: true,
         capabilities: MountCapabilities::default(),
-        bound_to: words.value("bound").map(str::to_owned),
+        bound_to: args.value("bound").map(str::to_owned),
     }
 }
 
-fn conf(words: &Words<'_>) -> Command {
+fn conf(args: &ScriptLine<'_>) -> Command {
     let mut set = PathConf::default();
-    for (_, text) in words.pairs.iter().filter(|(key, _)| *key == "set") {
+    for (_, text) in args.pairs.iter().filter(|(key, _)| *key == "set") {
         let (key, value) = text.split_once(':').unwrap();
         set.set(key, value).unwrap();
     }
-    let unset = words.pairs.iter().filter(|(key, _)| *key == "unset");
+    let unset = args.pairs.iter().filter(|(key, _)| *key == "unset");
     Command::SetConf {
-        path: path(words.at(2)),
+        path: path(args.at(2)),
         set,
         unset: unset.map(|(_, key)| (*key).to_owned()).collect(),
     }
 }
 
-fn owed(text: &str) -> PendingOp {
+fn parse_pending_op(text: &str) -> PendingOp {
     match text.split_at(1) {
         ("i", id) => PendingOp::Intent(id.parse().unwrap()),
         ("e", id) => PendingOp::Effect(id.parse().unwrap()),
@@ -646,68 +651,68 @@ fn millis(text: &str) -> Duration {
     Duration::from_millis(text.parse().unwrap())
 }
 
-fn owed_command(words: &Words<'_>) -> Command {
-    match words.at(1) {
+fn pending_op_command(args: &ScriptLine<'_>) -> Command {
+    match args.at(1) {
         "upload" => Command::RecordUpload {
-            intent: intent(words.at(2)),
-            upload_id: words.at(3).to_owned(),
+            intent: intent(args.at(2)),
+            upload_id: args.at(3).to_owned(),
         },
         "commit" => Command::CommitWrite(CommitWrite {
-            intent: intent(words.at(2)),
-            length: words.number("len").unwrap_or(1),
-            version: version(words.value("v").unwrap()),
+            intent: intent(args.at(2)),
+            length: args.number("len").unwrap_or(1),
+            version: version(args.value("v").unwrap()),
             modified: Timestamp::from_millis(5),
-            in_doubt: words.value("unanswered").map(millis),
-            target: words.value("target").map(str::to_owned),
-            attributes: attributes(words),
+            in_doubt: args.value("unanswered").map(millis),
+            target: args.value("target").map(str::to_owned),
+            attributes: attributes(args),
         }),
         "abort" => Command::AbortWrite {
-            intent: intent(words.at(2)),
+            intent: intent(args.at(2)),
         },
         "unanswered" => Command::NoteInDoubt {
-            pending_op: owed(words.at(2)),
-            in_doubt_for: millis(words.at(3)),
-            release: words.flag("release"),
+            pending_op: parse_pending_op(args.at(2)),
+            in_doubt_for: millis(args.at(3)),
+            release: args.flag("release"),
         },
         "claim" => Command::Claim {
-            pending_op: owed(words.at(2)),
+            pending_op: parse_pending_op(args.at(2)),
         },
         "settle" => Command::CopyCompleted {
-            effect: effect(words.at(2)),
-            version: version(words.value("v").unwrap()),
+            effect: effect(args.at(2)),
+            version: version(args.value("v").unwrap()),
         },
         "finish" => Command::FinishEffect {
-            effect: effect(words.at(2)),
-            marker: words.value("marker").map(version),
+            effect: effect(args.at(2)),
+            marker: args.value("marker").map(version),
         },
         "free" => Command::FreeDetached {
-            effect: effect(words.at(2)),
-            inodes: words.plain[3..]
+            effect: effect(args.at(2)),
+            inodes: args.positional[3..]
                 .iter()
                 .map(|id| id.parse().unwrap())
                 .collect(),
         },
         "expand" => Command::ExpandRename {
-            effect: effect(words.at(2)),
+            effect: effect(args.at(2)),
         },
         "undo" => Command::UndoRename {
-            effect: effect(words.at(2)),
+            effect: effect(args.at(2)),
         },
         "drop" => Command::DropRename {
-            effect: effect(words.at(2)),
-            report: words.flag("report"),
+            effect: effect(args.at(2)),
+            report: args.flag("report"),
         },
         "fail" => Command::EffectFailed {
-            effect: effect(words.at(2)),
-            error: words.rest(3),
+            effect: effect(args.at(2)),
+            error: args.rest(3),
         },
         other => panic!("no command {other:?}"),
     }
 }
 
-/// `name=version` is a file, `name=version->target` a symbolic link, `name/` a directory,
-/// `name/=version` one with a marker.
-fn merge_entry(text: &str, words: &Words<'_>) -> MergeEntry {
+/// Parses a merge entry. `name=version` is a file, `name=version->target` a symbolic link, `name/`
+/// a directory, and `name/=version` a directory with a marker.
+fn merge_entry(text: &str, args: &ScriptLine<'_>) -> MergeEntry {
     let mut halves = text.splitn(2, "->");
     let text = halves.next().unwrap_or_default();
     let (name, found) = match text.split_once('=') {
@@ -717,12 +722,12 @@ fn merge_entry(text: &str, words: &Words<'_>) -> MergeEntry {
     let kind = match (name.strip_suffix('/'), found) {
         (Some(_), marker) => MergeKind::Directory { marker },
         (None, Some(version)) => MergeKind::File {
-            size: words.number("len").unwrap_or(3),
+            size: args.number("len").unwrap_or(3),
             version,
             modified: Timestamp::from_millis(7),
-            write_id: words.number("write_id").map(|id| WriteId::new(id.into())),
+            write_id: args.number("write_id").map(|id| WriteId::new(id.into())),
             target: halves.next().map(str::to_owned),
-            listed: words.value("source") == Some("list"),
+            listed: args.value("source") == Some("list"),
         },
         (None, None) => panic!("{text:?} has no version"),
     };

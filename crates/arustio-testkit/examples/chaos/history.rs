@@ -66,13 +66,13 @@ impl Record {
             }
             Some(Reply::NotFound) => CallOutcome::NotFound,
             Some(Reply::Exists) => CallOutcome::Exists,
-            Some(Reply::Failed(_)) => CallOutcome::Nothing,
+            Some(Reply::Failed(_)) => CallOutcome::NoEffect,
             Some(Reply::Unknown(_) | Reply::Violation(_)) | None => CallOutcome::Unknown,
         };
         let nanos = |time: Duration| time.as_nanos().try_into().unwrap_or(u64::MAX);
         Event {
             call: self.call,
-            answer,
+            outcome: answer,
             called: nanos(self.called),
             returned: nanos(self.result.as_ref().map_or(Duration::MAX, |(at, _)| *at)),
         }
@@ -125,7 +125,7 @@ impl History {
         }
         for (record, event) in self.records.iter().zip(&mut events) {
             if self.kernel_may_have_skipped(record) {
-                event.answer = CallOutcome::Unknown;
+                event.outcome = CallOutcome::Unknown;
             }
         }
         match verdict(&events) {
@@ -137,7 +137,7 @@ impl History {
                 Ok(())
             }
             Verdict::Undecided => bail!("{} is too complex to check", self.directory),
-            Verdict::Not => {
+            Verdict::NotLinearizable => {
                 let culprit = &self.records[first_unexplained(&events)];
                 bail!("{} is not linearizable at: {culprit}", self.directory)
             }
@@ -184,9 +184,9 @@ fn first_unexplained(events: &[Event<u64>]) -> usize {
         let now = events[*index].returned;
         let mut prefix: Vec<_> = events.iter().filter(|e| e.called <= now).cloned().collect();
         for event in prefix.iter_mut().filter(|event| event.returned > now) {
-            event.answer = CallOutcome::Unknown;
+            event.outcome = CallOutcome::Unknown;
         }
-        verdict(&prefix) != Verdict::Not
+        verdict(&prefix) != Verdict::NotLinearizable
     });
     by_return[explained.min(events.len() - 1)]
 }
@@ -206,7 +206,9 @@ pub(crate) fn check_falsified(histories: &[History]) -> Result<usize> {
         let falsified = histories.iter().filter_map(|h| falsify(h.events()));
         let falsified: Vec<_> = falsified.take(MAX_FALSIFIED).collect();
         ensure!(!falsified.is_empty(), "no history has room for {name}");
-        let rejected = falsified.iter().all(|e| verdict(e) == Verdict::Not);
+        let rejected = falsified
+            .iter()
+            .all(|e| verdict(e) == Verdict::NotLinearizable);
         ensure!(rejected, "the checker accepted a history with {name}");
         total += falsified.len();
     }
@@ -215,7 +217,7 @@ pub(crate) fn check_falsified(histories: &[History]) -> Result<usize> {
 
 /// Returns the name and the token of a successful write.
 fn written(event: &Event<u64>) -> Option<(usize, u64)> {
-    match (event.call, &event.answer) {
+    match (event.call, &event.outcome) {
         (Call::Create(name, token) | Call::Write(name, token), CallOutcome::Done) => {
             Some((name, token))
         }
@@ -234,22 +236,22 @@ fn with_stale_read(mut events: Vec<Event<u64>>) -> Option<Vec<Event<u64>>> {
         let may_be_saved = events.iter().any(|event| {
             matches!(event.call, Call::Rename(from, _) | Call::Replace(from, _) if from == name)
                 && event.called <= new.returned
-                && (event.returned >= old.called || event.answer == CallOutcome::Unknown)
+                && (event.returned >= old.called || event.outcome == CallOutcome::Unknown)
         });
         let is_later_read = |e: &Event<u64>| e.call == Call::Stat(name) && e.called > new.returned;
         let read = events.iter().position(is_later_read)?;
         (!may_be_saved).then_some((read, token))
     })?;
-    events[read].answer = CallOutcome::Seen(token);
+    events[read].outcome = CallOutcome::Seen(token);
     Some(events)
 }
 
 /// Marks a write as failed although a read has returned its content.
 fn with_visible_failed_write(mut events: Vec<Event<u64>>) -> Option<Vec<Event<u64>>> {
-    let was_read = |token| events.iter().any(|e| e.answer == CallOutcome::Seen(token));
+    let was_read = |token| events.iter().any(|e| e.outcome == CallOutcome::Seen(token));
     let is_visible = |event| written(event).is_some_and(|(_, token)| was_read(token));
     let write = events.iter().position(is_visible)?;
-    events[write].answer = CallOutcome::Nothing;
+    events[write].outcome = CallOutcome::NoEffect;
     Some(events)
 }
 

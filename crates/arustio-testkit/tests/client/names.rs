@@ -82,7 +82,7 @@ async fn carry_out(fs: &ArustioFileSystem, call: Call) -> (Call, CallOutcome<Con
         ErrorKind::NotFound => CallOutcome::NotFound,
         ErrorKind::AlreadyExists => CallOutcome::Exists,
         // Nothing happened, and the message says what to do.
-        ErrorKind::Conflict => CallOutcome::Nothing,
+        ErrorKind::Conflict => CallOutcome::NoEffect,
         _ => panic!("{call:?}: {error}"),
     });
     (call, answer)
@@ -98,7 +98,7 @@ async fn act(fs: ArustioFileSystem, seed: u64, clock: Arc<AtomicU64>) -> Vec<Eve
         let returned = clock.fetch_add(1, Ordering::SeqCst);
         events.push(Event {
             call,
-            answer,
+            outcome: answer,
             called,
             returned,
         });
@@ -155,7 +155,7 @@ async fn n1_histories_of_four_clients_are_linearizable() {
         let seed = first.wrapping_add(round as u64) >> 8;
         println!("seed {seed}");
         let events = history(profile, interval, seed).await;
-        let nothing = |event: &&Event| event.answer == CallOutcome::Nothing;
+        let nothing = |event: &&Event| event.outcome == CallOutcome::NoEffect;
         let refused = events.iter().filter(nothing).count();
         assert!(refused * 4 < events.len(), "mostly conflicts: {events:#?}");
         assert!(

@@ -372,7 +372,7 @@ fn feature_level_rises_at_the_entry_where_all_members_support_it() {
     write(&mut world, 1..=4);
     for number in 1..=3 {
         let machine = Arc::clone(&world.nodes[number as usize - 1].machine);
-        machine.write().learn(new);
+        machine.write().upgrade(new);
         let mut members = change(&mut world, bind(number, new));
         let level = members.try_recv().unwrap().unwrap().level;
         assert_eq!(level == new, number == 3, "{level:?} with {number} of 3");

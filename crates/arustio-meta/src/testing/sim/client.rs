@@ -1,9 +1,8 @@
-//! Clients: sessions, requests that are repeated until they are answered, and what they
-//! do with them.
+//! Simulated clients: session handling, request retries and the main workload loop.
 
+mod directories;
 pub(super) mod files;
-mod names;
-mod owed;
+mod pending_ops;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,49 +19,50 @@ use arustio_types::{
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::oracle::Histories;
-use super::port::{Ask, Port, Told};
+use super::histories::Histories;
+use super::port::{Port, PortRequest, PortResponse};
 use crate::error::StoreError;
 use crate::namespace::Namespace;
 use crate::state_machine::StateMachine as _;
 
-/// How long a session lives without renewal.
-pub(super) const TTL: Duration = Duration::from_secs(3);
-/// Of a lease so much is used: clocks run apart, and a renewal travels.
-const USABLE: f64 = 0.7;
-/// How long a small request to the store may be carried out.
-const REQUEST: Duration = Duration::from_millis(1_200);
-/// Bounds of a wait for an unanswered request.
-const SHORTEST: Duration = Duration::from_millis(10);
-const LONGEST: Duration = Duration::from_millis(500);
-/// Between two tries.
-const PAUSE: std::ops::Range<u64> = 5..60;
+/// How long a session lasts without renewal.
+pub(super) const SESSION_TTL: Duration = Duration::from_secs(3);
+/// Fraction of a lease that the client uses. The rest allows for clock drift and for the latency of
+/// the renewal.
+const USABLE_LEASE_FRACTION: f64 = 0.7;
+/// Time after which a small request to the store expires and can no longer execute.
+const STORE_REQUEST_TIMEOUT: Duration = Duration::from_millis(1_200);
+/// Minimum and maximum time to sleep while waiting for an in-doubt request to expire.
+const MIN_IN_DOUBT_WAIT: Duration = Duration::from_millis(10);
+const MAX_IN_DOUBT_WAIT: Duration = Duration::from_millis(500);
+/// Range of the random backoff between retries, in milliseconds.
+const BACKOFF_MS: std::ops::Range<u64> = 5..60;
 
-/// What all clients share.
+/// State shared by all simulated clients.
 #[derive(Debug)]
-pub(super) struct House {
+pub(super) struct SharedState {
     pub(super) now: Cell<Duration>,
-    /// Nobody starts anything new.
+    /// Set when clients must stop starting new operations.
     pub(super) stopping: Cell<bool>,
-    /// Whoever is left finishes what is owed.
+    /// Set when all user clients have exited, so that the recovery client can do its final pass.
     pub(super) users_done: Cell<bool>,
     pub(super) names: RefCell<Histories>,
     pub(super) files: RefCell<Histories>,
     pub(super) servers: RefCell<Vec<NodeId>>,
-    minted: Cell<u128>,
-    /// Things that clients have done or given up.
+    last_id: Cell<u128>,
+    /// Number of client operations that have completed or been abandoned.
     pub(super) operations: Cell<u64>,
-    /// Nothing is announced or owed any more, as far as anybody knows.
-    pub(super) settled: Cell<bool>,
-    /// What a look at the store calls the contents that writers have put there. One that
-    /// lands when its writer has just given it up is found under that name.
-    pub(super) landed: RefCell<BTreeMap<ContentId, u128>>,
-    /// Writes that were ended without a last look: what has landed of them before is found
-    /// by whoever looks next.
-    pub(super) given_up: RefCell<BTreeSet<WriteId>>,
+    /// Set when all clients have finished and no intents or effects are known to be pending.
+    pub(super) all_done: Cell<bool>,
+    /// Maps the content ID that a sync would derive for a written object to the write's token. If a
+    /// write executes just as its writer aborts it, the file appears under that derived ID.
+    pub(super) written_contents: RefCell<BTreeMap<ContentId, u128>>,
+    /// Writes that were aborted without a final check of the store. If such a write had already
+    /// executed, the next sync discovers its object.
+    pub(super) aborted: RefCell<BTreeSet<WriteId>>,
 }
 
-impl House {
+impl SharedState {
     pub(super) fn new() -> Self {
         Self {
             now: Cell::new(Duration::ZERO),
@@ -71,51 +71,51 @@ impl House {
             names: RefCell::default(),
             files: RefCell::default(),
             servers: RefCell::default(),
-            minted: Cell::new(0),
+            last_id: Cell::new(0),
             operations: Cell::new(0),
-            settled: Cell::new(false),
-            landed: RefCell::default(),
-            given_up: RefCell::default(),
+            all_done: Cell::new(false),
+            written_contents: RefCell::default(),
+            aborted: RefCell::default(),
         }
     }
 
-    /// Writes that landed although they had been ended without a last look. To everybody
-    /// else such an object is an outsider's, which replaces files and stops moves, so
-    /// nothing can be said of the names that it came to.
-    pub(super) fn landed_unseen(&self) -> BTreeSet<u128> {
-        let (landed, given_up) = (self.landed.borrow(), self.given_up.borrow());
-        let tokens = landed.values().copied();
+    /// Returns the tokens of writes that reached the store but were aborted without a final check.
+    /// Other clients treat such an object as an external write, which can replace files and block
+    /// renames, so histories that contain these writes cannot be checked.
+    pub(super) fn aborted_but_written(&self) -> BTreeSet<u128> {
+        let (written_contents, aborted) = (self.written_contents.borrow(), self.aborted.borrow());
+        let tokens = written_contents.values().copied();
         tokens
-            .filter(|token| given_up.contains(&WriteId::new(*token)))
+            .filter(|token| aborted.contains(&WriteId::new(*token)))
             .collect()
     }
 
-    /// A number that nobody else has.
-    fn mint(&self) -> u128 {
-        self.minted.set(self.minted.get() + 1);
-        self.minted.get()
+    /// Returns a number that is unique within the simulation.
+    fn next_id(&self) -> u128 {
+        self.last_id.set(self.last_id.get() + 1);
+        self.last_id.get()
     }
 }
 
-/// What came of a request that was not answered as asked.
+/// What is known about a request that produced no outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Lost {
-    /// It may have taken effect, or may still do so.
+enum NoOutcome {
+    /// The request may have taken effect, or may still do so.
     Unknown,
-    /// It has not taken effect and will not.
-    Never,
+    /// The request has not taken effect and never will.
+    NotApplied,
 }
 
 #[derive(Debug)]
-struct Me {
+struct ClientState {
     rng: StdRng,
     session: Option<Lease>,
     sequence: u64,
-    /// Writes that are published and whose intents stay for a while.
+    /// Published writes whose intents remain until an in-doubt request has expired.
     published: Vec<(IntentId, SessionId)>,
-    /// It has done what it was there for.
-    ended: bool,
-    /// Whom it asks first.
+    /// Whether the client has finished its workload.
+    finished: bool,
+    /// The server that the client tries first.
     server: NodeId,
 }
 
@@ -125,51 +125,51 @@ struct Lease {
     until: Duration,
 }
 
-/// A client.
+/// A simulated client. Clones share the same session and RNG.
 #[derive(Debug, Clone)]
 pub(super) struct Client {
     port: Port,
-    house: Rc<House>,
-    me: Rc<RefCell<Me>>,
+    shared: Rc<SharedState>,
+    state: Rc<RefCell<ClientState>>,
 }
 
-/// What a client is there for.
+/// The workload that a simulated client runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RaftRole {
-    /// Calls on names outside of mounts, and on files.
+pub(super) enum ClientRole {
+    /// Operates on directories outside mounts and on files under the mount.
     User {
-        /// Files of a hundred calls.
-        files: u32,
+        /// Percentage of operations that are on files.
+        file_percent: u32,
     },
-    /// Finishes what nobody does.
+    /// Completes pending operations that other clients have abandoned.
     Recoverer,
-    /// Mounts the store.
-    Founder,
+    /// Mounts the store and exits.
+    Mounter,
 }
 
 impl Client {
-    pub(super) fn new(house: Rc<House>, seed: u64) -> (Self, Port) {
+    pub(super) fn new(shared: Rc<SharedState>, seed: u64) -> (Self, Port) {
         let mut rng = StdRng::seed_from_u64(seed);
         let server = NodeId::new(rng.random_range(1..=3));
         let port = Port::default();
-        let me = Me {
+        let state = ClientState {
             rng,
             session: None,
             sequence: 0,
             published: Vec::new(),
-            ended: false,
+            finished: false,
             server,
         };
         let client = Self {
             port: port.clone(),
-            house,
-            me: Rc::new(RefCell::new(me)),
+            shared,
+            state: Rc::new(RefCell::new(state)),
         };
         (client, port)
     }
 
-    /// The same client, at something else at the same time.
-    pub(super) fn beside(&self) -> (Self, Port) {
+    /// Returns a handle to the same client with its own port, for use by a concurrent task.
+    pub(super) fn fork(&self) -> (Self, Port) {
         let port = Port::default();
         let other = Self {
             port: port.clone(),
@@ -178,35 +178,37 @@ impl Client {
         (other, port)
     }
 
-    /// Its life.
-    pub(super) async fn live(self, role: RaftRole) {
-        if role == RaftRole::Founder {
+    /// Runs the workload for `role` until the simulation stops.
+    pub(super) async fn run(self, role: ClientRole) {
+        if role == ClientRole::Mounter {
             return self.mount().await;
         }
-        while !self.house.stopping.get() {
-            let think = self.draw(1..120);
-            self.sleep(Duration::from_millis(think)).await;
+        while !self.shared.stopping.get() {
+            let think_ms = self.draw(1..120);
+            self.sleep(Duration::from_millis(think_ms)).await;
             match role {
-                RaftRole::User { files } if self.draw(0..100) < u64::from(files) => {
+                ClientRole::User { file_percent }
+                    if self.draw(0..100) < u64::from(file_percent) =>
+                {
                     self.use_files().await;
                 }
-                RaftRole::User { .. } => self.use_names().await,
-                RaftRole::Recoverer | RaftRole::Founder => drop(self.recover_some().await),
+                ClientRole::User { .. } => self.use_directories().await,
+                ClientRole::Recoverer | ClientRole::Mounter => drop(self.recover_pending().await),
             }
-            self.count();
+            self.count_operation();
         }
-        if role == RaftRole::Recoverer {
-            while !self.house.users_done.get() || self.recover_some().await {
+        if role == ClientRole::Recoverer {
+            while !self.shared.users_done.get() || self.recover_pending().await {
                 self.sleep(Duration::from_millis(50)).await;
             }
             self.sync_all().await;
         }
-        self.me.borrow_mut().ended = true;
+        self.state.borrow_mut().finished = true;
     }
 
     async fn mount(&self) {
         let spec = MountSpec {
-            path: names::path(files::MOUNT),
+            path: directories::path(files::MOUNT),
             uri: "mem://simulated".to_owned(),
             options: BTreeMap::new(),
             credential: Credential::Provider,
@@ -224,62 +226,78 @@ impl Client {
         }
     }
 
-    /// Renews its session as long as there is one.
+    /// Periodically renews the client's session, if it has one, until the client finishes.
     pub(super) async fn keep_alive(self) {
-        while !self.house.settled.get() && !self.me.borrow().ended {
-            self.sleep(TTL / 5).await;
-            let session = self.me.borrow().session.map(|lease| lease.session);
+        while !self.shared.all_done.get() && !self.state.borrow().finished {
+            self.sleep(SESSION_TTL / 5).await;
+            let session = self.state.borrow().session.map(|lease| lease.session);
             if let Some(session) = session {
                 self.renew(session).await;
             }
         }
     }
 
-    fn count(&self) {
-        let operations = &self.house.operations;
+    fn count_operation(&self) {
+        let operations = &self.shared.operations;
         operations.set(operations.get() + 1);
     }
 
     fn draw(&self, range: std::ops::Range<u64>) -> u64 {
-        self.me.borrow_mut().rng.random_range(range)
+        self.state.borrow_mut().rng.random_range(range)
     }
 
-    fn chance(&self, percent: u64) -> bool {
+    fn with_probability(&self, percent: u64) -> bool {
         self.draw(0..100) < percent
     }
 
     async fn sleep(&self, time: Duration) {
-        self.port.ask(Ask::Sleep(time)).await;
+        self.port.request(PortRequest::Sleep(time)).await;
     }
 
-    async fn pause(&self) {
-        let millis = self.draw(PAUSE);
+    async fn backoff(&self) {
+        let millis = self.draw(BACKOFF_MS);
         self.sleep(Duration::from_millis(millis)).await;
     }
 
-    /// The next server to ask, after one that did not help.
-    fn ask_another(&self, hint: Option<NodeId>) {
-        let servers = self.house.servers.borrow();
-        let mut me = self.me.borrow_mut();
-        let any = me.rng.random_range(0..servers.len().max(1));
-        let any = servers.get(any).copied().unwrap_or(NodeId::new(1));
-        me.server = hint.filter(|hint| servers.contains(hint)).unwrap_or(any);
+    /// Switches to another server after a failed request: `hint` if it is a known server, otherwise
+    /// a random one.
+    fn switch_server(&self, hint: Option<NodeId>) {
+        let servers = self.shared.servers.borrow();
+        let mut state = self.state.borrow_mut();
+        let random_server = state.rng.random_range(0..servers.len().max(1));
+        let random_server = servers
+            .get(random_server)
+            .copied()
+            .unwrap_or(NodeId::new(1));
+        state.server = hint
+            .filter(|hint| servers.contains(hint))
+            .unwrap_or(random_server);
     }
 
     // ---- requests ----
 
-    /// Has a command decided on, as often as it takes. The number of tries comes with it.
-    async fn decide(&self, context: RequestContext, command: &Command) -> (Outcome, u32) {
+    /// Proposes a command, retrying until it gets an outcome. Returns the outcome and the number of
+    /// attempts.
+    async fn propose_with_retry(
+        &self,
+        context: RequestContext,
+        command: &Command,
+    ) -> (Outcome, u32) {
         let payload = Namespace::encode(&context, command);
-        for tries in 1.. {
-            let server = self.me.borrow().server;
-            let told = self.port.ask(Ask::Propose(server, payload.clone())).await;
-            match told {
-                Told::Proposed(Ok(outcome)) => return (outcome, tries),
-                Told::Proposed(Err(StoreError::NotLeader { leader })) => self.ask_another(leader),
-                _ => self.ask_another(None),
+        for attempts in 1.. {
+            let server = self.state.borrow().server;
+            let response = self
+                .port
+                .request(PortRequest::Propose(server, payload.clone()))
+                .await;
+            match response {
+                PortResponse::Proposed(Ok(outcome)) => return (outcome, attempts),
+                PortResponse::Proposed(Err(StoreError::NotLeader { leader })) => {
+                    self.switch_server(leader)
+                }
+                _ => self.switch_server(None),
             }
-            self.pause().await;
+            self.backoff().await;
         }
         (Outcome::SessionExpired, u32::MAX)
     }
@@ -298,50 +316,62 @@ impl Client {
         }
     }
 
-    /// The session, opened where there is none.
+    /// Returns the current session, opening one if necessary.
     async fn session(&self) -> SessionId {
         loop {
-            if let Some(lease) = self.me.borrow().session {
+            if let Some(lease) = self.state.borrow().session {
                 return lease.session;
             }
-            let sent = self.house.now.get();
-            let nonce = self.house.mint();
-            let command = Command::OpenSession { nonce, ttl: TTL };
+            let sent_at = self.shared.now.get();
+            let nonce = self.shared.next_id();
+            let command = Command::OpenSession {
+                nonce,
+                ttl: SESSION_TTL,
+            };
             let context = self.context(RequestId::default(), 0);
-            let (outcome, _) = self.decide(context, &command).await;
+            let (outcome, _) = self.propose_with_retry(context, &command).await;
             if let Outcome::SessionOpened { session } = outcome {
-                let mut me = self.me.borrow_mut();
-                me.sequence = 0;
-                let until = sent + TTL.mul_f64(USABLE);
-                me.session = Some(Lease { session, until });
+                let mut state = self.state.borrow_mut();
+                state.sequence = 0;
+                let until = sent_at + SESSION_TTL.mul_f64(USABLE_LEASE_FRACTION);
+                state.session = Some(Lease { session, until });
             }
         }
     }
 
-    fn forget(&self, session: SessionId) {
-        let mut me = self.me.borrow_mut();
-        me.session.take_if(|lease| lease.session == session);
+    fn drop_session(&self, session: SessionId) {
+        let mut state = self.state.borrow_mut();
+        state.session.take_if(|lease| lease.session == session);
     }
 
     async fn renew(&self, session: SessionId) {
-        let sent = self.house.now.get();
+        let sent_at = self.shared.now.get();
         let id = RequestId {
             session,
             ..RequestId::default()
         };
         let context = self.context(id, 0);
-        let (outcome, _) = self.decide(context, &Command::KeepSession).await;
+        let (outcome, _) = self
+            .propose_with_retry(context, &Command::KeepSession)
+            .await;
         if outcome == Outcome::SessionExpired {
-            self.forget(session);
+            self.drop_session(session);
         }
-        let mut me = self.me.borrow_mut();
-        if let Some(lease) = me.session.as_mut().filter(|lease| lease.session == session) {
-            lease.until = lease.until.max(sent + TTL.mul_f64(USABLE));
+        let mut state = self.state.borrow_mut();
+        if let Some(lease) = state
+            .session
+            .as_mut()
+            .filter(|lease| lease.session == session)
+        {
+            lease.until = lease
+                .until
+                .max(sent_at + SESSION_TTL.mul_f64(USABLE_LEASE_FRACTION));
         }
     }
 
-    /// Proposes a command in a session that holds what it is about.
-    async fn propose_in(&self, session: SessionId, command: Command) -> Result<Outcome, Lost> {
+    /// Proposes a command in `session`, which must hold any intent or effect that the command
+    /// refers to.
+    async fn propose_in(&self, session: SessionId, command: Command) -> Result<Outcome, NoOutcome> {
         self.propose_as(session, command, 0).await
     }
 
@@ -350,61 +380,66 @@ impl Client {
         session: SessionId,
         command: Command,
         user: u128,
-    ) -> Result<Outcome, Lost> {
+    ) -> Result<Outcome, NoOutcome> {
         let id = {
-            let mut me = self.me.borrow_mut();
-            if me.session.is_none_or(|lease| lease.session != session) {
-                return Err(Lost::Never);
+            let mut state = self.state.borrow_mut();
+            if state.session.is_none_or(|lease| lease.session != session) {
+                return Err(NoOutcome::NotApplied);
             }
-            me.sequence += 1;
+            state.sequence += 1;
             RequestId {
                 session,
-                sequence: me.sequence,
-                first_unacked: me.sequence,
+                sequence: state.sequence,
+                first_unacked: state.sequence,
             }
         };
-        let (outcome, tries) = self.decide(self.context(id, user), &command).await;
+        let (outcome, attempts) = self
+            .propose_with_retry(self.context(id, user), &command)
+            .await;
         if outcome != Outcome::SessionExpired {
             return Ok(outcome);
         }
-        self.forget(session);
-        match tries {
-            1 => Err(Lost::Never),
-            _ => Err(Lost::Unknown),
+        self.drop_session(session);
+        match attempts {
+            1 => Err(NoOutcome::NotApplied),
+            _ => Err(NoOutcome::Unknown),
         }
     }
 
-    /// Answers a question from what is newest.
+    /// Runs a linearizable query, retrying until it succeeds.
     async fn query(&self, query: Query) -> QueryResponse {
         loop {
-            let server = match self.chance(40) {
-                true => self.me.borrow().server,
+            let server = match self.with_probability(40) {
+                true => self.state.borrow().server,
                 false => {
-                    self.ask_another(None);
-                    self.me.borrow().server
+                    self.switch_server(None);
+                    self.state.borrow().server
                 }
             };
-            let told = self.port.ask(Ask::Query(server, query.clone())).await;
-            if let Told::Answered(Ok(answer)) = told {
-                return answer;
+            let response = self
+                .port
+                .request(PortRequest::Query(server, query.clone()))
+                .await;
+            if let PortResponse::Queried(Ok(query_response)) = response {
+                return query_response;
             }
-            self.ask_another(None);
-            self.pause().await;
+            self.switch_server(None);
+            self.backoff().await;
         }
     }
 
-    /// How long a request to the store may be carried out that is sent now; `None`: the
-    /// lease is over.
-    async fn deadline(&self, session: SessionId) -> Option<Duration> {
-        let left = || {
-            let lease = self.me.borrow().session;
+    /// Returns the timeout for a store request sent now, renewing the session if its lease is about
+    /// to expire. Returns `None` if the lease has run out.
+    async fn request_timeout(&self, session: SessionId) -> Option<Duration> {
+        let remaining = || {
+            let lease = self.state.borrow().session;
             let lease = lease.filter(|lease| lease.session == session)?;
-            Some(lease.until.saturating_sub(self.house.now.get()))
+            Some(lease.until.saturating_sub(self.shared.now.get()))
         };
-        if left()? < REQUEST {
+        if remaining()? < STORE_REQUEST_TIMEOUT {
             self.renew(session).await;
         }
-        let deadline = left()?.min(REQUEST);
-        (deadline > Duration::from_millis(20)).then_some(deadline)
+        let request_timeout = remaining()?.min(STORE_REQUEST_TIMEOUT);
+        (request_timeout > Duration::from_millis(20)).then_some(request_timeout)
     }
 }

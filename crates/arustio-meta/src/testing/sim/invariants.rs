@@ -1,10 +1,10 @@
-//! What has to hold after every step, one property per file. None of them looks into the
-//! code that it judges for anything but facts: what lies on a disk, what was sent, what
-//! was applied.
+//! Invariants checked after every simulation step, one per file. The checkers do not rely on the
+//! logic under test. They use only observable facts: what is on disk, what was sent and what was
+//! applied.
 
 pub(super) mod applied_once;
 pub(super) mod committed;
-pub(super) mod kept_promises;
+pub(super) mod durable_acks;
 pub(super) mod log_matching;
 pub(super) mod next_index;
 pub(super) mod objects;
@@ -17,79 +17,79 @@ use std::fmt;
 
 use arustio_types::NodeId;
 
-use super::truth::Record;
+use super::reference::AppliedEntry;
 use crate::consensus::test_access::{Peer, PeerState, Promise};
 
-/// Something that must not be.
+/// A violation of a simulation invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Finding {
-    /// Which property is violated.
-    pub checker: &'static str,
-    /// By what.
-    pub what: String,
+pub struct InvariantViolation {
+    /// Name of the violated invariant.
+    pub invariant: &'static str,
+    /// Description of how the invariant was violated.
+    pub detail: String,
 }
 
-impl Finding {
-    pub(super) fn new(checker: &'static str, what: String) -> Self {
-        Self { checker, what }
+impl InvariantViolation {
+    pub(super) fn new(invariant: &'static str, detail: String) -> Self {
+        Self { invariant, detail }
     }
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for InvariantViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\" does not hold: {}", self.checker, self.what)
+        write!(f, "\"{}\" does not hold: {}", self.invariant, self.detail)
     }
 }
 
-pub(super) type Checked<T> = Result<T, Finding>;
+pub(super) type Checked<T> = Result<T, InvariantViolation>;
 
-/// The properties of the group, and what they remember.
+/// The invariant checkers for the Raft group, with their accumulated state.
 #[derive(Debug, Default)]
 pub(super) struct Invariants {
     leaders: one_leader::OneLeader,
     votes: one_vote::OneVote,
-    promises: kept_promises::KeptPromises,
+    acks: durable_acks::DurableAcks,
     logs: log_matching::LogMatching,
     committed: committed::Committed,
-    once: applied_once::AppliedOnce,
+    applied_once: applied_once::AppliedOnce,
     sessions: sessions::Sessions,
 }
 
 impl Invariants {
-    /// A member has done a round.
-    pub(super) fn stepped(&mut self, id: NodeId, peer: &Peer) -> Checked<()> {
-        let look = peer.inspect();
-        next_index::check(id, &look)?;
-        self.leaders.check(id, &look)?;
-        self.logs.check(id, peer, &look)?;
-        self.committed.check(id, peer, &look)
+    /// Checks a member's state after it has run a processing round.
+    pub(super) fn on_round(&mut self, id: NodeId, peer: &Peer) -> Checked<()> {
+        let state = peer.inspect();
+        next_index::check(id, &state)?;
+        self.leaders.check(id, &state)?;
+        self.logs.check(id, peer, &state)?;
+        self.committed.check(id, peer, &state)
     }
 
-    /// A member sends a message that promises something.
-    pub(super) fn promised(&mut self, id: NodeId, promise: Promise) -> Checked<()> {
+    /// Checks and records a vote or log acknowledgment that a member sends.
+    pub(super) fn on_promise(&mut self, id: NodeId, promise: Promise) -> Checked<()> {
         match promise {
-            Promise::Vote { term, candidate } => self.votes.promised(id, term, candidate),
+            Promise::Vote { term, candidate } => self.votes.on_vote(id, term, candidate),
             Promise::Stored { term, index } => {
-                self.promises.promised(id, term, index);
+                self.acks.on_ack(id, term, index);
                 Ok(())
             }
         }
     }
 
-    /// A member has come back after a crash, with what its disk kept.
-    pub(super) fn reopened(&mut self, id: NodeId, look: &PeerState) -> Checked<()> {
-        self.logs.forget(id);
-        self.committed.forget(id);
-        self.votes.reopened(id, look)?;
-        self.promises.reopened(id, look)
+    /// Checks the state that a member recovered from disk after a crash.
+    pub(super) fn on_restart(&mut self, id: NodeId, state: &PeerState) -> Checked<()> {
+        self.logs.reset_member(id);
+        self.committed.reset_member(id);
+        self.votes.on_restart(id, state)?;
+        self.acks.on_restart(id, state)
     }
 
-    /// The group has decided on an entry.
-    pub(super) fn decided(&mut self, record: &Record) -> Checked<()> {
+    /// Checks a newly committed entry and its outcome.
+    pub(super) fn on_commit(&mut self, record: &AppliedEntry) -> Checked<()> {
         let Some(request) = applied_once::request(record) else {
             return Ok(());
         };
-        self.once.decided(record, &request)?;
-        self.sessions.decided(record, &request)
+        self.applied_once.on_commit(record, &request)?;
+        self.sessions.on_commit(record, &request)
     }
 }

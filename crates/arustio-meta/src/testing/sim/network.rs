@@ -1,5 +1,5 @@
-//! The network: each message may be lost, doubled, late, and so out of order; each
-//! direction between two ends may be cut.
+//! The simulated network. Messages can be dropped, duplicated or delayed, and therefore reordered.
+//! Each direction of a link can be partitioned separately.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,84 +7,90 @@ use std::time::Duration;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
-use super::tally::{Fault, Tally};
+use super::faults::{Fault, SimFaultCounts};
 
-/// How bad it is.
+/// Fault rates of the simulated network.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Weather {
-    /// Messages of a thousand that are lost.
+pub(super) struct NetworkConditions {
+    /// Messages dropped, per 1,000.
     pub(super) lost: u32,
-    /// Messages of a thousand that arrive twice.
-    pub(super) doubled: u32,
-    /// Messages of a thousand that are late.
-    pub(super) late: u32,
-    /// How late at most.
-    pub(super) latest: Duration,
+    /// Messages delivered twice, per 1,000.
+    pub(super) duplicated: u32,
+    /// Messages delayed, per 1,000.
+    pub(super) delayed: u32,
+    /// Maximum extra latency of a delayed message.
+    pub(super) max_delay: Duration,
 }
 
-impl Weather {
-    /// Nothing goes wrong.
-    pub(super) const FINE: Self = Self {
+impl NetworkConditions {
+    /// A network without faults.
+    pub(super) const RELIABLE: Self = Self {
         lost: 0,
-        doubled: 0,
-        late: 0,
-        latest: Duration::ZERO,
+        duplicated: 0,
+        delayed: 0,
+        max_delay: Duration::ZERO,
     };
 }
 
-/// Usual way of a message, in microseconds.
-const USUAL: std::ops::Range<u64> = 300..6_000;
+/// Range of the normal one-way latency, in microseconds.
+const BASE_LATENCY_US: std::ops::Range<u64> = 300..6_000;
 
 #[derive(Debug)]
 pub(super) struct Network {
-    pub(super) weather: Weather,
-    /// From, to: nothing passes.
-    cut: BTreeSet<(u64, u64)>,
+    pub(super) conditions: NetworkConditions,
+    /// The `(from, to)` links on which all messages are dropped.
+    blocked_links: BTreeSet<(u64, u64)>,
     rng: StdRng,
 }
 
 impl Network {
-    pub(super) fn new(weather: Weather, rng: StdRng) -> Self {
+    pub(super) fn new(conditions: NetworkConditions, rng: StdRng) -> Self {
         Self {
-            weather,
-            cut: BTreeSet::new(),
+            conditions,
+            blocked_links: BTreeSet::new(),
             rng,
         }
     }
 
-    pub(super) fn cut(&mut self, from: u64, to: u64) {
-        self.cut.insert((from, to));
+    pub(super) fn block_link(&mut self, from: u64, to: u64) {
+        self.blocked_links.insert((from, to));
     }
 
-    pub(super) fn mend(&mut self) {
-        self.cut.clear();
+    pub(super) fn heal(&mut self) {
+        self.blocked_links.clear();
     }
 
-    /// When the copies of a message arrive: none, one or two of them.
-    pub(super) fn send(&mut self, from: u64, to: u64, tally: &mut Tally) -> Vec<Duration> {
-        if self.cut.contains(&(from, to)) {
-            tally.count(Fault::Cut);
+    /// Returns the latency of each delivered copy of a message: none if it is dropped, two if it is
+    /// duplicated, otherwise one.
+    pub(super) fn send(
+        &mut self,
+        from: u64,
+        to: u64,
+        fault_counts: &mut SimFaultCounts,
+    ) -> Vec<Duration> {
+        if self.blocked_links.contains(&(from, to)) {
+            fault_counts.record(Fault::Blocked);
             return Vec::new();
         }
-        let dice = self.rng.random_range(0..1_000);
-        if dice < self.weather.lost {
-            tally.count(Fault::Lost);
+        let roll = self.rng.random_range(0..1_000);
+        if roll < self.conditions.lost {
+            fault_counts.record(Fault::Lost);
             return Vec::new();
         }
-        let mut ways = vec![self.way(tally)];
-        if dice >= 1_000 - self.weather.doubled {
-            tally.count(Fault::Doubled);
-            ways.push(self.way(tally));
+        let mut latencies = vec![self.latency(fault_counts)];
+        if roll >= 1_000 - self.conditions.duplicated {
+            fault_counts.record(Fault::Duplicated);
+            latencies.push(self.latency(fault_counts));
         }
-        ways
+        latencies
     }
 
-    fn way(&mut self, tally: &mut Tally) -> Duration {
-        let usual = Duration::from_micros(self.rng.random_range(USUAL));
-        if self.rng.random_range(0..1_000) >= self.weather.late {
-            return usual;
+    fn latency(&mut self, fault_counts: &mut SimFaultCounts) -> Duration {
+        let base = Duration::from_micros(self.rng.random_range(BASE_LATENCY_US));
+        if self.rng.random_range(0..1_000) >= self.conditions.delayed {
+            return base;
         }
-        tally.count(Fault::Late);
-        usual + self.weather.latest.mul_f64(self.rng.random())
+        fault_counts.record(Fault::Delayed);
+        base + self.conditions.max_delay.mul_f64(self.rng.random())
     }
 }

@@ -1,5 +1,6 @@
-//! How a client waits: it asks for one thing, and is told. A client is a future that the
-//! world polls when it has told it something; there is no runtime and no other clock.
+//! The channel between a simulated client and the simulation. A client is a future that submits one
+//! request at a time, and the simulation polls it when the response is ready. There is no async
+//! runtime and no real clock.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -14,62 +15,63 @@ use arustio_types::{NodeId, UfsKey};
 use super::store::{Object, Reply, Request};
 use crate::error::StoreError;
 
-/// What a client wants.
+/// A request from a client task to the simulation.
 #[derive(Debug)]
-pub(super) enum Ask {
-    /// Some time to pass.
+pub(super) enum PortRequest {
+    /// Sleep for this duration of virtual time.
     Sleep(Duration),
-    /// A command, encoded, decided on by way of this member.
+    /// Propose an encoded command through this member.
     Propose(NodeId, Vec<u8>),
-    /// A question answered by this member, with everything that was acknowledged.
+    /// Run a linearizable query on this member.
     Query(NodeId, Query),
-    /// A request to the store carried out.
-    MembershipChange(Request),
-    /// An object looked at.
+    /// Send a modifying request to the store.
+    Store(Request),
+    /// Fetch an object's metadata from the store.
     Head(UfsKey),
-    /// All objects looked at.
+    /// List all objects in the store.
     List,
 }
 
-/// What a client learns.
+/// The simulation's response to a `PortRequest`.
 #[derive(Debug)]
-pub(super) enum Told {
-    /// No answer came in time; or it is time.
-    Nothing,
+pub(super) enum PortResponse {
+    /// A sleep has finished, or the request timed out.
+    Timeout,
     Proposed(Result<Outcome, StoreError>),
-    Answered(Result<QueryResponse, StoreError>),
-    Carried(Reply),
+    Queried(Result<QueryResponse, StoreError>),
+    StoreReply(Reply),
     Object(Option<Object>),
     Objects(Vec<(UfsKey, Object)>),
 }
 
 #[derive(Debug, Default)]
 struct Slot {
-    ask: Option<Ask>,
-    told: Option<Told>,
+    request: Option<PortRequest>,
+    response: Option<PortResponse>,
 }
 
-/// A client's end of it.
+/// A client task's end of its channel to the simulation.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Port(Rc<RefCell<Slot>>);
 
 impl Port {
-    pub(super) async fn ask(&self, ask: Ask) -> Told {
-        self.0.borrow_mut().ask = Some(ask);
-        poll_fn(|_| match self.0.borrow_mut().told.take() {
-            Some(told) => Poll::Ready(told),
+    pub(super) async fn request(&self, request: PortRequest) -> PortResponse {
+        self.0.borrow_mut().request = Some(request);
+        poll_fn(|_| match self.0.borrow_mut().response.take() {
+            Some(response) => Poll::Ready(response),
             None => Poll::Pending,
         })
         .await
     }
 }
 
-/// A client at work.
+/// A running client future and its port.
 pub(super) struct Task {
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
     port: Port,
-    /// Which question it waits for an answer to.
-    pub(super) asked: u64,
+    /// Sequence number of the request that the task is waiting on. Responses to other requests are
+    /// ignored.
+    pub(super) sequence: u64,
 }
 
 impl std::fmt::Debug for Task {
@@ -83,29 +85,30 @@ impl Task {
         Self {
             future: Some(Box::pin(future)),
             port,
-            asked: 0,
+            sequence: 0,
         }
     }
 
-    pub(super) fn has_ended(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.future.is_none()
     }
 
-    /// Dies where it stands.
+    /// Drops the task's future without cleanup, simulating a client crash.
     pub(super) fn kill(&mut self) {
         self.future = None;
-        self.asked += 1;
+        self.sequence += 1;
     }
 
-    /// Goes on after having been told something; says what it wants next.
-    pub(super) fn go_on(&mut self, told: Option<Told>) -> Option<Ask> {
+    /// Delivers `response`, polls the task, and returns its next request, or `None` if it has
+    /// finished.
+    pub(super) fn resume(&mut self, response: Option<PortResponse>) -> Option<PortRequest> {
         let future = self.future.as_mut()?;
-        self.port.0.borrow_mut().told = told;
+        self.port.0.borrow_mut().response = response;
         let mut context = Context::from_waker(Waker::noop());
         if future.as_mut().poll(&mut context).is_ready() {
             self.future = None;
         }
-        self.asked += 1;
-        self.port.0.borrow_mut().ask.take()
+        self.sequence += 1;
+        self.port.0.borrow_mut().request.take()
     }
 }

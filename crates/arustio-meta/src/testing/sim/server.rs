@@ -1,5 +1,5 @@
-//! A server: two disks that may lose what was not synced, a clock of its own, and as long
-//! as it lives a member with everybody who waits for it.
+//! A simulated server: two disks that can lose unsynced writes, its own clock and, while it is
+//! running, a Raft member with the requests waiting on it.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -14,8 +14,8 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
 
-use super::truth::{identity, open};
-use super::watched::{Notes, Watched};
+use super::observed::{Observations, ObservedNamespace};
+use super::reference::{identity, open};
 use crate::config::CheckedMetaConfig;
 use crate::consensus::test_access::{
     InlinePreparer, Input, Member, MemberDeps, Peer, SnapshotPreparer,
@@ -29,48 +29,49 @@ use crate::store::Proposed;
 use crate::testing::Mutation;
 use crate::testing::faulty::{FaultPlan, FaultyEngine};
 
-/// What members put on the wire, until the world takes it off.
+/// A Raft transport that buffers outgoing messages and snapshots until the simulation collects
+/// them.
 #[derive(Debug, Default)]
-pub(super) struct Wire {
+pub(super) struct BufferedTransport {
     pub(super) messages: Mutex<Vec<Envelope>>,
-    pub(super) shipments: Mutex<Vec<OutgoingSnapshot>>,
+    pub(super) snapshots: Mutex<Vec<OutgoingSnapshot>>,
 }
 
-impl RaftTransport for Wire {
+impl RaftTransport for BufferedTransport {
     fn send(&self, envelope: Envelope) {
         self.messages.lock().push(envelope);
     }
 
-    fn send_snapshot(&self, shipment: OutgoingSnapshot) {
-        self.shipments.lock().push(shipment);
+    fn send_snapshot(&self, snapshot: OutgoingSnapshot) {
+        self.snapshots.lock().push(snapshot);
     }
 
     fn members(&self, _: &Membership) {}
 }
 
-/// Counts how often a state is to settle; the world answers later.
+/// A snapshot preparer that only counts flush requests. The simulation completes them later.
 #[derive(Debug, Clone)]
-pub(super) struct Bench {
-    settles: Arc<AtomicUsize>,
-    disk: Arc<InlinePreparer<Watched>>,
+pub(super) struct DeferredPreparer {
+    flush_requests: Arc<AtomicUsize>,
+    disk: Arc<InlinePreparer<ObservedNamespace>>,
 }
 
-impl Bench {
-    fn new(machine: &Arc<RwLock<Watched>>) -> Self {
+impl DeferredPreparer {
+    fn new(machine: &Arc<RwLock<ObservedNamespace>>) -> Self {
         Self {
-            settles: Arc::default(),
+            flush_requests: Arc::default(),
             disk: Arc::new(InlinePreparer::new(machine)),
         }
     }
 
-    pub(super) fn take(&self) -> usize {
-        self.settles.swap(0, Ordering::Relaxed)
+    pub(super) fn take_flush_requests(&self) -> usize {
+        self.flush_requests.swap(0, Ordering::Relaxed)
     }
 }
 
-impl SnapshotPreparer for Bench {
+impl SnapshotPreparer for DeferredPreparer {
     fn start_flush(&self) -> Result<(), StateMachineError> {
-        self.settles.fetch_add(1, Ordering::Relaxed);
+        self.flush_requests.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
@@ -83,58 +84,58 @@ impl SnapshotPreparer for Bench {
     }
 }
 
-/// A clock that counts from anywhere, fast or slow.
+/// A server's clock, which has an arbitrary offset and can run fast or slow.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     since: Duration,
-    reads: Duration,
+    reading: Duration,
     rate: f64,
 }
 
 impl Clock {
-    pub(super) fn new(reads: Duration, rate: f64) -> Self {
+    pub(super) fn new(reading: Duration, rate: f64) -> Self {
         Self {
             since: Duration::ZERO,
-            reads,
+            reading,
             rate,
         }
     }
 
     pub(super) fn read(&self, now: Duration) -> Duration {
-        self.reads + now.saturating_sub(self.since).mul_f64(self.rate)
+        self.reading + now.saturating_sub(self.since).mul_f64(self.rate)
     }
 
-    /// Runs on from here at another rate, after a jump.
+    /// Advances the clock by `jump` and makes it run at `rate` from `now` on.
     pub(super) fn change(&mut self, now: Duration, jump: Duration, rate: f64) {
         *self = Self {
             since: now,
-            reads: self.read(now) + jump,
+            reading: self.read(now) + jump,
             rate,
         };
     }
 
-    pub(super) fn beat(&self, tick: Duration) -> Duration {
+    pub(super) fn tick_interval(&self, tick: Duration) -> Duration {
         tick.div_f64(self.rate.max(0.2))
     }
 }
 
-/// Where an answer goes: a task, and which of its questions it answers.
-pub(super) type Asker = (usize, u64);
+/// The recipient of a response: a task index and the sequence number of its request.
+pub(super) type Requester = (usize, u64);
 
-type Promised<T> = oneshot::Receiver<Result<T, StoreError>>;
+type ReplyReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
 
-/// A server from when it starts until it crashes.
+/// The volatile state of a server, which exists from its start until it crashes.
 #[derive(Debug)]
-pub(super) struct Life {
-    pub(super) member: Member<Watched>,
-    pub(super) machine: Arc<RwLock<Watched>>,
+pub(super) struct Process {
+    pub(super) member: Member<ObservedNamespace>,
+    pub(super) machine: Arc<RwLock<ObservedNamespace>>,
     pub(super) faults: Arc<FaultPlan>,
-    pub(super) bench: Bench,
+    pub(super) preparer: DeferredPreparer,
     pub(super) inbox: VecDeque<Input<Outcome>>,
-    pub(super) writers: Vec<(Asker, Promised<Proposed<Outcome>>)>,
-    pub(super) readers: Vec<(Asker, Query, Promised<()>)>,
-    /// A round is on the calendar.
-    pub(super) due: bool,
+    pub(super) writers: Vec<(Requester, ReplyReceiver<Proposed<Outcome>>)>,
+    pub(super) readers: Vec<(Requester, Query, ReplyReceiver<()>)>,
+    /// Whether a processing round is already scheduled.
+    pub(super) round_scheduled: bool,
 }
 
 #[derive(Debug)]
@@ -142,109 +143,117 @@ pub(super) struct Server {
     pub(super) id: NodeId,
     log: Arc<MemEngine>,
     state: Arc<MemEngine>,
-    founding: Membership,
-    pub(super) life: Option<Life>,
-    /// Which life it is.
-    pub(super) lives: u64,
+    initial_members: Membership,
+    pub(super) process: Option<Process>,
+    /// Number of times the server has started. Events from an earlier start are ignored.
+    pub(super) boot_count: u64,
     pub(super) clock: Clock,
-    pub(super) stalled: Duration,
-    /// It has found itself removed.
+    pub(super) stalled_until: Duration,
+    /// Whether the server has stopped because it was removed from the group.
     pub(super) removed: bool,
 }
 
-/// What all servers share.
+/// Configuration and resources shared by all simulated servers.
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct ServerEnv {
     pub(super) config: CheckedMetaConfig,
-    pub(super) wire: Arc<Wire>,
-    pub(super) notes: Notes,
-    pub(super) shelf: Arc<MemFiles>,
-    pub(super) broken: Option<Mutation>,
+    pub(super) transport: Arc<BufferedTransport>,
+    pub(super) observations: Observations,
+    pub(super) files: Arc<MemFiles>,
+    pub(super) mutation: Option<Mutation>,
 }
 
 impl Server {
-    pub(super) fn new(id: u64, founding: Membership, shared: &Shared, clock: Clock) -> Self {
+    pub(super) fn new(id: u64, initial_members: Membership, env: &ServerEnv, clock: Clock) -> Self {
         let engine = |kind| {
-            let engine = MemEngine::crashing(kind).with_files(Arc::clone(&shared.shelf));
+            let engine = MemEngine::crashing(kind).with_files(Arc::clone(&env.files));
             Arc::new(engine)
         };
         Self {
             id: NodeId::new(id),
             log: engine(EngineKind::Log),
             state: engine(EngineKind::State),
-            founding,
-            life: None,
-            lives: 0,
+            initial_members,
+            process: None,
+            boot_count: 0,
             clock,
-            stalled: Duration::ZERO,
+            stalled_until: Duration::ZERO,
             removed: false,
         }
     }
 
-    /// Where its snapshots are, on the shelf: no such folder is on any disk.
-    pub(super) fn folder(&self) -> PathBuf {
-        PathBuf::from(format!("simulated-disk/{}/{}", self.id, self.lives))
+    /// Returns the server's snapshot directory. It exists only in the in-memory file store, not on
+    /// disk.
+    pub(super) fn snapshot_dir(&self) -> PathBuf {
+        PathBuf::from(format!("simulated-disk/{}/{}", self.id, self.boot_count))
     }
 
-    /// Starts, with what the disks hold.
+    /// Starts the server from the contents of its disks.
     pub(super) fn boot(
         &mut self,
-        shared: &Shared,
+        env: &ServerEnv,
         faults: FaultPlan,
         seed: u64,
     ) -> Result<(), FatalError> {
-        self.lives += 1;
+        self.boot_count += 1;
         let faults = Arc::new(faults);
         let faulty = |engine: &Arc<MemEngine>| -> Arc<dyn KvEngine> {
             Arc::new(FaultyEngine::new(Arc::clone(engine), Arc::clone(&faults)))
         };
-        let namespace = open(faulty(&self.state), shared.broken)?;
-        let watched = Watched::new(namespace, self.id, Arc::clone(&shared.notes));
-        let me = identity(self.id.get());
+        let namespace = open(faulty(&self.state), env.mutation)?;
+        let observed = ObservedNamespace::new(namespace, self.id, Arc::clone(&env.observations));
+        let member_identity = identity(self.id.get());
         let log = faulty(&self.log);
-        let peer = Peer::open(&shared.config, me, &self.founding, log, &watched, seed)?;
-        let machine = Arc::new(RwLock::new(watched));
-        let bench = Bench::new(&machine);
-        let around = MemberDeps {
-            transport: Arc::clone(&shared.wire) as Arc<dyn RaftTransport>,
-            preparer: Box::new(bench.clone()),
-            snapshot_dir: self.folder(),
+        let peer = Peer::open(
+            &env.config,
+            member_identity,
+            &self.initial_members,
+            log,
+            &observed,
+            seed,
+        )?;
+        let machine = Arc::new(RwLock::new(observed));
+        let preparer = DeferredPreparer::new(&machine);
+        let deps = MemberDeps {
+            transport: Arc::clone(&env.transport) as Arc<dyn RaftTransport>,
+            preparer: Box::new(preparer.clone()),
+            snapshot_dir: self.snapshot_dir(),
             run: seed,
         };
-        let member = Member::new(&shared.config, peer, Arc::clone(&machine), around);
-        let mut member = member.with_mutation(shared.broken);
+        let member = Member::new(&env.config, peer, Arc::clone(&machine), deps);
+        let mut member = member.with_mutation(env.mutation);
         member.start()?;
-        self.life = Some(Life {
+        self.process = Some(Process {
             member,
             machine,
             faults,
-            bench,
+            preparer,
             inbox: VecDeque::new(),
             writers: Vec::new(),
             readers: Vec::new(),
-            due: false,
+            round_scheduled: false,
         });
         Ok(())
     }
 
-    /// Loses power; some of what was not synced may have reached the disks.
+    /// Simulates a power failure. A random prefix of each disk's unsynced writes survives.
     pub(super) fn crash(&mut self, rng: &mut StdRng) {
-        self.life = None;
-        let mut lose = |engine: &MemEngine| {
-            let kept = match rng.random_range(0..4) {
+        self.process = None;
+        let mut crash_engine = |engine: &MemEngine| {
+            let surviving = match rng.random_range(0..4) {
                 0 => 0,
                 1 => engine.unsynced(),
                 _ => rng.random_range(0..=engine.unsynced()),
             };
-            Arc::new(engine.after_crash(kept))
+            Arc::new(engine.after_crash(surviving))
         };
-        self.log = lose(&self.log);
-        self.state = lose(&self.state);
+        self.log = crash_engine(&self.log);
+        self.state = crash_engine(&self.state);
     }
 
     pub(super) fn applied(&self) -> Option<u64> {
-        let life = self.life.as_ref()?;
-        let applied = life.machine.read().applied();
+        let process = self.process.as_ref()?;
+        let applied = process.machine.read().applied();
         Some(applied.position.index.get())
     }
 }

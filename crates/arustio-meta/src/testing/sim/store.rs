@@ -1,5 +1,5 @@
-//! An object store in memory: every condition is obeyed, every version is new. A request
-//! is carried out once, before its deadline or never.
+//! A simulated in-memory object store. It honors every precondition and never reuses a version. A
+//! request executes at most once, and only before its deadline.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,56 +7,57 @@ use std::time::Duration;
 use arustio_types::meta::command::PendingOp;
 use arustio_types::{ObjectVersion, SessionId, UfsKey, WriteId};
 
-/// An object.
+/// An object in the simulated store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Object {
     pub(super) version: ObjectVersion,
     pub(super) write_id: Option<WriteId>,
-    /// Stands for its bytes.
+    /// A token that represents the object's contents.
     pub(super) bytes: u128,
-    /// Somebody else put it there.
-    pub(super) foreign: bool,
+    /// Whether an external writer created the object.
+    pub(super) external: bool,
 }
 
-/// What a request asks for.
+/// The modification that a store request performs.
 #[derive(Debug, Clone)]
-pub(super) enum Verb {
-    /// Write bytes where the expected version is, or nothing.
+pub(super) enum Operation {
+    /// Writes an object if its current version is `expected`, where `None` means it must not exist.
     Put {
         bytes: u128,
         expected: Option<ObjectVersion>,
     },
-    /// Copy this version of another key to where the expected version is, or nothing.
+    /// Copies `version` of the object `from`, if the destination's current version is `expected`,
+    /// where `None` means it must not exist.
     Copy {
         from: UfsKey,
         version: ObjectVersion,
         expected: Option<ObjectVersion>,
     },
-    /// Remove this version.
+    /// Deletes the object if its current version is `version`.
     Delete { version: ObjectVersion },
 }
 
-/// A request that changes something.
+/// A request that modifies the store.
 #[derive(Debug, Clone)]
 pub(super) struct Request {
     pub(super) key: UfsKey,
-    pub(super) verb: Verb,
+    pub(super) operation: Operation,
     pub(super) write_id: WriteId,
-    /// For the sake of what it was sent, and by whom.
-    pub(super) owed: PendingOp,
+    /// The intent or effect for which `session` sent the request.
+    pub(super) pending_op: PendingOp,
     pub(super) session: SessionId,
-    /// It is carried out before this time or never.
+    /// The request's deadline. It executes before this time or never.
     pub(super) until: Duration,
 }
 
-/// What the store answers.
+/// The store's response to a modifying request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Reply {
-    /// Done; the version that is there now.
+    /// The request succeeded. Holds the new version, or `None` after a delete.
     Done(Option<ObjectVersion>),
-    /// Another version is there than was expected.
+    /// The precondition failed: the object's version is not the expected one.
     Conflict,
-    /// The source of a copy is another version, or gone.
+    /// The source of a copy has been replaced or deleted.
     Stale,
 }
 
@@ -82,35 +83,35 @@ impl Store {
             version: version.clone(),
             write_id,
             bytes,
-            foreign: write_id.is_none(),
+            external: write_id.is_none(),
         };
         self.objects.insert(key.clone(), object);
         version
     }
 
-    /// Somebody else replaces or removes an object.
-    pub(super) fn meddle(&mut self, key: &UfsKey, bytes: Option<u128>) {
+    /// Simulates an external writer that replaces an object, or deletes it if `bytes` is `None`.
+    pub(super) fn write_externally(&mut self, key: &UfsKey, bytes: Option<u128>) {
         match bytes {
             Some(bytes) => drop(self.put(key, bytes, None)),
             None => drop(self.objects.remove(key)),
         }
     }
 
-    fn is_there(&self, key: &UfsKey, expected: Option<&ObjectVersion>) -> bool {
+    fn has_version(&self, key: &UfsKey, expected: Option<&ObjectVersion>) -> bool {
         self.head(key).map(|object| &object.version) == expected
     }
 
-    /// Carries a request out.
-    pub(super) fn carry_out(&mut self, request: &Request) -> Reply {
+    /// Executes a request and returns the store's response.
+    pub(super) fn execute(&mut self, request: &Request) -> Reply {
         let key = &request.key;
-        match &request.verb {
-            Verb::Put { bytes, expected } => {
-                if !self.is_there(key, expected.as_ref()) {
+        match &request.operation {
+            Operation::Put { bytes, expected } => {
+                if !self.has_version(key, expected.as_ref()) {
                     return Reply::Conflict;
                 }
                 Reply::Done(Some(self.put(key, *bytes, Some(request.write_id))))
             }
-            Verb::Copy {
+            Operation::Copy {
                 from,
                 version,
                 expected,
@@ -119,12 +120,12 @@ impl Store {
                 let Some(bytes) = source.map(|object| object.bytes) else {
                     return Reply::Stale;
                 };
-                if !self.is_there(key, expected.as_ref()) {
+                if !self.has_version(key, expected.as_ref()) {
                     return Reply::Conflict;
                 }
                 Reply::Done(Some(self.put(key, bytes, Some(request.write_id))))
             }
-            Verb::Delete { version } => {
+            Operation::Delete { version } => {
                 match self.head(key).map(|object| object.version == *version) {
                     Some(true) => drop(self.objects.remove(key)),
                     Some(false) => return Reply::Conflict,

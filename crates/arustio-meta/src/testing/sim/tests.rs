@@ -1,27 +1,28 @@
-//! The simulation itself: it is deterministic, it finds nothing, and it can find.
+//! Tests of the simulation itself: it is deterministic, the current code passes it, and it detects
+//! injected bugs.
 
 use super::*;
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
     for seed in [2, 3] {
-        let one = run(seed, Setup::default()).unwrap();
-        assert_eq!(one, run(seed, Setup::default()).unwrap());
-        assert!(one.steps >= 1_000 && one.calls >= OPERATIONS);
-        assert!(one.faults.scheduled() >= FAULTS);
+        let report = run(seed, Setup::default()).unwrap();
+        assert_eq!(report, run(seed, Setup::default()).unwrap());
+        assert!(report.steps >= 1_000 && report.calls >= MIN_CALLS);
+        assert!(report.faults.scheduled() >= MIN_FAULTS);
     }
 }
 
-/// One seed a line, and what it has found.
+/// Seeds that once exposed a bug, one per line, each followed by a description of the bug.
 const REGRESSIONS: &str = include_str!("../../../testdata/regressions/sim.txt");
 
 #[test]
-fn seeds_that_found_something_find_nothing_any_more() {
+fn regression_seeds_pass() {
     let lines = REGRESSIONS.lines().filter(|line| !line.starts_with('#'));
     for line in lines {
-        let (seed, found) = line.split_once(' ').unwrap();
+        let (seed, description) = line.split_once(' ').unwrap();
         assert!(
-            !found.trim().is_empty(),
+            !description.trim().is_empty(),
             "seed {seed} does not say what it has found"
         );
         let seed = seed.parse().unwrap();
@@ -29,17 +30,22 @@ fn seeds_that_found_something_find_nothing_any_more() {
     }
 }
 
-/// Breaks a rule and expects one of these checkers to notice within so many seeds.
-fn is_noticed(broken: Mutation, first: u64, checkers: &[&str]) {
+/// Injects `mutation` and asserts that one of `invariants` catches it within 12 seeds, starting at
+/// `first_seed`.
+fn assert_detected(mutation: Mutation, first_seed: u64, invariants: &[&str]) {
     const SEEDS: u64 = 12;
     let setup = Setup {
-        broken: Some(broken),
+        mutation: Some(mutation),
         ..Setup::default()
     };
-    let found = (first..first + SEEDS).find_map(|seed| run(seed, setup).err());
-    let found = found.unwrap_or_else(|| panic!("nobody notices {}", broken.name()));
-    let checker = found.finding.checker;
-    assert!(checkers.contains(&checker), "{}: {found}", broken.name());
+    let failed = (first_seed..first_seed + SEEDS).find_map(|seed| run(seed, setup).err());
+    let failed = failed.unwrap_or_else(|| panic!("nobody notices {}", mutation.name()));
+    let invariant = failed.violation.invariant;
+    assert!(
+        invariants.contains(&invariant),
+        "{}: {failed}",
+        mutation.name()
+    );
 }
 
 const COMMITTED: &str = "committed entries are never lost";
@@ -47,52 +53,56 @@ const RESTARTS: &str = "a member starts again";
 const SURVIVE: &str = "acknowledged entries survive";
 const VOTE: &str = "one vote per term";
 const ONCE: &str = "a request takes effect once";
-const ORDER: &str = "what clients saw is linearizable";
+const LINEARIZABLE: &str = "what clients saw is linearizable";
 const BYTES: &str = "a file has its bytes";
-const GIVEN_UP: &str = "nothing lands that was given up";
+const NO_LATE_REQUEST: &str = "nothing lands that was given up";
 const EXECUTOR: &str = "one executor at a time";
 
 #[test]
-fn an_answer_before_the_commit_is_noticed() {
-    is_noticed(Mutation::AnswerBeforeCommit, 3, &[COMMITTED, RESTARTS]);
+fn detects_responding_before_commit() {
+    assert_detected(Mutation::AnswerBeforeCommit, 3, &[COMMITTED, RESTARTS]);
 }
 
 #[test]
-fn a_sync_that_is_left_out_is_noticed() {
-    is_noticed(Mutation::SkipSync, 3, &[RESTARTS, SURVIVE, VOTE, COMMITTED]);
+fn detects_a_skipped_disk_sync() {
+    assert_detected(Mutation::SkipSync, 3, &[RESTARTS, SURVIVE, VOTE, COMMITTED]);
 }
 
 #[test]
-fn sessions_that_forget_are_noticed() {
-    is_noticed(Mutation::DropSessions, 1, &[ONCE]);
+fn detects_missing_request_deduplication() {
+    assert_detected(Mutation::DropSessions, 1, &[ONCE]);
 }
 
 #[test]
-fn reads_that_ask_nobody_are_noticed() {
-    is_noticed(Mutation::ReadWithoutIndex, 1, &[ORDER]);
+fn detects_reads_without_read_index() {
+    assert_detected(Mutation::ReadWithoutIndex, 1, &[LINEARIZABLE]);
 }
 
 #[test]
-fn promises_before_the_sync_are_noticed() {
-    is_noticed(Mutation::PersistMessagesEarly, 3, &[SURVIVE, VOTE]);
+fn detects_votes_and_acks_sent_before_the_disk_sync() {
+    assert_detected(Mutation::PersistMessagesEarly, 3, &[SURVIVE, VOTE]);
 }
 
 #[test]
-fn a_vote_that_a_snapshot_took_away_is_noticed() {
-    is_noticed(Mutation::InstallOverVote, 20, &[VOTE]);
+fn detects_a_vote_lost_by_snapshot_install() {
+    assert_detected(Mutation::InstallOverVote, 20, &[VOTE]);
 }
 
 #[test]
-fn merges_that_are_believed_late_are_noticed() {
-    is_noticed(Mutation::MergeWithoutIndexes, 2, &[BYTES, ORDER]);
+fn detects_stale_merges() {
+    assert_detected(Mutation::MergeWithoutIndexes, 2, &[BYTES, LINEARIZABLE]);
 }
 
 #[test]
-fn two_executors_are_noticed() {
-    is_noticed(Mutation::TwoExecutors, 2, &[EXECUTOR, GIVEN_UP, BYTES]);
+fn detects_two_concurrent_executors() {
+    assert_detected(
+        Mutation::TwoExecutors,
+        2,
+        &[EXECUTOR, NO_LATE_REQUEST, BYTES],
+    );
 }
 
 #[test]
-fn an_end_before_the_last_request_is_noticed() {
-    is_noticed(Mutation::EndTooEarly, 1, &[GIVEN_UP, BYTES]);
+fn detects_completion_before_in_doubt_requests_expire() {
+    assert_detected(Mutation::EndTooEarly, 1, &[NO_LATE_REQUEST, BYTES]);
 }

@@ -1,5 +1,5 @@
-//! The world of a seed: servers, clients and a store on one calendar. One event is one
-//! step, and after each the invariants are asked.
+//! The main loop of a simulation run: servers, clients and a store driven by one event queue. Each
+//! event is one step, and the invariants are checked after every step.
 
 mod clients;
 mod schedule;
@@ -15,171 +15,174 @@ use arustio_types::meta::{Query, QueryResponse};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::calendar::Calendar;
-use super::client::{House, RaftRole};
-use super::invariants::objects::Foreign;
-use super::invariants::{Checked, Finding, Invariants};
-use super::network::{Network, Weather};
-use super::port::{Task, Told};
-use super::server::{Asker, Server, Shared, Wire};
+use super::client::{ClientRole, SharedState};
+use super::event_queue::EventQueue;
+use super::faults::SimFaultCounts;
+use super::invariants::objects::SeenVersions;
+use super::invariants::{Checked, InvariantViolation, Invariants};
+use super::network::{Network, NetworkConditions};
+use super::observed::Observation;
+use super::port::{PortResponse, Task};
+use super::reference::ReferenceReplica;
+use super::server::{BufferedTransport, Requester, Server, ServerEnv};
 use super::store::{Request, Store};
-use super::tally::Tally;
-use super::truth::Truth;
-use super::watched::Note;
-use super::{Flavour, Report, Setup};
+use super::{Profile, Report, Setup};
 use crate::consensus::{Envelope, MemberInfo, Membership, OutgoingSnapshot};
 use crate::state_machine::StateMachine as _;
-use clients::Incoming;
+use clients::ClientRequest;
 
-/// How long after the last fault everything has to be well.
-const HEALING: Duration = Duration::from_secs(60);
-/// How long faults may keep the group from getting anything done.
-const LONGEST: Duration = Duration::from_secs(300);
-/// Entries between two looks at every record of the state.
+/// Time within which the system must recover after fault injection stops.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum virtual time for reaching the minimum amount of work while faults are injected.
+const MAX_FAULT_PHASE: Duration = Duration::from_secs(300);
+/// Number of log entries between full consistency checks of the namespace.
 const VERIFY_EVERY: u64 = 100;
 
-/// Something that happens.
+/// An event in the simulation. Servers are identified by index, followed by their boot count if the
+/// event must not survive a restart.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
     reason = "answers are large and few: a box for each would say nothing"
 )]
 pub(super) enum Event {
-    /// A beat of a server's clock, in one of its lives.
+    /// A server's Raft clock ticks.
     Tick(usize, u64),
-    /// A round of a server.
+    /// A server runs a processing round.
     Run(usize, u64),
     Deliver(Envelope),
-    /// A snapshot arrives, or is lost on the way.
-    Ship(OutgoingSnapshot, bool),
-    Settled(usize, u64),
-    /// A server learns that the group has removed it.
+    /// A snapshot transfer ends. The flag is `true` if it arrived and `false` if it was lost.
+    SnapshotTransfer(OutgoingSnapshot, bool),
+    Flushed(usize, u64),
+    /// A server is notified that it was removed from the group.
     Removed(usize, u64),
     Restart(usize),
     /// A client's request arrives at a server.
-    Arrive(Incoming),
-    /// A task is told something.
-    Tell(Asker, Told),
-    /// The store carries a request out, and answers or not.
-    Land(Request, Asker, bool),
-    /// The store is looked at.
-    Look(Asker, Option<arustio_types::UfsKey>),
+    Arrive(ClientRequest),
+    /// A client task receives a response.
+    Respond(Requester, PortResponse),
+    /// A modifying request reaches the store. The flag is `true` if the store's response is
+    /// delivered.
+    StoreWrite(Request, Requester, bool),
+    /// The store serves a `HEAD` request for the key, or a listing if the key is `None`.
+    StoreRead(Requester, Option<arustio_types::UfsKey>),
     Fault,
-    Mend,
+    HealNetwork,
 }
 
-/// A client: what it works at, and what keeps its session alive.
+/// A client process, with its workload task and its session keep-alive task.
 #[derive(Debug)]
-struct Player {
-    role: RaftRole,
+struct ClientProcess {
+    role: ClientRole,
     tasks: [usize; 2],
-    frozen: Duration,
+    frozen_until: Duration,
 }
 
-/// Where readable lines go.
-pub(super) type Teller<'t> = Option<&'t mut dyn FnMut(&str)>;
+/// An optional callback that receives a human-readable line for each event.
+pub(super) type Logger<'t> = Option<&'t mut dyn FnMut(&str)>;
 
 pub(super) struct World<'t> {
-    flavour: Flavour,
+    profile: Profile,
     setup: Setup,
-    calendar: Calendar<Event>,
+    queue: EventQueue<Event>,
     rng: StdRng,
     network: Network,
-    tally: Tally,
-    shared: Shared,
+    fault_counts: SimFaultCounts,
+    env: ServerEnv,
     servers: Vec<Server>,
-    founders: u64,
-    house: Rc<House>,
+    initial_size: u64,
+    client_state: Rc<SharedState>,
     tasks: Vec<Task>,
-    players: Vec<Player>,
+    clients: Vec<ClientProcess>,
     store: Store,
-    /// Requests to the store that may still be carried out.
-    travelling: usize,
-    truth: Truth,
-    foreign: Foreign,
+    /// Number of in-flight store requests that may still execute.
+    in_flight: usize,
+    reference: ReferenceReplica,
+    seen_versions: SeenVersions,
     invariants: Invariants,
-    healing: Option<Duration>,
-    clock_changed: Duration,
-    staged: u64,
+    recovery_start: Option<Duration>,
+    last_clock_change: Duration,
+    staged_snapshots: u64,
     steps: u64,
     trace: u64,
-    /// Found in the middle of a step.
-    broken: Option<Finding>,
-    teller: Teller<'t>,
+    /// A violation detected during the current step, reported when the step ends.
+    violation: Option<InvariantViolation>,
+    logger: Logger<'t>,
 }
 
 impl<'t> World<'t> {
-    pub(super) fn new(seed: u64, setup: Setup, teller: Teller<'t>) -> Self {
+    pub(super) fn new(seed: u64, setup: Setup, logger: Logger<'t>) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
-        let founders = setup.peers.map_or_else(|| 3 + 2 * (seed % 2), u64::from);
-        let flavour = Flavour::draw(&mut rng);
-        let weather = flavour.weather(&mut rng);
-        let shared = Shared {
-            config: flavour.config(&mut rng),
-            wire: Arc::new(Wire::default()),
-            notes: Arc::default(),
-            shelf: Arc::default(),
-            broken: setup.broken,
+        let initial_size = setup.peers.map_or_else(|| 3 + 2 * (seed % 2), u64::from);
+        let profile = Profile::draw(&mut rng);
+        let conditions = profile.network_conditions(&mut rng);
+        let env = ServerEnv {
+            config: profile.config(&mut rng),
+            transport: Arc::new(BufferedTransport::default()),
+            observations: Arc::default(),
+            files: Arc::default(),
+            mutation: setup.mutation,
         };
-        let network = Network::new(weather, StdRng::seed_from_u64(rng.random()));
+        let network = Network::new(conditions, StdRng::seed_from_u64(rng.random()));
         Self {
-            flavour,
+            profile,
             setup,
-            calendar: Calendar::new(),
+            queue: EventQueue::new(),
             network,
-            tally: Tally::default(),
-            shared,
+            fault_counts: SimFaultCounts::default(),
+            env,
             servers: Vec::new(),
-            founders,
-            house: Rc::new(House::new()),
+            initial_size,
+            client_state: Rc::new(SharedState::new()),
             tasks: Vec::new(),
-            players: Vec::new(),
+            clients: Vec::new(),
             store: Store::default(),
-            travelling: 0,
-            truth: Truth::new(setup.broken),
-            foreign: Foreign::default(),
+            in_flight: 0,
+            reference: ReferenceReplica::new(setup.mutation),
+            seen_versions: SeenVersions::default(),
             invariants: Invariants::default(),
-            healing: None,
-            clock_changed: Duration::ZERO,
-            staged: 0,
+            recovery_start: None,
+            last_clock_change: Duration::ZERO,
+            staged_snapshots: 0,
             steps: 0,
             trace: seed,
-            broken: None,
-            teller,
+            violation: None,
+            logger,
             rng,
         }
     }
 
-    /// Plays until everything has healed, or something is wrong.
-    pub(super) fn play(&mut self) -> Checked<Report> {
+    /// Runs the simulation until the system has recovered from all faults, or an invariant is
+    /// violated.
+    pub(super) fn run_to_completion(&mut self) -> Checked<Report> {
         let seed = self.trace;
-        for _ in 0..self.founders {
-            self.found_server()?;
+        for _ in 0..self.initial_size {
+            self.add_initial_server()?;
         }
-        self.populate();
-        self.calendar
-            .after(Duration::from_millis(400), Event::Fault);
-        while !self.is_over()? {
+        self.start_clients();
+        self.queue
+            .schedule_after(Duration::from_millis(400), Event::Fault);
+        while !self.is_finished()? {
             self.step()?;
         }
-        self.settle_accounts()?;
-        let undecided = self.house.names.borrow().check(&BTreeSet::new())?
+        self.run_final_checks()?;
+        let undecided = self.client_state.names.borrow().check(&BTreeSet::new())?
             + self
-                .house
+                .client_state
                 .files
                 .borrow()
-                .check(&self.house.landed_unseen())?;
+                .check(&self.client_state.aborted_but_written())?;
         Ok(Report {
             seed,
             trace: self.trace,
             steps: self.steps,
-            operations: self.house.operations.get(),
+            operations: self.client_state.operations.get(),
             calls: self.calls() as u64,
             histories: self.histories() as u64,
             undecided: undecided as u64,
-            entries: self.applied_by_all(),
-            faults: self.tally.clone(),
-            virtual_time: self.calendar.now(),
+            entries: self.max_applied(),
+            faults: self.fault_counts.clone(),
+            virtual_time: self.queue.now(),
         })
     }
 
@@ -188,106 +191,118 @@ impl<'t> World<'t> {
     }
 
     fn calls(&self) -> usize {
-        self.house.names.borrow().calls() + self.house.files.borrow().calls()
+        self.client_state.names.borrow().calls() + self.client_state.files.borrow().calls()
     }
 
     fn histories(&self) -> usize {
-        self.house.names.borrow().count() + self.house.files.borrow().count()
+        self.client_state.names.borrow().count() + self.client_state.files.borrow().count()
     }
 
-    fn say(&mut self, line: impl FnOnce() -> String) {
-        let now = self.calendar.now();
-        if let Some(teller) = &mut self.teller {
-            teller(&format!("{:>10.3} ms  {}", now.as_secs_f64() * 1e3, line()));
+    fn log(&mut self, line: impl FnOnce() -> String) {
+        let now = self.queue.now();
+        if let Some(logger) = &mut self.logger {
+            logger(&format!("{:>10.3} ms  {}", now.as_secs_f64() * 1e3, line()));
         }
     }
 
-    fn mix(&mut self, fact: u64) {
-        self.trace = (self.trace.rotate_left(7) ^ fact).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    fn hash_into_trace(&mut self, value: u64) {
+        self.trace = (self.trace.rotate_left(7) ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
 
     fn step(&mut self) -> Checked<()> {
-        let Some(event) = self.calendar.next() else {
-            return Err(Finding::new(
+        let Some(event) = self.queue.next() else {
+            return Err(InvariantViolation::new(
                 "everything heals",
                 "nothing happens any more".to_owned(),
             ));
         };
         self.steps += 1;
-        let now = self.calendar.now();
-        self.house.now.set(now);
-        self.mix(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
+        let now = self.queue.now();
+        self.client_state.now.set(now);
+        self.hash_into_trace(u64::try_from(now.as_nanos()).unwrap_or(u64::MAX));
         self.handle(event)?;
-        match self.broken.take() {
-            Some(found) => Err(found),
-            None => self.take_notes(),
+        match self.violation.take() {
+            Some(violation) => Err(violation),
+            None => self.check_observations(),
         }
     }
 
     fn handle(&mut self, event: Event) -> Checked<()> {
         match event {
-            Event::Tick(at, life) => self.tick(at, life),
-            Event::Run(at, life) => return self.run(at, life),
+            Event::Tick(index, boot_count) => self.tick(index, boot_count),
+            Event::Run(index, boot_count) => return self.run_round(index, boot_count),
             Event::Deliver(envelope) => self.deliver(envelope),
-            Event::Ship(shipment, arrives) => self.ship(shipment, arrives),
-            Event::Settled(at, life) => self.settled(at, life),
-            Event::Removed(at, life) => self.tell_removed(at, life),
-            Event::Restart(at) => return self.restart(at),
+            Event::SnapshotTransfer(snapshot, arrives) => {
+                self.finish_snapshot_transfer(snapshot, arrives)
+            }
+            Event::Flushed(index, boot_count) => self.finish_flush(index, boot_count),
+            Event::Removed(index, boot_count) => self.notify_removed(index, boot_count),
+            Event::Restart(index) => return self.restart(index),
             Event::Arrive(incoming) => self.arrive(incoming),
-            Event::Tell(asker, told) => self.tell(asker, told),
-            Event::Land(request, asker, answers) => return self.land(&request, asker, answers),
-            Event::Look(asker, key) => self.look(asker, key),
-            Event::Fault => return self.strike(),
-            Event::Mend => {
-                self.say(|| "the network is whole".to_owned());
-                self.network.mend();
+            Event::Respond(requester, response) => self.deliver_response(requester, response),
+            Event::StoreWrite(request, requester, responds) => {
+                return self.serve_store_write(&request, requester, responds);
+            }
+            Event::StoreRead(requester, key) => self.serve_store_read(requester, key),
+            Event::Fault => return self.inject_fault(),
+            Event::HealNetwork => {
+                self.log(|| "the network is whole".to_owned());
+                self.network.heal();
             }
         }
         Ok(())
     }
 
-    /// What replicas have noted since the last step.
-    fn take_notes(&mut self) -> Checked<()> {
-        let notes = std::mem::take(&mut *self.shared.notes.lock());
-        for note in notes {
-            match note {
-                Note::LogEntry(taken) => self.take_entry(taken)?,
-                Note::Outcome { by, index, outcome } => {
-                    let known = self.truth.record(index);
+    /// Checks the observations that replicas have recorded since the last step.
+    fn check_observations(&mut self) -> Checked<()> {
+        let observations = std::mem::take(&mut *self.env.observations.lock());
+        for observation in observations {
+            match observation {
+                Observation::LogEntry(observed) => self.check_entry(observed)?,
+                Observation::Outcome {
+                    member,
+                    index,
+                    outcome,
+                } => {
+                    let known = self.reference.record(index);
                     if known.is_some_and(|record| record.outcome.as_ref() != outcome.as_deref()) {
-                        let what = format!("entry {index} came to {outcome:?} at member {by}");
-                        return Err(Finding::new("replicas have equal states", what));
+                        let detail =
+                            format!("entry {index} came to {outcome:?} at member {member}");
+                        return Err(InvariantViolation::new(
+                            "replicas have equal states",
+                            detail,
+                        ));
                     }
                 }
-                Note::State { applied, hash } => {
-                    self.truth.compare(applied.position.index.get(), hash)?;
+                Observation::State { applied, hash } => {
+                    self.reference.compare(applied.position.index.get(), hash)?;
                 }
-                Note::Installed { by, applied } => {
+                Observation::Installed { member, applied } => {
                     let index = applied.position.index;
-                    self.say(|| format!("member {by} installed a snapshot at {index}"));
+                    self.log(|| format!("member {member} installed a snapshot at {index}"));
                 }
             }
         }
         Ok(())
     }
 
-    fn take_entry(&mut self, taken: super::watched::Taken) -> Checked<()> {
-        let (by, at) = (taken.by, taken.position);
-        for index in self.truth.take(taken)? {
-            let Some(record) = self.truth.record(index) else {
+    fn check_entry(&mut self, observed: super::observed::ObservedEntry) -> Checked<()> {
+        let (member, position) = (observed.member, observed.position);
+        for index in self.reference.observe(observed)? {
+            let Some(record) = self.reference.record(index) else {
                 continue;
             };
-            self.invariants.decided(record)?;
+            self.invariants.on_commit(record)?;
             let request = super::invariants::applied_once::request(record);
             let outcome = record.outcome.clone();
             if let Some((context, command)) = request {
-                self.learn_versions(&command);
-                self.say(|| {
+                self.record_merged_versions(&command);
+                self.log(|| {
                     let id = context.id;
                     format!(
-                        "entry {index} (term {}, first at member {by}): session {} request {}: \
+                        "entry {index} (term {}, first at member {member}): session {} request {}: \
                          {command:?} => {outcome:?}",
-                        at.term, id.session, id.sequence
+                        position.term, id.session, id.sequence
                     )
                 });
             }
@@ -300,37 +315,37 @@ impl<'t> World<'t> {
     }
 
     fn verify(&self) -> Checked<()> {
-        let broken = |what: String| Finding::new("the state is sound", what);
-        let found = self
-            .truth
+        let to_violation = |detail: String| InvariantViolation::new("the state is sound", detail);
+        let report = self
+            .reference
             .namespace
             .verify()
-            .map_err(|error| broken(error.to_string()))?;
-        match found.is_consistent() {
+            .map_err(|error| to_violation(error.to_string()))?;
+        match report.is_consistent() {
             true => Ok(()),
             false => {
-                let problems = found.problems.iter().map(ToString::to_string);
-                Err(broken(problems.collect::<Vec<_>>().join("; ")))
+                let problems = report.problems.iter().map(ToString::to_string);
+                Err(to_violation(problems.collect::<Vec<_>>().join("; ")))
             }
         }
     }
 
-    /// Who belongs to the group, as decided.
+    /// Returns the group's committed membership.
     fn membership(&self) -> Membership {
-        let stored = self.truth.namespace.members().ok().flatten();
+        let stored = self.reference.namespace.members().ok().flatten();
         let known = stored.and_then(|bytes| Membership::decode(&bytes).ok());
-        known.unwrap_or_else(|| self.founding())
+        known.unwrap_or_else(|| self.initial_membership())
     }
 
-    fn founding(&self) -> Membership {
+    fn initial_membership(&self) -> Membership {
         let info = |id: u64| MemberInfo {
             address: format!("host{id}:1"),
             instance: u128::from(id),
         };
-        Membership::with_voters((1..=self.founders).map(|id| (NodeId::new(id), info(id))))
+        Membership::with_voters((1..=self.initial_size).map(|id| (NodeId::new(id), info(id))))
     }
 
-    fn at(&self, id: NodeId) -> Option<usize> {
+    fn server_index(&self, id: NodeId) -> Option<usize> {
         self.servers.iter().position(|server| server.id == id)
     }
 
@@ -344,7 +359,7 @@ impl<'t> World<'t> {
             after: None,
             limit: 1_000,
         };
-        match self.truth.namespace.query(query) {
+        match self.reference.namespace.query(query) {
             Ok(QueryResponse::Pending {
                 intents, effects, ..
             }) => (intents, effects),
@@ -352,87 +367,99 @@ impl<'t> World<'t> {
         }
     }
 
-    // ---- the end ----
+    // ---- recovery and final checks ----
 
-    fn is_over(&mut self) -> Checked<bool> {
-        let now = self.calendar.now();
-        let Some(since) = self.healing else {
+    fn is_finished(&mut self) -> Checked<bool> {
+        let now = self.queue.now();
+        let Some(since) = self.recovery_start else {
             let enough = self.steps >= self.setup.steps
-                && self.calls() as u64 >= super::OPERATIONS
-                && self.tally.scheduled() >= super::FAULTS;
+                && self.calls() as u64 >= super::MIN_CALLS
+                && self.fault_counts.scheduled() >= super::MIN_FAULTS;
             if enough {
-                self.heal();
-            } else if now > LONGEST {
+                self.stop_faults();
+            } else if now > MAX_FAULT_PHASE {
                 let calls = self.calls();
-                let what = format!("{calls} calls in {LONGEST:?}: faults stop everything");
-                return Err(Finding::new("faults leave room for progress", what));
+                let detail =
+                    format!("{calls} calls in {MAX_FAULT_PHASE:?}: faults stop everything");
+                return Err(InvariantViolation::new(
+                    "faults leave room for progress",
+                    detail,
+                ));
             }
             return Ok(false);
         };
-        if self.is_well() {
+        if self.has_recovered() {
             return Ok(true);
         }
-        match now > since + HEALING {
-            true => Err(Finding::new("everything heals", self.ailments())),
+        match now > since + RECOVERY_TIMEOUT {
+            true => Err(InvariantViolation::new(
+                "everything heals",
+                self.describe_stall(),
+            )),
             false => Ok(false),
         }
     }
 
-    /// The faults stop.
-    fn heal(&mut self) {
-        let now = self.calendar.now();
-        self.say(|| "no more faults".to_owned());
-        self.healing = Some(now);
-        self.house.stopping.set(true);
-        self.network.weather = Weather::FINE;
-        self.network.mend();
+    /// Stops fault injection, and heals the network, disks, clocks and frozen clients.
+    fn stop_faults(&mut self) {
+        let now = self.queue.now();
+        self.log(|| "no more faults".to_owned());
+        self.recovery_start = Some(now);
+        self.client_state.stopping.set(true);
+        self.network.conditions = NetworkConditions::RELIABLE;
+        self.network.heal();
         for server in &mut self.servers {
-            server.stalled = now;
+            server.stalled_until = now;
             server.clock.change(now, Duration::ZERO, 1.0);
         }
-        for player in &mut self.players {
-            player.frozen = now;
+        for client in &mut self.clients {
+            client.frozen_until = now;
         }
     }
 
-    fn is_well(&mut self) -> bool {
-        let ended = |world: &Self, role: fn(RaftRole) -> bool| {
-            let mut of = world.players.iter().filter(|player| role(player.role));
-            of.all(|player| world.tasks[player.tasks[0]].has_ended())
+    fn has_recovered(&mut self) -> bool {
+        let all_finished = |world: &Self, role: fn(ClientRole) -> bool| {
+            let mut matching = world.clients.iter().filter(|client| role(client.role));
+            matching.all(|client| world.tasks[client.tasks[0]].is_finished())
         };
-        if !ended(self, |role| role != RaftRole::Recoverer) {
+        if !all_finished(self, |role| role != ClientRole::Recoverer) {
             return false;
         }
-        self.house.users_done.set(true);
-        if !ended(self, |_| true) {
+        self.client_state.users_done.set(true);
+        if !all_finished(self, |_| true) {
             return false;
         }
-        self.house.settled.set(true);
-        let all = self.tasks.iter().all(Task::has_ended);
-        all && self.travelling == 0 && self.is_level()
+        self.client_state.all_done.set(true);
+        let all = self.tasks.iter().all(Task::is_finished);
+        all && self.in_flight == 0 && self.all_caught_up()
     }
 
-    /// Every member has applied the same, and nobody waits.
-    fn is_level(&self) -> bool {
+    /// Returns `true` if every member has applied all committed entries, no request is waiting, and
+    /// no membership change is in progress.
+    fn all_caught_up(&self) -> bool {
         let members = self.membership();
-        let mut here = self
+        let mut current = self
             .servers
             .iter()
             .filter(|server| members.contains(server.id));
         let commit = self
             .servers
             .iter()
-            .filter_map(|server| server.life.as_ref());
-        let commit = commit.map(|life| life.member.status().commit.get()).max();
-        here.all(|server| {
-            let waits = server.life.as_ref().is_none_or(|life| {
-                !life.writers.is_empty() || !life.readers.is_empty() || !life.inbox.is_empty()
+            .filter_map(|server| server.process.as_ref());
+        let commit = commit
+            .map(|process| process.member.status().commit.get())
+            .max();
+        current.all(|server| {
+            let is_busy = server.process.as_ref().is_none_or(|process| {
+                !process.writers.is_empty()
+                    || !process.readers.is_empty()
+                    || !process.inbox.is_empty()
             });
-            server.applied() == commit && !waits
+            server.applied() == commit && !is_busy
         }) && !members.is_joint()
     }
 
-    fn applied_by_all(&self) -> u64 {
+    fn max_applied(&self) -> u64 {
         self.servers
             .iter()
             .filter_map(Server::applied)
@@ -440,14 +467,15 @@ impl<'t> World<'t> {
             .unwrap_or(0)
     }
 
-    fn ailments(&self) -> String {
-        let open = self.tasks.iter().filter(|task| !task.has_ended()).count();
+    fn describe_stall(&self) -> String {
+        let running = self.tasks.iter().filter(|task| !task.is_finished()).count();
         let server = |server: &Server| {
-            let life = server.life.as_ref();
-            let status = life.map(|life| life.member.status());
-            let waiting = life.map_or(0, |life| life.writers.len() + life.readers.len());
-            let log = life.map(|life| life.member.peer().inspect().last);
-            let progress = life.map(|life| life.member.peer().progress());
+            let process = server.process.as_ref();
+            let status = process.map(|process| process.member.status());
+            let waiting =
+                process.map_or(0, |process| process.writers.len() + process.readers.len());
+            let log = process.map(|process| process.member.peer().inspect().last);
+            let progress = process.map(|process| process.member.peer().progress());
             format!(
                 "member {}: {status:?}, log {log:?}, {waiting} waiting, {progress:?}",
                 server.id
@@ -456,7 +484,7 @@ impl<'t> World<'t> {
         let servers: Vec<_> = self.servers.iter().map(server).collect();
         let (intents, effects) = self.pending();
         format!(
-            "after {HEALING:?} {open} clients are still at work, {} announced, {} owed, group \
+            "after {RECOVERY_TIMEOUT:?} {running} clients are still at work, {} announced, {} owed, group \
              {:?}; {}",
             intents.len(),
             effects.len(),
@@ -465,25 +493,26 @@ impl<'t> World<'t> {
         )
     }
 
-    /// Everything is at rest: replicas, records and store agree.
-    fn settle_accounts(&mut self) -> Checked<()> {
-        self.take_notes()?;
+    /// Runs the final checks on the idle system: the replicas agree, nothing is pending, and the
+    /// namespace matches the store.
+    fn run_final_checks(&mut self) -> Checked<()> {
+        self.check_observations()?;
         self.verify()?;
-        let applied = self.applied_by_all();
+        let applied = self.max_applied();
         for server in self
             .servers
             .iter()
             .filter(|server| server.applied() == Some(applied))
         {
-            if let Some(life) = &server.life {
-                let hash = life.machine.read().namespace.state_hash().get();
-                self.truth.compare(applied, hash)?;
+            if let Some(process) = &server.process {
+                let hash = process.machine.read().namespace.state_hash().get();
+                self.reference.compare(applied, hash)?;
             }
         }
         let (intents, effects) = self.pending();
         if !intents.is_empty() || !effects.is_empty() {
-            let what = format!("{intents:?} {effects:?}");
-            return Err(Finding::new("what is owed is done", what));
+            let detail = format!("{intents:?} {effects:?}");
+            return Err(InvariantViolation::new("what is owed is done", detail));
         }
         self.check_objects()?;
         self.compare_store()

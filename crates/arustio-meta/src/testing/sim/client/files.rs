@@ -1,5 +1,6 @@
-//! Files under a mount, by the protocol of writers, movers and removers: announce, ask
-//! the store, publish; what got no answer is waited out before anything is given up.
+//! The workload for files under a mount. It follows the protocol for writes, renames and deletes:
+//! record an intent, send the request to the store, then publish. A client waits for in-doubt
+//! requests to expire before it abandons an operation.
 
 use std::time::Duration;
 
@@ -12,49 +13,50 @@ use arustio_types::{
     ContentId, FsPath, LogIndex, ObjectVersion, SessionId, Timestamp, UfsKey, WriteId,
 };
 
-use super::names::{path, refused};
-use super::{Client, Lost, REQUEST};
+use super::directories::{path, rejection_outcome};
+use super::{Client, NoOutcome, STORE_REQUEST_TIMEOUT};
 use crate::testing::history::{Call, CallOutcome};
-use crate::testing::sim::oracle::{NAMES, Token};
-use crate::testing::sim::port::{Ask, Told};
-use crate::testing::sim::store::{Object, Reply, Request, Verb};
+use crate::testing::sim::histories::{NAMES_PER_HISTORY, Token};
+use crate::testing::sim::port::{PortRequest, PortResponse};
+use crate::testing::sim::store::{Object, Operation, Reply, Request};
 
-/// Where the store is mounted.
+/// The path at which the store is mounted.
 pub(in crate::testing::sim) const MOUNT: &str = "/data";
-/// Names on which outsiders work as well.
-pub(in crate::testing::sim) const SHARED: [&str; 2] = ["shared-a", "shared-b"];
-/// What is told of a request without an answer is longer than it is by our own clock, as
-/// the leader's may run ahead.
-const CLOCKS: f64 = 1.4;
-/// How often something that is owed is waited for.
-const PATIENCE: u32 = 60;
+/// Names of the files that external writers also modify.
+pub(in crate::testing::sim) const SHARED_NAMES: [&str; 2] = ["shared-a", "shared-b"];
+/// Factor applied to the remaining lifetime of an in-doubt request before it is reported, because
+/// the leader's clock may run faster than the client's.
+const CLOCK_DRIFT_FACTOR: f64 = 1.4;
+/// Maximum number of attempts for a command that is blocked by a pending operation or needs a sync.
+const MAX_ATTEMPTS: u32 = 60;
 
-const LETTERS: [&str; NAMES] = ["x", "y", "z"];
+const LETTERS: [&str; NAMES_PER_HISTORY] = ["x", "y", "z"];
 
-/// The path of a file of a history.
-pub(in crate::testing::sim) fn file(history: usize, at: usize) -> FsPath {
-    path(&format!("{MOUNT}/{history}{}", LETTERS[at]))
+/// Returns the path of the file with the given index in `history`.
+pub(in crate::testing::sim) fn file(history: usize, index: usize) -> FsPath {
+    path(&format!("{MOUNT}/{history}{}", LETTERS[index]))
 }
 
 fn in_mount(name: &str) -> FsPath {
     path(&format!("{MOUNT}/{name}"))
 }
 
-/// The last moment at which a request may still be carried out.
+/// A request sent to the store, with the last time at which it can still execute.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sent {
+pub(super) struct SentRequest {
     until: Duration,
 }
 
-/// How a write ended at the store.
-enum Landed {
-    /// It is there; an earlier try may still be carried out.
-    There(ObjectVersion, Option<Sent>),
-    Not,
-    /// It is not there and will not be, and the intent has ended.
-    GivenUp,
-    /// Nobody knows: the lease is over.
-    Unclear,
+/// The result of uploading an object to the store.
+enum PutResult {
+    /// The object exists with this version. The second field is an earlier, in-doubt attempt that
+    /// may still execute.
+    Written(ObjectVersion, Option<SentRequest>),
+    NotWritten,
+    /// The write was aborted early: its intent has ended and its request can no longer execute.
+    Aborted,
+    /// The result is unknown because the session's lease expired.
+    Unknown,
 }
 
 impl Client {
@@ -67,53 +69,57 @@ impl Client {
         }
     }
 
-    /// Calls on names that only clients of ours touch; they are judged.
+    /// Runs one random call on the files that only simulated clients modify, and records it for the
+    /// linearizability check.
     async fn use_own_files(&self) {
-        let history = self.house.files.borrow_mut().current();
+        let history = self.shared.files.borrow_mut().current();
         let call = match self.draw_call() {
-            Call::Create(at, token) if self.chance(50) => Call::Write(at, token),
-            Call::Rename(from, to) if self.chance(50) => Call::Replace(from, to),
+            Call::Create(index, token) if self.with_probability(50) => Call::Write(index, token),
+            Call::Rename(from, to) if self.with_probability(50) => Call::Replace(from, to),
             Call::List => Call::Stat(0),
             call => call,
         };
-        let ticket = self.house.files.borrow_mut().call(history, call);
-        let (answer, owed) = self.call_file(call, |at| file(history, at)).await;
-        self.house.files.borrow_mut().answer(ticket, answer);
-        self.settle_all(owed).await;
-        self.end_published().await;
+        let call_id = self.shared.files.borrow_mut().record_call(history, call);
+        let (outcome, effects) = self.call_file(call, |index| file(history, index)).await;
+        self.shared.files.borrow_mut().outcome(call_id, outcome);
+        self.execute_all(effects).await;
+        self.clear_published_intents().await;
     }
 
-    /// The same on names on which others work as well; only the store is judged.
+    /// Runs one random call on the files that external writers also modify. The call is not
+    /// recorded in a history; only the store invariants apply.
     async fn use_shared(&self) {
         let call = match self.draw(0..4) {
-            0 => Call::Write(0, self.house.mint()),
-            1 => Call::Write(1, self.house.mint()),
+            0 => Call::Write(0, self.shared.next_id()),
+            1 => Call::Write(1, self.shared.next_id()),
             2 => Call::Replace(0, 1),
             _ => Call::Delete(0),
         };
-        let (_, owed) = self.call_file(call, |at| in_mount(SHARED[at])).await;
-        self.settle_all(owed).await;
-        self.end_published().await;
+        let (_, effects) = self
+            .call_file(call, |index| in_mount(SHARED_NAMES[index]))
+            .await;
+        self.execute_all(effects).await;
+        self.clear_published_intents().await;
     }
 
     async fn call_file(
         &self,
         call: Call<Token>,
         file: impl Fn(usize) -> FsPath,
-    ) -> (CallOutcome<Token>, Vec<super::owed::Held>) {
+    ) -> (CallOutcome<Token>, Vec<super::pending_ops::HeldEffect>) {
         match call {
-            Call::Create(at, token) => (
-                self.write(&file(at), token, CreateMode::Exclusive).await,
+            Call::Create(index, token) => (
+                self.write(&file(index), token, CreateMode::Exclusive).await,
                 Vec::new(),
             ),
-            Call::Write(at, token) => (
-                self.write(&file(at), token, CreateMode::Overwrite).await,
+            Call::Write(index, token) => (
+                self.write(&file(index), token, CreateMode::Overwrite).await,
                 Vec::new(),
             ),
-            Call::Stat(at) => (self.stat_file(&file(at)).await, Vec::new()),
-            Call::List => (CallOutcome::Nothing, Vec::new()),
-            Call::Delete(at) => {
-                let path = file(at);
+            Call::Stat(index) => (self.stat_file(&file(index)).await, Vec::new()),
+            Call::List => (CallOutcome::NoEffect, Vec::new()),
+            Call::Delete(index) => {
+                let path = file(index);
                 self.change(|proofs| Command::Delete {
                     path: path.clone(),
                     recursive: false,
@@ -126,7 +132,7 @@ impl Client {
             }
             Call::Rename(from, to) | Call::Replace(from, to) => {
                 let (from, to) = (file(from), file(to));
-                let write_id = WriteId::new(self.house.mint());
+                let write_id = WriteId::new(self.shared.next_id());
                 self.change(|proofs| Command::Rename {
                     from: from.clone(),
                     to: to.clone(),
@@ -152,59 +158,64 @@ impl Client {
         {
             QueryResponse::Status(status) => {
                 let content = status.content_id().unwrap_or(ContentId::new(0));
-                let landed = self.house.landed.borrow();
-                CallOutcome::Seen(landed.get(&content).copied().unwrap_or(content.get()))
+                let written_contents = self.shared.written_contents.borrow();
+                CallOutcome::Seen(
+                    written_contents
+                        .get(&content)
+                        .copied()
+                        .unwrap_or(content.get()),
+                )
             }
             _ => CallOutcome::NotFound,
         }
     }
 
-    /// Proposes a command until it is done or refused: proves what it needs, finishes or
-    /// awaits what stands in its way.
-    async fn insist(
+    /// Proposes a command until it succeeds or is rejected. Between attempts, obtains the sync
+    /// proofs that it needs, and completes or waits for pending operations that block it.
+    async fn propose_until_unblocked(
         &self,
         command: impl Fn(Vec<Proof>) -> Command,
-    ) -> Result<(Outcome, SessionId), Lost> {
+    ) -> Result<(Outcome, SessionId), NoOutcome> {
         let mut proofs = Vec::new();
-        for _ in 0..PATIENCE {
+        for _ in 0..MAX_ATTEMPTS {
             let session = self.session().await;
             let outcome = self.propose_in(session, command(proofs.clone())).await?;
             match outcome {
                 Outcome::NeedsSync { dir, name } => {
                     proofs.extend(self.prove(&dir, name.as_deref()).await);
                 }
-                Outcome::Pending(on) => self.await_owed(&on).await,
+                Outcome::Pending(on) => self.wait_for_pending_op(&on).await,
                 outcome => return Ok((outcome, session)),
             }
         }
-        Err(Lost::Never)
+        Err(NoOutcome::NotApplied)
     }
 
     async fn change(
         &self,
         command: impl Fn(Vec<Proof>) -> Command,
-    ) -> (CallOutcome<Token>, Vec<super::owed::Held>) {
-        let (outcome, session) = match self.insist(command).await {
+    ) -> (CallOutcome<Token>, Vec<super::pending_ops::HeldEffect>) {
+        let (outcome, session) = match self.propose_until_unblocked(command).await {
             Ok(done) => done,
-            Err(Lost::Never) => return (CallOutcome::Nothing, Vec::new()),
-            Err(Lost::Unknown) => return (CallOutcome::Unknown, Vec::new()),
+            Err(NoOutcome::NotApplied) => return (CallOutcome::NoEffect, Vec::new()),
+            Err(NoOutcome::Unknown) => return (CallOutcome::Unknown, Vec::new()),
         };
         match outcome {
             Outcome::Deleted { effects, .. } | Outcome::Renamed { effects } => {
                 let held = effects.into_iter().map(|effect| (effect, session));
                 (CallOutcome::Done, held.collect())
             }
-            Outcome::Rejected(refusal) => (refused(&refusal), Vec::new()),
-            _ => (CallOutcome::Nothing, Vec::new()),
+            Outcome::Rejected(rejection) => (rejection_outcome(&rejection), Vec::new()),
+            _ => (CallOutcome::NoEffect, Vec::new()),
         }
     }
 
-    async fn await_owed(&self, on: &PendingOn) {
+    async fn wait_for_pending_op(&self, on: &PendingOn) {
         if on.claimable_in.is_zero() {
             self.take_over(on.pending_op).await;
         }
-        let most = on.claimable_in.as_millis().clamp(10, 200);
-        let wait = self.draw(5..u64::try_from(most).unwrap_or(200) + 6);
+        let max_wait_ms = on.claimable_in.as_millis().clamp(10, 200);
+        let wait = self.draw(5..u64::try_from(max_wait_ms).unwrap_or(200) + 6);
         self.sleep(Duration::from_millis(wait)).await;
     }
 
@@ -227,84 +238,88 @@ impl Client {
                 attributes: AttributeChange::default(),
             })
         };
-        let (grant, session) = match self.insist(begin).await {
+        let (grant, session) = match self.propose_until_unblocked(begin).await {
             Ok((Outcome::WriteStarted(grant), session)) => (grant, session),
-            Ok((Outcome::Rejected(refusal), _)) => return refused(&refusal),
-            // Nothing shows of a write that has only begun.
-            Ok(_) | Err(_) => return CallOutcome::Nothing,
+            Ok((Outcome::Rejected(rejection), _)) => return rejection_outcome(&rejection),
+            // A write that has only recorded its intent has no visible effect.
+            Ok(_) | Err(_) => return CallOutcome::NoEffect,
         };
         match self.put(&grant, session, token).await {
-            Landed::There(version, open) => self.publish(&grant, session, version, open).await,
-            Landed::Not => {
-                let owed = PendingOp::Intent(grant.intent);
-                match self.clear_intent(owed, session).await {
-                    true => CallOutcome::Nothing,
-                    // Whoever took over may have published it before we looked.
+            PutResult::Written(version, in_doubt) => {
+                self.publish(&grant, session, version, in_doubt).await
+            }
+            PutResult::NotWritten => {
+                let pending_op = PendingOp::Intent(grant.intent);
+                match self.clear_intent(pending_op, session).await {
+                    true => CallOutcome::NoEffect,
+                    // A client that took over the intent may have published the write before our
+                    // check.
                     false => CallOutcome::Unknown,
                 }
             }
-            // Whatever landed between the last look and the end is found by the next one.
-            Landed::GivenUp => CallOutcome::Unknown,
-            Landed::Unclear => {
-                // Nobody can go on before its lease is over.
-                self.forget(session);
+            // If the object was written between the last check and the abort, the next sync finds
+            // it.
+            PutResult::Aborted => CallOutcome::Unknown,
+            PutResult::Unknown => {
+                // Abandon the session. Another client can take over only after its lease expires.
+                self.drop_session(session);
                 CallOutcome::Unknown
             }
         }
     }
 
-    async fn put(&self, grant: &WriteGrant, session: SessionId, token: Token) -> Landed {
-        let owed = PendingOp::Intent(grant.intent);
+    async fn put(&self, grant: &WriteGrant, session: SessionId, token: Token) -> PutResult {
+        let pending_op = PendingOp::Intent(grant.intent);
         let write_id = WriteId::new(token);
-        let mut open: Option<Sent> = None;
+        let mut in_doubt: Option<SentRequest> = None;
         for _ in 0..1 + self.draw(0..2) {
-            let verb = Verb::Put {
+            let operation = Operation::Put {
                 bytes: token,
                 expected: grant.expected.clone(),
             };
             let Some((sent, reply)) = self
-                .request(&grant.key, verb, write_id, owed, session)
+                .request(&grant.key, operation, write_id, pending_op, session)
                 .await
             else {
-                return Landed::Unclear;
+                return PutResult::Unknown;
             };
             match reply {
-                Some(Reply::Done(Some(version))) => return Landed::There(version, open),
+                Some(Reply::Done(Some(version))) => return PutResult::Written(version, in_doubt),
                 Some(_) => break,
-                None => open = Some(sent),
+                None => in_doubt = Some(sent),
             }
         }
         if let Some(object) = self.own_object(&grant.key, write_id).await {
-            return Landed::There(object.version, open);
+            return PutResult::Written(object.version, in_doubt);
         }
-        let Some(sent) = open else {
-            return Landed::Not;
+        let Some(sent) = in_doubt else {
+            return PutResult::NotWritten;
         };
-        if self.chance(40) && self.gives_up_early(grant, session, sent, write_id).await {
-            return Landed::GivenUp;
+        if self.with_probability(40) && self.try_abort_early(grant, session, sent, write_id).await {
+            return PutResult::Aborted;
         }
-        if !self.wait_out(owed, session, sent).await {
-            return Landed::Unclear;
+        if !self.wait_for_expiry(pending_op, session, sent).await {
+            return PutResult::Unknown;
         }
         match self.own_object(&grant.key, write_id).await {
-            Some(object) => Landed::There(object.version, None),
-            None => Landed::Not,
+            Some(object) => PutResult::Written(object.version, None),
+            None => PutResult::NotWritten,
         }
     }
 
-    /// Tries to end a write before its request can no longer be carried out: the service
-    /// knows better.
-    async fn gives_up_early(
+    /// Tries to abort a write while its request can still execute, which the metadata service must
+    /// prevent. Returns `true` if the abort succeeded.
+    async fn try_abort_early(
         &self,
         grant: &WriteGrant,
         session: SessionId,
-        sent: Sent,
+        sent: SentRequest,
         write_id: WriteId,
     ) -> bool {
-        let at_most = self.still_open(sent);
-        let owed = PendingOp::Intent(grant.intent);
+        let at_most = self.time_to_expiry(sent);
+        let pending_op = PendingOp::Intent(grant.intent);
         let note = Command::NoteInDoubt {
-            pending_op: owed,
+            pending_op,
             in_doubt_for: at_most,
             release: false,
         };
@@ -314,12 +329,12 @@ impl Client {
         let abort = Command::AbortWrite {
             intent: grant.intent,
         };
-        self.house.given_up.borrow_mut().insert(write_id);
-        let ended = self.propose_in(session, abort).await;
-        if matches!(ended, Ok(Outcome::Pending(_))) {
-            self.house.given_up.borrow_mut().remove(&write_id);
+        self.shared.aborted.borrow_mut().insert(write_id);
+        let outcome = self.propose_in(session, abort).await;
+        if matches!(outcome, Ok(Outcome::Pending(_))) {
+            self.shared.aborted.borrow_mut().remove(&write_id);
         }
-        ended == Ok(Outcome::Done)
+        outcome == Ok(Outcome::Done)
     }
 
     async fn publish(
@@ -327,78 +342,81 @@ impl Client {
         grant: &WriteGrant,
         session: SessionId,
         version: ObjectVersion,
-        open: Option<Sent>,
+        in_doubt: Option<SentRequest>,
     ) -> CallOutcome<Token> {
         let commit = Command::CommitWrite(CommitWrite {
             intent: grant.intent,
             length: 1,
             version,
             modified: Timestamp::from_millis(0),
-            in_doubt: open
-                .map(|sent| self.still_open(sent))
-                .filter(|left| !left.is_zero()),
+            in_doubt: in_doubt
+                .map(|sent| self.time_to_expiry(sent))
+                .filter(|remaining| !remaining.is_zero()),
             target: None,
             attributes: AttributeChange::default(),
         });
         match self.propose_in(session, commit).await {
             Ok(Outcome::Committed(_)) => {
-                let left = open.map(|_| (grant.intent, session));
-                self.me.borrow_mut().published.extend(left);
+                let leftover = in_doubt.map(|_| (grant.intent, session));
+                self.state.borrow_mut().published.extend(leftover);
                 CallOutcome::Done
             }
-            Ok(Outcome::Rejected(refusal)) => refused(&refusal),
-            // The object is there: whoever recovers the write publishes it.
+            Ok(Outcome::Rejected(rejection)) => rejection_outcome(&rejection),
+            // The object exists, so the client that recovers the write will publish it.
             Ok(_) | Err(_) => {
-                self.forget(session);
+                self.drop_session(session);
                 CallOutcome::Unknown
             }
         }
     }
 
-    /// Ends writes that are published and wait for a request without an answer.
-    async fn end_published(&self) {
-        let left = std::mem::take(&mut self.me.borrow_mut().published);
-        for (intent, session) in left {
+    /// Clears the intents that published writes left behind because of an in-doubt request.
+    async fn clear_published_intents(&self) {
+        let leftover = std::mem::take(&mut self.state.borrow_mut().published);
+        for (intent, session) in leftover {
             self.clear_intent(PendingOp::Intent(intent), session).await;
         }
     }
 
     // ---- the store ----
 
-    /// Sends a request that changes something. `None`: the lease is over; then whoever
-    /// waits for the answer may wait in vain.
+    /// Sends a modifying request to the store. Returns `None` if the session's lease has expired.
+    /// Otherwise returns the request's expiry and the reply, which is `None` if none arrived in
+    /// time.
     pub(super) async fn request(
         &self,
         key: &UfsKey,
-        verb: Verb,
+        operation: Operation,
         write_id: WriteId,
-        owed: PendingOp,
+        pending_op: PendingOp,
         session: SessionId,
-    ) -> Option<(Sent, Option<Reply>)> {
-        let deadline = self.deadline(session).await?;
-        let until = self.house.now.get() + deadline;
+    ) -> Option<(SentRequest, Option<Reply>)> {
+        let timeout = self.request_timeout(session).await?;
+        let until = self.shared.now.get() + timeout;
         let request = Request {
             key: key.clone(),
-            verb,
+            operation,
             write_id,
-            owed,
+            pending_op,
             session,
             until,
         };
-        let reply = match self.port.ask(Ask::MembershipChange(request)).await {
-            Told::Carried(reply) => Some(reply),
+        let reply = match self.port.request(PortRequest::Store(request)).await {
+            PortResponse::StoreReply(reply) => Some(reply),
             _ => None,
         };
-        Some((Sent { until }, reply))
+        Some((SentRequest { until }, reply))
     }
 
-    /// Looks at an object; a look without an answer is taken again.
+    /// Sends a `HEAD` request for `key`, retrying until it gets a response.
     pub(super) async fn head(&self, key: &UfsKey) -> Option<Object> {
         loop {
-            if let Told::Object(found) = self.port.ask(Ask::Head(key.clone())).await {
+            if let PortResponse::Object(found) =
+                self.port.request(PortRequest::Head(key.clone())).await
+            {
                 return found;
             }
-            self.pause().await;
+            self.backoff().await;
         }
     }
 
@@ -407,34 +425,39 @@ impl Client {
         found.filter(|object| object.write_id == Some(write_id))
     }
 
-    /// How long a request may still be carried out, with room for clocks that run apart.
-    pub(super) fn still_open(&self, sent: Sent) -> Duration {
+    /// Returns how much longer `sent` can still execute, with a margin for clock drift.
+    pub(super) fn time_to_expiry(&self, sent: SentRequest) -> Duration {
         sent.until
-            .saturating_sub(self.house.now.get())
-            .mul_f64(CLOCKS)
+            .saturating_sub(self.shared.now.get())
+            .mul_f64(CLOCK_DRIFT_FACTOR)
     }
 
-    /// Records that a request got no answer, and waits until it cannot be carried out any
-    /// more. False: the work is somebody else's.
-    pub(super) async fn wait_out(&self, owed: PendingOp, session: SessionId, sent: Sent) -> bool {
-        let at_most = self.still_open(sent);
+    /// Records that a request is in doubt and waits until it has expired. Returns `false` if this
+    /// session no longer holds the pending operation.
+    pub(super) async fn wait_for_expiry(
+        &self,
+        pending_op: PendingOp,
+        session: SessionId,
+        sent: SentRequest,
+    ) -> bool {
+        let at_most = self.time_to_expiry(sent);
         let note = Command::NoteInDoubt {
-            pending_op: owed,
+            pending_op,
             in_doubt_for: at_most,
             release: false,
         };
         if self.propose_in(session, note).await != Ok(Outcome::Done) {
             return false;
         }
-        let left = sent.until.saturating_sub(self.house.now.get());
-        self.sleep(left.min(REQUEST)).await;
+        let remaining = sent.until.saturating_sub(self.shared.now.get());
+        self.sleep(remaining.min(STORE_REQUEST_TIMEOUT)).await;
         true
     }
 
-    // ---- looking ----
+    // ---- sync ----
 
-    /// The position from which a look starts, and the directory.
-    async fn place(
+    /// Returns the current log index, at which a sync starts, and the inode and mount of `dir`.
+    async fn sync_start(
         &self,
         dir: &FsPath,
     ) -> Option<(LogIndex, arustio_types::InodeId, arustio_types::MountId)> {
@@ -451,7 +474,7 @@ impl Client {
     }
 
     async fn prove(&self, dir: &FsPath, name: Option<&str>) -> Option<Proof> {
-        let seen = self.look(dir, name).await?;
+        let seen = self.sync(dir, name).await?;
         let path = match name {
             Some(name) => dir.join(name).ok()?,
             None => dir.clone(),
@@ -459,9 +482,10 @@ impl Client {
         Some(Proof { path, seen })
     }
 
-    /// Asks the store about a name or everything, and merges what it says.
-    async fn look(&self, dir: &FsPath, name: Option<&str>) -> Option<LogIndex> {
-        let (seen, dir_inode, mount) = self.place(dir).await?;
+    /// Reads one name, or all names if `name` is `None`, from the store and merges the result into
+    /// the namespace. Returns the log index from before the store was read.
+    async fn sync(&self, dir: &FsPath, name: Option<&str>) -> Option<LogIndex> {
+        let (seen, dir_inode, mount) = self.sync_start(dir).await?;
         let (range, entries) = match name {
             Some(name) => {
                 let found = self.head(&UfsKey::new(name)).await;
@@ -474,10 +498,10 @@ impl Client {
             }
             None => (KeyRange::all(), self.list().await),
         };
-        // What was seen is old when it arrives, more or less.
-        if self.chance(40) {
-            let late = self.draw(1..900);
-            self.sleep(Duration::from_millis(late)).await;
+        // Sometimes delay the merge, so that it carries stale information.
+        if self.with_probability(40) {
+            let delay_ms = self.draw(1..900);
+            self.sleep(Duration::from_millis(delay_ms)).await;
         }
         let merge = Command::Merge(Merge {
             dir: dir.clone(),
@@ -494,33 +518,33 @@ impl Client {
 
     async fn list(&self) -> Vec<MergeEntry> {
         loop {
-            if let Told::Objects(all) = self.port.ask(Ask::List).await {
+            if let PortResponse::Objects(all) = self.port.request(PortRequest::List).await {
                 let all = all.into_iter();
                 return all
                     .map(|(key, object)| entry(key.as_str(), object))
                     .collect();
             }
-            self.pause().await;
+            self.backoff().await;
         }
     }
 
-    /// Shows everything that the store has. A session may end while it is at it: again then.
+    /// Syncs the whole mount. Retries if the session expires during the sync.
     pub(super) async fn sync_all(&self) {
-        while self.look(&path(MOUNT), None).await.is_none() {
-            self.pause().await;
+        while self.sync(&path(MOUNT), None).await.is_none() {
+            self.backoff().await;
         }
     }
 
     async fn sync_name(&self) {
         let name = match self.draw(0..4) {
-            at @ 0..2 => SHARED[at as usize].to_owned(),
+            index @ 0..2 => SHARED_NAMES[index as usize].to_owned(),
             _ => {
-                let history = self.house.files.borrow_mut().current();
-                let at = self.draw(0..NAMES as u64) as usize;
-                format!("{history}{}", LETTERS[at])
+                let history = self.shared.files.borrow_mut().current();
+                let index = self.draw(0..NAMES_PER_HISTORY as u64) as usize;
+                format!("{history}{}", LETTERS[index])
             }
         };
-        self.look(&path(MOUNT), Some(&name)).await;
+        self.sync(&path(MOUNT), Some(&name)).await;
     }
 }
 

@@ -1,5 +1,5 @@
-//! A request takes effect once: whenever its id is decided on again, the recorded outcome
-//! comes, or a refusal to look at it again.
+//! Invariant: a request takes effect at most once. If the same request ID is committed again, the
+//! result is either the recorded outcome or a rejection of the late retry.
 
 use std::collections::HashMap;
 
@@ -8,47 +8,53 @@ use arustio_types::ErrorKind;
 use arustio_types::meta::command::Rejection;
 use arustio_types::meta::{Command, Outcome, RequestContext};
 
-use super::{Checked, Finding};
-use crate::testing::sim::truth::Record;
+use super::{Checked, InvariantViolation};
+use crate::testing::sim::reference::AppliedEntry;
 
-/// The request in an entry; `None` where there is none.
-pub(in crate::testing::sim) fn request(record: &Record) -> Option<(RequestContext, Command)> {
-    if record.taken.payload.is_empty() {
+/// Decodes the request in a committed entry. Returns `None` if the entry contains no request.
+pub(in crate::testing::sim) fn request(record: &AppliedEntry) -> Option<(RequestContext, Command)> {
+    if record.observed.payload.is_empty() {
         return None;
     }
-    convert::decode_entry(&record.taken.payload).ok()
+    convert::decode_entry(&record.observed.payload).ok()
 }
 
 #[derive(Debug, Default)]
 pub(super) struct AppliedOnce(HashMap<(u64, u64), (u64, Option<Outcome>)>);
 
 impl AppliedOnce {
-    pub(super) fn decided(
+    pub(super) fn on_commit(
         &mut self,
-        record: &Record,
+        record: &AppliedEntry,
         (context, command): &(RequestContext, Command),
     ) -> Checked<()> {
         let (session, sequence) = (context.id.session.get(), context.id.sequence);
         if sequence == 0 {
             return Ok(());
         }
-        let index = record.taken.position.index.get();
+        let index = record.observed.position.index.get();
         let first = (index, record.outcome.clone());
-        let (at, known) = self.0.entry((session, sequence)).or_insert(first);
-        if *known == record.outcome || *at == index || is_late(record.outcome.as_ref()) {
+        let (first_index, first_outcome) = self.0.entry((session, sequence)).or_insert(first);
+        if *first_outcome == record.outcome
+            || *first_index == index
+            || is_late_retry(record.outcome.as_ref())
+        {
             return Ok(());
         }
-        let what = format!(
-            "request {sequence} of session {session} ({command:?}) came to {known:?} at {at} and \
+        let detail = format!(
+            "request {sequence} of session {session} ({command:?}) came to {first_outcome:?} at {first_index} and \
              to {:?} at {index}",
             record.outcome
         );
-        Err(Finding::new("a request takes effect once", what))
+        Err(InvariantViolation::new(
+            "a request takes effect once",
+            detail,
+        ))
     }
 }
 
-/// A refusal to look at a request that was dealt with.
-fn is_late(outcome: Option<&Outcome>) -> bool {
+/// Returns `true` if `outcome` rejects a retry that came too late to get the recorded outcome.
+fn is_late_retry(outcome: Option<&Outcome>) -> bool {
     match outcome {
         Some(Outcome::SessionExpired) => true,
         Some(Outcome::Rejected(Rejection { kind, .. })) => *kind == ErrorKind::Unknown,

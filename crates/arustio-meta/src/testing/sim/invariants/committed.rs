@@ -1,11 +1,11 @@
-//! What one member knows to be committed is the same for every member, and is in the log
-//! of every later leader.
+//! Invariant: an entry committed on one member is identical on all members, and is in the log of
+//! every later leader.
 
 use std::collections::BTreeMap;
 
 use arustio_types::NodeId;
 
-use super::{Checked, Finding};
+use super::{Checked, InvariantViolation};
 use crate::consensus::test_access::{Peer, PeerState};
 use crate::store::RaftRole;
 
@@ -13,63 +13,76 @@ const NAME: &str = "committed entries are never lost";
 
 #[derive(Debug, Default)]
 pub(super) struct Committed {
-    /// Term and sum by index, and the term of the member that first knew it committed.
+    /// Maps each committed index to the entry's term and checksum, and to the term of the member
+    /// that first saw it committed.
     entries: BTreeMap<u64, ((u64, u32), u64)>,
-    /// Up to where each member was looked at, and the term in which it was found to lead.
+    /// For each member, the highest index checked and the last term in which it was the leader.
     members: BTreeMap<NodeId, (u64, u64)>,
 }
 
 impl Committed {
-    pub(super) fn forget(&mut self, id: NodeId) {
+    pub(super) fn reset_member(&mut self, id: NodeId) {
         self.members.remove(&id);
     }
 
-    pub(super) fn check(&mut self, id: NodeId, peer: &Peer, look: &PeerState) -> Checked<()> {
-        let (upto, led) = self.members.get(&id).copied().unwrap_or_default();
-        let first = upto.max(look.truncated.index.get()) + 1;
-        for index in first..=look.commit {
-            self.same(id, peer, index, Some(look.term))?;
+    pub(super) fn check(&mut self, id: NodeId, peer: &Peer, state: &PeerState) -> Checked<()> {
+        let (checked_up_to, leader_term) = self.members.get(&id).copied().unwrap_or_default();
+        let first = checked_up_to.max(state.truncated.index.get()) + 1;
+        for index in first..=state.commit {
+            self.check_entry(id, peer, index, Some(state.term))?;
         }
-        let leads = look.role == RaftRole::Leader;
-        if leads && led != look.term {
-            self.is_complete(id, peer, look)?;
+        let is_leader = state.role == RaftRole::Leader;
+        if is_leader && leader_term != state.term {
+            self.check_leader_completeness(id, peer, state)?;
         }
-        let led = if leads { look.term } else { led };
-        self.members.insert(id, (look.commit.max(upto), led));
+        let leader_term = if is_leader { state.term } else { leader_term };
+        self.members
+            .insert(id, (state.commit.max(checked_up_to), leader_term));
         Ok(())
     }
 
-    /// A new leader has everything that was committed in earlier terms. One that learns late
-    /// of the votes for an old term leads nobody any more, and need not.
-    fn is_complete(&mut self, id: NodeId, peer: &Peer, look: &PeerState) -> Checked<()> {
+    /// Checks leader completeness: a new leader has every entry committed in earlier terms. A stale
+    /// leader, whose votes for an old term arrived late, need not have entries committed since.
+    fn check_leader_completeness(
+        &mut self,
+        id: NodeId,
+        peer: &Peer,
+        state: &PeerState,
+    ) -> Checked<()> {
         let earlier = self
             .entries
             .iter()
-            .filter(|(_, (_, term))| *term < look.term);
-        let kept: Vec<u64> = earlier.map(|(index, _)| *index).rev().take(64).collect();
-        let kept = kept.into_iter();
-        for index in kept.filter(|index| *index > look.truncated.index.get()) {
-            self.same(id, peer, index, None)?;
+            .filter(|(_, (_, term))| *term < state.term);
+        let recent: Vec<u64> = earlier.map(|(index, _)| *index).rev().take(64).collect();
+        let recent = recent.into_iter();
+        for index in recent.filter(|index| *index > state.truncated.index.get()) {
+            self.check_entry(id, peer, index, None)?;
         }
         Ok(())
     }
 
-    fn same(&mut self, id: NodeId, peer: &Peer, index: u64, learnt: Option<u64>) -> Checked<()> {
+    fn check_entry(
+        &mut self,
+        id: NodeId,
+        peer: &Peer,
+        index: u64,
+        observed_term: Option<u64>,
+    ) -> Checked<()> {
         let Some(entry) = peer.stored_entry(index) else {
-            let what = format!("member {id} lacks the committed entry {index}");
-            return Err(Finding::new(NAME, what));
+            let detail = format!("member {id} lacks the committed entry {index}");
+            return Err(InvariantViolation::new(NAME, detail));
         };
-        let known = match learnt {
+        let known = match observed_term {
             Some(term) => self.entries.entry(index).or_insert((entry, term)).0,
             None => self.entries.get(&index).map_or(entry, |known| known.0),
         };
         if known == entry {
             return Ok(());
         }
-        let what = format!(
+        let detail = format!(
             "entry {index} was committed in term {} and is of term {} in the log of member {id}",
             known.0, entry.0
         );
-        Err(Finding::new(NAME, what))
+        Err(InvariantViolation::new(NAME, detail))
     }
 }

@@ -1,17 +1,17 @@
-//! A leader never means to send a member what that certainly has. The Raft library gets
-//! this wrong (tikv/raft-rs#557) and our guard puts it right; after a step it holds.
+//! Invariant: a leader's next index for a follower is above that follower's match index. raft-rs
+//! can violate this (tikv/raft-rs#557), and our workaround restores it by the end of each step.
 
 use arustio_types::NodeId;
 
-use super::{Checked, Finding};
+use super::{Checked, InvariantViolation};
 use crate::consensus::test_access::PeerState;
 
-pub(super) fn check(id: NodeId, look: &PeerState) -> Checked<()> {
-    match look.next_too_low {
+pub(super) fn check(id: NodeId, state: &PeerState) -> Checked<()> {
+    match state.next_too_low {
         false => Ok(()),
-        true => Err(Finding::new(
+        true => Err(InvariantViolation::new(
             "the next entry lies above what is matched",
-            format!("not for the leader {id} in term {}", look.term),
+            format!("not for the leader {id} in term {}", state.term),
         )),
     }
 }

@@ -1,8 +1,10 @@
-//! Every file has its bytes: the object that its record names is in the store, unless a
-//! write that is announced, or was given up, has replaced it already (W1, P3); and no object of somebody
-//! else goes that was never looked at (U4, U7).
+//! Invariants for the objects in the store.
 //!
-//! Judged on names that only clients of ours touch.
+//! Every file's object exists in the store at the recorded version, unless a pending or aborted
+//! write has already replaced it (W1, P3). This is checked for the files that only simulated
+//! clients modify.
+//!
+//! An external writer's object is never deleted or replaced before a sync has seen it (U4, U7).
 
 use std::collections::BTreeSet;
 
@@ -10,17 +12,17 @@ use arustio_types::meta::intent::Intent;
 use arustio_types::meta::{FileKind, Query, QueryResponse};
 use arustio_types::{FsPath, ObjectVersion, WriteId};
 
-use super::{Checked, Finding};
+use super::{Checked, InvariantViolation};
 use crate::namespace::Namespace;
 use crate::state_machine::StateMachine as _;
 use crate::testing::sim::store::Store;
 
-/// Judges some paths.
+/// Checks that each file in `paths` refers to an object version that exists in the store.
 pub(in crate::testing::sim) fn check<'p>(
     namespace: &Namespace,
     store: &Store,
     intents: &[Intent],
-    given_up: &BTreeSet<WriteId>,
+    aborted: &BTreeSet<WriteId>,
     paths: impl IntoIterator<Item = &'p FsPath>,
 ) -> Checked<()> {
     for path in paths {
@@ -38,40 +40,43 @@ pub(in crate::testing::sim) fn check<'p>(
             continue;
         }
         let write = object.and_then(|object| object.write_id);
-        let announced = |intent: &Intent| intent.path == *path && Some(intent.write_id) == write;
-        let given_up = write.is_some_and(|write| given_up.contains(&write));
-        if given_up || intents.iter().any(announced) {
+        let is_pending_write =
+            |intent: &Intent| intent.path == *path && Some(intent.write_id) == write;
+        let aborted = write.is_some_and(|write| aborted.contains(&write));
+        if aborted || intents.iter().any(is_pending_write) {
             continue;
         }
-        let what = format!(
+        let detail = format!(
             "{path} lies at {:?} in version {}, and there is {object:?}",
             source.key, source.version.identity
         );
-        return Err(Finding::new("a file has its bytes", what));
+        return Err(InvariantViolation::new("a file has its bytes", detail));
     }
     Ok(())
 }
 
-/// Versions of objects of outsiders that a merge has brought into the namespace.
+/// The object versions that merges have reported to the namespace, used to protect the objects of
+/// external writers.
 #[derive(Debug, Default)]
-pub(in crate::testing::sim) struct Foreign(std::collections::HashSet<arustio_types::Identity>);
+pub(in crate::testing::sim) struct SeenVersions(std::collections::HashSet<arustio_types::Identity>);
 
-impl Foreign {
-    /// A look at it was merged, or it stands in a record.
-    pub(in crate::testing::sim) fn known(&mut self, version: &ObjectVersion) {
+impl SeenVersions {
+    /// Records that the namespace has seen `version`.
+    pub(in crate::testing::sim) fn record(&mut self, version: &ObjectVersion) {
         self.0.insert(version.identity.clone());
     }
 
-    /// A request is about to remove or replace what is under a key.
+    /// Checks that a request that changed an object from `before` to `after` did not destroy an
+    /// external object that the namespace had never seen.
     pub(in crate::testing::sim) fn check(
         &self,
         before: Option<&crate::testing::sim::store::Object>,
         after: Option<&crate::testing::sim::store::Object>,
     ) -> Checked<()> {
-        let lost = before.filter(|object| object.foreign && Some(*object) != after);
+        let lost = before.filter(|object| object.external && Some(*object) != after);
         match lost.filter(|object| !self.0.contains(&object.version.identity)) {
             None => Ok(()),
-            Some(object) => Err(Finding::new(
+            Some(object) => Err(InvariantViolation::new(
                 "objects of others stay",
                 format!("{object:?} was replaced or removed, and nobody had looked at it"),
             )),

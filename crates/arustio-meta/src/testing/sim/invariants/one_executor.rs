@@ -1,21 +1,21 @@
-//! A request to the store is carried out only while what it was sent for is recorded, and
-//! in the name of whoever the record names (W3, P4, P5).
+//! Invariant: a store request executes only while its intent or effect is still pending, and only
+//! for the session that holds it (W3, P4, P5).
 
 use arustio_types::SessionId;
 use arustio_types::meta::command::PendingOp;
 use arustio_types::meta::effect::Effect;
 use arustio_types::meta::intent::Intent;
 
-use super::{Checked, Finding};
-use crate::testing::sim::store::{Request, Verb};
+use super::{Checked, InvariantViolation};
+use crate::testing::sim::store::{Operation, Request};
 
-/// Judges a request that is carried out now.
+/// Checks a request that the store is executing now.
 pub(in crate::testing::sim) fn check(
     request: &Request,
     intents: &[Intent],
     effects: &[Effect],
 ) -> Checked<()> {
-    let holder = match request.owed {
+    let holder = match request.pending_op {
         PendingOp::Intent(id) => intents
             .iter()
             .find(|intent| intent.id == id)
@@ -25,28 +25,28 @@ pub(in crate::testing::sim) fn check(
             .find(|effect| effect.id == id)
             .map(|e| e.executor),
     };
-    // A removal of a version that is gone changes nothing.
-    let harmless = matches!(request.verb, Verb::Delete { .. });
+    // A late conditional delete is harmless, because its version no longer exists.
+    let harmless = matches!(request.operation, Operation::Delete { .. });
     match holder {
         None if harmless => Ok(()),
-        None => Err(Finding::new(
+        None => Err(InvariantViolation::new(
             "nothing lands that was given up",
             format!(
                 "{:?} has ended, and {request:?} is carried out",
-                request.owed
+                request.pending_op
             ),
         )),
-        Some(holder) => one(request, holder),
+        Some(holder) => check_holder(request, holder),
     }
 }
 
-fn one(request: &Request, holder: SessionId) -> Checked<()> {
+fn check_holder(request: &Request, holder: SessionId) -> Checked<()> {
     if holder == request.session {
         return Ok(());
     }
-    let what = format!(
+    let detail = format!(
         "{:?} belongs to session {holder}, and session {} has {request:?} carried out",
-        request.owed, request.session
+        request.pending_op, request.session
     );
-    Err(Finding::new("one executor at a time", what))
+    Err(InvariantViolation::new("one executor at a time", detail))
 }

@@ -1,10 +1,10 @@
-//! At most one member leads in a term.
+//! Invariant: each term has at most one leader.
 
 use std::collections::BTreeMap;
 
 use arustio_types::NodeId;
 
-use super::{Checked, Finding};
+use super::{Checked, InvariantViolation};
 use crate::consensus::test_access::PeerState;
 use crate::store::RaftRole;
 
@@ -12,16 +12,16 @@ use crate::store::RaftRole;
 pub(super) struct OneLeader(BTreeMap<u64, NodeId>);
 
 impl OneLeader {
-    pub(super) fn check(&mut self, id: NodeId, look: &PeerState) -> Checked<()> {
-        if look.role != RaftRole::Leader {
+    pub(super) fn check(&mut self, id: NodeId, state: &PeerState) -> Checked<()> {
+        if state.role != RaftRole::Leader {
             return Ok(());
         }
-        let leader = *self.0.entry(look.term).or_insert(id);
+        let leader = *self.0.entry(state.term).or_insert(id);
         match leader == id {
             true => Ok(()),
-            false => Err(Finding::new(
+            false => Err(InvariantViolation::new(
                 "one leader per term",
-                format!("members {leader} and {id} lead in term {}", look.term),
+                format!("members {leader} and {id} lead in term {}", state.term),
             )),
         }
     }

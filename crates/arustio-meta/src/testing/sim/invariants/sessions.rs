@@ -1,12 +1,12 @@
-//! A session lives from when it was opened until its lease, renewed or not, is over in
-//! replicated time; before and after that nothing is done in its name.
+//! Invariant: a session is valid from when it is opened until its lease, including renewals,
+//! expires in replicated time. None of its commands takes effect outside that period.
 
 use std::collections::HashMap;
 
 use arustio_types::meta::{Command, Outcome, RequestContext};
 
-use super::{Checked, Finding};
-use crate::testing::sim::truth::Record;
+use super::{Checked, InvariantViolation};
+use crate::testing::sim::reference::AppliedEntry;
 
 #[derive(Debug, Clone, Copy)]
 struct Lease {
@@ -19,12 +19,12 @@ struct Lease {
 pub(super) struct Sessions(HashMap<u64, Lease>);
 
 impl Sessions {
-    pub(super) fn decided(
+    pub(super) fn on_commit(
         &mut self,
-        record: &Record,
+        record: &AppliedEntry,
         (context, command): &(RequestContext, Command),
     ) -> Checked<()> {
-        let now = record.taken.time.millis();
+        let now = record.observed.time.millis();
         if let Command::OpenSession { ttl, .. } = command {
             if let Some(Outcome::SessionOpened { session }) = &record.outcome {
                 let ttl = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
@@ -42,7 +42,7 @@ impl Sessions {
             return Ok(());
         }
         let lease = self.0.get_mut(&session);
-        let lives = lease
+        let is_valid = lease
             .as_ref()
             .is_some_and(|lease| now < lease.until && !lease.closed);
         let expired = record.outcome == Some(Outcome::SessionExpired);
@@ -53,14 +53,17 @@ impl Sessions {
                 _ => {}
             }
         }
-        if lives != expired {
+        if is_valid != expired {
             return Ok(());
         }
-        let what = format!(
+        let detail = format!(
             "session {session} {} at {now} ms, and {command:?} came to {:?}",
-            if lives { "lives" } else { "is over" },
+            if is_valid { "lives" } else { "is over" },
             record.outcome
         );
-        Err(Finding::new("a session lives as long as its lease", what))
+        Err(InvariantViolation::new(
+            "a session lives as long as its lease",
+            detail,
+        ))
     }
 }

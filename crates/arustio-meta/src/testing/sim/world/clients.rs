@@ -1,4 +1,4 @@
-//! Clients and the store in the world: what they ask for travels, and so do answers.
+//! Delivers the requests of simulated clients to the servers and the store, and the responses back.
 
 use std::time::Duration;
 
@@ -10,67 +10,67 @@ use rand::Rng as _;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::super::client::{Client, RaftRole, files};
-use super::super::invariants::{Checked, Finding, objects, one_executor};
-use super::super::port::{Ask, Port, Task, Told};
-use super::super::server::Asker;
-use super::super::store::{Request, Verb};
-use super::super::tally::Fault;
-use super::{Event, Player, World};
+use super::super::client::{Client, ClientRole, files};
+use super::super::faults::Fault;
+use super::super::invariants::{Checked, InvariantViolation, objects, one_executor};
+use super::super::port::{Port, PortRequest, PortResponse, Task};
+use super::super::server::Requester;
+use super::super::store::{Operation, Request};
+use super::{ClientProcess, Event, World};
 use crate::consensus::test_access::Input;
 use crate::state_machine::StateMachine as _;
 
-/// How long a client waits for a server, in milliseconds.
-const PATIENCE: u64 = 400;
-/// How long a client waits for the store.
-const STORE_PATIENCE: Duration = Duration::from_millis(120);
-/// How long the way to the store and back takes, in microseconds.
-const STORE: std::ops::Range<u64> = 500..15_000;
-/// Clients have addresses above those of servers.
-const FIRST_CLIENT: u64 = 1_000;
+/// Timeout of a client's request to a server, in milliseconds.
+const SERVER_TIMEOUT_MS: u64 = 400;
+/// Timeout of a client's request to the store.
+const STORE_TIMEOUT: Duration = Duration::from_millis(120);
+/// Range of the latency to or from the store, in microseconds.
+const STORE_LATENCY_US: std::ops::Range<u64> = 500..15_000;
+/// Network address of the first client. It is above all server addresses.
+const FIRST_CLIENT_ADDRESS: u64 = 1_000;
 
-/// A request on its way to a server.
+/// A client request in flight to a server.
 #[derive(Debug, Clone)]
-pub(in crate::testing::sim) struct Incoming {
-    asker: Asker,
+pub(in crate::testing::sim) struct ClientRequest {
+    requester: Requester,
     to: NodeId,
-    what: What,
+    body: RequestBody,
 }
 
 #[derive(Debug, Clone)]
-enum What {
+enum RequestBody {
     Propose(Vec<u8>),
     Query(Query),
 }
 
-fn address((task, _): Asker) -> u64 {
-    FIRST_CLIENT + task as u64
+fn address((task, _): Requester) -> u64 {
+    FIRST_CLIENT_ADDRESS + task as u64
 }
 
 impl World<'_> {
-    pub(super) fn populate(&mut self) {
-        self.add_player(RaftRole::Founder);
-        for _ in 0..self.flavour.users() {
-            self.add_player(RaftRole::User {
-                files: self.flavour.files(),
+    pub(super) fn start_clients(&mut self) {
+        self.start_client(ClientRole::Mounter);
+        for _ in 0..self.profile.users() {
+            self.start_client(ClientRole::User {
+                file_percent: self.profile.file_percent(),
             });
         }
-        self.add_player(RaftRole::Recoverer);
+        self.start_client(ClientRole::Recoverer);
     }
 
-    fn add_player(&mut self, role: RaftRole) {
+    fn start_client(&mut self, role: ClientRole) {
         let seed = self.rng.random();
-        let (client, port) = Client::new(std::rc::Rc::clone(&self.house), seed);
-        let (keeper, other) = client.beside();
-        let live = self.add_task(port, client.live(role));
-        let keep = self.add_task(other, keeper.keep_alive());
-        self.players.push(Player {
+        let (client, port) = Client::new(std::rc::Rc::clone(&self.client_state), seed);
+        let (keep_alive_client, other) = client.fork();
+        let workload_task = self.add_task(port, client.run(role));
+        let keep_alive_task = self.add_task(other, keep_alive_client.keep_alive());
+        self.clients.push(ClientProcess {
             role,
-            tasks: [live, keep],
-            frozen: Duration::ZERO,
+            tasks: [workload_task, keep_alive_task],
+            frozen_until: Duration::ZERO,
         });
-        self.go_on(live, None);
-        self.go_on(keep, None);
+        self.resume_task(workload_task, None);
+        self.resume_task(keep_alive_task, None);
     }
 
     fn add_task(&mut self, port: Port, future: impl Future<Output = ()> + 'static) -> usize {
@@ -78,215 +78,254 @@ impl World<'_> {
         self.tasks.len() - 1
     }
 
-    pub(super) fn kill_player(&mut self, at: usize) {
-        let role = self.players[at].role;
-        for task in self.players[at].tasks {
+    pub(super) fn replace_client(&mut self, index: usize) {
+        let role = self.clients[index].role;
+        for task in self.clients[index].tasks {
             self.tasks[task].kill();
         }
-        self.add_player(role);
+        self.start_client(role);
     }
 
-    fn go_on(&mut self, task: usize, told: Option<Told>) {
-        let Some(ask) = self.tasks[task].go_on(told) else {
+    fn resume_task(&mut self, task: usize, response: Option<PortResponse>) {
+        let Some(request) = self.tasks[task].resume(response) else {
             return;
         };
-        let asker = (task, self.tasks[task].asked);
-        match ask {
-            Ask::Sleep(time) => self.calendar.after(time, Event::Tell(asker, Told::Nothing)),
-            Ask::Propose(to, payload) => self.ask_server(asker, to, What::Propose(payload)),
-            Ask::Query(to, query) => self.ask_server(asker, to, What::Query(query)),
-            Ask::MembershipChange(request) => self.send_to_store(asker, request),
-            Ask::Head(key) => self.look_later(asker, Some(key)),
-            Ask::List => self.look_later(asker, None),
+        let requester = (task, self.tasks[task].sequence);
+        match request {
+            PortRequest::Sleep(time) => self
+                .queue
+                .schedule_after(time, Event::Respond(requester, PortResponse::Timeout)),
+            PortRequest::Propose(to, payload) => {
+                self.send_to_server(requester, to, RequestBody::Propose(payload))
+            }
+            PortRequest::Query(to, query) => {
+                self.send_to_server(requester, to, RequestBody::Query(query))
+            }
+            PortRequest::Store(request) => self.send_to_store(requester, request),
+            PortRequest::Head(key) => self.send_store_read(requester, Some(key)),
+            PortRequest::List => self.send_store_read(requester, None),
         }
     }
 
-    fn ask_server(&mut self, asker: Asker, to: NodeId, what: What) {
-        for way in self.network.send(address(asker), to.get(), &mut self.tally) {
-            let what = what.clone();
-            self.calendar
-                .after(way, Event::Arrive(Incoming { asker, to, what }));
+    fn send_to_server(&mut self, requester: Requester, to: NodeId, body: RequestBody) {
+        for latency in self
+            .network
+            .send(address(requester), to.get(), &mut self.fault_counts)
+        {
+            let body = body.clone();
+            self.queue.schedule_after(
+                latency,
+                Event::Arrive(ClientRequest {
+                    requester,
+                    to,
+                    body,
+                }),
+            );
         }
-        let patience = Duration::from_millis(PATIENCE);
-        self.calendar
-            .after(patience, Event::Tell(asker, Told::Nothing));
+        let timeout = Duration::from_millis(SERVER_TIMEOUT_MS);
+        self.queue
+            .schedule_after(timeout, Event::Respond(requester, PortResponse::Timeout));
     }
 
-    /// A client learns something; a frozen one later.
-    pub(super) fn tell(&mut self, (task, asked): Asker, told: Told) {
-        if self.tasks[task].asked != asked || self.tasks[task].has_ended() {
+    /// Delivers a response to a client task, unless the task is no longer waiting for it. If the
+    /// client is frozen, delivery is postponed.
+    pub(super) fn deliver_response(&mut self, (task, sequence): Requester, response: PortResponse) {
+        if self.tasks[task].sequence != sequence || self.tasks[task].is_finished() {
             return;
         }
-        let now = self.calendar.now();
+        let now = self.queue.now();
         let owner = self
-            .players
+            .clients
             .iter()
-            .find(|player| player.tasks.contains(&task));
-        let frozen = owner.map_or(Duration::ZERO, |player| player.frozen);
-        if frozen > now {
-            self.calendar
-                .after(frozen - now, Event::Tell((task, asked), told));
+            .find(|client| client.tasks.contains(&task));
+        let frozen_until = owner.map_or(Duration::ZERO, |client| client.frozen_until);
+        if frozen_until > now {
+            self.queue.schedule_after(
+                frozen_until - now,
+                Event::Respond((task, sequence), response),
+            );
             return;
         }
-        self.go_on(task, Some(told));
+        self.resume_task(task, Some(response));
     }
 
     // ---- servers ----
 
-    pub(super) fn arrive(&mut self, incoming: Incoming) {
-        let Some(at) = self.at(incoming.to) else {
+    pub(super) fn arrive(&mut self, request: ClientRequest) {
+        let Some(index) = self.server_index(request.to) else {
             return;
         };
-        let Some(life) = &mut self.servers[at].life else {
+        let Some(process) = &mut self.servers[index].process else {
             return;
         };
-        let input = match incoming.what {
-            What::Propose(payload) => {
-                let (reply, answer) = oneshot::channel();
-                life.writers.push((incoming.asker, answer));
+        let input = match request.body {
+            RequestBody::Propose(payload) => {
+                let (reply, receiver) = oneshot::channel();
+                process.writers.push((request.requester, receiver));
                 Input::Propose(payload, reply)
             }
-            What::Query(query) => {
-                let (ready, answer) = oneshot::channel();
-                life.readers.push((incoming.asker, query, answer));
+            RequestBody::Query(query) => {
+                let (ready, receiver) = oneshot::channel();
+                process.readers.push((request.requester, query, receiver));
                 Input::Read(ready)
             }
         };
-        self.input(at, input);
+        self.input(index, input);
     }
 
-    /// Sends what a server has to say to those who wait for it.
-    pub(super) fn answer(&mut self, at: usize) {
-        let server = &mut self.servers[at];
+    /// Sends the responses that a server has ready to the waiting clients.
+    pub(super) fn send_responses(&mut self, index: usize) {
+        let server = &mut self.servers[index];
         let from = server.id;
-        let Some(life) = &mut server.life else {
+        let Some(process) = &mut server.process else {
             return;
         };
-        let mut answers = Vec::new();
-        life.writers
-            .retain_mut(|(asker, answer)| match answer.try_recv() {
+        let mut responses = Vec::new();
+        process
+            .writers
+            .retain_mut(|(requester, receiver)| match receiver.try_recv() {
                 Ok(result) => {
-                    answers.push((*asker, Told::Proposed(result.map(|done| done.outcome))));
+                    responses.push((
+                        *requester,
+                        PortResponse::Proposed(result.map(|done| done.outcome)),
+                    ));
                     false
                 }
                 Err(TryRecvError::Empty) => true,
                 Err(TryRecvError::Closed) => false,
             });
-        let machine = &life.machine;
-        life.readers
-            .retain_mut(|(asker, query, ready)| match ready.try_recv() {
+        let machine = &process.machine;
+        process
+            .readers
+            .retain_mut(|(requester, query, ready)| match ready.try_recv() {
                 Ok(result) => {
-                    let told = result.map(|()| machine.read().query(query.clone()));
-                    match told {
-                        Ok(Ok(answer)) => answers.push((*asker, Told::Answered(Ok(answer)))),
+                    let response = result.map(|()| machine.read().query(query.clone()));
+                    match response {
+                        Ok(Ok(receiver)) => {
+                            responses.push((*requester, PortResponse::Queried(Ok(receiver))))
+                        }
                         Ok(Err(_)) => {}
-                        Err(error) => answers.push((*asker, Told::Answered(Err(error)))),
+                        Err(error) => {
+                            responses.push((*requester, PortResponse::Queried(Err(error))))
+                        }
                     }
                     false
                 }
                 Err(TryRecvError::Empty) => true,
                 Err(TryRecvError::Closed) => false,
             });
-        for (asker, told) in answers {
-            // One answer is enough: another would be an answer to nobody's question.
-            let ways = self
-                .network
-                .send(from.get(), address(asker), &mut self.tally);
-            if let Some(way) = ways.first() {
-                self.calendar.after(*way, Event::Tell(asker, told));
+        for (requester, response) in responses {
+            // Deliver only the first copy, because the client would ignore a duplicate.
+            let latencies =
+                self.network
+                    .send(from.get(), address(requester), &mut self.fault_counts);
+            if let Some(latency) = latencies.first() {
+                self.queue
+                    .schedule_after(*latency, Event::Respond(requester, response));
             }
         }
     }
 
     // ---- the store ----
 
-    fn way(&mut self) -> Duration {
-        Duration::from_micros(self.rng.random_range(STORE))
+    fn store_latency(&mut self) -> Duration {
+        Duration::from_micros(self.rng.random_range(STORE_LATENCY_US))
     }
 
-    fn look_later(&mut self, asker: Asker, key: Option<UfsKey>) {
-        let way = self.way();
-        self.calendar.after(way, Event::Look(asker, key));
+    fn send_store_read(&mut self, requester: Requester, key: Option<UfsKey>) {
+        let latency = self.store_latency();
+        self.queue
+            .schedule_after(latency, Event::StoreRead(requester, key));
     }
 
-    pub(super) fn look(&mut self, asker: Asker, key: Option<UfsKey>) {
-        let told = match key {
-            Some(key) => Told::Object(self.store.head(&key).cloned()),
+    pub(super) fn serve_store_read(&mut self, requester: Requester, key: Option<UfsKey>) {
+        let response = match key {
+            Some(key) => PortResponse::Object(self.store.head(&key).cloned()),
             None => {
                 let all = self.store.all();
-                Told::Objects(
+                PortResponse::Objects(
                     all.map(|(key, object)| (key.clone(), object.clone()))
                         .collect(),
                 )
             }
         };
-        let way = self.way();
-        self.calendar.after(way, Event::Tell(asker, told));
+        let latency = self.store_latency();
+        self.queue
+            .schedule_after(latency, Event::Respond(requester, response));
     }
 
-    fn send_to_store(&mut self, asker: Asker, request: Request) {
-        let now = self.calendar.now();
-        let dice = match self.healing {
+    fn send_to_store(&mut self, requester: Requester, request: Request) {
+        let now = self.queue.now();
+        let roll = match self.recovery_start {
             None => self.rng.random_range(0..100),
             Some(_) => 100,
         };
-        let trouble = self.flavour.store_trouble();
-        let mut way = self.way();
-        let answers = dice >= trouble;
-        if !answers {
-            self.tally.count(Fault::NoAnswer);
+        let fault_percent = self.profile.store_fault_percent();
+        let mut latency = self.store_latency();
+        let responds = roll >= fault_percent;
+        if !responds {
+            self.fault_counts.record(Fault::NoStoreResponse);
         }
-        if dice < trouble / 2 {
-            // It travels on for as long as it may.
-            self.tally.count(Fault::Travelling);
-            way = request.until.saturating_sub(now).mul_f64(self.rng.random());
+        if roll < fault_percent / 2 {
+            // Delay the request by a random time up to its deadline.
+            self.fault_counts.record(Fault::StoreRequestDelayed);
+            latency = request.until.saturating_sub(now).mul_f64(self.rng.random());
         }
-        if answers || dice % 4 != 0 {
-            self.travelling += 1;
-            self.calendar
-                .after(way, Event::Land(request, asker, answers));
+        if responds || roll % 4 != 0 {
+            self.in_flight += 1;
+            self.queue
+                .schedule_after(latency, Event::StoreWrite(request, requester, responds));
         }
-        self.calendar
-            .after(STORE_PATIENCE, Event::Tell(asker, Told::Nothing));
+        self.queue.schedule_after(
+            STORE_TIMEOUT,
+            Event::Respond(requester, PortResponse::Timeout),
+        );
     }
 
-    pub(super) fn land(&mut self, request: &Request, asker: Asker, answers: bool) -> Checked<()> {
-        self.travelling -= 1;
-        if self.calendar.now() >= request.until {
+    pub(super) fn serve_store_write(
+        &mut self,
+        request: &Request,
+        requester: Requester,
+        responds: bool,
+    ) -> Checked<()> {
+        self.in_flight -= 1;
+        if self.queue.now() >= request.until {
             return Ok(());
         }
-        self.say(|| format!("the store is asked: {request:?}"));
+        self.log(|| format!("the store is asked: {request:?}"));
         let (intents, effects) = self.pending();
         let before = self.store.head(&request.key).cloned();
-        let reply = self.store.carry_out(request);
+        let reply = self.store.execute(request);
         let after = self.store.head(&request.key).cloned();
         if before != after {
             one_executor::check(request, &intents, &effects)?;
-            self.foreign.check(before.as_ref(), after.as_ref())?;
-            self.note_content(request);
+            self.seen_versions.check(before.as_ref(), after.as_ref())?;
+            self.record_content_id(request);
             self.check_objects()?;
         }
-        if answers {
-            let way = self.way();
-            self.calendar
-                .after(way, Event::Tell(asker, Told::Carried(reply)));
+        if responds {
+            let latency = self.store_latency();
+            self.queue.schedule_after(
+                latency,
+                Event::Respond(requester, PortResponse::StoreReply(reply)),
+            );
         }
         Ok(())
     }
 
-    /// Remembers what a look at the store will call what a writer has put there.
-    fn note_content(&self, request: &Request) {
-        let (Verb::Put { bytes, .. }, Some(object)) =
-            (&request.verb, self.store.head(&request.key))
+    /// Records the content ID that a sync would derive for the object that `request` wrote.
+    fn record_content_id(&self, request: &Request) {
+        let (Operation::Put { bytes, .. }, Some(object)) =
+            (&request.operation, self.store.head(&request.key))
         else {
             return;
         };
-        let mounts = self.truth.namespace.query(Query::Mounts);
+        let mounts = self.reference.namespace.query(Query::Mounts);
         let Ok(QueryResponse::Mounts(mounts)) = mounts else {
             return;
         };
-        let incarnation = self.truth.namespace.identity().1;
-        let names = mounts.iter().map(|mount| {
+        let incarnation = self.reference.namespace.identity().1;
+        let content_ids = mounts.iter().map(|mount| {
             let identity = &object.version.identity;
             ContentId::derived(
                 incarnation,
@@ -297,60 +336,67 @@ impl World<'_> {
                 1,
             )
         });
-        let mut landed = self.house.landed.borrow_mut();
-        landed.extend(names.map(|name| (name, *bytes)));
+        let mut written_contents = self.client_state.written_contents.borrow_mut();
+        written_contents.extend(content_ids.map(|content_id| (content_id, *bytes)));
     }
 
-    /// Somebody else works on the names that are shared.
-    pub(super) fn meddle(&mut self) {
-        let key = UfsKey::new(files::SHARED[self.rng.random_range(0..files::SHARED.len())]);
+    /// Simulates an external writer that replaces or deletes one of the shared files.
+    pub(super) fn inject_external_write(&mut self) {
+        let key =
+            UfsKey::new(files::SHARED_NAMES[self.rng.random_range(0..files::SHARED_NAMES.len())]);
         let bytes = (self.rng.random_range(0..3) != 0).then(|| self.rng.random());
-        self.say(|| format!("an outsider changes {key}"));
-        self.store.meddle(&key, bytes);
+        self.log(|| format!("an outsider changes {key}"));
+        self.store.write_externally(&key, bytes);
     }
 
-    /// What the namespace has been told of the store.
-    pub(super) fn learn_versions(&mut self, command: &Command) {
+    /// Records the object versions that a merge command reports to the namespace.
+    pub(super) fn record_merged_versions(&mut self, command: &Command) {
         let Command::Merge(merge) = command else {
             return;
         };
         for entry in &merge.entries {
             if let MergeKind::File { version, .. } = &entry.kind {
-                self.foreign.known(version);
+                self.seen_versions.record(version);
             }
         }
     }
 
     fn own_paths(&self) -> Vec<FsPath> {
-        let count = self.house.files.borrow().count();
-        let all = (0..count).flat_map(|history| (0..3).map(move |at| files::file(history, at)));
+        let count = self.client_state.files.borrow().count();
+        let all =
+            (0..count).flat_map(|history| (0..3).map(move |index| files::file(history, index)));
         all.collect()
     }
 
     pub(super) fn check_objects(&self) -> Checked<()> {
         let (intents, _) = self.pending();
         let paths = self.own_paths();
-        let given_up = self.house.given_up.borrow();
+        let aborted = self.client_state.aborted.borrow();
         objects::check(
-            &self.truth.namespace,
+            &self.reference.namespace,
             &self.store,
             &intents,
-            &given_up,
+            &aborted,
             &paths,
         )
     }
 
-    /// After the last sync the namespace shows what the store has, and nothing else.
+    /// Checks that the namespace exactly matches the store after the final sync.
     pub(super) fn compare_store(&self) -> Checked<()> {
-        let wrong = |what: String| Err(Finding::new("namespace and store agree at rest", what));
-        let shared = files::SHARED
+        let violation = |detail: String| {
+            Err(InvariantViolation::new(
+                "namespace and store agree at rest",
+                detail,
+            ))
+        };
+        let shared = files::SHARED_NAMES
             .iter()
             .map(|name| FsPath::new(&format!("{}/{name}", files::MOUNT)));
         let shared = shared.filter_map(Result::ok);
         for path in self.own_paths().into_iter().chain(shared) {
             let key = UfsKey::new(path.name().unwrap_or_default());
             let object = self.store.head(&key).map(|object| &object.version);
-            let stat = self.truth.namespace.query(Query::Stat {
+            let stat = self.reference.namespace.query(Query::Stat {
                 path: path.clone(),
                 guards: Vec::new(),
             });
@@ -360,7 +406,7 @@ impl World<'_> {
             };
             let shown = source.as_ref().map(|source| &source.version);
             if shown != object {
-                return wrong(format!(
+                return violation(format!(
                     "{path} is {source:?}, and the store has {object:?}"
                 ));
             }

@@ -1,4 +1,5 @@
-//! Which fault strikes when: drawn from the seed, one after the other.
+//! The fault scheduler, which uses the seeded RNG to choose each fault and the time of the next
+//! one.
 
 use std::time::Duration;
 
@@ -7,139 +8,150 @@ use rand::Rng as _;
 use rand::seq::IndexedRandom as _;
 use tokio::sync::oneshot;
 
+use super::super::faults::Fault;
 use super::super::invariants::Checked;
-use super::super::tally::Fault;
 use super::{Event, World};
 use crate::consensus::test_access::Input;
 use crate::consensus::{Membership, MembershipChange};
 use crate::state_machine::FeatureLevel;
 use crate::store::RaftRole;
 
-/// Servers that there are at most, removed ones included.
-const MOST_SERVERS: usize = 8;
-/// Clocks are changed so seldom that a lease sees one change at most.
-const BETWEEN_CLOCKS: Duration = Duration::from_millis(2_500);
+/// Maximum number of servers in a run, including removed ones.
+const MAX_SERVERS: usize = 8;
+/// Minimum interval between clock changes, chosen so that a lease spans at most one.
+const MIN_CLOCK_CHANGE_INTERVAL: Duration = Duration::from_millis(2_500);
 
 impl World<'_> {
-    pub(super) fn strike(&mut self) -> Checked<()> {
-        if self.healing.is_some() {
+    pub(super) fn inject_fault(&mut self) -> Checked<()> {
+        if self.recovery_start.is_some() {
             return Ok(());
         }
         let next = self
-            .flavour
-            .between_faults()
+            .profile
+            .fault_interval()
             .mul_f64(self.rng.random_range(0.3..1.7))
-            .mul_f64(1.0 + self.calendar.now().as_secs_f64() / 20.0);
-        self.calendar.after(next, Event::Fault);
-        let fault = self.flavour.fault(&mut self.rng);
+            .mul_f64(1.0 + self.queue.now().as_secs_f64() / 20.0);
+        self.queue.schedule_after(next, Event::Fault);
+        let fault = self.profile.fault(&mut self.rng);
         match fault {
             Fault::Members => self.change_members(),
             Fault::OneWay | Fault::Partition => {
-                self.part(fault);
+                self.partition(fault);
                 Ok(())
             }
             other => {
-                self.strike_one(other);
+                self.inject_simple_fault(other);
                 Ok(())
             }
         }
     }
 
-    fn strike_one(&mut self, fault: Fault) {
+    fn inject_simple_fault(&mut self, fault: Fault) {
         let alive = self.alive();
-        let Some(&at) = alive.choose(&mut self.rng) else {
+        let Some(&index) = alive.choose(&mut self.rng) else {
             return;
         };
         match fault {
-            Fault::Crash => return self.crash(at, fault),
-            // Counted when it strikes.
-            Fault::CrashInRound => return self.crash_in_round(at),
+            Fault::Crash => return self.crash(index, fault),
+            // This fault is counted when the crash actually happens.
+            Fault::CrashInRound => return self.crash_in_round(index),
             Fault::SlowDisk => {
                 let stall = Duration::from_millis(self.rng.random_range(50..1_800));
-                self.servers[at].stalled = self.calendar.now() + stall;
+                self.servers[index].stalled_until = self.queue.now() + stall;
             }
-            Fault::Clock if !self.change_clock(at) => return,
+            Fault::Clock if !self.change_clock(index) => return,
             Fault::Transfer => self.transfer(),
             Fault::Snapshot => {
-                let (notice, _) = oneshot::channel();
-                self.input(at, Input::Snapshot(notice));
+                let (reply, _) = oneshot::channel();
+                self.input(index, Input::Snapshot(reply));
             }
             Fault::ClientDied => {
-                let player = self.rng.random_range(1..self.players.len());
-                if self.is_over_for(player) {
+                let client = self.rng.random_range(1..self.clients.len());
+                if self.is_client_finished(client) {
                     return;
                 }
-                self.kill_player(player);
+                self.replace_client(client);
             }
             Fault::ClientFroze => {
-                let player = self.rng.random_range(1..self.players.len());
+                let client = self.rng.random_range(1..self.clients.len());
                 let time = Duration::from_millis(self.rng.random_range(100..5_000));
-                self.players[player].frozen = self.calendar.now() + time;
+                self.clients[client].frozen_until = self.queue.now() + time;
             }
-            Fault::Outsider => self.meddle(),
+            Fault::ExternalWrite => self.inject_external_write(),
             _ => {}
         }
-        let id = self.servers[at].id;
-        self.say(|| format!("{} (member {id})", fault.name()));
-        self.tally.count(fault);
+        let id = self.servers[index].id;
+        self.log(|| format!("{} (member {id})", fault.name()));
+        self.fault_counts.record(fault);
     }
 
-    fn is_over_for(&self, player: usize) -> bool {
-        self.tasks[self.players[player].tasks[0]].has_ended()
+    fn is_client_finished(&self, client: usize) -> bool {
+        self.tasks[self.clients[client].tasks[0]].is_finished()
     }
 
     fn alive(&self) -> Vec<usize> {
         let all = 0..self.servers.len();
-        all.filter(|at| self.servers[*at].life.is_some()).collect()
+        all.filter(|index| self.servers[*index].process.is_some())
+            .collect()
     }
 
     fn leader(&self) -> Option<usize> {
-        let status = |at: &usize| {
-            let life = self.servers[*at].life.as_ref()?;
-            Some(life.member.status()).filter(|status| status.role == RaftRole::Leader)
+        let status = |index: &usize| {
+            let process = self.servers[*index].process.as_ref()?;
+            Some(process.member.status()).filter(|status| status.role == RaftRole::Leader)
         };
-        let leads = self.alive().into_iter().filter(|at| status(at).is_some());
-        leads.max_by_key(|at| status(at).map(|status| status.term))
+        let leaders = self
+            .alive()
+            .into_iter()
+            .filter(|index| status(index).is_some());
+        leaders.max_by_key(|index| status(index).map(|status| status.term))
     }
 
-    /// Some servers no longer hear others, or neither side hears the other.
-    fn part(&mut self, fault: Fault) {
+    /// Splits the servers into two random groups and blocks traffic between them, in one direction
+    /// or both.
+    fn partition(&mut self, fault: Fault) {
         let ids: Vec<u64> = self.servers.iter().map(|server| server.id.get()).collect();
-        let (near, far): (Vec<u64>, Vec<u64>) =
+        let (senders, receivers): (Vec<u64>, Vec<u64>) =
             ids.iter().partition(|_| self.rng.random_range(0..100) < 40);
-        if near.is_empty() || far.is_empty() {
+        if senders.is_empty() || receivers.is_empty() {
             return;
         }
-        for one in &near {
-            for other in &far {
-                self.network.cut(*one, *other);
+        for one in &senders {
+            for other in &receivers {
+                self.network.block_link(*one, *other);
                 if fault == Fault::Partition {
-                    self.network.cut(*other, *one);
+                    self.network.block_link(*other, *one);
                 }
             }
         }
-        self.say(|| format!("{}: {near:?} no longer reaches {far:?}", fault.name()));
-        self.tally.count(fault);
+        self.log(|| {
+            format!(
+                "{}: {senders:?} no longer reaches {receivers:?}",
+                fault.name()
+            )
+        });
+        self.fault_counts.record(fault);
         let time = Duration::from_millis(self.rng.random_range(200..2_500));
-        self.calendar.after(time, Event::Mend);
+        self.queue.schedule_after(time, Event::HealNetwork);
     }
 
-    /// A clock jumps a little ahead, stands still for a while, or runs at another rate.
-    fn change_clock(&mut self, at: usize) -> bool {
-        let now = self.calendar.now();
-        if now < self.clock_changed + BETWEEN_CLOCKS {
+    /// Changes a server's clock: it may jump forward slightly, slow down sharply, or drift at a new
+    /// rate. Returns `false`, without a change, if the last one was too recent.
+    fn change_clock(&mut self, index: usize) -> bool {
+        let now = self.queue.now();
+        if now < self.last_clock_change + MIN_CLOCK_CHANGE_INTERVAL {
             return false;
         }
-        self.clock_changed = now;
+        self.last_clock_change = now;
         let jump = match self.rng.random_range(0..3) {
             0 => Duration::from_millis(self.rng.random_range(0..250)),
             _ => Duration::ZERO,
         };
         let rate = match self.rng.random_range(0..3) {
             0 => 0.3,
-            _ => self.rate(),
+            _ => self.random_clock_rate(),
         };
-        self.servers[at].clock.change(now, jump, rate);
+        self.servers[index].clock.change(now, jump, rate);
         true
     }
 
@@ -150,8 +162,8 @@ impl World<'_> {
             .copied()
             .filter(|_| self.rng.random());
         if let Some(leader) = self.leader() {
-            let (notice, _) = oneshot::channel();
-            self.input(leader, Input::Transfer(to, notice));
+            let (reply, _) = oneshot::channel();
+            self.input(leader, Input::Transfer(to, reply));
         }
     }
 
@@ -163,10 +175,10 @@ impl World<'_> {
         let Some(change) = self.draw_change(&members)? else {
             return Ok(());
         };
-        self.say(|| format!("asked for: {change:?}"));
-        self.tally.count(Fault::Members);
-        let (notice, _) = oneshot::channel();
-        self.input(leader, Input::MembershipChange(change, notice));
+        self.log(|| format!("asked for: {change:?}"));
+        self.fault_counts.record(Fault::Members);
+        let (reply, _) = oneshot::channel();
+        self.input(leader, Input::MembershipChange(change, reply));
         Ok(())
     }
 
@@ -174,11 +186,11 @@ impl World<'_> {
         let learners: Vec<NodeId> = members.learners.iter().copied().collect();
         let voters: Vec<NodeId> = members.voters.iter().copied().collect();
         let voter = voters.choose(&mut self.rng).copied();
-        let founders = self.founders as usize;
+        let initial_size = self.initial_size as usize;
         let mut upgrading = voters.iter().chain(&learners).copied();
         let not_upgraded = upgrading.find(|id| members.supported_level(*id) == FeatureLevel::FIRST);
         Ok(match self.rng.random_range(0..10) {
-            0..4 if learners.is_empty() && self.servers.len() < MOST_SERVERS => {
+            0..4 if learners.is_empty() && self.servers.len() < MAX_SERVERS => {
                 let id = self.add_server(Membership::default())?;
                 let address = format!("host{id}:1");
                 Some(MembershipChange::AddLearner { id, address })
@@ -187,10 +199,10 @@ impl World<'_> {
                 .choose(&mut self.rng)
                 .map(|id| MembershipChange::Promote {
                     id: *id,
-                    replacing: voter.filter(|_| voters.len() >= founders || self.rng.random()),
+                    replacing: voter.filter(|_| voters.len() >= initial_size || self.rng.random()),
                 }),
             8 if voters.len() > 2 => voter.map(|id| MembershipChange::Remove { id }),
-            // An upgrade, one member after the other.
+            // Simulate a rolling upgrade, one member at a time.
             _ => not_upgraded.or(voter).map(|id| MembershipChange::Bind {
                 id,
                 instance: u128::from(id.get()),

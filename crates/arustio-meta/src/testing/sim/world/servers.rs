@@ -1,4 +1,5 @@
-//! Servers in the world: beats, rounds, messages, snapshots, crashes.
+//! Drives the simulated servers: ticks, processing rounds, Raft messages, snapshot transfers and
+//! crashes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,340 +7,371 @@ use std::time::Duration;
 use arustio_types::NodeId;
 use rand::Rng as _;
 
-use super::super::invariants::{Checked, Finding};
+use super::super::faults::Fault;
+use super::super::invariants::{Checked, InvariantViolation};
 use super::super::server::{Clock, Server};
-use super::super::tally::Fault;
 use super::{Event, World};
 use crate::consensus::test_access::{Input, promise};
 use crate::consensus::{Envelope, Membership, OutgoingSnapshot, SnapshotDir};
 use crate::error::FatalError;
 use crate::testing::faulty::{FaultPlan, WriteFault};
 
-/// How long a round waits for the disk, in microseconds.
-const DISK: std::ops::Range<u64> = 50..1_500;
-/// How long a snapshot travels, in milliseconds.
-const SHIPMENT: std::ops::Range<u64> = 10..250;
+/// Range of the disk latency of a processing round, in microseconds.
+const DISK_LATENCY_US: std::ops::Range<u64> = 50..1_500;
+/// Range of the duration of a snapshot transfer, in milliseconds.
+const SNAPSHOT_TRANSFER_MS: std::ops::Range<u64> = 10..250;
 
 impl World<'_> {
-    pub(super) fn found_server(&mut self) -> Checked<()> {
-        self.add_server(self.founding()).map(drop)
+    pub(super) fn add_initial_server(&mut self) -> Checked<()> {
+        self.add_server(self.initial_membership()).map(drop)
     }
 
-    /// A server more; founding nobody, it joins.
-    pub(super) fn add_server(&mut self, founding: Membership) -> Checked<NodeId> {
+    /// Adds and starts a server. If `initial_members` is empty, it joins the existing group instead
+    /// of bootstrapping one.
+    pub(super) fn add_server(&mut self, initial_members: Membership) -> Checked<NodeId> {
         let id = self.servers.len() as u64 + 1;
-        let reads = Duration::from_millis(self.rng.random_range(0..1_000_000));
-        let clock = Clock::new(reads, self.rate());
-        let server = Server::new(id, founding, &self.shared, clock);
+        let reading = Duration::from_millis(self.rng.random_range(0..1_000_000));
+        let clock = Clock::new(reading, self.random_clock_rate());
+        let server = Server::new(id, initial_members, &self.env, clock);
         self.servers.push(server);
-        self.house.servers.borrow_mut().push(NodeId::new(id));
+        self.client_state.servers.borrow_mut().push(NodeId::new(id));
         self.boot(self.servers.len() - 1, FaultPlan::default())?;
         Ok(NodeId::new(id))
     }
 
-    /// A clock's rate; they differ by a few parts of a hundred.
-    pub(super) fn rate(&mut self) -> f64 {
+    /// Returns a random clock rate within 3% of real time.
+    pub(super) fn random_clock_rate(&mut self) -> f64 {
         1.0 + f64::from(self.rng.random_range(-3_i32..=3)) / 100.0
     }
 
-    fn boot(&mut self, at: usize, faults: FaultPlan) -> Checked<()> {
+    fn boot(&mut self, index: usize, faults: FaultPlan) -> Checked<()> {
         let seed = self.rng.random();
-        let server = &mut self.servers[at];
-        let first = server.lives == 0;
-        self.shared.shelf.clear(&server.folder());
+        let server = &mut self.servers[index];
+        let is_first_boot = server.boot_count == 0;
+        self.env.files.clear(&server.snapshot_dir());
         let id = server.id;
-        let booted = server.boot(&self.shared, faults, seed);
+        let booted = server.boot(&self.env, faults, seed);
         if let Err(error) = booted {
-            // It died before it could say anything, by our hand or not.
+            // The server failed during startup. That is acceptable only if the fault was injected.
             return match is_injected(&error) {
                 true => {
-                    self.crash(at, Fault::CrashInRound);
+                    self.crash(index, Fault::CrashInRound);
                     Ok(())
                 }
-                false => Err(Finding::new(
+                false => Err(InvariantViolation::new(
                     "a member starts again",
                     format!("member {id} does not: {error}"),
                 )),
             };
         }
-        if let Some(life) = self.servers[at].life.as_ref() {
-            let look = life.member.peer().inspect();
-            if !first {
-                self.invariants.reopened(id, &look)?;
+        if let Some(process) = self.servers[index].process.as_ref() {
+            let state = process.member.peer().inspect();
+            if !is_first_boot {
+                self.invariants.on_restart(id, &state)?;
             }
         }
-        self.next_tick(at);
-        self.due(at);
+        self.next_tick(index);
+        self.schedule_round(index);
         Ok(())
     }
 
-    pub(super) fn restart(&mut self, at: usize) -> Checked<()> {
-        if self.servers[at].life.is_some() || self.servers[at].removed {
+    pub(super) fn restart(&mut self, index: usize) -> Checked<()> {
+        if self.servers[index].process.is_some() || self.servers[index].removed {
             return Ok(());
         }
-        let id = self.servers[at].id;
-        self.say(|| format!("member {id} starts again"));
+        let id = self.servers[index].id;
+        self.log(|| format!("member {id} starts again"));
         let faults = FaultPlan::default();
-        if self.healing.is_none() && self.rng.random_range(0..12) == 0 {
+        if self.recovery_start.is_none() && self.rng.random_range(0..12) == 0 {
             faults.fail_at(self.rng.random_range(1..6), WriteFault::After);
         }
-        self.boot(at, faults)
+        self.boot(index, faults)
     }
 
-    pub(super) fn crash(&mut self, at: usize, fault: Fault) {
-        let id = self.servers[at].id;
-        self.say(|| format!("member {id} crashes ({})", fault.name()));
-        self.tally.count(fault);
-        self.servers[at].crash(&mut self.rng);
-        let pause = Duration::from_millis(self.rng.random_range(20..1_500));
-        self.calendar.after(pause, Event::Restart(at));
+    pub(super) fn crash(&mut self, index: usize, fault: Fault) {
+        let id = self.servers[index].id;
+        self.log(|| format!("member {id} crashes ({})", fault.name()));
+        self.fault_counts.record(fault);
+        self.servers[index].crash(&mut self.rng);
+        let downtime = Duration::from_millis(self.rng.random_range(20..1_500));
+        self.queue.schedule_after(downtime, Event::Restart(index));
     }
 
-    fn next_tick(&mut self, at: usize) {
-        let server = &self.servers[at];
-        let beat = server.clock.beat(self.shared.config.tick);
-        self.calendar.after(beat, Event::Tick(at, server.lives));
+    fn next_tick(&mut self, index: usize) {
+        let server = &self.servers[index];
+        let interval = server.clock.tick_interval(self.env.config.tick);
+        self.queue
+            .schedule_after(interval, Event::Tick(index, server.boot_count));
     }
 
-    pub(super) fn tick(&mut self, at: usize, life: u64) {
-        let now = self.calendar.now();
-        let server = &mut self.servers[at];
-        if server.lives != life || server.life.is_none() {
+    pub(super) fn tick(&mut self, index: usize, boot_count: u64) {
+        let now = self.queue.now();
+        let server = &mut self.servers[index];
+        if server.boot_count != boot_count || server.process.is_none() {
             return;
         }
-        if now >= server.stalled
-            && let Some(life) = &mut server.life
+        if now >= server.stalled_until
+            && let Some(process) = &mut server.process
         {
-            life.member.tick();
-            self.due(at);
+            process.member.tick();
+            self.schedule_round(index);
         }
-        self.next_tick(at);
+        self.next_tick(index);
     }
 
-    /// Puts a round on the calendar, unless one is there.
-    pub(super) fn due(&mut self, at: usize) {
-        let now = self.calendar.now();
-        let server = &mut self.servers[at];
-        let Some(life) = server.life.as_mut().filter(|life| !life.due) else {
+    /// Schedules a processing round for a server, unless one is already scheduled.
+    pub(super) fn schedule_round(&mut self, index: usize) {
+        let now = self.queue.now();
+        let server = &mut self.servers[index];
+        let Some(process) = server
+            .process
+            .as_mut()
+            .filter(|process| !process.round_scheduled)
+        else {
             return;
         };
-        life.due = true;
-        let disk = Duration::from_micros(self.rng.random_range(DISK));
-        let stalled = server.stalled.saturating_sub(now);
-        self.calendar
-            .after(stalled + disk, Event::Run(at, server.lives));
+        process.round_scheduled = true;
+        let disk = Duration::from_micros(self.rng.random_range(DISK_LATENCY_US));
+        let stalled = server.stalled_until.saturating_sub(now);
+        self.queue
+            .schedule_after(stalled + disk, Event::Run(index, server.boot_count));
     }
 
-    pub(super) fn input(&mut self, at: usize, input: Input<arustio_types::meta::Outcome>) {
-        if let Some(life) = &mut self.servers[at].life {
-            life.inbox.push_back(input);
-            self.due(at);
+    pub(super) fn input(&mut self, index: usize, input: Input<arustio_types::meta::Outcome>) {
+        if let Some(process) = &mut self.servers[index].process {
+            process.inbox.push_back(input);
+            self.schedule_round(index);
         }
     }
 
-    pub(super) fn run(&mut self, at: usize, life: u64) -> Checked<()> {
-        let now = self.calendar.now();
-        let server = &mut self.servers[at];
-        let current = server.lives == life;
-        let Some(life) = server.life.as_mut().filter(|_| current) else {
+    pub(super) fn run_round(&mut self, index: usize, boot_count: u64) -> Checked<()> {
+        let now = self.queue.now();
+        let server = &mut self.servers[index];
+        let current = server.boot_count == boot_count;
+        let Some(process) = server.process.as_mut().filter(|_| current) else {
             return Ok(());
         };
-        life.due = false;
-        if now < server.stalled {
-            self.due(at);
+        process.round_scheduled = false;
+        if now < server.stalled_until {
+            self.schedule_round(index);
             return Ok(());
         }
-        while let Some(input) = life.inbox.pop_front() {
-            if !life.member.handle(input) {
+        while let Some(input) = process.inbox.pop_front() {
+            if !process.member.handle(input) {
                 break;
             }
         }
-        let again = !life.inbox.is_empty();
-        let ran = life.member.run(server.clock.read(now));
-        self.take_off_the_wire();
-        if let Err(error) = ran {
-            return self.ended(at, &error);
+        let has_more_input = !process.inbox.is_empty();
+        let result = process.member.run(server.clock.read(now));
+        self.dispatch_outgoing();
+        if let Err(error) = result {
+            return self.handle_fatal_error(index, &error);
         }
-        self.after_round(at)?;
-        if again {
-            self.due(at);
+        self.after_round(index)?;
+        if has_more_input {
+            self.schedule_round(index);
         }
         Ok(())
     }
 
-    /// A member says that it cannot go on.
-    fn ended(&mut self, at: usize, error: &FatalError) -> Checked<()> {
-        let server = &mut self.servers[at];
-        let (id, lives) = (server.id, server.lives);
+    /// Handles a member's fatal error. Anything other than an injected fault or the member's
+    /// removal is a violation.
+    fn handle_fatal_error(&mut self, index: usize, error: &FatalError) -> Checked<()> {
+        let server = &mut self.servers[index];
+        let (id, boot_count) = (server.id, server.boot_count);
         if server
-            .life
+            .process
             .as_ref()
-            .is_some_and(|life| life.faults.struck())
+            .is_some_and(|process| process.faults.has_triggered())
             && is_injected(error)
         {
-            self.crash(at, Fault::CrashInRound);
+            self.crash(index, Fault::CrashInRound);
             return Ok(());
         }
         let removed = matches!(error, FatalError::Removed { .. });
-        if removed && self.membership_knows_no(id) {
-            self.say(|| format!("member {id} ends: it was removed"));
-            let server = &mut self.servers[at];
-            server.life = None;
+        if removed && self.was_removed(id) {
+            self.log(|| format!("member {id} ends: it was removed"));
+            let server = &mut self.servers[index];
+            server.process = None;
             server.removed = true;
-            self.house.servers.borrow_mut().retain(|known| *known != id);
+            self.client_state
+                .servers
+                .borrow_mut()
+                .retain(|known| *known != id);
             return Ok(());
         }
-        let what = format!("member {id} ends in its life {lives}: {error}");
-        Err(Finding::new("a member goes on", what))
+        let detail = format!("member {id} ends in its life {boot_count}: {error}");
+        Err(InvariantViolation::new("a member goes on", detail))
     }
 
-    /// Whether a member was removed, as far as anybody has got. It may have been told by
-    /// one that is ahead of it, and what it applies itself is noted before it ends by it.
-    /// No number comes back, so one that says so is enough.
-    fn membership_knows_no(&self, id: NodeId) -> bool {
-        let notes = self.shared.notes.lock();
-        let noted = notes.iter().filter_map(|note| match note {
-            super::Note::LogEntry(taken) => taken.members.as_deref(),
-            _ => None,
-        });
-        let noted = noted.filter_map(|bytes| Membership::decode(bytes).ok());
-        noted
+    /// Returns `true` if any replica has applied the removal of member `id`. The member may have
+    /// been notified by a peer that is ahead of it, and an entry that it applies itself is observed
+    /// before it stops. Member IDs are never reused, so one replica's evidence is enough.
+    fn was_removed(&self, id: NodeId) -> bool {
+        let observations = self.env.observations.lock();
+        let memberships = observations
+            .iter()
+            .filter_map(|observation| match observation {
+                super::Observation::LogEntry(observed) => observed.members.as_deref(),
+                _ => None,
+            });
+        let memberships = memberships.filter_map(|bytes| Membership::decode(bytes).ok());
+        memberships
             .chain([self.membership()])
             .any(|members| members.removed.contains(&id))
     }
 
-    fn after_round(&mut self, at: usize) -> Checked<()> {
-        let server = &self.servers[at];
-        let (id, lives) = (server.id, server.lives);
-        let Some(life) = &server.life else {
+    fn after_round(&mut self, index: usize) -> Checked<()> {
+        let server = &self.servers[index];
+        let (id, boot_count) = (server.id, server.boot_count);
+        let Some(process) = &server.process else {
             return Ok(());
         };
-        self.invariants.stepped(id, life.member.peer())?;
-        let status = life.member.status();
-        for _ in 0..life.bench.take() {
+        self.invariants.on_round(id, process.member.peer())?;
+        let status = process.member.status();
+        for _ in 0..process.preparer.take_flush_requests() {
             let time = Duration::from_millis(self.rng.random_range(1..80));
-            self.calendar.after(time, Event::Settled(at, lives));
+            self.queue
+                .schedule_after(time, Event::Flushed(index, boot_count));
         }
-        self.mix(status.commit.get() ^ status.term << 32);
-        self.answer(at);
+        self.hash_into_trace(status.commit.get() ^ status.term << 32);
+        self.send_responses(index);
         Ok(())
     }
 
-    /// Brings what members have sent on its way.
-    fn take_off_the_wire(&mut self) {
-        let messages = std::mem::take(&mut *self.shared.wire.messages.lock());
+    /// Collects the messages and snapshots that members have sent, and schedules their delivery.
+    fn dispatch_outgoing(&mut self) {
+        let messages = std::mem::take(&mut *self.env.transport.messages.lock());
         for envelope in messages {
             let (from, to) = (envelope.from.member.get(), envelope.to.get());
             if let Some(promise) = promise(&envelope.bytes, envelope.to) {
-                let promised = self.invariants.promised(envelope.from.member, promise);
-                self.broken = self.broken.take().or(promised.err());
+                let promised = self.invariants.on_promise(envelope.from.member, promise);
+                self.violation = self.violation.take().or(promised.err());
             }
-            for way in self.network.send(from, to, &mut self.tally) {
-                self.calendar.after(way, Event::Deliver(envelope.clone()));
+            for latency in self.network.send(from, to, &mut self.fault_counts) {
+                self.queue
+                    .schedule_after(latency, Event::Deliver(envelope.clone()));
             }
         }
-        let shipments = std::mem::take(&mut *self.shared.wire.shipments.lock());
-        for shipment in shipments {
-            let way = Duration::from_millis(self.rng.random_range(SHIPMENT));
-            let envelope = &shipment.envelope;
+        let snapshots = std::mem::take(&mut *self.env.transport.snapshots.lock());
+        for snapshot in snapshots {
+            let latency = Duration::from_millis(self.rng.random_range(SNAPSHOT_TRANSFER_MS));
+            let envelope = &snapshot.envelope;
             let (from, to) = (envelope.from.member.get(), envelope.to.get());
-            let arrives = !self.network.send(from, to, &mut self.tally).is_empty();
+            let arrives = !self
+                .network
+                .send(from, to, &mut self.fault_counts)
+                .is_empty();
             if !arrives {
-                self.tally.count(Fault::ShipmentLost);
+                self.fault_counts.record(Fault::SnapshotLost);
             }
-            self.calendar.after(way, Event::Ship(shipment, arrives));
+            self.queue
+                .schedule_after(latency, Event::SnapshotTransfer(snapshot, arrives));
         }
     }
 
     pub(super) fn deliver(&mut self, envelope: Envelope) {
-        let Some(at) = self.at(envelope.to) else {
+        let Some(index) = self.server_index(envelope.to) else {
             return;
         };
         let from = envelope.from.member;
-        let stranger = |server: &Server| {
-            let life = server.life.as_ref();
-            life.is_some_and(|life| life.member.members().removed.contains(&from))
+        let knows_sender_removed = |server: &Server| {
+            let process = server.process.as_ref();
+            process.is_some_and(|process| process.member.members().removed.contains(&from))
         };
-        if stranger(&self.servers[at]) {
-            // As a transport does, which would let it know.
-            if let Some(sender) = self.at(from) {
-                let lives = self.servers[sender].lives;
-                let ways = self
-                    .network
-                    .send(envelope.to.get(), from.get(), &mut self.tally);
-                for way in ways {
-                    self.calendar.after(way, Event::Removed(sender, lives));
+        if knows_sender_removed(&self.servers[index]) {
+            // Like the real transport, notify the sender that it was removed.
+            if let Some(sender) = self.server_index(from) {
+                let boot_count = self.servers[sender].boot_count;
+                let latencies =
+                    self.network
+                        .send(envelope.to.get(), from.get(), &mut self.fault_counts);
+                for latency in latencies {
+                    self.queue
+                        .schedule_after(latency, Event::Removed(sender, boot_count));
                 }
             }
             return;
         }
-        self.input(at, Input::Step(envelope.bytes));
+        self.input(index, Input::Step(envelope.bytes));
     }
 
-    pub(super) fn tell_removed(&mut self, at: usize, life: u64) {
-        if self.servers[at].lives == life {
-            self.input(at, Input::Removed);
+    pub(super) fn notify_removed(&mut self, index: usize, boot_count: u64) {
+        if self.servers[index].boot_count == boot_count {
+            self.input(index, Input::Removed);
         }
     }
 
-    /// Brings a folder as a transport does: a copy, then the message, then the report.
-    pub(super) fn ship(&mut self, shipment: OutgoingSnapshot, arrives: bool) {
-        let (from, to) = (shipment.envelope.from.member, shipment.envelope.to);
+    /// Completes a snapshot transfer like the real transport: copies the directory, delivers the
+    /// message, then reports the result to the sender.
+    pub(super) fn finish_snapshot_transfer(&mut self, snapshot: OutgoingSnapshot, arrives: bool) {
+        let (from, to) = (snapshot.envelope.from.member, snapshot.envelope.to);
         let target = self
-            .at(to)
-            .filter(|at| arrives && self.servers[*at].life.is_some());
+            .server_index(to)
+            .filter(|index| arrives && self.servers[*index].process.is_some());
         let mut arrived = false;
-        if let Some(at) = target {
-            self.staged += 1;
-            let staged = self.servers[at]
-                .folder()
-                .join(format!("staged-{}", self.staged));
-            arrived = self.shared.shelf.copy(shipment.dir.path(), &staged);
+        if let Some(index) = target {
+            self.staged_snapshots += 1;
+            let staged = self.servers[index]
+                .snapshot_dir()
+                .join(format!("staged-{}", self.staged_snapshots));
+            arrived = self.env.files.copy(snapshot.dir.path(), &staged);
             if arrived {
-                self.say(|| format!("a snapshot of member {from} has arrived at member {to}"));
-                self.perhaps_kill_installation(at);
-                let bytes = shipment.envelope.bytes.clone();
-                self.input(at, Input::SnapshotReceived(bytes, SnapshotDir::new(staged)));
+                self.log(|| format!("a snapshot of member {from} has arrived at member {to}"));
+                self.maybe_crash_during_install(index);
+                let bytes = snapshot.envelope.bytes.clone();
+                self.input(
+                    index,
+                    Input::SnapshotReceived(bytes, SnapshotDir::new(staged)),
+                );
             }
         }
-        if let Some(sender) = self.at(from) {
+        if let Some(sender) = self.server_index(from) {
             self.input(sender, Input::SnapshotSent(to, arrived));
         }
     }
 
-    fn perhaps_kill_installation(&mut self, at: usize) {
-        if self.healing.is_some() || self.rng.random_range(0..3) != 0 {
+    fn maybe_crash_during_install(&mut self, index: usize) {
+        if self.recovery_start.is_some() || self.rng.random_range(0..3) != 0 {
             return;
         }
-        if let Some(life) = &self.servers[at].life {
-            self.tally.count(Fault::CrashInInstall);
-            arm(&life.faults, self.rng.random_range(1..6), self.rng.random());
+        if let Some(process) = &self.servers[index].process {
+            self.fault_counts.record(Fault::CrashInInstall);
+            fail_after_writes(
+                &process.faults,
+                self.rng.random_range(1..6),
+                self.rng.random(),
+            );
         }
     }
 
-    pub(super) fn settled(&mut self, at: usize, life: u64) {
-        if self.servers[at].lives == life {
-            self.input(at, Input::Flushed(Ok(())));
+    pub(super) fn finish_flush(&mut self, index: usize, boot_count: u64) {
+        if self.servers[index].boot_count == boot_count {
+            self.input(index, Input::Flushed(Ok(())));
         }
     }
 
-    /// Dies at one of its next writes.
-    pub(super) fn crash_in_round(&mut self, at: usize) {
-        if let Some(life) = &self.servers[at].life {
-            arm(&life.faults, self.rng.random_range(1..8), self.rng.random());
+    /// Makes a server crash at one of its next few writes.
+    pub(super) fn crash_in_round(&mut self, index: usize) {
+        if let Some(process) = &self.servers[index].process {
+            fail_after_writes(
+                &process.faults,
+                self.rng.random_range(1..8),
+                self.rng.random(),
+            );
         }
     }
 }
 
-fn arm(faults: &Arc<FaultPlan>, writes: u64, before: bool) {
-    let strike = match before {
+fn fail_after_writes(faults: &Arc<FaultPlan>, writes: u64, before: bool) {
+    let fault = match before {
         true => WriteFault::Before,
         false => WriteFault::After,
     };
-    faults.fail_at(faults.writes() + writes, strike);
+    faults.fail_at(faults.writes() + writes, fault);
 }
 
-/// Whether a member ended by our hand.
+/// Returns `true` if `error` was caused by an injected engine fault.
 fn is_injected(error: &FatalError) -> bool {
     error.to_string().contains("injected fault")
 }

@@ -1,24 +1,25 @@
-//! Faults by kind, counted.
+//! The kinds of faults that the simulation injects, and counters for them.
 
 use std::fmt;
 
 macro_rules! faults {
     ($($name:ident: $scheduled:expr, $text:expr;)*) => {
-        /// A kind of fault.
+        /// A kind of fault that the simulation injects.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         #[expect(missing_docs, reason = "each is said in words by `name`")]
         pub enum Fault { $($name,)* }
 
         impl Fault {
-            /// All kinds.
+            /// All fault kinds.
             pub const ALL: &'static [Self] = &[$(Self::$name,)*];
 
-            /// In words.
+            /// Returns a human-readable label for the summary table and the trace.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$name => $text,)* }
             }
 
-            /// Whether it comes from the schedule; the others befall single messages.
+            /// Returns `true` if the fault scheduler injects this kind. The other kinds affect
+            /// individual messages or requests.
             pub fn is_scheduled(self) -> bool {
                 match self { $(Self::$name => $scheduled,)* }
             }
@@ -28,9 +29,9 @@ macro_rules! faults {
 
 faults! {
     Lost: false, "messages lost";
-    Doubled: false, "messages doubled";
-    Late: false, "messages late";
-    Cut: false, "messages into a partition";
+    Duplicated: false, "messages doubled";
+    Delayed: false, "messages late";
+    Blocked: false, "messages into a partition";
     OneWay: true, "one-way partitions";
     Partition: true, "partitions";
     Crash: true, "crashes";
@@ -41,49 +42,49 @@ faults! {
     Transfer: true, "leadership handed over";
     Members: true, "changes of members";
     Snapshot: true, "snapshots asked for";
-    ShipmentLost: false, "snapshots lost on the way";
+    SnapshotLost: false, "snapshots lost on the way";
     ClientDied: true, "clients died";
     ClientFroze: true, "clients frozen";
-    NoAnswer: false, "store requests without answer";
-    Travelling: false, "store requests that travelled on";
-    Outsider: true, "objects changed by outsiders";
+    NoStoreResponse: false, "store requests without answer";
+    StoreRequestDelayed: false, "store requests that travelled on";
+    ExternalWrite: true, "objects changed by outsiders";
 }
 
-/// How often each kind has happened.
+/// The number of injected faults of each kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tally(Vec<u64>);
+pub struct SimFaultCounts(Vec<u64>);
 
-impl Tally {
-    /// One more.
-    pub fn count(&mut self, fault: Fault) {
+impl SimFaultCounts {
+    /// Records one occurrence of `fault`.
+    pub fn record(&mut self, fault: Fault) {
         self.0.resize(Fault::ALL.len(), 0);
         self.0[fault as usize] += 1;
     }
 
-    /// How often this kind has happened.
-    pub fn of(&self, fault: Fault) -> u64 {
+    /// Returns how many times `fault` has occurred.
+    pub fn get(&self, fault: Fault) -> u64 {
         self.0.get(fault as usize).copied().unwrap_or(0)
     }
 
-    /// Adds another tally.
+    /// Adds the counts of `other` to these counts.
     pub fn add(&mut self, other: &Self) {
         self.0.resize(Fault::ALL.len(), 0);
-        for (own, more) in self.0.iter_mut().zip(&other.0) {
-            *own += more;
+        for (total, count) in self.0.iter_mut().zip(&other.0) {
+            *total += count;
         }
     }
 
-    /// Faults from the schedule.
+    /// Returns the total number of faults injected by the fault scheduler.
     pub fn scheduled(&self) -> u64 {
         let scheduled = Fault::ALL.iter().filter(|fault| fault.is_scheduled());
-        scheduled.map(|fault| self.of(*fault)).sum()
+        scheduled.map(|fault| self.get(*fault)).sum()
     }
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for SimFaultCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for fault in Fault::ALL {
-            writeln!(f, "  {:<36} {:>12}", fault.name(), self.of(*fault))?;
+            writeln!(f, "  {:<36} {:>12}", fault.name(), self.get(*fault))?;
         }
         Ok(())
     }

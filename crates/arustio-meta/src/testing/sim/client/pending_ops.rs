@@ -1,5 +1,4 @@
-//! What is owed to the store: carried out by whoever holds it, taken over from whoever
-//! is gone.
+//! Executes pending operations on the store, and takes over those whose holder has died.
 
 use arustio_types::meta::command::{AttributeChange, CommitWrite, PendingOp};
 use arustio_types::meta::effect::{Effect, EffectKind};
@@ -7,28 +6,30 @@ use arustio_types::meta::intent::Intent;
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 use arustio_types::{ObjectVersion, SessionId, Timestamp, UfsKey, WriteId};
 
-use super::{Client, Lost};
-use crate::testing::sim::store::{Reply, Verb};
+use super::{Client, NoOutcome};
+use crate::testing::sim::store::{Operation, Reply};
 
-/// Rounds of looking and asking before an effect is left to the next executor.
-const ROUNDS: u32 = 6;
-/// How often the end of something is recorded again that has to wait.
-const PATIENCE: u32 = 40;
+/// Maximum number of attempts against the store before an effect is left to the next executor.
+const MAX_STORE_ATTEMPTS: u32 = 6;
+/// Maximum number of attempts to complete a pending operation that is blocked by an in-doubt
+/// request.
+const MAX_COMPLETION_ATTEMPTS: u32 = 40;
 
 /// An effect and the session that executes it.
-pub(super) type Held = (Effect, SessionId);
+pub(super) type HeldEffect = (Effect, SessionId);
 
-/// Somebody else executes it, the lease is over, or it is left for later.
-struct Left;
+/// The error for a pending operation that this client stopped working on: another session took it
+/// over, the lease expired, or the retries ran out.
+struct Abandoned;
 
-/// What stands at the destination of a move.
+/// What the store holds at the destination key of a rename.
 enum Destination {
     Ours(ObjectVersion),
     AsExpected,
     Foreign,
 }
 
-struct Move<'e> {
+struct RenameStep<'e> {
     effect: &'e Effect,
     from: &'e UfsKey,
     version: &'e ObjectVersion,
@@ -39,8 +40,8 @@ struct Move<'e> {
 }
 
 impl Client {
-    /// A round over what is announced and owed; says whether there was anything.
-    pub(super) async fn recover_some(&self) -> bool {
+    /// Tries to take over every pending intent and effect. Returns `true` if there were any.
+    pub(super) async fn recover_pending(&self) -> bool {
         let query = Query::Pending {
             after: None,
             limit: 100,
@@ -51,29 +52,30 @@ impl Client {
         else {
             return true;
         };
-        let something = !intents.is_empty() || !effects.is_empty();
+        let any_pending = !intents.is_empty() || !effects.is_empty();
         let intents = intents.iter().map(|intent| PendingOp::Intent(intent.id));
         let effects = effects.iter().map(|effect| PendingOp::Effect(effect.id));
-        for owed in intents.chain(effects) {
-            self.take_over(owed).await;
+        for pending_op in intents.chain(effects) {
+            self.take_over(pending_op).await;
         }
-        something
+        any_pending
     }
 
-    /// Takes something over, if its holder is gone, and ends it.
-    pub(super) async fn take_over(&self, owed: PendingOp) {
+    /// Claims a pending operation and completes it. Does nothing if its holder is still alive.
+    pub(super) async fn take_over(&self, pending_op: PendingOp) {
         let session = self.session().await;
         match self
-            .propose_in(session, Command::Claim { pending_op: owed })
+            .propose_in(session, Command::Claim { pending_op })
             .await
         {
             Ok(Outcome::IntentClaimed(intent)) => self.recover(&intent, session).await,
-            Ok(Outcome::EffectClaimed(effect)) => self.settle(effect, session).await,
+            Ok(Outcome::EffectClaimed(effect)) => self.execute(effect, session).await,
             _ => {}
         }
     }
 
-    /// Ends what a dead writer left: the whole file or nothing.
+    /// Recovers the write of a dead client: publishes the file if its object exists, otherwise
+    /// aborts the intent.
     async fn recover(&self, intent: &Intent, session: SessionId) {
         let found = self.head(&intent.key).await;
         let ours = found.filter(|object| object.write_id == Some(intent.write_id));
@@ -87,8 +89,8 @@ impl Client {
                 target: None,
                 attributes: AttributeChange::default(),
             });
-            // A refusal has ended it as well.
-            let _ = self.when_silent(session, commit).await;
+            // A rejection also ends the intent.
+            let _ = self.complete_after_expiry(session, commit).await;
             return;
         }
         let _ = self
@@ -96,23 +98,26 @@ impl Client {
             .await;
     }
 
-    /// Ends an intent; says whether it was ours to end.
-    pub(super) async fn clear_intent(&self, owed: PendingOp, session: SessionId) -> bool {
-        let PendingOp::Intent(intent) = owed else {
+    /// Aborts an intent. Returns `true` if this session held it and the abort succeeded.
+    pub(super) async fn clear_intent(&self, pending_op: PendingOp, session: SessionId) -> bool {
+        let PendingOp::Intent(intent) = pending_op else {
             return false;
         };
         let abort = Command::AbortWrite { intent };
-        matches!(self.when_silent(session, abort).await, Ok(Outcome::Done))
+        matches!(
+            self.complete_after_expiry(session, abort).await,
+            Ok(Outcome::Done)
+        )
     }
 
-    pub(super) async fn settle_all(&self, held: Vec<Held>) {
+    pub(super) async fn execute_all(&self, held: Vec<HeldEffect>) {
         for (effect, session) in held {
-            self.settle(effect, session).await;
+            self.execute(effect, session).await;
         }
     }
 
-    async fn settle(&self, effect: Effect, session: SessionId) {
-        let done = match &effect.kind {
+    async fn execute(&self, effect: Effect, session: SessionId) {
+        let result = match &effect.kind {
             EffectKind::Delete { key, version } => {
                 self.remove(&effect, key, version, session).await
             }
@@ -124,7 +129,7 @@ impl Client {
                 write_id,
                 ..
             } => {
-                let step = Move {
+                let step = RenameStep {
                     effect: &effect,
                     from,
                     version,
@@ -133,16 +138,16 @@ impl Client {
                     write_id: *write_id,
                     session,
                 };
-                self.carry_over(&step).await
+                self.execute_rename(&step).await
             }
             EffectKind::DeleteTree { .. }
             | EffectKind::RenameTree(_)
             | EffectKind::PutMarker { .. }
             | EffectKind::LostFile { .. } => Ok(()),
         };
-        if done.is_err() {
-            // Nobody can go on before its lease is over.
-            self.forget(session);
+        if result.is_err() {
+            // Abandon the session. Another client can take over only after its lease expires.
+            self.drop_session(session);
         }
     }
 
@@ -152,64 +157,67 @@ impl Client {
         key: &UfsKey,
         version: &ObjectVersion,
         session: SessionId,
-    ) -> Result<(), Left> {
-        let owed = PendingOp::Effect(effect.id);
-        for _ in 0..ROUNDS {
-            let verb = Verb::Delete {
+    ) -> Result<(), Abandoned> {
+        let pending_op = PendingOp::Effect(effect.id);
+        for _ in 0..MAX_STORE_ATTEMPTS {
+            let operation = Operation::Delete {
                 version: version.clone(),
             };
             let sent = self
-                .request(key, verb, WriteId::new(0), owed, session)
+                .request(key, operation, WriteId::new(0), pending_op, session)
                 .await;
-            let (sent, reply) = sent.ok_or(Left)?;
+            let (sent, reply) = sent.ok_or(Abandoned)?;
             if reply.is_some() {
                 let finish = Command::FinishEffect {
                     effect: effect.id,
                     marker: None,
                 };
-                return self.when_silent(session, finish).await.map(drop);
+                return self.complete_after_expiry(session, finish).await.map(drop);
             }
-            if !self.wait_out(owed, session, sent).await {
-                return Err(Left);
+            if !self.wait_for_expiry(pending_op, session, sent).await {
+                return Err(Abandoned);
             }
         }
-        Err(Left)
+        Err(Abandoned)
     }
 
-    async fn carry_over(&self, step: &Move<'_>) -> Result<(), Left> {
-        let owed = PendingOp::Effect(step.effect.id);
-        for _ in 0..ROUNDS {
+    async fn execute_rename(&self, step: &RenameStep<'_>) -> Result<(), Abandoned> {
+        let pending_op = PendingOp::Effect(step.effect.id);
+        for _ in 0..MAX_STORE_ATTEMPTS {
             match self.destination(step).await {
-                Destination::Ours(version) => return self.copied(step, version).await,
+                Destination::Ours(version) => return self.finish_copy(step, version).await,
                 Destination::Foreign => {
                     let undo = Command::UndoRename {
                         effect: step.effect.id,
                     };
-                    return self.when_silent(step.session, undo).await.map(drop);
+                    return self
+                        .complete_after_expiry(step.session, undo)
+                        .await
+                        .map(drop);
                 }
                 Destination::AsExpected => {}
             }
-            let verb = Verb::Copy {
+            let operation = Operation::Copy {
                 from: step.from.clone(),
                 version: step.version.clone(),
                 expected: step.expected.cloned(),
             };
             let sent = self
-                .request(step.to, verb, step.write_id, owed, step.session)
+                .request(step.to, operation, step.write_id, pending_op, step.session)
                 .await;
-            let (sent, reply) = sent.ok_or(Left)?;
+            let (sent, reply) = sent.ok_or(Abandoned)?;
             match reply {
-                // Verified by the look of the next round.
+                // The next iteration verifies the result with a `HEAD` request.
                 Some(Reply::Done(_) | Reply::Conflict) => {}
-                Some(Reply::Stale) => return self.source_gone(step).await,
-                None if self.wait_out(owed, step.session, sent).await => {}
-                None => return Err(Left),
+                Some(Reply::Stale) => return self.handle_missing_source(step).await,
+                None if self.wait_for_expiry(pending_op, step.session, sent).await => {}
+                None => return Err(Abandoned),
             }
         }
-        Err(Left)
+        Err(Abandoned)
     }
 
-    async fn destination(&self, step: &Move<'_>) -> Destination {
+    async fn destination(&self, step: &RenameStep<'_>) -> Destination {
         match self.head(step.to).await {
             Some(found) if found.write_id == Some(step.write_id) => {
                 Destination::Ours(found.version)
@@ -220,45 +228,60 @@ impl Client {
         }
     }
 
-    async fn copied(&self, step: &Move<'_>, version: ObjectVersion) -> Result<(), Left> {
+    async fn finish_copy(
+        &self,
+        step: &RenameStep<'_>,
+        version: ObjectVersion,
+    ) -> Result<(), Abandoned> {
         let settled = Command::CopyCompleted {
             effect: step.effect.id,
             version,
         };
-        match self.when_silent(step.session, settled).await? {
+        match self.complete_after_expiry(step.session, settled).await? {
             Outcome::CopyCompleted(effect) => match &effect.kind {
                 EffectKind::Delete { key, version } => {
                     self.remove(&effect, key, version, step.session).await
                 }
-                _ => Err(Left),
+                _ => Err(Abandoned),
             },
-            _ => Err(Left),
+            _ => Err(Abandoned),
         }
     }
 
-    async fn source_gone(&self, step: &Move<'_>) -> Result<(), Left> {
+    async fn handle_missing_source(&self, step: &RenameStep<'_>) -> Result<(), Abandoned> {
         if let Destination::Ours(version) = self.destination(step).await {
-            return self.copied(step, version).await;
+            return self.finish_copy(step, version).await;
         }
         let drop_name = Command::DropRename {
             effect: step.effect.id,
             report: false,
         };
-        self.when_silent(step.session, drop_name).await.map(drop)
+        self.complete_after_expiry(step.session, drop_name)
+            .await
+            .map(drop)
     }
 
-    /// Records the end of something as soon as no request of it can be carried out.
-    async fn when_silent(&self, session: SessionId, command: Command) -> Result<Outcome, Left> {
-        for _ in 0..PATIENCE {
+    /// Proposes a command that completes a pending operation, retrying until all of the operation's
+    /// in-doubt requests have expired.
+    async fn complete_after_expiry(
+        &self,
+        session: SessionId,
+        command: Command,
+    ) -> Result<Outcome, Abandoned> {
+        for _ in 0..MAX_COMPLETION_ATTEMPTS {
             match self.propose_in(session, command.clone()).await {
                 Ok(Outcome::Pending(on)) => {
-                    let wait = on.claimable_in.clamp(super::SHORTEST, super::LONGEST);
+                    let wait = on
+                        .claimable_in
+                        .clamp(super::MIN_IN_DOUBT_WAIT, super::MAX_IN_DOUBT_WAIT);
                     self.sleep(wait).await;
                 }
-                Ok(Outcome::Superseded) | Err(Lost::Never | Lost::Unknown) => return Err(Left),
+                Ok(Outcome::Superseded) | Err(NoOutcome::NotApplied | NoOutcome::Unknown) => {
+                    return Err(Abandoned);
+                }
                 Ok(outcome) => return Ok(outcome),
             }
         }
-        Err(Left)
+        Err(Abandoned)
     }
 }

@@ -1,4 +1,5 @@
-//! What kind of a world a seed makes: seeds that are all alike find the same things.
+//! Derives the workload, fault mix and Raft settings from the seed, so that different seeds
+//! exercise different bugs.
 
 use std::time::Duration;
 
@@ -6,41 +7,42 @@ use arustio_types::ByteSize;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
-use super::network::Weather;
-use super::tally::Fault;
+use super::faults::Fault;
+use super::network::NetworkConditions;
 use crate::config::{CheckedMetaConfig, MetaConfig};
 
-/// What a world is like.
+/// The workload and fault profile of one simulation run.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Flavour {
-    /// More is asked of the store and of the clients that use it, less of the group.
-    protocol: bool,
-    rough: bool,
+pub(super) struct Profile {
+    /// Whether the run stresses the store protocol and its clients more than the Raft group.
+    store_heavy: bool,
+    harsh: bool,
 }
 
-impl Flavour {
+impl Profile {
     pub(super) fn draw(rng: &mut StdRng) -> Self {
         Self {
-            protocol: rng.random_range(0..5) < 2,
-            rough: rng.random_range(0..4) == 0,
+            store_heavy: rng.random_range(0..5) < 2,
+            harsh: rng.random_range(0..4) == 0,
         }
     }
 
-    pub(super) fn weather(self, rng: &mut StdRng) -> Weather {
-        let most = match (self.protocol, self.rough) {
+    pub(super) fn network_conditions(self, rng: &mut StdRng) -> NetworkConditions {
+        let max_per_mille = match (self.store_heavy, self.harsh) {
             (true, _) => 15,
             (false, false) => 60,
             (false, true) => 150,
         };
-        Weather {
-            lost: rng.random_range(0..most),
-            doubled: rng.random_range(0..most),
-            late: rng.random_range(0..most * 2),
-            latest: Duration::from_millis(rng.random_range(20..900)),
+        NetworkConditions {
+            lost: rng.random_range(0..max_per_mille),
+            duplicated: rng.random_range(0..max_per_mille),
+            delayed: rng.random_range(0..max_per_mille * 2),
+            max_delay: Duration::from_millis(rng.random_range(20..900)),
         }
     }
 
-    /// Settings that make everything happen early.
+    /// Returns random Raft settings with small limits, so that elections, compactions and snapshots
+    /// happen within a short run.
     pub(super) fn config(self, rng: &mut StdRng) -> CheckedMetaConfig {
         let config = MetaConfig {
             tick: Duration::from_millis(60),
@@ -63,30 +65,30 @@ impl Flavour {
     }
 
     pub(super) fn users(self) -> usize {
-        match self.protocol {
+        match self.store_heavy {
             true => 5,
             false => 4,
         }
     }
 
-    /// Files of a hundred calls.
-    pub(super) fn files(self) -> u32 {
-        match self.protocol {
+    /// Returns the percentage of user operations that are on files.
+    pub(super) fn file_percent(self) -> u32 {
+        match self.store_heavy {
             true => 80,
             false => 25,
         }
     }
 
-    /// Requests to the store of a hundred that go wrong.
-    pub(super) fn store_trouble(self) -> u32 {
-        match self.protocol {
+    /// Returns the percentage of store requests that get no response.
+    pub(super) fn store_fault_percent(self) -> u32 {
+        match self.store_heavy {
             true => 25,
             false => 6,
         }
     }
 
-    pub(super) fn between_faults(self) -> Duration {
-        match (self.protocol, self.rough) {
+    pub(super) fn fault_interval(self) -> Duration {
+        match (self.store_heavy, self.harsh) {
             (_, true) => Duration::from_millis(220),
             (true, false) => Duration::from_millis(450),
             (false, false) => Duration::from_millis(380),
@@ -94,7 +96,7 @@ impl Flavour {
     }
 
     pub(super) fn fault(self, rng: &mut StdRng) -> Fault {
-        const GROUP: [(Fault, u32); 12] = [
+        const RAFT_FAULTS: [(Fault, u32); 12] = [
             (Fault::OneWay, 9),
             (Fault::Partition, 9),
             (Fault::Crash, 16),
@@ -106,9 +108,9 @@ impl Flavour {
             (Fault::Snapshot, 6),
             (Fault::ClientDied, 4),
             (Fault::ClientFroze, 4),
-            (Fault::Outsider, 3),
+            (Fault::ExternalWrite, 3),
         ];
-        const PROTOCOL: [(Fault, u32); 8] = [
+        const STORE_FAULTS: [(Fault, u32); 8] = [
             (Fault::Crash, 6),
             (Fault::CrashInRound, 4),
             (Fault::SlowDisk, 4),
@@ -116,19 +118,19 @@ impl Flavour {
             (Fault::Clock, 5),
             (Fault::ClientDied, 28),
             (Fault::ClientFroze, 30),
-            (Fault::Outsider, 20),
+            (Fault::ExternalWrite, 20),
         ];
-        let weights: &[(Fault, u32)] = match self.protocol {
-            true => &PROTOCOL,
-            false => &GROUP,
+        let weights: &[(Fault, u32)] = match self.store_heavy {
+            true => &STORE_FAULTS,
+            false => &RAFT_FAULTS,
         };
-        let all: u32 = weights.iter().map(|(_, weight)| weight).sum();
-        let mut dice = rng.random_range(0..all);
+        let total: u32 = weights.iter().map(|(_, weight)| weight).sum();
+        let mut roll = rng.random_range(0..total);
         for (fault, weight) in weights {
-            if dice < *weight {
+            if roll < *weight {
                 return *fault;
             }
-            dice -= weight;
+            roll -= weight;
         }
         Fault::Crash
     }

@@ -1,4 +1,4 @@
-//! Outcomes and answers as the text that transcripts compare.
+//! Renders outcomes and query responses as the text that transcripts compare.
 
 use std::fmt::Write as _;
 
@@ -8,8 +8,8 @@ use arustio_types::meta::effect::{Effect, EffectKind};
 use arustio_types::meta::setting::Origin;
 use arustio_types::meta::{FileKind, FileStatus, Outcome, QueryResponse};
 
-fn tell_effect(effect: &Effect) -> String {
-    let what = match &effect.kind {
+fn render_effect(effect: &Effect) -> String {
+    let description = match &effect.kind {
         EffectKind::Delete { key, version } => format!("delete {key}@{}", version.identity),
         EffectKind::DeleteTree { prefix, root } => format!("delete-tree {prefix} (inode {root})"),
         EffectKind::Rename {
@@ -42,22 +42,25 @@ fn tell_effect(effect: &Effect) -> String {
     };
     let error = effect.last_error.as_ref();
     let error = error.map_or(String::new(), |error| format!(" ({error})"));
-    format!("e{} {what} by s{}{error}", effect.id, effect.executor)
+    format!(
+        "e{} {description} by s{}{error}",
+        effect.id, effect.executor
+    )
 }
 
-fn tell_effects(effects: &[Effect]) -> String {
+fn render_effects(effects: &[Effect]) -> String {
     effects.iter().fold(String::new(), |mut text, effect| {
-        let _ = write!(text, "\n  {}", tell_effect(effect));
+        let _ = write!(text, "\n  {}", render_effect(effect));
         text
     })
 }
 
-fn tell_status(status: &FileStatus) -> String {
+fn render_status(status: &FileStatus) -> String {
     let mut text = match status.kind {
         FileKind::File => {
             let content = status.content_id().unwrap();
-            let named = content.get() < 1_000;
-            let content = match named {
+            let is_writer_assigned = content.get() < 1_000;
+            let content = match is_writer_assigned {
                 true => content.get().to_string(),
                 false => "derived".to_owned(),
             };
@@ -83,7 +86,7 @@ fn tell_status(status: &FileStatus) -> String {
     if ![0o644, 0o755, 0o777].contains(&status.mode) {
         let _ = write!(text, " mode={:o}", status.mode);
     }
-    // Of whom the clients of this world are.
+    // Omit the default group: all scripted clients belong to `staff`.
     if !["", "staff"].contains(&status.group.as_str()) {
         let _ = write!(text, " group={}", status.group);
     }
@@ -91,8 +94,8 @@ fn tell_status(status: &FileStatus) -> String {
     text
 }
 
-/// An outcome as text.
-pub(super) fn tell(outcome: &Outcome) -> String {
+/// Renders a command's outcome as transcript text.
+pub(super) fn render_outcome(outcome: &Outcome) -> String {
     match outcome {
         Outcome::Done | Outcome::AttributesSet(_) => "done".to_owned(),
         Outcome::SessionOpened { session } => format!("session s{session}"),
@@ -108,7 +111,7 @@ pub(super) fn tell(outcome: &Outcome) -> String {
             format!("unmounted m{mount}{lines}")
         }
         Outcome::DirectoryCreated { status, effects } => {
-            format!("made {}{}", tell_status(status), tell_effects(effects))
+            format!("made {}{}", render_status(status), render_effects(effects))
         }
         Outcome::WriteStarted(grant) => {
             let expected = grant.expected.as_ref();
@@ -118,11 +121,11 @@ pub(super) fn tell(outcome: &Outcome) -> String {
                 grant.intent, grant.key
             )
         }
-        Outcome::Committed(status) => format!("committed {}", tell_status(status)),
+        Outcome::Committed(status) => format!("committed {}", render_status(status)),
         Outcome::Deleted { effects, names } => {
-            format!("deleted {names} names{}", tell_effects(effects))
+            format!("deleted {names} names{}", render_effects(effects))
         }
-        Outcome::Renamed { effects } => format!("renamed{}", tell_effects(effects)),
+        Outcome::Renamed { effects } => format!("renamed{}", render_effects(effects)),
         Outcome::Merged(report) if report.moved_on => "merged: moved on".to_owned(),
         Outcome::Merged(report) => {
             let mut text = format!(
@@ -139,16 +142,16 @@ pub(super) fn tell(outcome: &Outcome) -> String {
             text
         }
         Outcome::IntentClaimed(intent) => format!("claimed i{} on {}", intent.id, intent.key),
-        Outcome::EffectClaimed(effect) => format!("claimed {}", tell_effect(effect)),
-        Outcome::CopyCompleted(effect) => format!("settled; now {}", tell_effect(effect)),
+        Outcome::EffectClaimed(effect) => format!("claimed {}", render_effect(effect)),
+        Outcome::CopyCompleted(effect) => format!("settled; now {}", render_effect(effect)),
         Outcome::SessionsRevoked(sessions) => format!("revoked {sessions:?}"),
         Outcome::NodeRegistered(node) => format!("node n{node}"),
-        Outcome::Rejected(refusal) => {
-            let on = refusal
+        Outcome::Rejected(rejection) => {
+            let on = rejection
                 .path
                 .as_ref()
                 .map_or(String::new(), |path| format!("{path}: "));
-            format!("{}: {on}{}", refusal.kind, refusal.message)
+            format!("{}: {on}{}", rejection.kind, rejection.message)
         }
         Outcome::NeedsSync { dir, name } => match name {
             Some(name) => format!("needs sync of {name:?} in {dir}"),
@@ -178,14 +181,14 @@ fn lines(items: impl IntoIterator<Item = String>) -> String {
     }
 }
 
-/// An answer as text.
-pub(super) fn tell_answer(answer: &QueryResponse) -> String {
-    match answer {
-        QueryResponse::Status(status) => tell_status(status),
+/// Renders a query response as transcript text.
+pub(super) fn render_response(response: &QueryResponse) -> String {
+    match response {
+        QueryResponse::Status(status) => render_status(status),
         QueryResponse::Absent(absent) => format!("absent: no {:?} in {}", absent.name, absent.dir),
         QueryResponse::Page(page) => {
             let more = page.next.iter().map(|next| format!("more after {next:?}"));
-            let entries = page.entries.statuses().map(|entry| tell_status(&entry));
+            let entries = page.entries.statuses().map(|entry| render_status(&entry));
             lines(entries.chain(more))
         }
         QueryResponse::Mounts(mounts) => lines(mounts.iter().map(|mount| {
@@ -206,7 +209,7 @@ pub(super) fn tell_answer(answer: &QueryResponse) -> String {
                 )
             });
             let more = next.iter().map(|next| format!("more after {next:?}"));
-            lines(open.chain(effects.iter().map(tell_effect)).chain(more))
+            lines(open.chain(effects.iter().map(render_effect)).chain(more))
         }
         QueryResponse::Detached { files, next, .. } => {
             let files = files.iter().map(|file| match &file.source {
@@ -222,38 +225,38 @@ pub(super) fn tell_answer(answer: &QueryResponse) -> String {
             effective,
             origins,
         } => {
-            let told = format!(
+            let summary = format!(
                 "own {:?}, effective {:?}",
                 own.entries(),
                 effective.entries()
             );
             let from = |origin: &Origin| format!("{} from {}", origin.key, origin.path);
-            lines([told].into_iter().chain(origins.iter().map(from)))
+            lines([summary].into_iter().chain(origins.iter().map(from)))
         }
         QueryResponse::Usage(part) => {
             let unloaded = part.unloaded.iter().map(|dir| format!("not loaded: {dir}"));
             let more = part.next.iter().map(|next| format!("more after {next}"));
-            let sums = format!(
+            let totals = format!(
                 "{} files, {} directories, {} bytes",
                 part.files, part.directories, part.bytes
             );
-            lines([sums].into_iter().chain(unloaded).chain(more))
+            lines([totals].into_iter().chain(unloaded).chain(more))
         }
         QueryResponse::ClusterView(view) => {
-            let nodes = view.nodes.iter().map(tell_node);
+            let nodes = view.nodes.iter().map(render_node);
             format!("epoch {}\n{}", view.epoch, lines(nodes))
         }
         QueryResponse::Nodes(entries) => lines(entries.iter().map(|entry| {
             let removed = if entry.removed { ", removed" } else { "" };
-            format!("{}{removed}", tell_node(&entry.node))
+            format!("{}{removed}", render_node(&entry.node))
         })),
-        QueryResponse::Rejected(refusal) => format!("{}: {}", refusal.kind, refusal.message),
+        QueryResponse::Rejected(rejection) => format!("{}: {}", rejection.kind, rejection.message),
         QueryResponse::OpenedMount { entry, .. } => format!("opened m{}", entry.id),
         QueryResponse::Identity { applied, .. } => format!("applied {applied}"),
     }
 }
 
-fn tell_node(node: &NodeInfo) -> String {
+fn render_node(node: &NodeInfo) -> String {
     let draining = if node.draining { ", draining" } else { "" };
     format!(
         "n{} {} weight {}{draining}",

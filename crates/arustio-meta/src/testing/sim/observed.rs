@@ -1,5 +1,5 @@
-//! The namespace with somebody who looks over its shoulder: every applied entry and its
-//! outcome are noted, in order, for the invariants.
+//! A wrapper around the namespace state machine that records every applied entry and its outcome,
+//! in order, for the invariant checks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,27 +14,27 @@ use crate::state_machine::{
     StateMachineError,
 };
 
-/// Something that a replica did.
+/// Something that a replica did, recorded for the invariant checks.
 #[derive(Debug, Clone)]
-pub(super) enum Note {
-    /// It was given an entry to apply.
-    LogEntry(Taken),
-    /// It has applied an entry, with this outcome.
+pub(super) enum Observation {
+    /// The replica is about to apply this entry.
+    LogEntry(ObservedEntry),
+    /// The replica applied an entry with this outcome.
     Outcome {
-        by: NodeId,
+        member: NodeId,
         index: u64,
         outcome: Option<Box<Outcome>>,
     },
-    /// It has taken a slice: its state then.
+    /// The replica's position and state hash after applying a batch of entries.
     State { applied: Applied, hash: u128 },
-    /// Its state was replaced.
-    Installed { by: NodeId, applied: Applied },
+    /// The replica replaced its state with a snapshot.
+    Installed { member: NodeId, applied: Applied },
 }
 
-/// A committed entry.
+/// A committed entry, as passed to one member's state machine.
 #[derive(Debug, Clone)]
-pub(super) struct Taken {
-    pub(super) by: NodeId,
+pub(super) struct ObservedEntry {
+    pub(super) member: NodeId,
     pub(super) position: LogPosition,
     pub(super) time: ReplicatedTime,
     pub(super) payload: Vec<u8>,
@@ -42,26 +42,26 @@ pub(super) struct Taken {
     pub(super) members: Option<Vec<u8>>,
 }
 
-pub(super) type Notes = Arc<Mutex<Vec<Note>>>;
+pub(super) type Observations = Arc<Mutex<Vec<Observation>>>;
 
 #[derive(Debug)]
-pub(super) struct Watched {
+pub(super) struct ObservedNamespace {
     pub(super) namespace: Namespace,
     id: NodeId,
-    notes: Notes,
+    observations: Observations,
 }
 
-impl Watched {
-    pub(super) fn new(namespace: Namespace, id: NodeId, notes: Notes) -> Self {
+impl ObservedNamespace {
+    pub(super) fn new(namespace: Namespace, id: NodeId, observations: Observations) -> Self {
         Self {
             namespace,
             id,
-            notes,
+            observations,
         }
     }
 }
 
-impl StateMachine for Watched {
+impl StateMachine for ObservedNamespace {
     type Command = Command;
     type Outcome = Outcome;
     type Query = Query;
@@ -80,25 +80,27 @@ impl StateMachine for Watched {
         entries: &[LogEntry<'_>],
     ) -> Result<Vec<Option<Outcome>>, StateMachineError> {
         for entry in entries {
-            self.notes.lock().push(Note::LogEntry(Taken {
-                by: self.id,
-                position: entry.position,
-                time: entry.time,
-                payload: entry.payload.to_vec(),
-                level: entry.level,
-                members: entry.members.map(<[u8]>::to_vec),
-            }));
+            self.observations
+                .lock()
+                .push(Observation::LogEntry(ObservedEntry {
+                    member: self.id,
+                    position: entry.position,
+                    time: entry.time,
+                    payload: entry.payload.to_vec(),
+                    level: entry.level,
+                    members: entry.members.map(<[u8]>::to_vec),
+                }));
         }
         let outcomes = self.namespace.apply(entries)?;
-        let mut notes = self.notes.lock();
+        let mut observations = self.observations.lock();
         for (entry, outcome) in entries.iter().zip(&outcomes) {
-            notes.push(Note::Outcome {
-                by: self.id,
+            observations.push(Observation::Outcome {
+                member: self.id,
                 index: entry.position.index.get(),
                 outcome: outcome.clone().map(Box::new),
             });
         }
-        notes.push(Note::State {
+        observations.push(Observation::State {
             applied: self.namespace.applied(),
             hash: self.namespace.state_hash().get(),
         });
@@ -135,11 +137,11 @@ impl StateMachine for Watched {
 
     fn install(&mut self, from: &Path) -> Result<Applied, StateMachineError> {
         let applied = self.namespace.install(from)?;
-        let note = Note::Installed {
-            by: self.id,
+        let observation = Observation::Installed {
+            member: self.id,
             applied,
         };
-        self.notes.lock().push(note);
+        self.observations.lock().push(observation);
         Ok(applied)
     }
 }

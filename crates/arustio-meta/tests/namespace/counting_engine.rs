@@ -1,8 +1,8 @@
-//! An engine that counts what reading from it costs.
+//! An engine wrapper that counts the keys read through it.
 //!
-//! A key that is looked up costs one, and so does each that a scan visits or passes because
-//! it was deleted: an engine on a disk keeps those until it has compacted them, and this one
-//! for ever. Counts instead of times, so that no machine is too slow for a test.
+//! Each key lookup costs one, as does each key that a scan visits and each tombstone that it skips.
+//! A disk engine keeps tombstones until compaction, whereas this wrapper keeps them permanently.
+//! Counting keys instead of measuring time makes the tests independent of machine speed.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -15,40 +15,41 @@ use arustio_meta::engine::{
 };
 use parking_lot::Mutex;
 
-/// Adds up what is paid.
+/// A shared counter of keys read.
 #[derive(Debug, Default)]
-pub(crate) struct Purse(AtomicU64);
+pub(crate) struct ReadCounter(AtomicU64);
 
-impl Purse {
-    /// What was paid since the last call.
+impl ReadCounter {
+    /// Returns the number of keys read since the last call, and resets the counter.
     pub(crate) fn take(&self) -> u64 {
         self.0.swap(0, Ordering::Relaxed)
     }
 
-    fn pay(&self, cost: usize) {
+    fn add(&self, cost: usize) {
         self.0.fetch_add(cost as u64, Ordering::Relaxed);
     }
 }
 
-/// An engine whose readers pay.
+/// An engine wrapper that adds the cost of every read to a `ReadCounter`.
 #[derive(Debug)]
-pub(crate) struct Toll {
+pub(crate) struct CountingEngine {
     inner: Arc<dyn KvEngine>,
-    purse: Arc<Purse>,
-    deleted: Mutex<BTreeSet<(Family, Vec<u8>)>>,
+    reads: Arc<ReadCounter>,
+    tombstones: Mutex<BTreeSet<(Family, Vec<u8>)>>,
 }
 
-impl Toll {
-    pub(crate) fn new(inner: Arc<dyn KvEngine>, purse: Arc<Purse>) -> Self {
+impl CountingEngine {
+    pub(crate) fn new(inner: Arc<dyn KvEngine>, reads: Arc<ReadCounter>) -> Self {
         Self {
             inner,
-            purse,
-            deleted: Mutex::default(),
+            reads,
+            tombstones: Mutex::default(),
         }
     }
 
-    /// Deleted keys from the first to the last that a scan has seen.
-    fn passed(&self, family: Family, scan: Scan<'_>, last: Option<Vec<u8>>) -> usize {
+    /// Returns the number of tombstones in the range that a scan covered. `last` is the key at
+    /// which the scan stopped, or `None` if it reached the end of its range.
+    fn skipped_tombstones(&self, family: Family, scan: Scan<'_>, last: Option<Vec<u8>>) -> usize {
         let (start, end) = match (scan.direction, last) {
             (Direction::Forward, last) => {
                 (scan.start.to_vec(), last.or(scan.end.map(<[u8]>::to_vec)))
@@ -58,20 +59,22 @@ impl Toll {
                 scan.end.map(<[u8]>::to_vec),
             ),
         };
-        let deleted = self.deleted.lock();
-        let from = deleted.range((Bound::Included((family, start)), Bound::Unbounded));
-        from.take_while(|(own, key)| *own == family && end.as_ref().is_none_or(|end| key < end))
-            .count()
+        let tombstones = self.tombstones.lock();
+        let from = tombstones.range((Bound::Included((family, start)), Bound::Unbounded));
+        from.take_while(|(key_family, key)| {
+            *key_family == family && end.as_ref().is_none_or(|end| key < end)
+        })
+        .count()
     }
 }
 
-impl KvEngine for Toll {
+impl KvEngine for CountingEngine {
     fn kind(&self) -> EngineKind {
         self.inner.kind()
     }
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, EngineError> {
-        self.purse.pay(1);
+        self.reads.add(1);
         self.inner.get(family, key)
     }
 
@@ -80,7 +83,7 @@ impl KvEngine for Toll {
         family: Family,
         keys: &[Vec<u8>],
     ) -> Result<Vec<Option<Vec<u8>>>, EngineError> {
-        self.purse.pay(keys.len());
+        self.reads.add(keys.len());
         self.inner.get_many(family, keys)
     }
 
@@ -90,27 +93,27 @@ impl KvEngine for Toll {
         scan: Scan<'_>,
         visit: &mut Visit<'_>,
     ) -> Result<(), EngineError> {
-        let (mut visited, mut last, mut ended) = (0, None, false);
+        let (mut visited, mut last, mut stopped) = (0, None, false);
         self.inner.scan(family, scan, &mut |key, value| {
             visited += 1;
             let flow = visit(key, value);
-            ended = flow.is_break() || visited == scan.limit;
-            if ended {
+            stopped = flow.is_break() || visited == scan.limit;
+            if stopped {
                 last = Some(key.to_vec());
             }
             flow
         })?;
-        self.purse
-            .pay(1 + visited + self.passed(family, scan, last));
+        self.reads
+            .add(1 + visited + self.skipped_tombstones(family, scan, last));
         Ok(())
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<u64, EngineError> {
-        let mut deleted = self.deleted.lock();
+        let mut tombstones = self.tombstones.lock();
         for op in batch.ops() {
             match op {
-                Op::Put { family, key, .. } => deleted.remove(&(*family, key.clone())),
-                Op::Delete { family, key } => deleted.insert((*family, key.clone())),
+                Op::Put { family, key, .. } => tombstones.remove(&(*family, key.clone())),
+                Op::Delete { family, key } => tombstones.insert((*family, key.clone())),
                 Op::DeleteRange { .. } => false,
             };
         }

@@ -1,59 +1,60 @@
-//! Directories outside of mounts: the namespace alone decides, so what clients see of
-//! them shows what the group is worth.
+//! The workload for directories outside mounts. No store is involved, so the results that clients
+//! see test the consistency of the Raft group alone.
 
 use arustio_types::meta::command::{AttributeChange, Rejection};
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, WriteId};
 
-use super::{Client, Lost};
+use super::{Client, NoOutcome};
 use crate::testing::history::{Call, CallOutcome};
-use crate::testing::sim::oracle::{NAMES, Token};
+use crate::testing::sim::histories::{NAMES_PER_HISTORY, Token};
 
-const LETTERS: [&str; NAMES] = ["a", "b", "c"];
+const LETTERS: [&str; NAMES_PER_HISTORY] = ["a", "b", "c"];
 
 fn dir(history: usize) -> FsPath {
     path(&format!("/p{history}"))
 }
 
-fn name(history: usize, at: usize) -> FsPath {
-    path(&format!("/p{history}/{}", LETTERS[at]))
+fn name(history: usize, index: usize) -> FsPath {
+    path(&format!("/p{history}/{}", LETTERS[index]))
 }
 
 pub(super) fn path(text: &str) -> FsPath {
     FsPath::new(text).expect("names of the simulation are valid")
 }
 
-/// What a refusal says about the names; nothing, mostly.
-pub(super) fn refused(refusal: &Rejection) -> CallOutcome<Token> {
-    match refusal.kind {
+/// Converts a rejection to a history outcome. Most rejections reveal nothing about the names.
+pub(super) fn rejection_outcome(rejection: &Rejection) -> CallOutcome<Token> {
+    match rejection.kind {
         ErrorKind::NotFound => CallOutcome::NotFound,
         ErrorKind::AlreadyExists => CallOutcome::Exists,
         ErrorKind::Unknown => CallOutcome::Unknown,
-        _ => CallOutcome::Nothing,
+        _ => CallOutcome::NoEffect,
     }
 }
 
 impl Client {
-    pub(super) async fn use_names(&self) {
-        let history = self.house.names.borrow_mut().current();
+    pub(super) async fn use_directories(&self) {
+        let history = self.shared.names.borrow_mut().current();
         let call = self.draw_call();
-        let ticket = self.house.names.borrow_mut().call(history, call);
-        let answer = match call {
-            Call::Stat(at) => self.stat_name(history, at).await,
+        let call_id = self.shared.names.borrow_mut().record_call(history, call);
+        let outcome = match call {
+            Call::Stat(index) => self.stat_name(history, index).await,
             Call::List => self.list_names(history).await,
             _ => self.change_name(history, call).await,
         };
-        self.house.names.borrow_mut().answer(ticket, answer);
+        self.shared.names.borrow_mut().outcome(call_id, outcome);
     }
 
     pub(super) fn draw_call(&self) -> Call<Token> {
-        let at = self.draw(0..NAMES as u64) as usize;
-        let other = (at + 1 + self.draw(0..NAMES as u64 - 1) as usize) % NAMES;
+        let index = self.draw(0..NAMES_PER_HISTORY as u64) as usize;
+        let other =
+            (index + 1 + self.draw(0..NAMES_PER_HISTORY as u64 - 1) as usize) % NAMES_PER_HISTORY;
         match self.draw(0..12) {
-            0..4 => Call::Create(at, self.house.mint()),
-            4..6 => Call::Delete(at),
-            6..8 => Call::Rename(at, other),
-            8..11 => Call::Stat(at),
+            0..4 => Call::Create(index, self.shared.next_id()),
+            4..6 => Call::Delete(index),
+            6..8 => Call::Rename(index, other),
+            8..11 => Call::Stat(index),
             _ => Call::List,
         }
     }
@@ -61,10 +62,10 @@ impl Client {
     async fn change_name(&self, history: usize, call: Call<Token>) -> CallOutcome<Token> {
         let mut user = 0;
         let command = match call {
-            Call::Create(at, token) => {
+            Call::Create(index, token) => {
                 user = token;
                 Command::Mkdir {
-                    path: name(history, at),
+                    path: name(history, index),
                     parents: true,
                     exist_ok: false,
                     write_id: WriteId::new(token),
@@ -73,9 +74,9 @@ impl Client {
                     guards: Vec::new(),
                 }
             }
-            Call::Delete(at) => Command::Delete {
-                path: name(history, at),
-                recursive: self.chance(50),
+            Call::Delete(index) => Command::Delete {
+                path: name(history, index),
+                recursive: self.with_probability(50),
                 arustio_only: false,
                 proofs: Vec::new(),
                 guards: Vec::new(),
@@ -85,24 +86,24 @@ impl Client {
                 from: name(history, from),
                 to: name(history, to),
                 replace: false,
-                write_id: WriteId::new(self.house.mint()),
+                write_id: WriteId::new(self.shared.next_id()),
                 proofs: Vec::new(),
                 guards: Vec::new(),
                 keep_parent: None,
             },
-            Call::Write(..) | Call::Stat(_) | Call::List => return CallOutcome::Nothing,
+            Call::Write(..) | Call::Stat(_) | Call::List => return CallOutcome::NoEffect,
         };
         let session = self.session().await;
         match self.propose_as(session, command, user).await {
-            Ok(Outcome::Rejected(refusal)) => refused(&refusal),
+            Ok(Outcome::Rejected(rejection)) => rejection_outcome(&rejection),
             Ok(_) => CallOutcome::Done,
-            Err(Lost::Never) => CallOutcome::Nothing,
-            Err(Lost::Unknown) => CallOutcome::Unknown,
+            Err(NoOutcome::NotApplied) => CallOutcome::NoEffect,
+            Err(NoOutcome::Unknown) => CallOutcome::Unknown,
         }
     }
 
-    async fn stat_name(&self, history: usize, at: usize) -> CallOutcome<Token> {
-        let path = name(history, at);
+    async fn stat_name(&self, history: usize, index: usize) -> CallOutcome<Token> {
+        let path = name(history, index);
         match self
             .query(Query::Stat {
                 path,
@@ -128,7 +129,7 @@ impl Client {
             return CallOutcome::Listed(Vec::new());
         };
         let names = page.entries.iter().map(|entry| entry.name);
-        let at = |name: &str| LETTERS.iter().position(|letter| *letter == name);
-        CallOutcome::Listed(names.filter_map(at).collect())
+        let index = |name: &str| LETTERS.iter().position(|letter| *letter == name);
+        CallOutcome::Listed(names.filter_map(index).collect())
     }
 }

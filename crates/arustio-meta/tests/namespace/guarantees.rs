@@ -1,4 +1,5 @@
-//! Promises that need more than a transcript: crashes, equal states, random commands.
+//! Tests of guarantees that a transcript cannot express: crash recovery, state hashes and random
+//! command sequences.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ fn path(text: &str) -> FsPath {
 }
 
 #[test]
-fn n3_after_a_crash_the_state_is_that_of_some_earlier_position() {
+fn n3_a_crash_recovers_the_state_of_an_earlier_log_position() {
     let script = [
         "c1 mount /data mem://b",
         "c1 merge /data a=A1 d/",
@@ -42,14 +43,14 @@ fn n3_after_a_crash_the_state_is_that_of_some_earlier_position() {
         world.run(line);
         hashes.push(world.namespace.state_hash());
     }
-    for kept in 0..=world.engine.unsynced() {
-        let survived = Arc::new(world.engine.after_crash(kept));
-        let again = Namespace::open(survived, ClusterId::new(7), Incarnation::new(1)).unwrap();
-        assert!(again.verify().unwrap().is_consistent());
-        if kept > 0 {
-            let applied = again.applied().position.index.get();
-            // One batch founded the state, one opened the session.
-            assert_eq!(applied, kept as u64 - 1);
+    for surviving in 0..=world.engine.unsynced() {
+        let survived = Arc::new(world.engine.after_crash(surviving));
+        let reopened = Namespace::open(survived, ClusterId::new(7), Incarnation::new(1)).unwrap();
+        assert!(reopened.verify().unwrap().is_consistent());
+        if surviving > 0 {
+            let applied = reopened.applied().position.index.get();
+            // The first batch initialized the state and applied no log entry.
+            assert_eq!(applied, surviving as u64 - 1);
         }
     }
     world.restart(3);
@@ -58,7 +59,7 @@ fn n3_after_a_crash_the_state_is_that_of_some_earlier_position() {
 }
 
 #[test]
-fn equal_states_have_equal_hashes_however_they_came_about() {
+fn equal_states_have_equal_hashes_regardless_of_command_order() {
     let state = |lines: &[&str]| {
         let mut world = World::default();
         world.run("c1 mount /data mem://b");
@@ -96,7 +97,7 @@ fn entry(index: u64, payload: &[u8]) -> LogEntry<'_> {
     }
 }
 
-fn fresh() -> Namespace {
+fn empty_namespace() -> Namespace {
     let engine = Arc::new(MemEngine::new(EngineKind::State));
     Namespace::open(engine, ClusterId::new(7), Incarnation::new(1)).unwrap()
 }
@@ -134,50 +135,50 @@ fn payloads() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_slice_of_entries_is_the_same_as_one_after_the_other() {
+fn applying_a_batch_equals_applying_its_entries_one_by_one() {
     let payloads = payloads();
     let entries: Vec<LogEntry<'_>> = payloads
         .iter()
         .zip(1..)
         .map(|(payload, index)| entry(index, payload))
         .collect();
-    let (mut whole, mut single) = (fresh(), fresh());
-    let at_once = whole.apply(&entries).unwrap();
+    let (mut whole, mut single) = (empty_namespace(), empty_namespace());
+    let batched = whole.apply(&entries).unwrap();
     let one_by_one: Vec<_> = entries
         .iter()
         .flat_map(|entry| single.apply(&[*entry]).unwrap())
         .collect();
-    assert_eq!(at_once, one_by_one);
-    assert_eq!(at_once[1], None);
+    assert_eq!(batched, one_by_one);
+    assert_eq!(batched[1], None);
     assert!(
-        matches!(&at_once[4], Some(Outcome::Rejected(refusal)) if refusal.kind == ErrorKind::AlreadyExists)
+        matches!(&batched[4], Some(Outcome::Rejected(rejection)) if rejection.kind == ErrorKind::AlreadyExists)
     );
     assert_eq!(whole.state_hash(), single.state_hash());
     assert_eq!(whole.applied(), single.applied());
 }
 
 #[test]
-fn a_snapshot_carries_everything() {
-    let folder = tempfile::tempdir().unwrap();
+fn installing_a_snapshot_reproduces_the_state() {
+    let dir = tempfile::tempdir().unwrap();
     let payloads = payloads();
-    let mut from = fresh();
+    let mut from = empty_namespace();
     for (payload, index) in payloads.iter().zip(1..) {
         from.apply(&[entry(index, payload)]).unwrap();
     }
-    let copy = folder.path().join("copy");
+    let copy = dir.path().join("copy");
     let applied = from.snapshot(&copy).unwrap();
-    let mut to = fresh();
+    let mut to = empty_namespace();
     assert_eq!(to.install(&copy).unwrap(), applied);
     assert_eq!(to.state_hash(), from.state_hash());
     assert!(to.verify().unwrap().is_consistent());
-    // The state of another cluster is not taken for ours.
+    // A snapshot from another cluster is rejected.
     let engine = Arc::new(MemEngine::new(EngineKind::State));
     engine.restore(&copy).unwrap();
     assert!(Namespace::open(engine, ClusterId::new(8), Incarnation::new(1)).is_err());
 }
 
 #[test]
-fn what_is_as_it_was_writes_nothing_but_the_position_and_the_outcome() {
+fn a_merge_without_changes_rewrites_no_namespace_records() {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");
     world.run("c1 merge /data a=A1 b=B1 d/=M1");
@@ -192,7 +193,7 @@ fn what_is_as_it_was_writes_nothing_but_the_position_and_the_outcome() {
 }
 
 #[test]
-fn c1_a_credential_in_clear_never_reaches_the_log() {
+fn c1_a_plaintext_credential_never_reaches_the_log() {
     let secrets = [("secret_access_key".to_owned(), "hunter2".to_owned())];
     let command = Command::Mount(MountSpec {
         path: path("/data"),
@@ -206,14 +207,14 @@ fn c1_a_credential_in_clear_never_reaches_the_log() {
     });
     let payload = Namespace::encode(&RequestContext::default(), &command);
     assert!(!payload.windows(7).any(|bytes| bytes == b"hunter2"));
-    let outcomes = fresh().apply(&[entry(1, &payload)]).unwrap();
+    let outcomes = empty_namespace().apply(&[entry(1, &payload)]).unwrap();
     assert!(
-        matches!(&outcomes[0], Some(Outcome::Rejected(refusal)) if refusal.kind == ErrorKind::Internal)
+        matches!(&outcomes[0], Some(Outcome::Rejected(rejection)) if rejection.kind == ErrorKind::Internal)
     );
 }
 
 #[test]
-fn c1_a_sealed_credential_is_stored_apart_and_goes_with_its_mount() {
+fn c1_a_sealed_credential_is_stored_separately_and_deleted_on_unmount() {
     let mut world = World::default();
     world.run("c1 mount /data s3://b credential=sealed");
     let sealed = |world: &World| world.namespace.sealed_credential(MountId::new(1)).unwrap();
@@ -228,7 +229,7 @@ fn c1_a_sealed_credential_is_stored_apart_and_goes_with_its_mount() {
 }
 
 #[test]
-fn n4_a_tree_of_many_names_goes_in_one_step_and_is_freed_bit_by_bit() {
+fn n4_a_large_tree_is_deleted_atomically_and_freed_incrementally() {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");
     world.run("c1 merge /data d/=M1");
@@ -263,7 +264,7 @@ fn n5_every_name_is_listed_exactly_once_across_pages() {
         let page = world.run(&format!("ls /data limit=7{after}"));
         let files = page.lines().filter(|line| line.starts_with("file"));
         seen.extend(files.map(|line| line.split(' ').nth(1).unwrap().to_owned()));
-        // Names come and go elsewhere meanwhile.
+        // Other entries change concurrently with the listing.
         world.run("c1 mkdir /data/a exist_ok proof=/data/a");
         match page
             .lines()
@@ -278,7 +279,7 @@ fn n5_every_name_is_listed_exactly_once_across_pages() {
     assert_eq!(seen, expected);
 }
 
-/// A line of the little language, over few enough names that commands meet.
+/// Generates a random script line. It uses few paths, so that commands conflict.
 fn line() -> impl Strategy<Value = String> {
     let name = prop::sample::select(vec!["a", "b", "d", "d/x", "d/s", "d/s/y", "e", "e/x"]);
     let names = (name.clone(), name.clone());
@@ -337,8 +338,8 @@ fn line() -> impl Strategy<Value = String> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Each inode has a name, counts agree, everything that is owed refers to something:
-    /// [`World::run`] checks it after each line.
+    /// [`World::run`] checks the invariants after each line: every inode has a name, counts are
+    /// consistent, and no pending operation has a dangling reference.
     #[test]
     fn random_commands_keep_every_invariant(lines in prop::collection::vec(line(), 1..120)) {
         let mut world = World::default();
@@ -349,7 +350,8 @@ proptest! {
         }
         let mut at = world.position();
         for line in &lines {
-            // Marks of the future of a crash are gone.
+            // If a restart rolled the log back, move the `old` bookmark so that it is not in the
+            // future.
             world.run(line);
             if world.position() < at {
                 world.run("mark old");
@@ -359,7 +361,7 @@ proptest! {
     }
 }
 
-/// A world with `/data/d` and `files` files in two directories below it, all loaded.
+/// Returns a namespace with `files` files in two subdirectories of `/data/d`, all loaded.
 fn large_directory(files: usize) -> World {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");
@@ -382,7 +384,7 @@ fn large_directory(files: usize) -> World {
 }
 
 #[test]
-fn n4_a_large_directory_moves_at_once_and_its_objects_follow_step_by_step() {
+fn n4_a_large_directory_renames_atomically_and_its_objects_move_in_steps() {
     const FILES: usize = 1000;
     let mut world = large_directory(FILES);
     let sample = |world: &World, dir: &str| {
@@ -394,7 +396,7 @@ fn n4_a_large_directory_moves_at_once_and_its_objects_follow_step_by_step() {
     assert!(needs.contains("needs sync"), "{needs}");
     let moved = world.run("c1 mv /data/d /data/e proof=/data/e proof=/data/d");
     assert!(moved.contains("rename-tree d/ to e/"), "{moved}");
-    // Nothing that is cached or open notices: the same bytes at the same keys.
+    // Caches and open files are unaffected: content IDs and object keys stay the same.
     let after = sample(&world, "e");
     for (old, new) in before.iter().zip(&after) {
         assert_eq!(
@@ -409,10 +411,10 @@ fn n4_a_large_directory_moves_at_once_and_its_objects_follow_step_by_step() {
         "c2 mv /data/e/left /data/x proof=/data/x",
         "c2 begin /data/d proof=/data/d",
     ] {
-        let answer = world.run(line);
-        assert!(answer.contains("pending"), "{line}: {answer}");
+        let response = world.run(line);
+        assert!(response.contains("pending"), "{line}: {response}");
     }
-    // A look at the store, where nothing has moved yet, takes nothing away.
+    // Syncing with the store, where no object has moved yet, removes nothing.
     world.run("c2 merge /data d/");
     world.run("c2 merge /data/e");
     assert_eq!(
@@ -423,11 +425,11 @@ fn n4_a_large_directory_moves_at_once_and_its_objects_follow_step_by_step() {
     let mut steps = 0;
     let mut objects = 0;
     loop {
-        let told = world.run("c1 expand e1");
-        objects += told.matches("rename d/").count();
+        let response = world.run("c1 expand e1");
+        objects += response.matches("rename d/").count();
         steps += 1;
         assert!(world.namespace.verify().unwrap().is_consistent());
-        if !told.contains("rename-tree") {
+        if !response.contains("rename-tree") {
             break;
         }
         if steps == 2 {
@@ -445,9 +447,9 @@ fn n4_a_large_directory_moves_at_once_and_its_objects_follow_step_by_step() {
     assert!(world.run("c1 expand e1").contains("superseded"));
 }
 
-/// [`World::run`] compares every listing with looks at its names after each line.
+/// After each line, [`World::run`] compares every listed entry with a stat of its path.
 #[test]
-fn n5_a_listing_tells_of_each_name_what_the_name_tells() {
+fn n5_listed_entries_match_their_stat_results() {
     let mut world = World::default();
     let script = [
         "c1 mount /data mem://b",
@@ -465,7 +467,7 @@ fn n5_a_listing_tells_of_each_name_what_the_name_tells() {
     for line in script {
         world.run(line);
     }
-    // Records that lie far apart are read in another way than those side by side.
+    // A listing reads widely spaced inode records differently from adjacent ones.
     for number in 0..40 {
         world.run(&format!("c1 mkdir /far/d{number}/between parents"));
     }
@@ -491,17 +493,17 @@ fn n5_a_listing_tells_of_each_name_what_the_name_tells() {
     assert!(names.is_sorted_by(|a, b| a < b), "each once, in order");
 }
 
-/// Adds up the parts of an answer about usage.
-fn used(namespace: &Namespace, of: &str) -> (u64, u64, u64, usize) {
+/// Runs a paginated usage query and returns the totals as `(files, directories, bytes, pages)`.
+fn total_usage(namespace: &Namespace, dir: &str) -> (u64, u64, u64, usize) {
     let (mut files, mut directories, mut bytes, mut parts) = (0, 0, 0, 0);
     let mut after = None;
     loop {
-        let asked = Query::Usage {
-            path: path(of),
+        let request = Query::Usage {
+            path: path(dir),
             after,
         };
-        let QueryResponse::Usage(part) = namespace.query(asked).unwrap() else {
-            panic!("no usage of {of}");
+        let QueryResponse::Usage(part) = namespace.query(request).unwrap() else {
+            panic!("no usage of {dir}");
         };
         files += part.files;
         directories += part.directories;
@@ -515,7 +517,7 @@ fn used(namespace: &Namespace, of: &str) -> (u64, u64, u64, usize) {
 }
 
 #[test]
-fn n4_usage_of_many_names_comes_in_parts_and_counts_each_once() {
+fn n4_usage_of_a_large_tree_is_paginated_and_counts_each_entry_once() {
     let mut world = World::default();
     world.run("c1 mount /data mem://b");
     let names = |kind: &str, range: std::ops::Range<usize>| {
@@ -533,7 +535,7 @@ fn n4_usage_of_many_names_comes_in_parts_and_counts_each_once() {
     world.run(&format!("c1 merge /data/ {} from=o to=p", "o1/ o2/"));
     world.run("c1 merge /data/o1 x=X1 deep/");
     world.run("c1 merge /data/o1/deep y=Y1");
-    let (files, directories, bytes, parts) = used(&world.namespace, "/data");
+    let (files, directories, bytes, parts) = total_usage(&world.namespace, "/data");
     assert_eq!((files, directories), (9 * 990 + 2, 4));
     assert_eq!(bytes, files * 3);
     assert!(parts > 2, "{parts} parts");
@@ -542,7 +544,7 @@ fn n4_usage_of_many_names_comes_in_parts_and_counts_each_once() {
 }
 
 #[test]
-fn a_check_finds_what_is_broken_and_says_where() {
+fn verify_detects_corruption_and_reports_its_location() {
     let mut world = World::default();
     for line in [
         "c1 mount /data mem://b",
@@ -558,72 +560,72 @@ fn a_check_finds_what_is_broken_and_says_where() {
     let tagged = |tag: u8, raw: u64| [&[tag][..], &raw.to_be_bytes()].concat();
     let named = |parent: u64, name: &str| [&number(parent)[..], name.as_bytes()].concat();
     let d = 4;
-    let breaks: [(&str, Batch, &str); 9] = [
+    let corruptions: [(&str, Batch, &str); 9] = [
         (
             "a name",
-            deleting(Family::Dentries, named(d, "x")),
+            delete_batch(Family::Dentries, named(d, "x")),
             "/data/d (inode 4): it counts 1 names",
         ),
         (
             "an inode",
-            deleting(Family::Inodes, number(5)),
+            delete_batch(Family::Inodes, number(5)),
             "its name \"x\" leads nowhere",
         ),
         (
             "a directory",
-            deleting(Family::Inodes, number(d)),
+            delete_batch(Family::Inodes, number(d)),
             "it holds names and is no directory",
         ),
         (
             "an intent's index",
-            deleting(Family::Intents, tagged(0, 1)),
+            delete_batch(Family::Intents, tagged(0, 1)),
             "intents has 1 entries",
         ),
         (
             "an effect's index",
-            deleting(Family::Effects, tagged(0, 1)),
+            delete_batch(Family::Effects, tagged(0, 1)),
             "effects has 1 entries",
         ),
         (
             "a mount",
-            deleting(Family::Mounts, number(1)),
+            delete_batch(Family::Mounts, number(1)),
             "it is the mount point of 1, which is gone",
         ),
         (
             "a session",
-            deleting(Family::Sessions, tagged(0, 1)),
+            delete_batch(Family::Sessions, tagged(0, 1)),
             "which is gone",
         ),
         (
             "the counters",
-            deleting(Family::Meta, b"counters".to_vec()),
+            delete_batch(Family::Meta, b"counters".to_vec()),
             "the next one will be numbered",
         ),
         (
             "a node",
-            deleting(Family::Nodes, tagged(0, 1)),
+            delete_batch(Family::Nodes, tagged(0, 1)),
             "1 data folders lead to 0 block nodes",
         ),
     ];
-    for (what, batch, expected) in breaks {
+    for (case, batch, expected) in corruptions {
         let engine = world.engine.after_crash(usize::MAX);
         engine.write(batch, Durability::Buffered).unwrap();
         let found = inspect::verify(&engine).unwrap();
-        let told: Vec<String> = found.problems.iter().map(ToString::to_string).collect();
+        let problems: Vec<String> = found.problems.iter().map(ToString::to_string).collect();
         assert!(
-            told.iter().any(|one| one.contains(expected)),
-            "{what}: {told:#?}"
+            problems.iter().any(|problem| problem.contains(expected)),
+            "{case}: {problems:#?}"
         );
-        let sum = told
+        let has_hash_mismatch = problems
             .iter()
-            .any(|one| one.contains("the sum over the state"));
-        assert!(sum, "{what}: {told:#?}");
+            .any(|problem| problem.contains("the sum over the state"));
+        assert!(has_hash_mismatch, "{case}: {problems:#?}");
     }
     assert!(world.namespace.verify().unwrap().is_consistent());
 }
 
-fn deleting(family: Family, at: Vec<u8>) -> Batch {
+fn delete_batch(family: Family, key: Vec<u8>) -> Batch {
     let mut batch = Batch::new();
-    batch.delete(family, at);
+    batch.delete(family, key);
     batch
 }
