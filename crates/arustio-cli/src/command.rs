@@ -85,7 +85,7 @@ pub(crate) async fn fs(
                 replace: force,
                 parents: true,
                 objects: match wait {
-                    true => ObjectsMove::Awaited,
+                    true => ObjectsMove::BeforeReturn,
                     false => ObjectsMove::ByServer,
                 },
                 ..RenameOptions::default()

@@ -55,7 +55,7 @@ impl Connection {
     pub(crate) async fn close(&self) -> Result<(), FsError> {
         let closed = self.fs.close().await;
         if self.verbose {
-            let repeats = self.fs.metadata_repeats();
+            let repeats = self.fs.metadata_retries();
             eprintln!("requests to metadata servers that were repeated: {repeats}");
         }
         closed
@@ -64,7 +64,7 @@ impl Connection {
 
 async fn connect(config: ClientConfig, quiet: bool) -> Result<ArustioFileSystem, FsError> {
     let mut builder = Builder::new()
-        .of_this_process()
+        .from_env()
         .config(config)
         .principal(principal());
     if !quiet {

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use arustio_client::tree::pattern;
-use arustio_client::tree::place::Place;
+use arustio_client::tree::place::TreePath;
 use arustio_client::{FileSystem, FsError};
 use arustio_types::FsPath;
 
@@ -41,10 +41,10 @@ pub(crate) async fn fs_paths(fs: &dyn FileSystem, typed: &OsStr) -> Result<Vec<F
 }
 
 /// A side of a copy: `local:PATH` is on the local disk, everything else in the namespace.
-pub(crate) fn place(typed: &OsStr) -> Result<Place, FsError> {
+pub(crate) fn place(typed: &OsStr) -> Result<TreePath, FsError> {
     match typed.as_bytes().strip_prefix(LOCAL.as_bytes()) {
-        Some(path) => Ok(Place::Local(PathBuf::from(OsStr::from_bytes(path)))),
-        None => fs_path(typed).map(Place::Namespace),
+        Some(path) => Ok(TreePath::Local(PathBuf::from(OsStr::from_bytes(path)))),
+        None => fs_path(typed).map(TreePath::Namespace),
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
         let error = fs_path(OsStr::new("Cargo.toml")).unwrap_err();
         assert!(error.message().contains("copy-from-local"), "{error}");
         assert!(
-            matches!(place(OsStr::new("local:x")), Ok(Place::Local(path)) if path == Path::new("x"))
+            matches!(place(OsStr::new("local:x")), Ok(TreePath::Local(path)) if path == Path::new("x"))
         );
     }
 }

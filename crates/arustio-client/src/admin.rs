@@ -1,10 +1,12 @@
-//! What operators ask of the metadata servers: who belongs to the group, and to change it.
+//! Cluster administration: inspecting and changing the Raft group of metadata servers.
 //!
-//! [`Admin`] stands beside the file system and needs none: it speaks to the same servers,
-//! and works while nothing is mounted and nobody leads. A change is sent again only after
-//! a server has said that it did nothing with it; one whose answer got lost is `Unknown`.
-//! Backups and dumps of a whole state stand in `state`, checks of it in `verify`, block nodes
-//! in `nodes`.
+//! [`Admin`] connects to the same servers as the file system client but does not depend on it, so
+//! it works without any mount and while the group has no leader. It retries a membership change
+//! only if a server reported that it did not apply it. If the response is lost, the change fails
+//! with `Unknown`.
+//!
+//! Backups and dumps are implemented in `state`, consistency checks in `verify`, and block node
+//! management in `nodes`.
 
 mod nodes;
 mod state;
@@ -26,65 +28,69 @@ use crate::error::{FsError, Result};
 use crate::metadata::leader_router::{Call, LeaderRouter, Repeat, Want, request};
 
 pub use nodes::{BlockNode, BlockNodes, NodeTier};
-pub use state::{BackupMade, BackupStream, DumpStream};
-pub use summary::Summary;
-pub use verify::{MemberCheck, StateReport, SumsAt, Verification};
+pub use state::{BackupStream, CompletedBackup, DumpStream};
+pub use summary::ClusterSummary;
+pub use verify::{MemberCheck, StateHashes, StateReport, Verification};
 
-/// Where to see what became of a change.
-const LOOK: &str = "look with: arustio admin raft list,";
+/// The part of an `Unknown` error that tells the operator how to check whether a change was
+/// applied.
+const CHECK_GROUP_HINT: &str = "look with: arustio admin raft list,";
 
-/// The metadata servers, as an operator speaks to them.
+/// A client for the administration API of the metadata servers.
+///
+/// All RPCs except the streaming ones (backup, dump and state check) are limited by
+/// [`ClientConfig::request_timeout`].
 #[derive(Debug)]
 pub struct Admin {
-    route: Arc<LeaderRouter>,
+    router: Arc<LeaderRouter>,
     client: u128,
     entropy: Arc<Entropy>,
     timeout: Duration,
 }
 
-/// The group of metadata servers, as one of them sees it.
+/// The status of the Raft group of metadata servers, as reported by one of its members.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Group {
-    /// The address that was asked.
+pub struct MetadataGroup {
+    /// The address (`host:port`) to which the request was sent.
     pub server: String,
-    /// The number of the server that answered.
-    pub answered_by: NodeId,
-    /// Who leads, where that server knows.
+    /// The member ID of the server that responded.
+    pub responder_id: NodeId,
+    /// The member ID of the leader, or `None` if the responding server knows of no leader.
     pub leader: Option<NodeId>,
-    /// The term of the group.
+    /// The current Raft term.
     pub term: u64,
-    /// Last entry that is decided.
+    /// The index of the last committed log entry.
     pub commit: LogIndex,
-    /// Last entry that the server has applied.
+    /// The index of the last log entry that the responding server has applied.
     pub applied: LogIndex,
-    /// First entry that its log still has.
+    /// The index of the oldest entry in the responding server's log.
     pub log_first: LogIndex,
-    /// Last entry of its log.
+    /// The index of the newest entry in the responding server's log.
     pub log_last: LogIndex,
-    /// What its log takes, roughly, in bytes.
+    /// The approximate size of the responding server's log, in bytes.
     pub log_bytes: u64,
-    /// By number.
+    /// The current members, ordered by member ID.
     pub members: Vec<GroupMember>,
-    /// Numbers that were removed and never come back.
+    /// The IDs of removed members. They can never be reused.
     pub removed: Vec<NodeId>,
 }
 
-/// A member of the group.
+/// A metadata server that is a member of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupMember {
-    /// Its number.
+    /// The member ID.
     pub id: NodeId,
-    /// `host:port`; empty where it is not known.
+    /// The member's address (`host:port`), or an empty string if the group does not know it yet.
     pub address: String,
-    /// What it is.
+    /// The member's role in the group.
     pub role: GroupRole,
-    /// How far it is; only the leader knows.
+    /// The member's replication progress, or `None` if the responding server is not the leader.
     pub progress: Option<GroupProgress>,
 }
 
 impl GroupMember {
-    /// Where it is asked.
-    fn reached(&self) -> Result<&str> {
+    /// Returns the member's address, or fails with `Unavailable` if the group does not know it yet.
+    fn known_address(&self) -> Result<&str> {
         if !self.address.is_empty() {
             return Ok(&self.address);
         }
@@ -96,21 +102,22 @@ impl GroupMember {
     }
 }
 
-/// What a member is in its group.
+/// The role of a metadata server in the Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GroupRole {
-    /// Orders the changes.
+    /// The leader, which orders all changes.
     Leader,
-    /// Votes.
+    /// A voting member that is not the leader.
     Voter,
-    /// Follows without a vote.
+    /// A member that replicates the log but does not vote.
     Learner,
-    /// Votes until the group has become another one, and leaves then or loses its vote.
+    /// A voter of the old configuration during a membership change (joint consensus). When the
+    /// change completes, it leaves the group or loses its vote.
     Outgoing,
 }
 
 impl GroupRole {
-    /// As people and programs read it.
+    /// Returns the role's name for text and JSON output: `leader`, `voter`, `learner` or `joint`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -121,153 +128,169 @@ impl GroupRole {
     }
 }
 
-/// How far a member is, as the leader sees it.
+/// A member's log replication progress, as tracked by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GroupProgress {
-    /// The last entry that it certainly has.
+    /// The index of the last log entry that the member is known to have.
     pub matched: LogIndex,
-    /// It is being sent a snapshot.
+    /// Whether the leader is currently sending the member a snapshot.
     pub snapshot: bool,
-    /// It has answered lately.
+    /// Whether the member has responded to the leader recently.
     pub active: bool,
 }
 
-/// A change of the group.
+/// A membership change of the Raft group, to be passed to [`Admin::change`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupChange {
-    /// A new member starts to follow, without a vote.
+    /// Adds a new member as a learner, which replicates the log but does not vote.
     Add {
-        /// A number that was never used.
+        /// The new member's ID. It must never have been used in this group.
         id: NodeId,
-        /// `host:port` of its gRPC.
+        /// The new member's gRPC address (`host:port`).
         address: String,
     },
-    /// A member that follows gets a vote.
+    /// Promotes a learner to a voting member.
     Promote {
-        /// Which.
+        /// The member ID of the learner to promote.
         id: NodeId,
-        /// A voter that is removed in the same step.
+        /// A voter to remove in the same step, if any.
         replacing: Option<NodeId>,
     },
-    /// A member leaves for good.
+    /// Removes a member permanently.
     Remove {
-        /// Which.
+        /// The ID of the member to remove.
         id: NodeId,
     },
 }
 
-/// A snapshot that was made.
+/// A Raft snapshot that was created by [`Admin::snapshot`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SnapshotMade {
-    /// The number of the server that made it.
-    pub by: NodeId,
-    /// Up to which entry.
+pub struct CreatedSnapshot {
+    /// The member ID of the server that created the snapshot.
+    pub created_by: NodeId,
+    /// The index of the last log entry that the snapshot includes.
     pub index: LogIndex,
 }
 
 impl Admin {
-    /// Connects when it is first asked.
+    /// Creates an administration client for the servers in `config.addresses`. It connects on the
+    /// first request.
     ///
     /// # Errors
-    /// `InvalidArgument` for an address that cannot be one.
+    /// Returns `InvalidArgument` if an address is malformed.
     pub fn new(config: &ClientConfig, entropy: Entropy) -> Result<Self> {
         let entropy = Arc::new(entropy);
         Ok(Self {
-            route: LeaderRouter::new(config, Arc::clone(&entropy))?,
+            router: LeaderRouter::new(config, Arc::clone(&entropy))?,
             client: entropy.bits(),
             entropy,
             timeout: config.request_timeout,
         })
     }
 
-    /// How the group is. The leader answers, or else any server: then without knowing how
-    /// far the others are. Safe to drop.
+    /// Returns the status of the Raft group.
+    ///
+    /// The request goes to the leader and falls back to any other server, whose response has no
+    /// replication progress. This method is cancel safe.
     ///
     /// # Errors
-    /// `Unavailable` when no server answers.
-    pub async fn group(&self) -> Result<Group> {
+    /// Returns `Unavailable` if no server responds.
+    pub async fn group(&self) -> Result<MetadataGroup> {
         let call = self.call(Want::Newest, Repeat::Freely);
-        let answered = self.route.call(call, |channel, left| async move {
-            let asked = request(wire::GetGroupRequest {}, left);
-            AdminClient::new(channel).get_group(asked).await
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = request(wire::GetGroupRequest {}, time_left);
+            AdminClient::new(channel).get_group(rpc).await
         });
-        let answered = answered.await;
-        let answered = answered.map_err(|failed| failed.explain().during("list the group"))?;
-        Ok(group(answered.server, answered.value))
+        let response = response.await;
+        let response = response.map_err(|failed| failed.explain().during("list the group"))?;
+        Ok(group_from_wire(response.server, response.value))
     }
 
-    /// Changes the group; returns when it has become that. Dropping the future does not
-    /// withdraw the change.
+    /// Applies a membership change, waits until it has taken effect, and returns the new group
+    /// status.
+    ///
+    /// Dropping the future does not cancel the change.
     ///
     /// # Errors
-    /// `Unknown` when the answer got lost; else why the change was refused.
-    pub async fn change(&self, change: &GroupChange) -> Result<Group> {
+    /// Returns `Unknown` if the response was lost, in which case the change may have been applied.
+    /// Any other error says why the change was rejected.
+    pub async fn change(&self, change: &GroupChange) -> Result<MetadataGroup> {
         let caller = self.caller();
         let call = self.call(Want::Leader, Repeat::Undone);
-        let answered = self.route.call(call, |channel, left| async move {
-            let asked = wire::ChangeGroupRequest {
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = wire::ChangeGroupRequest {
                 caller: Some(caller),
                 change: Some(change.into()),
-                deadline_millis: millis(left),
+                deadline_millis: deadline_millis(time_left),
             };
             let mut admin = AdminClient::new(channel);
-            admin.change_group(request(asked, left)).await
+            admin.change_group(request(rpc, time_left)).await
         });
-        let answered = answered.await;
-        let answered = answered.map_err(|failed| failed.lost(LOOK).during(change.verb()))?;
-        let found = answered.value.group.unwrap_or_default();
-        Ok(group(answered.server, found))
+        let response = response.await;
+        let response = response.map_err(|failed| {
+            failed
+                .lost(CHECK_GROUP_HINT)
+                .during(change.operation_name())
+        })?;
+        let wire_group = response.value.group.unwrap_or_default();
+        Ok(group_from_wire(response.server, wire_group))
     }
 
-    /// Hands leadership over, to this voter or to the one that is closest; returns who
-    /// leads then. Dropping the future does not withdraw it.
+    /// Transfers leadership to the voter `to`, or to the most up-to-date voter if `to` is `None`.
+    /// Returns the member ID of the new leader.
+    ///
+    /// Dropping the future does not cancel the transfer.
     ///
     /// # Errors
-    /// `Unavailable` when the other one did not take over, and the group goes on as it was.
+    /// Returns `Unavailable` if the target did not take over, in which case the group is unchanged.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId> {
         let caller = self.caller();
         let call = self.call(Want::Leader, Repeat::Undone);
-        let answered = self.route.call(call, |channel, left| async move {
-            let asked = wire::TransferLeadershipRequest {
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = wire::TransferLeadershipRequest {
                 caller: Some(caller),
                 to: to.map_or(0, NodeId::get),
-                deadline_millis: millis(left),
+                deadline_millis: deadline_millis(time_left),
             };
             let mut admin = AdminClient::new(channel);
-            admin.transfer_leadership(request(asked, left)).await
+            admin.transfer_leadership(request(rpc, time_left)).await
         });
-        let verb = "hand leadership over";
-        let answered = answered.await;
-        let answered = answered.map_err(|failed| failed.lost(LOOK).during(verb))?;
-        Ok(NodeId::new(answered.value.leader))
+        let operation_name = "hand leadership over";
+        let response = response.await;
+        let response =
+            response.map_err(|failed| failed.lost(CHECK_GROUP_HINT).during(operation_name))?;
+        Ok(NodeId::new(response.value.leader))
     }
 
-    /// Makes a snapshot on the leader, or else on any server, and drops its log below it.
-    /// Dropping the future does not withdraw it.
+    /// Creates a Raft snapshot and discards the log entries that it covers. This runs on the
+    /// leader, or on any other server if there is no leader.
+    ///
+    /// Dropping the future does not cancel the snapshot.
     ///
     /// # Errors
-    /// `Unknown` when the answer got lost; asking again is harmless.
-    pub async fn snapshot(&self) -> Result<SnapshotMade> {
+    /// Returns `Unknown` if the response was lost. It is safe to retry.
+    pub async fn snapshot(&self) -> Result<CreatedSnapshot> {
         let caller = self.caller();
         let call = self.call(Want::Newest, Repeat::Undone);
-        let answered = self.route.call(call, |channel, left| async move {
-            let asked = wire::TakeSnapshotRequest {
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = wire::TakeSnapshotRequest {
                 caller: Some(caller),
-                deadline_millis: millis(left),
+                deadline_millis: deadline_millis(time_left),
             };
             let mut admin = AdminClient::new(channel);
-            admin.take_snapshot(request(asked, left)).await
+            admin.take_snapshot(request(rpc, time_left)).await
         });
-        let answered = answered.await;
-        let answered = answered.map_err(|failed| failed.lost(LOOK).during("make a snapshot"))?;
-        Ok(SnapshotMade {
-            by: NodeId::new(answered.value.answered_by),
-            index: LogIndex::new(answered.value.index),
+        let response = response.await;
+        let response =
+            response.map_err(|failed| failed.lost(CHECK_GROUP_HINT).during("make a snapshot"))?;
+        Ok(CreatedSnapshot {
+            created_by: NodeId::new(response.value.answered_by),
+            index: LogIndex::new(response.value.index),
         })
     }
 
-    fn call(&self, want: Want, repeat: Repeat) -> Call {
-        Call::new(want, repeat, self.timeout)
+    fn call(&self, want: Want, retry_policy: Repeat) -> Call {
+        Call::new(want, retry_policy, self.timeout)
     }
 
     fn caller(&self) -> Caller {
@@ -279,7 +302,7 @@ impl Admin {
 }
 
 impl GroupChange {
-    fn verb(&self) -> &'static str {
+    fn operation_name(&self) -> &'static str {
         match self {
             Self::Add { .. } => "add the member",
             Self::Promote { .. } => "promote the member",
@@ -287,11 +310,11 @@ impl GroupChange {
         }
     }
 
-    /// A number that was typed.
+    /// Converts a number from user input to a member ID.
     ///
     /// # Errors
-    /// `InvalidArgument` for 0, which no member has.
-    pub fn member(number: u64) -> Result<NodeId> {
+    /// Returns `InvalidArgument` if `number` is 0, which is never a member ID.
+    pub fn parse_member_id(number: u64) -> Result<NodeId> {
         if number == 0 {
             let message = "0 is no number of a member; see: arustio admin raft list";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
@@ -316,50 +339,53 @@ impl From<&GroupChange> for Asked {
     }
 }
 
-fn group(server: String, found: wire::GetGroupResponse) -> Group {
-    let leader = Some(NodeId::new(found.leader)).filter(|leader| leader.get() != 0);
-    Group {
+fn group_from_wire(server: String, response: wire::GetGroupResponse) -> MetadataGroup {
+    let leader = Some(NodeId::new(response.leader)).filter(|leader| leader.get() != 0);
+    MetadataGroup {
         server,
-        answered_by: NodeId::new(found.answered_by),
+        responder_id: NodeId::new(response.answered_by),
         leader,
-        term: found.term,
-        commit: LogIndex::new(found.commit),
-        applied: LogIndex::new(found.applied),
-        log_first: LogIndex::new(found.log_first),
-        log_last: LogIndex::new(found.log_last),
-        log_bytes: found.log_bytes,
-        members: found
+        term: response.term,
+        commit: LogIndex::new(response.commit),
+        applied: LogIndex::new(response.applied),
+        log_first: LogIndex::new(response.log_first),
+        log_last: LogIndex::new(response.log_last),
+        log_bytes: response.log_bytes,
+        members: response
             .members
             .into_iter()
-            .map(|m| member(m, leader))
+            .map(|m| member_from_wire(m, leader))
             .collect(),
-        removed: found.removed.into_iter().map(NodeId::new).collect(),
+        removed: response.removed.into_iter().map(NodeId::new).collect(),
     }
 }
 
-fn member(member: wire::GroupMember, leader: Option<NodeId>) -> GroupMember {
-    let id = NodeId::new(member.id);
-    let role = match (member.voter, member.outgoing) {
+fn member_from_wire(member_from_wire: wire::GroupMember, leader: Option<NodeId>) -> GroupMember {
+    let id = NodeId::new(member_from_wire.id);
+    let role = match (member_from_wire.voter, member_from_wire.outgoing) {
         _ if leader == Some(id) => GroupRole::Leader,
         (true, _) => GroupRole::Voter,
         (false, true) => GroupRole::Outgoing,
         (false, false) => GroupRole::Learner,
     };
-    let progress = member.progress.map(|progress| GroupProgress {
+    let progress = member_from_wire.progress.map(|progress| GroupProgress {
         matched: LogIndex::new(progress.matched),
         snapshot: progress.snapshot,
         active: progress.active,
     });
     GroupMember {
         id,
-        address: member.address,
+        address: member_from_wire.address,
         role,
         progress,
     }
 }
 
-fn millis(left: Duration) -> u64 {
-    // A little less than the caller waits, so that the reason still arrives.
-    let left = left.saturating_sub(Duration::from_millis(200));
-    u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1)
+fn deadline_millis(time_left: Duration) -> u64 {
+    // Give the server a slightly earlier deadline, so that its error arrives before the client
+    // times out.
+    let time_left = time_left.saturating_sub(Duration::from_millis(200));
+    u64::try_from(time_left.as_millis())
+        .unwrap_or(u64::MAX)
+        .max(1)
 }

@@ -1,8 +1,9 @@
-//! Making a client: settings and components in, a [`FileSystem`](crate::FileSystem) out.
+//! Creates a client, which implements [`FileSystem`](crate::FileSystem), from settings and
+//! components.
 //!
-//! Everything that a test replaces is a component here: the metadata service, the block
-//! nodes, the stores that can be opened, the clock and the source of chance. Settings are
-//! data ([`ClientConfig`]); no component hides in them.
+//! Components are the parts that a test can replace: the metadata client, the block client, the
+//! store backends and the clock. Settings ([`ClientConfig`]) are plain data and never contain a
+//! component.
 
 use std::fmt;
 use std::sync::Arc;
@@ -40,20 +41,22 @@ use crate::usage_reporter::report_usage;
 use crate::write::WritePath;
 use crate::write::commit_group::CommitGroup;
 
-/// Connects to the metadata service at `host:port`, with defaults for everything else.
-/// Several servers of one cluster are separated by commas: `a:7411,b:7411,c:7411`.
+/// Connects to the metadata service at `host:port` and returns a client with default settings.
+///
+/// Separate several servers of one cluster with commas: `a:7411,b:7411,c:7411`. The client uses the
+/// process environment, as described in [`Builder::from_env`].
 ///
 /// # Errors
-/// `Unavailable` within a few seconds when nobody answers there.
+/// Returns `Unavailable` within a few seconds if no server responds.
 pub async fn connect(address: &str) -> Result<ArustioFileSystem> {
     Builder::new()
-        .of_this_process()
+        .from_env()
         .addresses(address.split(','))
         .connect()
         .await
 }
 
-/// Settings and components of a client.
+/// A builder for [`ArustioFileSystem`], for callers that need non-default settings or components.
 pub struct Builder {
     config: ClientConfig,
     principal: Principal,
@@ -63,14 +66,15 @@ pub struct Builder {
     registry: Option<Arc<UfsRegistry>>,
     environment: Environment,
     clock: Arc<dyn WallClock>,
-    /// The name of the running system: block nodes that say the same are asked for their
-    /// descriptors. Without it all bytes come through sockets.
-    system: Option<String>,
-    lent: Option<Vec<UfsUri>>,
+    /// Identifies the running operating system instance. Block nodes that report the same value are
+    /// on this host and can share file descriptors. If `None`, all data goes through sockets.
+    system_id: Option<String>,
+    trusted_stores: Option<Vec<UfsUri>>,
 }
 
 impl Builder {
-    /// Defaults.
+    /// Creates a builder with default settings and components. It ignores the process environment
+    /// unless [`from_env`](Self::from_env) is called.
     pub fn new() -> Self {
         Self {
             config: ClientConfig::default(),
@@ -81,101 +85,114 @@ impl Builder {
             registry: None,
             environment: Environment::default(),
             clock: Arc::new(SystemClock),
-            system: None,
-            lent: None,
+            system_id: None,
+            trusted_stores: None,
         }
     }
 
-    /// All settings.
+    /// Replaces all settings, including any addresses that were set with
+    /// [`addresses`](Self::addresses).
     #[must_use]
     pub fn config(mut self, config: ClientConfig) -> Self {
         self.config = config;
         self
     }
 
-    /// Metadata servers of one cluster, `host:port` each. Some of them are enough: which
-    /// one leads, and where it is, is found out.
+    /// Sets the addresses (`host:port`) of the cluster's metadata servers. The default is
+    /// `127.0.0.1:7411`.
+    ///
+    /// A subset is enough, because the client discovers the leader and its address.
     #[must_use]
     pub fn addresses<A: Into<String>>(mut self, addresses: impl IntoIterator<Item = A>) -> Self {
         self.config.addresses = addresses.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Who asks.
+    /// Sets the user and groups on whose behalf the client makes requests. The default has no user
+    /// name and no groups.
     #[must_use]
     pub fn principal(mut self, principal: Principal) -> Self {
         self.principal = principal;
         self
     }
 
-    /// Where waits are announced; a log line unless set.
+    /// Sets the callback that receives a one-line message when an operation has to wait. By default
+    /// the message is logged at the `info` level.
     #[must_use]
     pub fn notice(mut self, notice: Notice) -> Self {
         self.notice = notice;
         self
     }
 
-    /// Another way to the metadata service than gRPC to the configured addresses.
+    /// Replaces the metadata client. The default uses gRPC to the configured addresses.
     #[must_use]
     pub fn metadata(mut self, metadata: Arc<dyn MetadataClient>) -> Self {
         self.metadata = Some(metadata);
         self
     }
 
-    /// Another way to block nodes than frames and gRPC.
+    /// Replaces the client for block nodes. The default uses the frame protocol and, for nodes on
+    /// this host, shared file descriptors.
     #[must_use]
     pub fn blocks(mut self, blocks: Arc<dyn BlockClient>) -> Self {
         self.blocks = Some(blocks);
         self
     }
 
-    /// The stores that can be opened; everything that this build has unless set.
+    /// Sets the store backends that the client can open. The default is every backend in this
+    /// build.
     #[must_use]
     pub fn registry(mut self, registry: Arc<UfsRegistry>) -> Self {
         self.registry = Some(registry);
         self
     }
 
-    /// Variables that provider chains of credentials look at; none unless set.
+    /// Sets the environment variables that the stores' credential provider chains read. The default
+    /// is an empty environment.
     #[must_use]
     pub fn environment(mut self, environment: Environment) -> Self {
         self.environment = environment;
         self
     }
 
-    /// The clock of modification times.
+    /// Sets the clock that provides modification times. The default is the system clock.
     #[must_use]
     pub fn clock(mut self, clock: Arc<dyn WallClock>) -> Self {
         self.clock = clock;
         self
     }
 
-    /// For a service that finishes the work of others: stores are reached with the credentials of
-    /// their mounts, and only these with its own and with its own files. Otherwise whoever can
-    /// mount something could have it read, move and remove what he cannot.
+    /// Allows this process's own credentials and local files to be used for `stores` only; every
+    /// other store is accessed with its mount's credentials. By default there is no such
+    /// restriction.
+    ///
+    /// Set this in a recovery service. Otherwise any user who can create a mount could make the
+    /// service read, move or delete data that they have no access to.
     #[must_use]
-    pub fn lending(mut self, stores: impl IntoIterator<Item = UfsUri>) -> Self {
-        self.lent = Some(stores.into_iter().collect());
+    pub fn allow_own_credentials_for(mut self, stores: impl IntoIterator<Item = UfsUri>) -> Self {
+        self.trusted_stores = Some(stores.into_iter().collect());
         self
     }
 
-    /// What a program on this machine expects: provider chains look at the variables of the
-    /// process, and blocks of a node on this host are read without a socket.
+    /// Configures the client from the current process and host, as most applications need.
+    ///
+    /// Credential provider chains read the process's environment variables, and blocks of a node on
+    /// this host are read through shared file descriptors instead of a socket.
     #[must_use]
-    pub fn of_this_process(mut self) -> Self {
-        let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+    pub fn from_env(mut self) -> Self {
+        let to_utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         };
-        let variables = std::env::vars_os().filter_map(text);
-        self.system = running_system();
+        let variables = std::env::vars_os().filter_map(to_utf8);
+        self.system_id = running_system();
         self.environment(Environment::from_vars(variables))
     }
 
-    /// Connects and makes the client.
+    /// Connects to the metadata service and returns the client.
     ///
     /// # Errors
-    /// `InvalidArgument` for settings that contradict each other, `Unavailable` within
-    /// a few seconds when no metadata server answers.
+    /// Returns `InvalidArgument` if the settings fail [`ClientConfig::validate`], and `Unavailable`
+    /// within a few seconds if no metadata server responds.
     pub async fn connect(self) -> Result<ArustioFileSystem> {
         self.config.validate()?;
         let config = self.config;
@@ -194,7 +211,7 @@ impl Builder {
         let tasks = ClientTasks::default();
         let blocks = match self.blocks {
             Some(blocks) => blocks,
-            None => block_nodes(&config, identity, epoch, self.system),
+            None => default_block_client(&config, identity, epoch, self.system_id),
         };
         let registry = match self.registry {
             Some(registry) => registry,
@@ -224,8 +241,8 @@ impl Builder {
             StoreAccess {
                 registry,
                 environment: self.environment,
-                reach: config.ufs.clone(),
-                lent: self.lent,
+                overrides: config.ufs.clone(),
+                trusted_stores: self.trusted_stores,
             },
         ));
         let ufs_sync = Arc::new(UfsSync {
@@ -256,7 +273,7 @@ impl Builder {
         let failed_commands = sessions.failed_commands();
         tasks.background(sweep_orphans(Arc::downgrade(&effects), failed_commands));
         tasks.background(come_by(Arc::downgrade(&effects)));
-        let counters = Arc::downgrade(&mounts.tally);
+        let counters = Arc::downgrade(&mounts.usage_counters);
         tasks.background(report_usage(counters, Arc::downgrade(&metadata)));
         let commands = CommandRunner {
             sessions: sessions.clone(),
@@ -302,11 +319,11 @@ impl Builder {
     }
 }
 
-fn block_nodes(
+fn default_block_client(
     config: &ClientConfig,
     cluster: ClusterIdentity,
     epoch: Arc<Epoch>,
-    system: Option<String>,
+    system_id: Option<String>,
 ) -> Arc<dyn BlockClient> {
     let buffers = BufferPool::default();
     let framed = FramedBlocks::new(cluster)
@@ -314,14 +331,14 @@ fn block_nodes(
         .showing(config.token_file.clone())
         .receiving_into(buffers.clone());
     let local = config.local.enabled && config.read.verify != Verify::Always;
-    match system.filter(|_| local) {
-        Some(system) => {
+    match system_id.filter(|_| local) {
+        Some(system_id) => {
             let framed = match hand_in::is_limited() {
                 true => framed,
-                false => framed.handing_in(system.clone(), hand_in::WORTH_IT),
+                false => framed.handing_in(system_id.clone(), hand_in::WORTH_IT),
             };
             let framed = Box::new(framed);
-            Arc::new(LocalBlocks::new(framed, system, &config.local, buffers))
+            Arc::new(LocalBlocks::new(framed, system_id, &config.local, buffers))
         }
         None => Arc::new(framed),
     }

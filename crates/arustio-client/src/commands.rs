@@ -86,7 +86,7 @@ impl CommandRunner {
                                     (len + to.as_str().len()).saturating_sub(from.as_str().len());
                                 let mounted = self.ufs_sync.mounts.mounted(mount).await?;
                                 let checked = mounted.entry.spec.check_key_len(&to, len);
-                                checked.map_err(FsError::refused)?;
+                                checked.map_err(FsError::from_rejection)?;
                             }
                             saw_unusable |= loaded.summary.unusable > 0;
                             proofs.extend(loaded.proof);
@@ -94,7 +94,7 @@ impl CommandRunner {
                     }
                 }
                 Outcome::Pending(on) if !is_final(&on) => waiting.step(&self.effects, &on).await?,
-                Outcome::Rejected(refusal) => return Err(FsError::refused(refusal)),
+                Outcome::Rejected(refusal) => return Err(FsError::from_rejection(refusal)),
                 outcome => {
                     return Ok(Executed {
                         outcome,

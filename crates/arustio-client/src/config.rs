@@ -1,7 +1,9 @@
-//! Settings of a client, as data.
+//! Client settings.
 //!
-//! Every bound has a reason in its doc. Components (metadata, blocks, clocks) never
-//! hide in here; the builder takes them.
+//! The settings are plain data that can be deserialized from a configuration file. Missing keys
+//! take their defaults and unknown keys are rejected. Durations are written like `30s` and sizes
+//! like `8MiB`. Components such as the metadata client or the clock are passed to the builder
+//! instead.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,54 +15,62 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{FsError, Result};
 
-/// After this S3 refuses a dated request, so that none can be later; the service takes no
-/// longer wait than one for this.
-const LONGEST_LATE: Duration = Duration::from_secs(15 * 60);
+/// The upper bound for `late_request`. S3 rejects a signed request that is older than this, so none
+/// can execute later. The metadata service accepts no longer wait either.
+const MAX_LATE_REQUEST: Duration = Duration::from_secs(15 * 60);
 
-/// Settings of a client.
+/// The settings of a client. [`validate`](Self::validate) checks their constraints.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClientConfig {
-    /// Metadata servers of one cluster, `host:port`; those that run find the others.
+    /// The addresses (`host:port`) of the cluster's metadata servers. A subset is enough, because
+    /// running servers point the client to the others. Default: `127.0.0.1:7411`.
     pub addresses: Vec<String>,
-    /// The file with the token of a server on this machine, where that is not found by itself: the server
-    /// is another user's, or its port is forwarded. It is read for each connection.
+    /// The file that contains the access token of a server on this machine. It is read for each
+    /// connection.
+    ///
+    /// By default the token is found automatically. Set this if the server runs as another user or
+    /// its port is forwarded.
     pub token_file: Option<PathBuf>,
-    /// How long a connection may take before the server counts as not running.
+    /// How long connecting to a metadata server may take before the server is considered down.
+    /// Default: 2.5 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub connect_timeout: Duration,
-    /// How long a request to the metadata service may take, repeats included.
+    /// The timeout for a request to the metadata service, including retries. Default: 30 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub request_timeout: Duration,
-    /// Time without renewal after which the session, and with it every lease, is over.
+    /// How long the client's session, and with it all of its leases, stays valid without being
+    /// renewed. At least 1 s. Default: 60 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub session_ttl: Duration,
-    /// Added to the deadline of an unanswered request before it is taken for dead (P5): a store,
-    /// or a proxy before it, may go on with what it has received after its sender has hung up. At
-    /// most 15 minutes.
+    /// How long a store, or a proxy in front of it, may keep executing a request after the client
+    /// has disconnected. A request that got no response is considered expired this long after its
+    /// deadline (P5). At most 15 minutes. Default: 20 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub late_request: Duration,
-    /// How long an operation waits for what others owe on its keys (P2).
+    /// How long an operation waits for pending operations on the same store keys to finish (P2).
+    /// Default: 90 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub pending_wait: Duration,
     /// How long an operation waits for another client's unfinished write before it fails with an
-    /// error for which [`FsError::is_busy`] is true. `None` uses `pending_wait`, as do waits for
-    /// effects and for this client's own writes.
+    /// error for which [`FsError::is_busy`] is true. The default, `None`, uses `pending_wait`, as
+    /// do waits for effects and for this client's own writes.
     #[serde(with = "optional_duration", skip_serializing_if = "Option::is_none")]
     pub busy_timeout: Option<Duration>,
-    /// How long a write, mkdir, rename or delete keeps retrying after the store starts to fail
-    /// with timeouts, connection errors or 5xx responses. `None` fails after three attempts.
+    /// How long a write, mkdir, rename or delete keeps retrying after the store starts to fail with
+    /// timeouts, connection errors or 5xx responses. The default, `None`, fails after three
+    /// attempts.
     #[serde(with = "optional_duration", skip_serializing_if = "Option::is_none")]
     pub store_timeout: Option<Duration>,
-    /// Blocks of a node on this host.
+    /// Settings for accessing a block node on the same host.
     pub local: LocalConfig,
-    /// Reading.
+    /// Settings for reads and the block cache.
     pub read: ReadConfig,
-    /// Writing.
+    /// Settings for writes.
     pub write: WriteConfig,
-    /// Looking at the under file system.
+    /// Settings for syncing metadata from stores.
     pub sync: SyncConfig,
-    /// Reaching it.
+    /// This client's overrides of store endpoints and credentials.
     pub ufs: UfsConfig,
 }
 
@@ -85,115 +95,137 @@ mod optional_duration {
     }
 }
 
-/// Blocks of a node on this host: read by their descriptors, which the node passes, instead
-/// of through a socket.
+/// Settings for reading from a block node on the same host. Such a node shares the file descriptors
+/// of its blocks, so that their data does not go through a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LocalConfig {
-    /// Ask for descriptors at all.
+    /// Whether to request file descriptors from a block node on this host. Default: `true`.
     pub enabled: bool,
-    /// Descriptors of files that are kept; a process may have 1024 of all kinds unless its
-    /// limit was raised. Blocks in memory are mapped and keep none.
+    /// The maximum number of block file descriptors to keep open. At most 4096. Default: 256.
+    ///
+    /// A process may have 1024 open descriptors in total unless its limit was raised. Blocks in the
+    /// node's memory tier are memory-mapped and do not keep a descriptor open.
     pub descriptors: usize,
-    /// Bytes of the blocks that are kept by descriptor or mapped: their node keeps as much.
+    /// The maximum total size of the blocks that the client keeps open or memory-mapped. The node
+    /// cannot free their space while the client holds them. Default: 1 GiB.
     pub bytes: ByteSize,
 }
 
-/// Which cached bytes are compared with their checksum by the client.
+/// Selects which cached data the client verifies against its checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verify {
-    /// Those that came through a socket. A node on this host passes what it has verified.
+    /// Verifies data that was received over a socket. A node on this host verifies a block itself
+    /// before it shares the descriptor. This is the default.
     #[default]
     Sockets,
-    /// All, so that no descriptors are asked for.
+    /// Verifies all cached data. This disables reads through shared file descriptors.
     Always,
 }
 
-/// Settings of readers.
+/// Settings for reads and for the client's use of the block cache.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ReadConfig {
-    /// Grid of small cold reads: what one of them costs at most (R6).
+    /// The size and alignment of the range that a small random read fetches from the store on a
+    /// cache miss (R6). Must be a power of two. Default: 256 KiB.
     pub min_fetch: ByteSize,
-    /// A cold sequential read of an object up to this is one request (R6).
+    /// The largest object that an uncached sequential read fetches from the store with a single
+    /// request (R6). Default: 16 MiB.
     pub whole_object: ByteSize,
-    /// Bytes of one request of a large cold read.
+    /// The size of each store request of a large uncached read. At least 64 KiB. Default: 8 MiB.
     pub part: ByteSize,
-    /// Requests of one large cold read in flight.
+    /// The maximum number of concurrent store requests of one large uncached read. At least 1.
+    /// Default: 8.
     pub parallel: usize,
-    /// How far ahead of its reader one handle reads at most.
+    /// The maximum read-ahead of one open file. Default: 64 MiB.
     pub prefetch_max: ByteSize,
-    /// Bytes that all readers of a client buffer together.
+    /// The total buffer memory that all readers of the client share. Must be at least
+    /// `whole_object` and at least `part`. Default: 128 MiB.
     pub buffer: ByteSize,
-    /// Bytes on their way to block nodes in the background; more are dropped, counted.
+    /// The maximum amount of data in flight to block nodes for background cache fills. Fills beyond
+    /// this are dropped and counted. Default: 32 MiB.
     pub fill_buffer: ByteSize,
-    /// How long closing waits for blocks that are on their way to block nodes.
+    /// How long closing the client waits for cache fills that are still in flight. Default: 5 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub fill_linger: Duration,
-    /// How long a block node may take before the under file system is asked instead.
+    /// The timeout for a request to a block node, after which the read falls back to the store.
+    /// Default: 2 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub node_timeout: Duration,
-    /// How long a reader waits for the next byte that another client brings to a block node,
-    /// before it asks the under file system itself; `0` never waits, so that of several
-    /// readers of the same cold bytes each asks for itself.
+    /// How long a reader waits for the next byte of a range that another client is fetching into
+    /// the cache, before it reads from the store itself. With `0` it never waits, so concurrent
+    /// readers of the same uncached range each send their own request. Default: 5 s.
     #[serde(with = "arustio_types::unit::duration")]
     pub fill_wait: Duration,
-    /// Ask block nodes at all.
+    /// Whether to use the block cache. If `false`, reads go directly to the store. Default: `true`.
     pub cache: bool,
-    /// Block nodes that each block is given to, 1 to 8: more survive the loss of one, and
-    /// take as much more of the cache. Readers should agree on it.
+    /// The number of block nodes that cache each block, from 1 to 8. With more than one, cached
+    /// data survives the loss of a node but takes proportionally more space. All clients should use
+    /// the same value. Default: 1.
     pub replicas: usize,
-    /// Ask elsewhere, too, when a block node is later than it usually is; at most 2 of 100
-    /// requests are made twice.
+    /// Whether to use hedged reads: if a block node responds more slowly than usual, also request
+    /// the data from another source. At most 2% of requests are duplicated. Default: `true`.
     pub hedge: bool,
-    /// What is compared with its checksum.
+    /// Which cached data the client verifies against its checksum. Default: `sockets`.
     pub verify: Verify,
 }
 
-/// Settings of writers.
+/// Settings for writes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WriteConfig {
-    /// Largest single PUT, and the size of a part beyond it.
+    /// The largest file that is uploaded with a single `PUT`, and the part size for multipart
+    /// uploads of larger files. At least 5 MiB. Default: 8 MiB.
     pub part: ByteSize,
-    /// Parts of one writer in flight.
+    /// The maximum number of parts that one writer uploads concurrently. At least 1. Default: 8.
     pub parallel: usize,
-    /// Bytes that one writer buffers (W5).
+    /// The maximum amount of data that one writer buffers (W5). Must be at least `part`. Default:
+    /// 64 MiB.
     pub buffer: ByteSize,
-    /// Bytes of parts that all writers together have on their way to one store; `buffer` at least.
+    /// The maximum total size of the parts that all writers of the client have in flight to one
+    /// store. A value below `buffer` is treated as `buffer`. Default: 96 MiB.
     pub in_flight: ByteSize,
 }
 
-/// Settings of looking at the under file system.
+/// Settings for syncs, which refresh the namespace's metadata from a store.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SyncConfig {
-    /// How often one command may ask for the same proof before it gives up (L3).
+    /// How many times one operation may sync the same path because the metadata service requires a
+    /// fresh sync, before the operation fails (L3). Default: 8.
     pub max_rounds: usize,
-    /// Listings that a recursive look has under way at a time.
+    /// The maximum number of concurrent store listings in a recursive sync. At least 1. Default: 8.
     pub parallel: usize,
-    /// A store that answers sooner than this is asked for a tree with one listing.
+    /// The round-trip time from which a store counts as high-latency. A recursive sync of a faster
+    /// store uses a single listing instead of several concurrent ones. Default: 10 ms.
     #[serde(with = "arustio_types::unit::duration")]
     pub distant: Duration,
 }
 
-/// How this client reaches the stores of mounts.
+/// Per-client overrides of the endpoints and credentials that are used to access stores.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct UfsConfig {
-    /// Endpoints of mounts, and where this client reaches them instead: a mount holds the
-    /// address that most of its clients use, and some see the store under another one. Whole
-    /// URLs are compared, without a slash at their end; what the mount holds stays as it is.
+    /// Maps a mount's endpoint URL to the URL that this client uses instead. Default: empty.
+    ///
+    /// A mount records the address that most clients use, but some clients reach the store under
+    /// another one. Whole URLs are compared, ignoring trailing slashes. The mount itself is not
+    /// changed.
     pub endpoint_map: BTreeMap<String, String>,
-    /// Who asks a store, `s3://BUCKET`, where that is not whoever runs this client: variables as
-    /// the AWS tools have them, such as `AWS_PROFILE`. A mount cannot say it, since whoever
-    /// opened it would show his own credentials and files to the store of a stranger.
+    /// AWS environment variables, such as `AWS_PROFILE`, that select the credentials for one
+    /// bucket. The key is `s3://BUCKET`, and the variables override the client's environment.
+    /// Default: empty.
+    ///
+    /// These cannot be mount options, because a mount could then make every client that opens it
+    /// send its own credentials and files to an untrusted store.
     pub environment: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-/// Variables that a store may have for itself. Secrets belong into the files that they name.
-const OF_A_STORE: [&str; 8] = [
+/// The variables that `ufs.environment` may set for a bucket. None of them holds a secret: secrets
+/// belong in the files that they refer to.
+const PER_STORE_VARIABLES: [&str; 8] = [
     "AWS_CONFIG_FILE",
     "AWS_CONTAINER_CREDENTIALS_FULL_URI",
     "AWS_ENDPOINT_URL_STS",
@@ -205,37 +237,39 @@ const OF_A_STORE: [&str; 8] = [
 ];
 
 impl UfsConfig {
-    /// Where this client reaches an endpoint, if not under its own address.
-    pub(crate) fn reached_at(&self, endpoint: &str) -> Option<&str> {
+    /// Returns the replacement for `endpoint` from `endpoint_map`, or `None` if it is not mapped.
+    pub(crate) fn mapped_endpoint(&self, endpoint: &str) -> Option<&str> {
         let endpoint = endpoint.trim_end_matches('/');
         let mut pairs = self.endpoint_map.iter();
-        let found = pairs.find(|(from, _)| from.trim_end_matches('/') == endpoint);
-        found.map(|(_, to)| to.trim_end_matches('/'))
+        let response = pairs.find(|(from, _)| from.trim_end_matches('/') == endpoint);
+        response.map(|(_, to)| to.trim_end_matches('/'))
     }
 
-    /// Variables of one store alone.
+    /// Returns the environment variables that are configured for the bucket of `store`, if any.
     pub(crate) fn environment_of(&self, store: &UfsUri) -> Option<&BTreeMap<String, String>> {
-        let same = |name: &str| {
-            let named = UfsUri::parse(name);
-            named.is_ok_and(|named| {
-                (named.scheme(), named.authority()) == (store.scheme(), store.authority())
+        let is_same_bucket = |name: &str| {
+            let parsed = UfsUri::parse(name);
+            parsed.is_ok_and(|parsed| {
+                (parsed.scheme(), parsed.authority()) == (store.scheme(), store.authority())
             })
         };
         let mut stores = self.environment.iter();
-        stores.find(|(name, _)| same(name)).map(|(_, own)| own)
+        stores
+            .find(|(name, _)| is_same_bucket(name))
+            .map(|(_, variables)| variables)
     }
 
     fn check(&self) -> Result<()> {
-        for (store, own) in &self.environment {
-            check_environment(store, own)
-                .map_err(|why| invalid(format!("ufs.environment.{store:?}: {why}")))?;
+        for (store, variables) in &self.environment {
+            check_environment(store, variables)
+                .map_err(|reason| invalid(format!("ufs.environment.{store:?}: {reason}")))?;
         }
         let mut urls = self.endpoint_map.iter().flat_map(|(from, to)| [from, to]);
-        let Some(odd) = urls.find(|url| !is_http_url(url)) else {
+        let Some(invalid_url) = urls.find(|url| !is_http_url(url)) else {
             return Ok(());
         };
         Err(invalid(format!(
-            "ufs.endpoint_map: {odd:?} is not an endpoint: expected http://HOST:PORT or https://HOST"
+            "ufs.endpoint_map: {invalid_url:?} is not an endpoint: expected http://HOST:PORT or https://HOST"
         )))
     }
 }
@@ -244,19 +278,22 @@ fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(arustio_types::ErrorKind::InvalidArgument, message)
 }
 
-fn check_environment(store: &str, own: &BTreeMap<String, String>) -> Result<(), String> {
+fn check_environment(store: &str, variables: &BTreeMap<String, String>) -> Result<(), String> {
     let uri = UfsUri::parse(store).map_err(|error| error.to_string())?;
     if uri.scheme() != Scheme::S3 || !uri.path().is_empty() {
         return Err("expected a bucket, s3://BUCKET".to_owned());
     }
-    if let Some(odd) = own.keys().find(|name| !OF_A_STORE.contains(&name.as_str())) {
-        let known = OF_A_STORE.join(", ");
+    if let Some(unsupported) = variables
+        .keys()
+        .find(|name| !PER_STORE_VARIABLES.contains(&name.as_str()))
+    {
+        let allowed = PER_STORE_VARIABLES.join(", ");
         return Err(format!(
-            "{odd} cannot be set for one store; these can: {known}"
+            "{unsupported} cannot be set for one store; these can: {allowed}"
         ));
     }
-    let role = own.contains_key("AWS_ROLE_ARN");
-    if role && !own.contains_key("AWS_WEB_IDENTITY_TOKEN_FILE") {
+    let role = variables.contains_key("AWS_ROLE_ARN");
+    if role && !variables.contains_key("AWS_WEB_IDENTITY_TOKEN_FILE") {
         return Err(
             "a role is assumed with AWS_WEB_IDENTITY_TOKEN_FILE; without one mount with \
                     the temporary keys of the role: access_key_id, secret_access_key and \
@@ -267,7 +304,7 @@ fn check_environment(store: &str, own: &BTreeMap<String, String>) -> Result<(), 
     Ok(())
 }
 
-/// Something that a store can be asked at.
+/// Returns whether `url` is an `http://` or `https://` URL with a host and no spaces.
 fn is_http_url(url: &str) -> bool {
     let rest = url
         .strip_prefix("http://")
@@ -348,42 +385,45 @@ impl Default for SyncConfig {
     }
 }
 
-/// Most descriptors that are kept; a process has to be allowed to have them.
-const MOST_DESCRIPTORS: usize = 4096;
+/// The upper bound for `local.descriptors`, which has to fit within the process's open file limit.
+const MAX_DESCRIPTORS: usize = 4096;
 
-/// Most nodes that a block is given to: each costs as much as the first.
-const MOST_REPLICAS: usize = 8;
+/// The upper bound for `read.replicas`. Each replica takes as much cache space as the first.
+const MAX_REPLICAS: usize = 8;
 
 impl ClientConfig {
-    /// Checks every value against the others.
+    /// Checks that every setting is in range and consistent with the others.
+    ///
+    /// # Errors
+    /// Returns `InvalidArgument` with a message that names the first invalid setting.
     pub fn validate(&self) -> Result<()> {
-        let refuse = |message: &str| Err(invalid(message));
+        let reject = |message: &str| Err(invalid(message));
         if self.session_ttl < Duration::from_secs(1) {
-            return refuse("session_ttl must be at least 1s");
+            return reject("session_ttl must be at least 1s");
         }
-        if self.late_request > LONGEST_LATE {
-            return refuse("late_request must be at most 15m: S3 refuses what is dated earlier");
+        if self.late_request > MAX_LATE_REQUEST {
+            return reject("late_request must be at most 15m: S3 refuses what is dated earlier");
         }
         if !self.read.min_fetch.get().is_power_of_two() {
-            return refuse("read.min_fetch must be a power of two");
+            return reject("read.min_fetch must be a power of two");
         }
         if self.read.part.get() < 1 << 16 || self.write.part.get() < 5 << 20 {
-            return refuse("read.part must be at least 64KiB and write.part at least 5MiB");
+            return reject("read.part must be at least 64KiB and write.part at least 5MiB");
         }
         if self.read.parallel == 0 || self.write.parallel == 0 || self.sync.parallel == 0 {
-            return refuse("read.parallel, write.parallel and sync.parallel must be at least 1");
+            return reject("read.parallel, write.parallel and sync.parallel must be at least 1");
         }
-        if !(1..=MOST_REPLICAS).contains(&self.read.replicas) {
-            return refuse("read.replicas must be from 1 to 8");
+        if !(1..=MAX_REPLICAS).contains(&self.read.replicas) {
+            return reject("read.replicas must be from 1 to 8");
         }
-        if self.local.descriptors > MOST_DESCRIPTORS {
-            return refuse("local.descriptors must be at most 4096");
+        if self.local.descriptors > MAX_DESCRIPTORS {
+            return reject("local.descriptors must be at most 4096");
         }
         if self.write.buffer < self.write.part {
-            return refuse("write.buffer must hold at least one write.part");
+            return reject("write.buffer must hold at least one write.part");
         }
         if self.read.buffer < self.read.whole_object || self.read.buffer < self.read.part {
-            return refuse("read.buffer must hold read.whole_object and read.part");
+            return reject("read.buffer must hold read.whole_object and read.part");
         }
         self.ufs.check()
     }
@@ -401,42 +441,48 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_mapped_whole_and_a_slash_at_its_end_counts_for_nothing() {
+    fn endpoint_map_matches_whole_urls_and_ignores_trailing_slashes() {
         let config = mapped("http://minio:9000/", "http://localhost:9000/");
-        let reached = |endpoint| config.ufs.reached_at(endpoint);
-        assert_eq!(reached("http://minio:9000"), Some("http://localhost:9000"));
-        assert_eq!(reached("http://minio:9000/"), Some("http://localhost:9000"));
-        assert_eq!(reached("http://minio:90001"), None);
-        assert_eq!(reached("http://minio"), None);
-        assert_eq!(reached("https://minio:9000"), None);
+        let mapped_to = |endpoint| config.ufs.mapped_endpoint(endpoint);
+        assert_eq!(
+            mapped_to("http://minio:9000"),
+            Some("http://localhost:9000")
+        );
+        assert_eq!(
+            mapped_to("http://minio:9000/"),
+            Some("http://localhost:9000")
+        );
+        assert_eq!(mapped_to("http://minio:90001"), None);
+        assert_eq!(mapped_to("http://minio"), None);
+        assert_eq!(mapped_to("https://minio:9000"), None);
     }
 
     #[test]
-    fn a_store_has_variables_of_its_own_where_they_make_sense() {
-        let with = |store: &str, names: &[&str]| {
+    fn per_store_environment_matches_by_bucket_and_is_validated() {
+        let config_with = |store: &str, names: &[&str]| {
             let mut config = ClientConfig::default();
-            let own = names
+            let variables = names
                 .iter()
                 .map(|name| ((*name).to_owned(), "x".to_owned()));
             let stores = &mut config.ufs.environment;
-            stores.insert(store.to_owned(), own.collect());
+            stores.insert(store.to_owned(), variables.collect());
             config
         };
-        let config = with("s3a://b", &["AWS_PROFILE"]);
-        let own = |uri| config.ufs.environment_of(&UfsUri::parse(uri).unwrap());
-        assert!(own("s3://b/p").is_some() && own("s3://c").is_none());
-        let refusal = |store: &str, names: &[&str]| {
-            let refused = with(store, names).validate().unwrap_err();
-            refused.to_string()
+        let config = config_with("s3a://b", &["AWS_PROFILE"]);
+        let variables = |uri| config.ufs.environment_of(&UfsUri::parse(uri).unwrap());
+        assert!(variables("s3://b/p").is_some() && variables("s3://c").is_none());
+        let error_message = |store: &str, names: &[&str]| {
+            let error = config_with(store, names).validate().unwrap_err();
+            error.to_string()
         };
-        assert!(refusal("s3://b", &["AWS_SECRET_ACCESS_KEY"]).contains("these can"));
-        assert!(refusal("s3://b", &["AWS_ROLE_ARN"]).contains("temporary keys"));
-        assert!(refusal("s3://b/p", &["AWS_PROFILE"]).contains("s3://BUCKET"));
+        assert!(error_message("s3://b", &["AWS_SECRET_ACCESS_KEY"]).contains("these can"));
+        assert!(error_message("s3://b", &["AWS_ROLE_ARN"]).contains("temporary keys"));
+        assert!(error_message("s3://b/p", &["AWS_PROFILE"]).contains("s3://BUCKET"));
         assert!(config.validate().is_ok());
     }
 
     #[test]
-    fn what_is_no_endpoint_is_refused_with_its_name() {
+    fn invalid_endpoint_is_rejected_with_the_setting_name() {
         let good = mapped("http://minio:9000", "https://s3.example");
         assert!(good.validate().is_ok());
         for (from, to) in [

@@ -1,9 +1,9 @@
-//! The public error: what was attempted, on which path, what stood in the way.
+//! The error type of this crate, which records the operation, its path and the cause of the
+//! failure.
 //!
-//! Programs decide by [`FsError::kind`], people read the one line of `Display`. A
-//! struct and not an enum, because the causes come from three vocabularies (refusals
-//! of the metadata service, the under file system, the transport) and a caller never
-//! needs to tell those apart. No field ever holds a secret.
+//! Programs should match on [`FsError::kind`]; `Display` gives a one-line message for people. The
+//! error is a struct rather than an enum because callers never need to distinguish its three
+//! sources: the metadata service, the store and the transport. It never contains a secret.
 
 use std::error::Error;
 use std::fmt;
@@ -13,10 +13,13 @@ use arustio_types::meta::{Guard, Rejection};
 use arustio_types::{Classify, ErrorKind, FsPath, InvalidPath};
 use arustio_ufs::UfsError;
 
-/// Results of this crate.
+/// A `Result` whose error type defaults to [`FsError`].
 pub type Result<T, E = FsError> = std::result::Result<T, E>;
 
-/// A failed operation. Cheap to clone; one line as `Display`.
+/// The error of a failed file system operation.
+///
+/// Use [`kind`](Self::kind) to decide how to handle it. It is cheap to clone, and is displayed as
+/// one line, such as `cannot open /data/f: no such file or directory`.
 #[derive(Debug, Clone)]
 pub struct FsError(Box<Inner>);
 
@@ -33,7 +36,8 @@ struct Inner {
 }
 
 impl FsError {
-    /// A failure that is about no path, of no operation yet.
+    /// Creates an error with no path and no operation. Add them with [`at`](Self::at) and
+    /// [`during`](Self::during).
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
         Self(Box::new(Inner {
             kind,
@@ -46,26 +50,27 @@ impl FsError {
         }))
     }
 
-    /// Creates the `Conflict` of a wait for pending work that timed out.
+    /// Creates the `Conflict` error for a wait for a pending operation that timed out.
+    /// [`is_busy`](Self::is_busy) returns `true` for it.
     pub fn busy(message: impl Into<String>) -> Self {
         let mut error = Self::new(ErrorKind::Conflict, message);
         error.0.busy = true;
         error
     }
 
-    /// A failure on a path.
+    /// Creates an error about `path`.
     pub fn on(kind: ErrorKind, path: &FsPath, message: impl Into<String>) -> Self {
         Self::new(kind, message).at(path)
     }
 
-    /// A refusal of the metadata service.
-    pub fn refused(refusal: Rejection) -> Self {
-        let mut error = Self::new(refusal.kind, refusal.message);
-        error.0.path = refusal.path.map(|path| path.to_string());
+    /// Converts a rejection by the metadata service, keeping its kind, message and path.
+    pub fn from_rejection(rejection: Rejection) -> Self {
+        let mut error = Self::new(rejection.kind, rejection.message);
+        error.0.path = rejection.path.map(|path| path.to_string());
         error
     }
 
-    /// Any classified error, with its own text as the message.
+    /// Wraps `cause` as the error's source, and uses its kind and its `Display` text.
     pub fn caused_by<E: Classify + Send + Sync + 'static>(cause: E) -> Self {
         let mut error = Self::new(cause.kind(), cause.to_string());
         error.0.source = Some(Arc::new(cause));
@@ -85,7 +90,7 @@ impl FsError {
         error
     }
 
-    /// Names the operation, unless one is named already; a verb such as `open`.
+    /// Sets the operation, a verb such as `open`, unless the error already has one.
     #[must_use]
     pub fn during(mut self, operation: &'static str) -> Self {
         if self.0.operation.is_empty() {
@@ -94,26 +99,28 @@ impl FsError {
         self
     }
 
-    /// Names the operation that somebody asked for, in place of the step of it that failed.
+    /// Replaces the operation, so that the error names what the user requested instead of the
+    /// internal step that failed.
     #[must_use]
     pub fn as_part_of(mut self, operation: &'static str) -> Self {
         self.0.operation = operation;
         self
     }
 
-    /// Names the path, unless one is named already.
+    /// Sets the path, unless the error already has one.
     #[must_use]
     pub fn at(self, path: &FsPath) -> Self {
         self.at_text(path.as_str())
     }
 
-    /// Names what the failure is about, unless something is named already.
+    /// Sets the path to arbitrary text, such as a URI or a local path, unless the error already has
+    /// one.
     #[must_use]
-    pub fn at_text(mut self, what: &str) -> Self {
-        // A name that is empty is seen only in quotation marks.
-        let what = if what.is_empty() { "\"\"" } else { what };
+    pub fn at_text(mut self, subject: &str) -> Self {
+        // Quote an empty subject, which would otherwise be invisible in the message.
+        let subject = if subject.is_empty() { "\"\"" } else { subject };
         if self.0.path.is_none() {
-            self.0.path = Some(what.to_owned());
+            self.0.path = Some(subject.to_owned());
         }
         self
     }
@@ -136,7 +143,7 @@ impl FsError {
         Self::new(ErrorKind::Moved, message)
     }
 
-    /// What the caller should do.
+    /// Returns the kind of the error, which determines how the caller should handle it.
     pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
@@ -175,22 +182,23 @@ impl FsError {
         )
     }
 
-    /// The verb, such as `open`; empty where none was named.
+    /// Returns the operation that failed, a verb such as `open`, or an empty string if none was
+    /// set.
     pub fn operation(&self) -> &'static str {
         self.0.operation
     }
 
-    /// The path, or whatever else the operation was about.
+    /// Returns the path or other subject (such as a URI) of the failed operation, if one was set.
     pub fn path(&self) -> Option<&str> {
         self.0.path.as_deref()
     }
 
-    /// What stood in the way and what to do, without operation and path.
+    /// Returns the cause of the failure and any suggested fix, without the operation and the path.
     pub fn message(&self) -> &str {
         &self.0.message
     }
 
-    /// The exit code of a command that ends with this.
+    /// Returns the exit code that the CLI uses for this kind of error.
     pub fn exit_code(&self) -> u8 {
         self.0.kind.exit_code()
     }
@@ -232,7 +240,8 @@ impl From<InvalidPath> for FsError {
     }
 }
 
-/// Lets `AsyncRead` and `AsyncWrite` adapters carry the error through.
+/// Converts the error to an I/O error of the closest kind, for the `AsyncRead` and `AsyncWrite`
+/// adapters. The original is kept as the inner error.
 impl From<FsError> for std::io::Error {
     fn from(error: FsError) -> Self {
         use std::io::ErrorKind as Io;
@@ -259,7 +268,7 @@ impl From<FsError> for std::io::Error {
     }
 }
 
-/// The error of a name that is not there.
+/// Returns the `NotFound` error for a path that does not exist.
 pub(crate) fn not_found(path: &FsPath) -> FsError {
     FsError::on(ErrorKind::NotFound, path, "no such file or directory")
 }
@@ -269,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_says_what_was_attempted_on_what_and_why() {
+    fn display_shows_operation_path_and_cause_on_one_line() {
         let path = FsPath::new("/data/f").unwrap();
         let error = FsError::on(ErrorKind::NotFound, &path, "no such file or directory")
             .during("open")

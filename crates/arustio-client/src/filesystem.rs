@@ -1,4 +1,7 @@
-//! The real file system: every operation named, everything else in the parts.
+//! [`ArustioFileSystem`], the implementation of [`FileSystem`] for a cluster.
+//!
+//! Each method delegates to the namespace, read or write component and adds the operation name and
+//! path to its errors.
 
 use std::sync::Arc;
 
@@ -26,10 +29,13 @@ use crate::namespace::{Knowledge, NamespaceOps};
 use crate::read::{ReadPath, load};
 use crate::write::WritePath;
 
-/// Files that nodes are asked about at a time.
-const TOGETHER: usize = 256;
+/// The maximum number of files per cache usage query to the block nodes in `free`.
+const MAX_FILES_PER_BATCH: usize = 256;
 
-/// A client of an Arustio cluster. Cheap to clone; all clones are one client.
+/// A client of an Arustio cluster. Its operations are the methods of the [`FileSystem`] trait.
+///
+/// Create one with [`connect`](crate::connect) or a [`Builder`](crate::Builder). It is cheap to
+/// clone, and all clones share the same session and connections.
 #[derive(Debug, Clone)]
 pub struct ArustioFileSystem {
     pub(crate) namespace: Arc<NamespaceOps>,
@@ -38,9 +44,15 @@ pub struct ArustioFileSystem {
 }
 
 impl ArustioFileSystem {
-    /// Looks for work that dead clients left and nobody does any more, and does at most
-    /// `limit` pieces of it. For daemons that do this regularly: `rounds` remembers from
-    /// call to call what is not worth another try yet.
+    /// Takes over and finishes up to `limit` pending operations that dead clients have abandoned,
+    /// and reports the result.
+    ///
+    /// This is meant for daemons that call it periodically. Pass the same `rounds` to every call:
+    /// it tracks which operations are not due for another attempt yet.
+    ///
+    /// # Errors
+    /// Fails if the pending operations cannot be listed. Failures of individual operations are in
+    /// the report.
     pub async fn run_pending(
         &self,
         rounds: &mut PendingRounds,
@@ -49,14 +61,14 @@ impl ArustioFileSystem {
         self.write.effects.run_pending(rounds, limit).await
     }
 
-    /// How often this client asked a metadata server again, since one did not answer, or had to
-    /// find out who leads. Callers see nothing of it but time.
-    pub fn metadata_repeats(&self) -> u64 {
+    /// Returns how many times this client has retried a metadata request, because a server did not
+    /// respond or the leader had to be discovered. Callers notice these retries only as latency.
+    pub fn metadata_retries(&self) -> u64 {
         self.namespace.metadata.repeats()
     }
 
-    /// How often block nodes were asked by all readers of this client together, and how
-    /// often somebody else as well. For whoever exports metrics.
+    /// Returns the counters of block node requests and hedged reads, summed over all readers of
+    /// this client. They are meant to be exported as metrics.
     pub fn hedge_stats(&self) -> HedgeStats {
         self.read.cache.hedges.stats()
     }
@@ -85,8 +97,8 @@ impl FileSystem for ArustioFileSystem {
         options: CreateOptions,
     ) -> Result<FileStatus> {
         self.write.tasks.check_open()?;
-        let made = self.write.symlink(target, path, options).await;
-        made.map_err(|error| error.at(path).during("link"))
+        let created = self.write.symlink(target, path, options).await;
+        created.map_err(|error| error.at(path).during("link"))
     }
 
     async fn read_link(&self, path: &FsPath) -> Result<String> {
@@ -99,12 +111,12 @@ impl FileSystem for ArustioFileSystem {
 
     async fn truncate(&self, path: &FsPath, length: u64) -> Result<()> {
         self.write.tasks.check_open()?;
-        let refused = self.write.truncate(path, length).await;
-        refused.map_err(|error| error.at(path).during("truncate"))
+        let result = self.write.truncate(path, length).await;
+        result.map_err(|error| error.at(path).during("truncate"))
     }
 
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {
-        let knowledge = if options.refresh {
+        let freshness = if options.refresh {
             Knowledge::Now
         } else if options.stale_ok {
             Knowledge::Stale
@@ -113,8 +125,8 @@ impl FileSystem for ArustioFileSystem {
         };
         let (namespace, guards) = (&self.namespace, &options.guards);
         let status = match options.resolve_link {
-            true => namespace.stat_resolved(path, knowledge, guards).await,
-            false => namespace.stat_guarded(path, knowledge, guards).await,
+            true => namespace.stat_resolved(path, freshness, guards).await,
+            false => namespace.stat_guarded(path, freshness, guards).await,
         };
         status.map_err(|error| error.at(path).during("stat"))
     }
@@ -131,12 +143,12 @@ impl FileSystem for ArustioFileSystem {
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus> {
         self.write.tasks.check_open()?;
         let (namespace, dir) = (Arc::clone(&self.namespace), path.clone());
-        let making = async move {
+        let task = async move {
             let mkdir = || namespace.mkdir(&dir, options.clone());
             namespace.effects.store_retry().run(mkdir).await
         };
-        let made = self.write.tasks.to_the_end(making).await;
-        made.map_err(|error| error.at(path).during("make directory"))
+        let created = self.write.tasks.run_to_completion(task).await;
+        created.map_err(|error| error.at(path).during("make directory"))
     }
 
     async fn rename(
@@ -147,22 +159,22 @@ impl FileSystem for ArustioFileSystem {
     ) -> Result<RenameSummary> {
         self.write.tasks.check_open()?;
         let (namespace, old, new) = (Arc::clone(&self.namespace), from.clone(), to.clone());
-        let moving = async move {
+        let task = async move {
             let rename = || namespace.rename(&old, &new, options.clone());
             namespace.effects.store_retry().run(rename).await
         };
-        let moved = self.write.tasks.to_the_end(moving).await;
+        let moved = self.write.tasks.run_to_completion(task).await;
         moved.map_err(|error| error.at(from).during("move"))
     }
 
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary> {
         self.write.tasks.check_open()?;
         let (namespace, name) = (Arc::clone(&self.namespace), path.clone());
-        let removing = async move {
+        let task = async move {
             let delete = || namespace.delete(&name, options.clone());
             namespace.effects.store_retry().run(delete).await
         };
-        let removed = self.write.tasks.to_the_end(removing).await;
+        let removed = self.write.tasks.run_to_completion(task).await;
         removed.map_err(|error| error.at(path).during("remove"))
     }
 
@@ -229,22 +241,25 @@ impl FileSystem for ArustioFileSystem {
     }
 
     fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>> {
-        let of = path.clone();
+        let root = path.clone();
         Arc::clone(&self.namespace.ufs_sync)
             .sync_report(path.clone())
-            .map_err(move |error| error.at(&of).during("report on"))
+            .map_err(move |error| error.at(&root).during("report on"))
             .boxed()
     }
 
     async fn pending(&self) -> Result<Vec<PendingItem>> {
         let items = self.write.effects.pending_items().await;
         let items = items.map_err(|error| error.during("list what is pending"))?;
-        Ok(items.into_iter().map(|owed| owed.item).collect())
+        Ok(items
+            .into_iter()
+            .map(|pending_op| pending_op.item)
+            .collect())
     }
 
     async fn settle_pending(&self) -> Result<PendingReport> {
-        let settled = self.write.effects.settle_pending().await;
-        settled.map_err(|error| error.during("settle what is pending"))
+        let report = self.write.effects.settle_pending().await;
+        report.map_err(|error| error.during("settle what is pending"))
     }
 
     async fn dismiss_lost_files(&self, lost: &[PendingItem]) -> Result<()> {
@@ -272,11 +287,11 @@ impl FileSystem for ArustioFileSystem {
     }
 
     async fn location(&self, path: &FsPath) -> Result<FileLocation> {
-        let found = async {
+        let lookup = async {
             let status = self.namespace.stat(path, Knowledge::Fresh).await?;
             self.read.cache.location(status).await
         };
-        found
+        lookup
             .await
             .map_err(|error| error.at(path).during("find the blocks of"))
     }
@@ -295,12 +310,12 @@ impl FileSystem for ArustioFileSystem {
     }
 
     async fn close(&self) -> Result<()> {
-        self.write.tasks.finish_owed().await;
+        self.write.tasks.wait_for_required().await;
         self.write.tasks.stop(self.read.config.fill_linger).await;
         self.write.sessions.close().await;
         self.read
             .mounts
-            .tally
+            .usage_counters
             .tell_last(&*self.namespace.metadata)
             .await;
         Ok(())
@@ -310,23 +325,23 @@ impl FileSystem for ArustioFileSystem {
 impl ArustioFileSystem {
     async fn free_blocks(&self, path: &FsPath) -> Result<FreeSummary> {
         let status = self.namespace.stat(path, Knowledge::Fresh).await?;
-        let everything = ListOptions {
+        let recursive = ListOptions {
             recursive: true,
             ..ListOptions::default()
         };
         let mut summary = FreeSummary::default();
         let mut entries = self
             .namespace
-            .list(path.clone(), everything)
-            .ready_chunks(TOGETHER);
-        while let Some(some) = entries.next().await {
-            let some = some.into_iter().collect::<Result<Vec<_>>>()?;
-            let files: Vec<FileStatus> = some.into_iter().filter(|e| !e.is_dir()).collect();
+            .list(path.clone(), recursive)
+            .ready_chunks(MAX_FILES_PER_BATCH);
+        while let Some(batch) = entries.next().await {
+            let batch = batch.into_iter().collect::<Result<Vec<_>>>()?;
+            let files: Vec<FileStatus> = batch.into_iter().filter(|e| !e.is_dir()).collect();
             summary.files += files.len() as u64;
             let cached = self.read.cache.cached_bytes(&files).await;
             summary.bytes += cached.into_iter().flatten().sum::<u64>();
             if !status.mount_point {
-                self.forget_all(&files, &mut summary).await;
+                self.evict_files(&files, &mut summary).await;
             }
         }
         if let Some(mount) = status.mount.filter(|_| status.mount_point) {
@@ -335,7 +350,7 @@ impl ArustioFileSystem {
         Ok(summary)
     }
 
-    async fn forget_all(&self, files: &[FileStatus], summary: &mut FreeSummary) {
+    async fn evict_files(&self, files: &[FileStatus], summary: &mut FreeSummary) {
         for content in files.iter().filter_map(FileStatus::content_id) {
             let removed = self.read.cache.remove(BlockSelector::Content(content));
             summary.unreachable = summary.unreachable.max(removed.await);

@@ -1,11 +1,12 @@
-//! The file system as its users see it.
+//! The [`FileSystem`] trait with its readers, writers, options and results.
 //!
-//! [`FileSystem`] is what the command line, programs and the reference model of the
-//! tests share. It deliberately has no handles table, no working directory and no
-//! locks: a path is checked once, as an [`FsPath`], and a handle is a value.
+//! The CLI, applications and the tests' reference model all use this trait. It deliberately has no
+//! handle table, no working directory and no locks. Paths are validated once, when an [`FsPath`] is
+//! created, and an open file is an ordinary Rust value.
 //!
-//! Invariant: a [`FileReader`] returns bytes of one content for its whole life (R1); a
-//! [`FileWriter`] shows nothing under its name until it is committed (W1).
+//! A [`FileReader`] returns bytes of a single version of a file for its whole lifetime (R1). Data
+//! written to a [`FileWriter`] is not visible until it is committed (W1). Labels such as (R1) refer
+//! to the guarantees in `docs/semantics.md`.
 
 mod location;
 mod options;
@@ -34,41 +35,55 @@ pub use options::{
 
 use crate::error::Result;
 
-/// A namespace over object stores.
+/// A file system that presents one namespace over object stores.
 ///
 /// # Contract
 ///
-/// *Who calls.* Any task of a tokio runtime, concurrently; shared behind an `Arc`.
+/// *Concurrency.* Any task of a tokio runtime may call the methods, also concurrently. Share the
+/// file system in an `Arc`.
 ///
-/// *Durable and visible.* What returned success is applied, linearizable, and survives
-/// as the write type of the file says. Mutations have settled in the under file system
-/// when they return.
+/// *Durability and visibility.* An operation that returned success has been applied, is
+/// linearizable, and is as durable as the file's write type specifies. A mutation has also been
+/// applied to the store when it returns, unless [`ObjectsMove`] defers that.
 ///
-/// *Errors.* [`FsError::kind`](crate::FsError::kind) says what to do.
-/// [`ErrorKind::Unknown`](arustio_types::ErrorKind::Unknown) means that the outcome
-/// could not be established: look at the path before repeating.
+/// *Errors.* [`FsError::kind`](crate::FsError::kind) determines how to handle an error.
+/// [`ErrorKind::Unknown`](arustio_types::ErrorKind::Unknown) means that the outcome could not be
+/// determined: check the path before retrying.
 ///
 /// *Guards.* A request with [`Guard`]s returns only results, including errors, that were reached
 /// while all of them held. Otherwise it fails with
 /// [`ErrorKind::Moved`](arustio_types::ErrorKind::Moved) and changes nothing. The guards may hold
 /// again by then, so the caller resolves its paths again and retries even if they are unchanged.
 ///
-/// *Retries* of lost replies are inside, under the same request id: callers do not loop.
+/// *Retries.* If a response is lost, the implementation retries with the same request ID. Callers
+/// do not need a retry loop.
 ///
-/// *Dropping a future.* Reads and listings may be dropped freely. A mutation whose
-/// future is dropped may or may not have happened; what it owes is finished by whoever
-/// comes next.
+/// *Cancellation.* Reads and listings can be dropped at any time. If the future of a mutation is
+/// dropped, the mutation may or may not take effect. Any pending store operations that it leaves
+/// are completed later, by this client or by another.
 #[async_trait]
 pub trait FileSystem: Send + Sync + fmt::Debug {
-    /// Opens a file for reading, pinned to one content. The bytes of a symbolic link are its target:
-    /// links are never followed here, neither at the end of a path nor on its way.
+    /// Opens a file for reading. The reader is pinned to one version of the file (R1).
+    ///
+    /// Symbolic links are never followed, in any path component. Reading a link returns its target.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `IsADirectory` if it is a directory.
     async fn open(&self, path: &FsPath, options: OpenOptions) -> Result<Box<dyn FileReader>>;
 
-    /// Opens a name for writing; it appears whole at [`FileWriter::commit`].
+    /// Opens a file for writing. The file appears atomically when [`FileWriter::commit`] is called.
+    ///
+    /// # Errors
+    /// Returns `AlreadyExists` if the file exists and [`CreateOptions::overwrite`] is not set, and
+    /// `ReadOnly` in a read-only mount. A conflict with another writer may be detected only at the
+    /// commit.
     async fn create(&self, path: &FsPath, options: CreateOptions) -> Result<Box<dyn FileWriter>>;
 
-    /// Makes a symbolic link, an entry whose [`FileStatus::target`] is this text. It is kept as it is,
-    /// and need not be there; in everything else a link is a small file.
+    /// Creates a symbolic link at `path` and returns its status.
+    ///
+    /// `target` is stored verbatim as [`FileStatus::target`] and need not exist. In all other
+    /// respects a link behaves like a small file, so this fails in the same cases as
+    /// [`create`](Self::create).
     async fn symlink(
         &self,
         target: &str,
@@ -76,15 +91,26 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         options: CreateOptions,
     ) -> Result<FileStatus>;
 
-    /// Where a symbolic link leads; [`ErrorKind::InvalidArgument`](arustio_types::ErrorKind) for
-    /// everything else.
+    /// Returns the target of a symbolic link.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and
+    /// [`ErrorKind::InvalidArgument`](arustio_types::ErrorKind) if it is not a symbolic link.
     async fn read_link(&self, path: &FsPath) -> Result<String>;
 
-    /// Cuts or extends a file in place. No store can do that: it is refused with
-    /// [`ErrorKind::Unsupported`](arustio_types::ErrorKind::Unsupported) (W6).
+    /// Always fails, because stores cannot truncate or extend a file in place (W6). Rewrite the
+    /// file with [`CreateOptions::overwrite`] instead.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::Unsupported`](arustio_types::ErrorKind::Unsupported) for an existing
+    /// file, `IsADirectory` for a directory, and `NotFound` if the path does not exist.
     async fn truncate(&self, path: &FsPath, length: u64) -> Result<()>;
 
-    /// What stands under a name.
+    /// Returns the status of the file, directory or symbolic link at `path`.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `NotADirectory` if one of its ancestors
+    /// is a file or a link.
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus>;
 
     /// Returns the current status and path of a directory, as [`stat`](Self::stat) would.
@@ -93,14 +119,29 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
     /// unmount, or if the inode is not a directory.
     async fn locate(&self, directory: InodeId) -> Result<FileStatus>;
 
-    /// The entries of a directory in name order, or of everything below it, parents
-    /// first; of a file, itself. An error ends the stream.
+    /// Returns a stream of a directory's entries, sorted by name.
+    ///
+    /// With [`ListOptions::recursive`], the stream includes all descendants, each directory before
+    /// its entries. If `path` is a file, it contains only that file. The stream ends after the
+    /// first error, such as `NotFound` for a path that does not exist.
     fn list(&self, path: &FsPath, options: ListOptions) -> BoxStream<'static, Result<FileStatus>>;
 
-    /// Makes a directory, and its marker in the under file system.
+    /// Creates a directory, along with its marker object in the store, and returns its status.
+    ///
+    /// # Errors
+    /// Returns `AlreadyExists` if the directory exists and [`MkdirOptions::exist_ok`] is not set,
+    /// and `NotFound` if its parent is missing and [`MkdirOptions::parents`] is not set.
     async fn mkdir(&self, path: &FsPath, options: MkdirOptions) -> Result<FileStatus>;
 
-    /// Moves a file or directory inside one mount.
+    /// Renames a file or directory within one mount.
+    ///
+    /// The rename is atomic in the namespace (N4). The objects in the store are moved afterward, as
+    /// selected by [`RenameOptions::objects`].
+    ///
+    /// # Errors
+    /// Returns `NotFound` if `from` does not exist, and `AlreadyExists` if `to` is a file and
+    /// [`RenameOptions::replace`] is not set. Renaming a mount point or across mounts is rejected
+    /// (N7).
     async fn rename(
         &self,
         from: &FsPath,
@@ -108,10 +149,19 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         options: RenameOptions,
     ) -> Result<RenameSummary>;
 
-    /// Removes a name and its objects.
+    /// Deletes a file, link or directory from the namespace, and its objects from the store.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist, and `NotEmpty` if it is a directory with
+    /// entries and [`DeleteOptions::recursive`] is not set. Deleting a mount point, or a tree that
+    /// contains one, is rejected (N7).
     async fn delete(&self, path: &FsPath, options: DeleteOptions) -> Result<DeleteSummary>;
 
-    /// Changes mode, owner, group or modification time.
+    /// Changes the mode, owner, group or modification time of `path`. Attributes that are not set
+    /// in `change` keep their values.
+    ///
+    /// # Errors
+    /// Returns `NotFound` if the path does not exist.
     async fn set_attributes(&self, path: &FsPath, change: AttributeChange) -> Result<()> {
         self.update_attributes(path, change, AttributeChange::default(), Vec::new())
             .await
@@ -129,39 +179,60 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         guards: Vec<Guard>,
     ) -> Result<FileStatus>;
 
-    /// Mounts an under file system after having tried it.
+    /// Mounts a store at a path of the namespace, after testing access to it and probing its
+    /// capabilities.
+    ///
+    /// Mounting the same URI with the same options again succeeds and sets
+    /// [`MountOutcome::already_mounted`].
+    ///
+    /// # Errors
+    /// Fails if the URI or an option is invalid or the store cannot be accessed. Returns `Conflict`
+    /// if the store overlaps that of another mount and both are writable (N7).
     async fn mount(&self, request: MountRequest) -> Result<MountOutcome>;
 
-    /// Replaces options and credential of a mount.
+    /// Replaces the options and credentials of an existing mount, after testing access to the store
+    /// with them. Secrets that `request` omits keep their values.
     async fn update_mount(&self, request: MountRequest) -> Result<MountOutcome>;
 
-    /// Tries an under file system as a mount would, and mounts nothing.
+    /// Runs the store checks of [`mount`](Self::mount) and returns their results, without mounting
+    /// anything.
     async fn check_mount(&self, request: MountRequest) -> Result<MountCheck>;
 
-    /// Forgets a mount; never touches its objects.
+    /// Removes the mount at `path` from the namespace, together with its metadata and cached
+    /// blocks. The objects in the store are never touched (N8).
+    ///
+    /// # Errors
+    /// Returns `Conflict` if the mount has unfinished writes or pending store operations, unless
+    /// `force` is set. With `force`, they are abandoned and listed in the result.
     async fn unmount(&self, path: &FsPath, force: bool) -> Result<UnmountSummary>;
 
-    /// The mount table, by path.
+    /// Returns all mounts, sorted by path.
     async fn mounts(&self) -> Result<Vec<MountEntry>>;
 
-    /// Settings of a path, its own and with everything inherited.
+    /// Returns the settings of a path: those set on the path itself, and the effective ones
+    /// including inherited values.
     async fn conf(&self, path: &FsPath) -> Result<PathConfView>;
 
-    /// Changes settings of a path; `unset` are canonical keys.
+    /// Changes the settings of a path: applies the values in `set`, and removes the settings whose
+    /// canonical keys are in `unset`.
     async fn set_conf(&self, path: &FsPath, set: PathConf, unset: Vec<String>) -> Result<()>;
 
-    /// Looks at the under file system now, whatever the sync interval says.
+    /// Refreshes the metadata of `path` from the store now, regardless of `sync.interval`, and
+    /// returns counts of the changes found.
     async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary>;
 
-    /// Walks the under file system below a path and names every key that cannot be a
-    /// path (U3). The path need not exist: its directory may have been removed without them.
+    /// Lists the store below `path` and returns a stream of the keys that are not valid paths, and
+    /// so are missing from the namespace (U3).
+    ///
+    /// `path` need not exist, because deleting a directory leaves such keys in the store.
     fn sync_report(&self, path: &FsPath) -> BoxStream<'static, Result<SyncFinding>>;
 
-    /// What is announced or owed, oldest first.
+    /// Returns the unfinished writes, pending store operations and reports of lost files, oldest
+    /// first.
     async fn pending(&self) -> Result<Vec<PendingItem>>;
 
-    /// Ends everything that is pending and that nobody does. A move that cannot be finished gives
-    /// the old name back; the report says what failed.
+    /// Completes all pending operations that no client is executing, and returns a report that
+    /// includes any failures. A rename that cannot be completed is rolled back to the old path.
     ///
     /// Waits up to `pending_wait` for released work whose last request may still arrive (P5).
     async fn settle_pending(&self) -> Result<PendingReport>;
@@ -185,85 +256,107 @@ pub trait FileSystem: Send + Sync + fmt::Debug {
         Ok(Vec::new())
     }
 
-    /// Files, directories and bytes at and below a path.
+    /// Returns the number of files and directories at and below `path`, and the total size of the
+    /// files.
     async fn usage(&self, path: &FsPath, options: UsageOptions) -> Result<Usage>;
 
-    /// Bytes of each of these files that block nodes hold; `None` for a directory and
-    /// where it cannot be found out. An estimate while others read and write.
+    /// Returns how many bytes of each file are cached on block nodes, in the order of `files`.
+    ///
+    /// An element is `None` for a directory, or if the amount cannot be determined. The values are
+    /// estimates while other clients read or write.
     async fn cached_bytes(&self, files: &[FileStatus]) -> Result<Vec<Option<u64>>>;
 
-    /// On which block nodes the blocks of a file belong, and how much of it is there. An
-    /// estimate while others read and write.
+    /// Returns which block nodes own the blocks of a file, and how much of the file each node has
+    /// cached. The amounts are estimates while other clients read or write.
     async fn location(&self, path: &FsPath) -> Result<FileLocation>;
 
-    /// Brings everything at and below these paths to the block nodes, several files and
-    /// blocks at once, in bounded memory. What is there is not read again, and of several
-    /// that load or read the same bytes one asks the under file system.
+    /// Prefetches all files at and below `paths` into the block cache, and returns a stream of
+    /// progress events.
     ///
-    /// The bytes of a file that did not fail were acknowledged by the nodes they belong on.
-    /// An error ends the stream; that a file failed is told with it and ends nothing.
-    /// Dropping the stream ends the work; what was loaded stays.
+    /// Files and blocks are loaded concurrently, with bounded memory. Data that is already cached
+    /// is not read again. If several clients load or read the same range, only one of them fetches
+    /// it from the store.
+    ///
+    /// If a file is reported without an error, the nodes that own its blocks have acknowledged all
+    /// of its data. The failure of one file is reported in its [`LoadedFile`] and does not stop the
+    /// load, whereas an `Err` item ends the stream. Dropping the stream cancels the load; data that
+    /// was already loaded stays cached.
     fn load(
         &self,
         paths: Vec<FsPath>,
         options: LoadOptions,
     ) -> BoxStream<'static, Result<LoadEvent>>;
 
-    /// Drops cached blocks of everything at and below a path.
+    /// Evicts the cached blocks of all files at and below `path`. The files themselves are not
+    /// changed.
     async fn free(&self, path: &FsPath) -> Result<FreeSummary>;
 
-    /// Stops background work in order: writers that were dropped are aborted, fills
-    /// end, the session closes. Later calls fail; calling it again does nothing.
+    /// Shuts the client down: waits for dropped writers to be aborted, waits up to
+    /// `read.fill_linger` for cache fills, and closes the session.
+    ///
+    /// Afterward, opening files and making changes fails with `InvalidArgument`. Calling `close`
+    /// again has no effect.
     async fn close(&self) -> Result<()>;
 }
 
-/// An open file, pinned to one content.
+/// A file that is open for reading, pinned to one version. Returned by [`FileSystem::open`].
 ///
 /// # Contract
 ///
-/// Every byte is of the content that [`status`](Self::status) names, or the call fails
-/// with [`ErrorKind::Stale`](arustio_types::ErrorKind::Stale) (R1). Calls may run
-/// concurrently. Dropping a future or the handle is safe at any point.
+/// Every read returns bytes of the version that [`status`](Self::status) describes, or fails with
+/// [`ErrorKind::Stale`](arustio_types::ErrorKind::Stale) (R1). Calls may run concurrently. It is
+/// safe to drop a future or the reader at any point.
 #[async_trait]
 pub trait FileReader: Send + Sync + fmt::Debug {
-    /// The file as it was when it was opened. It changes at most once, before the first
-    /// byte was returned, when the very first read finds that the version is gone.
+    /// Returns the status of the file as of when it was opened.
+    ///
+    /// The status changes at most once, before any data has been returned: if the first read finds
+    /// that the version no longer exists, the reader switches to the current one.
     fn status(&self) -> Arc<FileStatus>;
 
-    /// Up to `length` bytes from `offset`; fewer only at the end of the file, none past
-    /// it.
+    /// Reads up to `length` bytes, starting at byte `offset`. The result is shorter only at the end
+    /// of the file, and empty past the end.
+    ///
+    /// # Errors
+    /// Returns `Stale` if the opened version was replaced or deleted and can no longer be read.
     async fn read_at(&self, offset: u64, length: usize) -> Result<Bytes>;
 
-    /// The bytes of a range in order, in pieces of any size, read ahead; the range is
-    /// cut to the file's length. `0..u64::MAX` is the whole file.
+    /// Returns a stream of the bytes in `range`, in order and with read-ahead. The buffers can have
+    /// any size.
+    ///
+    /// The range is clamped to the file's length, so `0..u64::MAX` reads the whole file.
     fn stream(&self, range: Range<u64>) -> BoxStream<'static, Result<Bytes>>;
 
-    /// Where the bytes came from so far.
+    /// Returns this reader's statistics so far, such as the bytes read from the cache and from the
+    /// store.
     fn stats(&self) -> ReadStats;
 }
 
-/// A file being written; invisible until it is committed.
+/// A file that is being written, returned by [`FileSystem::create`]. It is invisible until it is
+/// committed.
 ///
 /// # Contract
 ///
-/// [`write`](Self::write) buffers at most `write.buffer` and waits when that is full
-/// (W5). Once it failed or was dropped only [`abort`](Self::abort) or dropping make sense.
-/// Dropping without a commit aborts in the background; [`FileSystem::close`] waits for it.
+/// [`write`](Self::write) buffers at most `write.buffer` bytes and waits while the buffer is full
+/// (W5). After a `write` has failed or its future was dropped, the writer can only be
+/// [aborted](Self::abort) or dropped. Dropping a writer without committing aborts it in the
+/// background, and [`FileSystem::close`] waits for that.
 ///
-/// Dropping the future of `commit` aborts too, as long as parts are being sent. Once the
-/// last request is on its way nothing can call it back; the commit then goes on by
-/// itself, and either the whole file appears or nothing does.
+/// Dropping the future of `commit` also aborts the write while parts are still being uploaded. Once
+/// the final request is in flight it cannot be canceled. The commit then continues in the
+/// background, and either the whole file appears or nothing does.
 ///
 /// An error of any kind except `Unknown` means that the write did not and will not commit. After
 /// `AlreadyExists` or `Conflict` from the store, the namespace has been refreshed, so the next
 /// `stat` shows the version that won.
 #[async_trait]
 pub trait FileWriter: Send + fmt::Debug {
-    /// Adds bytes at the end.
+    /// Appends `bytes` to the file, waiting while the write buffer is full.
     async fn write(&mut self, bytes: Bytes) -> Result<()>;
 
-    /// The same for bytes that the content named by [`CreateOptions::replaces`] has at the same place.
-    /// A store that can copy them from there is not sent them again.
+    /// Appends bytes that are identical to those at the same offset in the version given by
+    /// [`CreateOptions::replaces`]. If the store supports it, they are copied on the server side
+    /// instead of being uploaded again.
     async fn write_unchanged(&mut self, bytes: Bytes) -> Result<()> {
         self.write(bytes).await
     }
@@ -272,28 +365,33 @@ pub trait FileWriter: Send + fmt::Debug {
     /// file with this content id proves that the write committed.
     fn content_id(&self) -> ContentId;
 
-    /// Attributes that the file gets when it is published, be it new or not.
-    fn describe(&mut self, change: AttributeChange);
+    /// Sets attributes that the file gets at the commit, whether it is new or replaces another
+    /// file.
+    fn set_attributes(&mut self, change: AttributeChange);
 
-    /// Publishes the file, whole.
+    /// Finishes the upload and makes the file visible atomically.
+    ///
+    /// # Errors
+    /// Returns `AlreadyExists` or `Conflict` if another writer created or replaced the file first,
+    /// and `Unknown` if the outcome could not be determined (W2).
     async fn commit(self: Box<Self>) -> Result<Committed>;
 
-    /// Leaves nothing behind: no name, no object, no upload.
+    /// Cancels the write, leaving no directory entry, object or multipart upload behind.
     async fn abort(self: Box<Self>) -> Result<()>;
 
-    /// What has been sent so far.
+    /// Returns this writer's statistics so far: bytes accepted, store requests and cached blocks.
     fn stats(&self) -> WriteStats;
 }
 
-/// A published file.
+/// The result of a successful [`FileWriter::commit`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Committed {
-    /// As it stands.
+    /// The status of the file after the commit.
     pub status: FileStatus,
-    /// The content's id.
+    /// The content ID of the new version, under which its blocks are cached.
     pub content: ContentId,
-    /// The version in the under file system.
+    /// The version of the new object in the store.
     pub version: ObjectVersion,
-    /// Where the bytes went.
+    /// The writer's final statistics.
     pub stats: WriteStats,
 }

@@ -1,12 +1,14 @@
-//! The client-side file system: resolve, plan, read through the cache, write through
-//! to the under file system.
+//! The client library of Arustio, a distributed file system with one namespace over object stores
+//! and a shared block cache.
 //!
-//! Read [`fs`] first: the trait [`FileSystem`] with its reader and writer, which the
-//! command line, programs and tests use. [`builder`] makes the real one.
+//! Start with [`fs`]. It defines the [`FileSystem`] trait with its reader and writer, which the
+//! CLI, applications and tests use. Create a client with [`connect`], or with a [`Builder`] to
+//! change its settings.
 //!
-//! A client asks the metadata service for names, and fetches bytes itself: from the
-//! block nodes while they answer well, else from the object store. It owns no truth;
-//! dropping it at any point loses nothing that was acknowledged.
+//! A client resolves paths through the metadata service and transfers data itself. It reads from
+//! the block nodes while they are healthy, falls back to the object store otherwise, and writes
+//! through to the store. It holds no authoritative state, so dropping it at any point loses no
+//! acknowledged change.
 //!
 //! ```no_run
 //! use arustio_client::{CreateOptions, FileSystem, FsPath, OpenOptions};
@@ -22,7 +24,7 @@
 //! fs.close().await
 //! # }
 //! ```
-// `block::local::map` maps memory, and nothing else does.
+// The only unsafe code is the memory mapping in `block::local::map`.
 #![deny(unsafe_code)]
 
 pub mod admin;
@@ -52,7 +54,7 @@ mod ufs_sync;
 mod usage_reporter;
 pub mod write;
 
-/// The nouns: everything that appears in a signature of this crate.
+/// The core types that appear in this crate's signatures, such as paths, IDs and file statuses.
 pub use arustio_types as types;
 pub use arustio_types::{ByteSize, ErrorKind, FsPath};
 pub use builder::{Builder, connect};

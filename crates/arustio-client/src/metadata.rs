@@ -92,7 +92,7 @@ impl dyn MetadataClient {
         consistency: Consistency,
     ) -> Result<QueryResponse> {
         match self.query(query, consistency).await? {
-            QueryResponse::Rejected(refusal) => Err(FsError::refused(refusal)),
+            QueryResponse::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
             answer => Ok(answer),
         }
     }

@@ -91,7 +91,10 @@ fn parse_line(line: &str) -> Option<SystemMount> {
 /// Returns the absolute directories among the options of an overlay mount.
 fn overlay_layers(options: &str) -> Vec<PathBuf> {
     let mut layers = Vec::new();
-    for (name, value) in options.split(',').filter_map(|one| one.split_once('=')) {
+    for (name, value) in options
+        .split(',')
+        .filter_map(|option| option.split_once('='))
+    {
         let value = unescape(value);
         match name {
             "upperdir" | "lowerdir+" => layers.push(PathBuf::from(value)),

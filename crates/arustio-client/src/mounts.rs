@@ -1,10 +1,9 @@
-//! From a path to a key of an under file system.
+//! Opens the stores of mounts and maps paths to store keys.
 //!
-//! The metadata service says which mount a name lies in; this module opens that mount
-//! (with its secrets, which stay in here) and turns paths into keys. Open stores are kept
-//! by mount id and opened anew when the mount's generation, options or credential have
-//! changed, which is looked at once in the time of a session and after the credentials
-//! were refused.
+//! The metadata service resolves a path to its mount. This module opens that mount's store and
+//! keeps its secrets private. Open stores are cached by mount ID, and reopened if the mount's
+//! generation, options or credentials have changed. That is checked once per session TTL, and after
+//! the store rejects the credentials.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -31,56 +30,60 @@ use crate::metadata::{MetadataClient, unexpected};
 use crate::tasks::ClientTasks;
 use crate::usage_reporter::UsageCounters;
 
-/// The option of a mount that says where its store answers.
+/// The name of the mount option that holds the store's endpoint URL.
 pub(crate) const ENDPOINT: &str = "endpoint";
 
-/// What this client may open, and how it gets there.
+/// The backends, credentials and overrides with which this client opens stores.
 #[derive(Debug)]
 pub(crate) struct StoreAccess {
     pub(crate) registry: Arc<UfsRegistry>,
     pub(crate) environment: Environment,
-    pub(crate) reach: UfsConfig,
-    /// Set for who works for others: the stores that he reaches with his own rights all the same.
-    pub(crate) lent: Option<Vec<UfsUri>>,
+    pub(crate) overrides: UfsConfig,
+    /// In a recovery service, the only stores for which the process may use its own credentials.
+    /// `None` allows all stores.
+    pub(crate) trusted_stores: Option<Vec<UfsUri>>,
 }
 
-/// Open mounts. One short lock, never held across an await.
+/// A cache of open mounts. Its single lock is held briefly and never across an await.
 #[derive(Debug)]
 pub(crate) struct MountTable {
     metadata: Arc<dyn MetadataClient>,
-    /// How long an open mount is taken as unchanged: as long as a session lives without a word
-    /// from the service.
-    unchanged_for: Duration,
+    /// How long a cached mount is used without revalidation. This is the session TTL, which is how
+    /// long a session lasts without contact with the metadata service.
+    revalidate_after: Duration,
     tasks: ClientTasks,
     registry: Arc<UfsRegistry>,
     environment: Environment,
-    /// How stores are reached from here.
-    reach: UfsConfig,
-    /// Set for who works for others: the stores that he reaches with his own rights all the same.
-    lent: Option<Vec<UfsUri>>,
-    /// The name of this host.
+    /// This client's overrides of store endpoints and credentials.
+    overrides: UfsConfig,
+    /// In a recovery service, the only stores for which the process may use its own credentials.
+    /// `None` allows all stores.
+    trusted_stores: Option<Vec<UfsUri>>,
+    /// This machine's host name, to which `file://` mounts are bound.
     pub(crate) host: String,
-    /// Tells this process from others.
+    /// A text that identifies this process, to which `mem://` mounts are bound.
     pub(crate) process: String,
-    open: Mutex<HashMap<MountId, (Instant, Arc<Mounted>)>>,
-    pub(crate) tally: Arc<UsageCounters>,
+    open: Mutex<HashMap<MountId, (Instant, Arc<OpenedMount>)>>,
+    pub(crate) usage_counters: Arc<UsageCounters>,
 }
 
 /// A mount and its open store.
 #[derive(Debug)]
-pub(crate) struct Mounted {
+pub(crate) struct OpenedMount {
     pub(crate) entry: MountEntry,
     pub(crate) ufs: Arc<dyn UnderFileSystem>,
-    /// How long the last look at one object has taken.
+    /// The latency of the most recent `HEAD` request to the store, or `None` if there was none yet.
     pub(crate) round_trip: Mutex<Option<Duration>>,
-    /// Room for parts on their way, from the first one on. A store that hangs holds up no other.
-    pub(crate) parts: OnceLock<Budget>,
+    /// Limits the bytes of upload parts in flight, and is created with the first part. Each mount
+    /// has its own budget, so a store that hangs does not block the others.
+    pub(crate) upload_budget: OnceLock<Budget>,
     secrets: SecretOptions,
 }
 
-impl Mounted {
-    /// Whether a server can open the store without its operator's consent.
-    pub(crate) fn has_credentials_of_its_own(&self) -> bool {
+impl OpenedMount {
+    /// Returns whether the mount has its own credentials, so that a server can open the store
+    /// without being authorized by its operator.
+    pub(crate) fn has_mount_credentials(&self) -> bool {
         !self.secrets.is_empty()
     }
 }
@@ -88,7 +91,7 @@ impl Mounted {
 impl MountTable {
     pub(crate) fn new(
         metadata: Arc<dyn MetadataClient>,
-        unchanged_for: Duration,
+        revalidate_after: Duration,
         tasks: ClientTasks,
         access: StoreAccess,
     ) -> Self {
@@ -96,20 +99,21 @@ impl MountTable {
         let host = system.nodename().to_string_lossy();
         Self {
             metadata,
-            unchanged_for,
+            revalidate_after,
             tasks,
             process: format!("process {} of {host}", std::process::id()),
             host: host.into(),
             registry: access.registry,
             environment: access.environment,
-            reach: access.reach,
-            lent: access.lent,
+            overrides: access.overrides,
+            trusted_stores: access.trusted_stores,
             open: Mutex::default(),
-            tally: Arc::default(),
+            usage_counters: Arc::default(),
         }
     }
 
-    /// Checks a URI and options as they were typed.
+    /// Validates a store URI and options from user input, and returns the request that opens the
+    /// store.
     pub(crate) fn parse<'a>(
         &self,
         uri: &str,
@@ -120,31 +124,33 @@ impl MountTable {
             .map_err(FsError::caused_by)?;
         let parsed = OpenRequest::parse(uri, options, Environment::default());
         let mut request = parsed.map_err(FsError::caused_by)?;
-        request.environment = match self.reach.environment_of(&request.uri) {
-            Some(own) => self.environment.with_overrides(own),
+        request.environment = match self.overrides.environment_of(&request.uri) {
+            Some(variables) => self.environment.with_overrides(variables),
             None => self.environment.clone(),
         };
         Ok(request)
     }
 
-    /// Whether a store may be reached with the rights of this process.
-    fn lends(&self, store: &UfsUri) -> bool {
-        let lent = self.lent.as_ref();
-        lent.is_none_or(|lent| lent.iter().any(|one| one.covers(store)))
+    /// Returns whether `store` may be accessed with this process's own credentials and files.
+    fn may_use_own_credentials(&self, store: &UfsUri) -> bool {
+        let trusted_stores = self.trusted_stores.as_ref();
+        trusted_stores
+            .is_none_or(|trusted_stores| trusted_stores.iter().any(|item| item.covers(store)))
     }
 
-    /// Writes down where the store of a mount is, so that no other client can take it for another:
-    /// as the mount that stands there says, else as it is seen from here.
-    pub(crate) fn locate(
+    /// Adds the store's location to the options of `request`, so that every client resolves the
+    /// mount to the same store. Missing values are taken from the `existing` mount, or else from
+    /// this client's environment.
+    pub(crate) fn pin_location(
         &self,
         request: &mut OpenRequest,
         existing: Option<&MountSpec>,
     ) -> Result<()> {
-        let here = self
+        let location = self
             .registry
             .location(request)
             .map_err(FsError::caused_by)?;
-        for (key, value) in here {
+        for (key, value) in location {
             let known = existing.and_then(|spec| spec.options.get(&key)).cloned();
             let options = &mut request.options.plain;
             options.entry(key).or_insert(known.unwrap_or(value));
@@ -152,54 +158,56 @@ impl MountTable {
         Ok(())
     }
 
-    /// Opens a store without keeping it.
+    /// Opens a store without caching it.
     pub(crate) fn open(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>> {
         self.open_store(request).map_err(FsError::caused_by)
     }
 
     fn open_store(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>, UfsError> {
-        let here = self.seen_from_here(request);
-        let opened = self.registry.open(here.as_ref())?;
-        self.tally.watch(opened.metrics);
+        let mapped_request = self.with_mapped_endpoint(request);
+        let opened = self.registry.open(mapped_request.as_ref())?;
+        self.usage_counters.watch(opened.metrics);
         Ok(opened.ufs)
     }
 
-    /// The request with the endpoint that this client reaches the store at. Only what is
-    /// opened changes: a mount is recorded as it was asked for.
-    fn seen_from_here<'a>(&self, request: &'a OpenRequest) -> Cow<'a, OpenRequest> {
+    /// Returns `request` with its endpoint replaced according to `ufs.endpoint_map`. The result is
+    /// only used to open the store; the mount is recorded with the original endpoint.
+    fn with_mapped_endpoint<'a>(&self, request: &'a OpenRequest) -> Cow<'a, OpenRequest> {
         let endpoint = request.options.get(ENDPOINT);
-        let Some(reached) = endpoint.and_then(|endpoint| self.reach.reached_at(endpoint)) else {
+        let Some(mapped) = endpoint.and_then(|endpoint| self.overrides.mapped_endpoint(endpoint))
+        else {
             return Cow::Borrowed(request);
         };
-        let mut here = request.clone();
-        let options = &mut here.options.plain;
-        options.insert(ENDPOINT.to_owned(), reached.to_owned());
-        Cow::Owned(here)
+        let mut mapped_request = request.clone();
+        let options = &mut mapped_request.options.plain;
+        options.insert(ENDPOINT.to_owned(), mapped.to_owned());
+        Cow::Owned(mapped_request)
     }
 
-    /// Open mounts that this client could write to and a server could not, unless its operator
-    /// says so.
-    pub(crate) fn used_with_own_rights(&self) -> Vec<MountId> {
+    /// Returns the open, writable mounts that have no credentials of their own. This client can
+    /// write to them, but a server cannot unless its operator has authorized it.
+    pub(crate) fn writable_with_own_credentials(&self) -> Vec<MountId> {
         let open = self.open.lock();
-        let writable = open.values().filter(|(_, one)| !one.entry.spec.readonly);
-        let own = writable.filter(|(_, one)| !one.has_credentials_of_its_own());
-        own.map(|(_, one)| one.id()).collect()
+        let writable = open.values().filter(|(_, item)| !item.entry.spec.readonly);
+        let without_credentials = writable.filter(|(_, item)| !item.has_mount_credentials());
+        without_credentials.map(|(_, item)| item.id()).collect()
     }
 
-    /// Forgets an open mount: the next use opens it anew.
-    pub(crate) fn forget(&self, mount: MountId) {
+    /// Removes a mount from the cache, so that its next use reopens it.
+    pub(crate) fn invalidate(&self, mount: MountId) {
         self.open.lock().remove(&mount);
     }
 
-    /// Another host or process has other bytes under the same URI (U8).
-    fn check_bound(&self, uri: &UfsUri, spec: &MountSpec) -> Result<()> {
-        let here = match uri.scheme() {
+    /// Fails with `Unsupported` if a `file://` or `mem://` mount is bound to another host or
+    /// process, where the same URI refers to different data (U8).
+    fn check_host_binding(&self, uri: &UfsUri, spec: &MountSpec) -> Result<()> {
+        let local_id = match uri.scheme() {
             Scheme::File => &self.host,
             Scheme::Mem => &self.process,
             Scheme::S3 | Scheme::Gcs | Scheme::Azure => return Ok(()),
         };
         match &spec.bound_to {
-            Some(bound) if bound != here => Err(FsError::on(
+            Some(bound) if bound != local_id => Err(FsError::on(
                 ErrorKind::Unsupported,
                 &spec.path,
                 format!("{} exists only on {bound}; use it from there", spec.uri),
@@ -208,144 +216,161 @@ impl MountTable {
         }
     }
 
-    fn kept(&self, mount: MountId) -> Option<(Instant, Arc<Mounted>)> {
+    fn cached_entry(&self, mount: MountId) -> Option<(Instant, Arc<OpenedMount>)> {
         self.open.lock().get(&mount).cloned()
     }
 
-    fn keep(&self, mounted: Arc<Mounted>) -> Arc<Mounted> {
-        let kept = (Instant::now(), Arc::clone(&mounted));
-        self.open.lock().insert(mounted.entry.id, kept);
+    fn cache(&self, mounted: Arc<OpenedMount>) -> Arc<OpenedMount> {
+        let cached = (Instant::now(), Arc::clone(&mounted));
+        self.open.lock().insert(mounted.entry.id, cached);
         mounted
     }
 
-    /// Opens the store of a mount. It asks the metadata service itself when its secrets are
-    /// refused, so that open handles go on with new ones.
-    fn open_entry(&self, entry: MountEntry, secrets: SecretOptions) -> Result<Mounted> {
+    /// Opens the store of a mount. If the store rejects the secrets, they are fetched again from
+    /// the metadata service, so that open files survive a credential update.
+    fn open_entry(&self, entry: MountEntry, secrets: SecretOptions) -> Result<OpenedMount> {
         let spec = &entry.spec;
-        let own = |store: &UfsUri| self.reach.environment_of(store).cloned();
-        let request = OpenRequest::from_mount(spec, &secrets, &self.environment, own);
+        let store_environment = |store: &UfsUri| self.overrides.environment_of(store).cloned();
+        let request = OpenRequest::from_mount(spec, &secrets, &self.environment, store_environment);
         let mut request = request.map_err(|error| FsError::caused_by(error).at(&spec.path))?;
-        self.check_bound(&request.uri, spec)?;
-        request.secrets = Some(secrets_of(&entry, &secrets, &self.metadata));
-        request.mount_credentials_only = !self.lends(&request.uri);
-        Ok(Mounted {
+        self.check_host_binding(&request.uri, spec)?;
+        request.secrets = Some(refreshable_secrets(&entry, &secrets, &self.metadata));
+        request.mount_credentials_only = !self.may_use_own_credentials(&request.uri);
+        Ok(OpenedMount {
             ufs: self.open_store(&request).map_err(FsError::from_store)?,
             entry,
             round_trip: Mutex::default(),
-            parts: OnceLock::new(),
+            upload_budget: OnceLock::new(),
             secrets,
         })
     }
 
-    /// The open store of a mount.
-    pub(crate) async fn mounted(&self, mount: MountId) -> Result<Arc<Mounted>> {
-        let kept = self.kept(mount);
-        if let Some((at, mounted)) = &kept
-            && at.elapsed() < self.unchanged_for
+    /// Returns the open store of a mount. Queries the metadata service unless the cached entry is
+    /// recent enough.
+    pub(crate) async fn mounted(&self, mount: MountId) -> Result<Arc<OpenedMount>> {
+        let cached = self.cached_entry(mount);
+        if let Some((checked_at, mounted)) = &cached
+            && checked_at.elapsed() < self.revalidate_after
         {
             return Ok(Arc::clone(mounted));
         }
-        self.ask_mount(mount, kept.map(|(_, mounted)| mounted))
+        self.fetch_mount(mount, cached.map(|(_, mounted)| mounted))
             .await
     }
 
-    /// Asks for a mount; `kept` stays open if it has not changed.
-    async fn ask_mount(&self, mount: MountId, kept: Option<Arc<Mounted>>) -> Result<Arc<Mounted>> {
+    /// Fetches a mount from the metadata service and caches it. Reuses the open store in `cached`
+    /// if the mount has not changed.
+    async fn fetch_mount(
+        &self,
+        mount: MountId,
+        cached: Option<Arc<OpenedMount>>,
+    ) -> Result<Arc<OpenedMount>> {
         let query = Query::OpenMount { mount };
         let (entry, secrets) = match self.metadata.ask(query, Consistency::Linearizable).await {
             Ok(QueryResponse::OpenedMount { entry, secrets }) => (entry, secrets),
             Ok(other) => return Err(unexpected("opening a mount", &other)),
             Err(error) => {
                 if error.kind() == ErrorKind::Stale {
-                    self.forget(mount);
+                    self.invalidate(mount);
                 }
                 return Err(error);
             }
         };
-        if let Some(mounted) = kept
+        if let Some(mounted) = cached
             && mounted.entry == entry
             && mounted.secrets == secrets
         {
-            return Ok(self.keep(mounted));
+            return Ok(self.cache(mounted));
         }
         let mounted = self.open_entry(entry, secrets)?;
-        Ok(self.keep(Arc::new(mounted)))
+        Ok(self.cache(Arc::new(mounted)))
     }
 
-    /// Fails when a mount is gone that a handle reads from (N8). Told from memory: what is
-    /// old there is asked for beside, so that an open handle outlives the metadata service.
-    pub(crate) async fn stands(self: &Arc<Self>, mount: MountId) -> Result<()> {
-        match self.kept(mount) {
-            Some((at, _)) if at.elapsed() < self.unchanged_for => return Ok(()),
+    /// Fails with `Stale` if the mount of an open file has been unmounted (N8).
+    ///
+    /// The result comes from the cache where possible. An expired entry is revalidated in the
+    /// background, so that open files keep working while the metadata service is down.
+    pub(crate) async fn check_still_mounted(self: &Arc<Self>, mount: MountId) -> Result<()> {
+        match self.cached_entry(mount) {
+            Some((checked_at, _)) if checked_at.elapsed() < self.revalidate_after => return Ok(()),
             Some((_, mounted)) => {
-                // One asks, and not again for a while if nobody answers.
-                self.keep(Arc::clone(&mounted));
+                // Reset the entry's age first, so that only one task revalidates it and a failure
+                // is not retried immediately.
+                self.cache(Arc::clone(&mounted));
                 let table = Arc::clone(self);
-                let ask = async move { drop(table.ask_mount(mount, Some(mounted)).await) };
-                self.tasks.background(ask);
+                let refresh = async move { drop(table.fetch_mount(mount, Some(mounted)).await) };
+                self.tasks.background(refresh);
                 return Ok(());
             }
             None => {}
         }
         match self.mounted(mount).await {
             Err(error) if error.kind() == ErrorKind::Stale => Err(error),
-            // Reading will tell.
+            // Any other problem surfaces in the read itself.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
-    /// An error of a mount's store, said of a path.
-    pub(crate) fn ufs_failed(&self, mounted: &Mounted, path: &FsPath, error: UfsError) -> FsError {
+    /// Converts a store error like `store_failed`, and adds `path` to it.
+    pub(crate) fn ufs_failed(
+        &self,
+        mounted: &OpenedMount,
+        path: &FsPath,
+        error: UfsError,
+    ) -> FsError {
         self.store_failed(mounted, error).at(path)
     }
 
-    /// An error of a mount's store; whoever asked for something says of what. Credentials that were
-    /// refused are asked for anew the next time.
-    pub(crate) fn store_failed(&self, mounted: &Mounted, error: UfsError) -> FsError {
+    /// Converts an error of a mount's store; the caller adds the path. If the credentials were
+    /// rejected or the store's root is missing, the mount is invalidated so that its next use
+    /// fetches it again.
+    pub(crate) fn store_failed(&self, mounted: &OpenedMount, error: UfsError) -> FsError {
         if matches!(
             error.kind(),
             ErrorKind::Unauthenticated | ErrorKind::PermissionDenied
         ) || error.is_root_missing()
         {
-            self.forget(mounted.entry.id);
+            self.invalidate(mounted.entry.id);
         }
         FsError::from_store(error)
     }
 }
 
-/// The secrets of a mount, which whoever updates it may change while its store is open.
-fn secrets_of(
+/// Returns the mount's secrets with a callback that refetches them, because a mount update can
+/// change them while the store is open.
+fn refreshable_secrets(
     entry: &MountEntry,
-    now: &SecretOptions,
+    current: &SecretOptions,
     metadata: &Arc<dyn MetadataClient>,
 ) -> Secrets {
     let (mount, metadata) = (entry.id, Arc::clone(metadata));
-    let ask = move || {
+    let refresh = move || {
         let metadata = Arc::clone(&metadata);
-        let asked = async move {
+        let request = async move {
             let query = Query::OpenMount { mount };
             match metadata.query(query, Consistency::Linearizable).await {
                 Ok(QueryResponse::OpenedMount { secrets, .. }) => Some(secrets),
                 Ok(_) | Err(_) => None,
             }
         };
-        asked.boxed()
+        request.boxed()
     };
-    Secrets::refreshable(now.clone(), Box::new(ask))
+    Secrets::refreshable(current.clone(), Box::new(refresh))
 }
 
-impl Mounted {
-    /// The mount's number.
+impl OpenedMount {
+    /// Returns the mount ID.
     pub(crate) fn id(&self) -> MountId {
         self.entry.id
     }
 
-    /// The key of a file at `path`.
+    /// Returns the store key of the file at `path`.
     pub(crate) fn file_key(&self, path: &FsPath) -> Result<UfsKey> {
         Ok(file_key(self.relative(path)?))
     }
 
-    /// The prefix of a directory at `path`, which is the key of its marker.
+    /// Returns the key prefix of the directory at `path`, which is also the key of its marker
+    /// object.
     pub(crate) fn directory_key(&self, path: &FsPath) -> Result<UfsKey> {
         Ok(directory_key(self.relative(path)?))
     }
@@ -356,7 +381,7 @@ impl Mounted {
             .entry
             .spec
             .check_key_len(path, self.relative(path)?.len());
-        checked.map_err(FsError::refused)
+        checked.map_err(FsError::from_rejection)
     }
 
     fn relative<'a>(&self, path: &'a FsPath) -> Result<&'a str> {

@@ -253,7 +253,7 @@ impl NamespaceOps {
     }
 
     /// Like the others below it has to be seen through when its caller stops waiting
-    /// ([`ClientTasks::to_the_end`](crate::tasks::ClientTasks::to_the_end)): what was recorded and is owed would
+    /// ([`ClientTasks::run_to_completion`](crate::tasks::ClientTasks::run_to_completion)): what was recorded and is owed would
     /// otherwise be done by nobody as long as this client lives.
     pub(crate) async fn mkdir(
         self: &Arc<Self>,
@@ -363,7 +363,7 @@ impl NamespaceOps {
             Outcome::Renamed { effects } => {
                 let owed = effects.len();
                 let ours = match options.objects {
-                    ObjectsMove::Awaited => effects,
+                    ObjectsMove::BeforeReturn => effects,
                     ObjectsMove::ByServer => self.effects.hand_over(effects, session).await?,
                     ObjectsMove::ByClient => {
                         self.effects.settle_later(effects, session);
@@ -372,7 +372,9 @@ impl NamespaceOps {
                 };
                 let objects_follow = ours.len() < owed;
                 self.effects.settle(ours, session).await?;
-                Ok(RenameSummary { objects_follow })
+                Ok(RenameSummary {
+                    objects_pending: objects_follow,
+                })
             }
             other => Err(unexpected("moving", &other)),
         }
@@ -396,7 +398,7 @@ impl NamespaceOps {
             match self.known_now(path, guards, !options.keep_parent).await? {
                 Presence::WasDirectory => {
                     return Ok(DeleteSummary {
-                        names: 1,
+                        entries: 1,
                         ..DeleteSummary::default()
                     });
                 }
@@ -427,7 +429,7 @@ impl NamespaceOps {
             return Err(unexpected("removing", &removed.outcome));
         };
         let mut summary = DeleteSummary {
-            names,
+            entries: names,
             ..DeleteSummary::default()
         };
         // Before the objects go: a file that a directory hides looks like any other afterwards.

@@ -1,8 +1,8 @@
-//! The owner of a client's background tasks.
+//! Owns all background tasks of a client. No task is spawned outside this module.
 //!
-//! Three kinds: *background* work (renewing) is told to stop at close; *lingering* work
-//! (filling the cache) is given a moment more; *owed* work (aborting a writer that was
-//! dropped) is waited for. Nothing is ever spawned past this.
+//! There are three kinds, which differ in what happens when the client closes. *Background* tasks
+//! (such as session renewal) are canceled. *Lingering* tasks (cache fills) get a grace period.
+//! *Required* tasks (such as aborting a dropped writer) are awaited.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,22 +16,22 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::error::{FsError, Result};
 
-/// Spawns, stops and waits.
+/// Spawns a client's tasks, and cancels or awaits them when the client closes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClientTasks {
     stop: CancellationToken,
     background: TaskTracker,
     lingering: TaskTracker,
-    owed: TaskTracker,
+    required: TaskTracker,
 }
 
 impl ClientTasks {
-    /// Work that ends when the client closes, wherever it is.
+    /// Spawns a task that is canceled, at any await point, when the client closes.
     pub(crate) fn background(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.background.spawn(self.until_stopped(work));
     }
 
-    /// Work that closing waits for, but not long.
+    /// Spawns a task that gets a short grace period when the client closes, and is then canceled.
     pub(crate) fn lingering(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.lingering.spawn(self.until_stopped(work));
     }
@@ -43,40 +43,43 @@ impl ClientTasks {
         self.stop.clone().run_until_cancelled_owned(work)
     }
 
-    /// Work that closing waits for.
-    pub(crate) fn owed(&self, work: impl Future<Output = ()> + Send + 'static) {
-        // A writer may be dropped where no runtime is left; recovery does it then.
+    /// Spawns a task that must finish before the client closes. Does nothing outside a tokio
+    /// runtime.
+    pub(crate) fn required(&self, work: impl Future<Output = ()> + Send + 'static) {
+        // A writer may be dropped after the runtime has shut down. Recovery then cleans up after
+        // it.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            self.owed.spawn_on(work, &runtime);
+            self.required.spawn_on(work, &runtime);
         }
     }
 
-    /// Work that is done to its end, whether or not its caller goes on waiting; closing waits for it.
+    /// Wraps `work` so that it runs to completion even if the returned future is dropped. Closing
+    /// the client waits for it.
     ///
-    /// The caller's own task does it. Only when he gives up does it move to a task of the client: one
-    /// for each command would cost a fifth of the commands per second.
-    pub(crate) fn to_the_end<F>(&self, work: F) -> ToTheEnd<F>
+    /// The work runs on the caller's task, and moves to a spawned task only if the future is
+    /// dropped. Spawning a task for every command would cost 20% of the command throughput.
+    pub(crate) fn run_to_completion<F>(&self, work: F) -> RunToCompletion<F>
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        ToTheEnd {
+        RunToCompletion {
             work: Some(Box::pin(work)),
             tasks: self.clone(),
-            _unfinished: self.owed.token(),
+            _unfinished: self.required.token(),
         }
     }
 
-    /// Waits for owed work.
-    pub(crate) async fn finish_owed(&self) {
-        self.owed.close();
-        self.owed.wait().await;
+    /// Waits until all required tasks have finished.
+    pub(crate) async fn wait_for_required(&self) {
+        self.required.close();
+        self.required.wait().await;
     }
 
-    /// Waits for lingering work at most so long, then stops it and background work, and
-    /// waits for the end of both.
+    /// Waits up to `linger` for lingering tasks, then cancels them and the background tasks and
+    /// waits for all of them to exit.
     pub(crate) async fn stop(&self, linger: Duration) {
         self.lingering.close();
-        // What is left after that is stopped.
+        // Tasks that are still running after the timeout are canceled.
         let _ = tokio::time::timeout(linger, self.lingering.wait()).await;
         self.stop.cancel();
         self.lingering.wait().await;
@@ -84,7 +87,7 @@ impl ClientTasks {
         self.background.wait().await;
     }
 
-    /// Refuses once the client is closing.
+    /// Fails with `InvalidArgument` if the client has been closed.
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.stop.is_cancelled() {
             let message = "this client was closed";
@@ -94,19 +97,20 @@ impl ClientTasks {
     }
 }
 
-/// See [`ClientTasks::to_the_end`].
+/// A future that moves its unfinished work to a spawned task when it is dropped. Returned by
+/// [`ClientTasks::run_to_completion`].
 #[derive(Debug)]
-pub(crate) struct ToTheEnd<F>
+pub(crate) struct RunToCompletion<F>
 where
     F: Future<Output: Send> + Send + 'static,
 {
-    /// Gone when it has ended, by a panic as well.
+    /// The wrapped future, or `None` once it has completed or panicked.
     work: Option<Pin<Box<F>>>,
     tasks: ClientTasks,
     _unfinished: TaskTrackerToken,
 }
 
-impl<F> Future for ToTheEnd<F>
+impl<F> Future for RunToCompletion<F>
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -114,7 +118,7 @@ where
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let Some(mut work) = self.work.take() else {
-            // Its caller has had the answer, and breaks the contract of futures.
+            // Polled after completion, which violates the `Future` contract.
             return Poll::Pending;
         };
         let polled = work.as_mut().poll(cx);
@@ -125,13 +129,13 @@ where
     }
 }
 
-impl<F> Drop for ToTheEnd<F>
+impl<F> Drop for RunToCompletion<F>
 where
     F: Future<Output: Send> + Send + 'static,
 {
     fn drop(&mut self) {
         if let Some(work) = self.work.take() {
-            self.tasks.owed(async move { drop(work.await) });
+            self.tasks.required(async move { drop(work.await) });
         }
     }
 }
@@ -143,20 +147,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_begun_is_done_to_its_end_and_waited_for_although_its_caller_gave_up() {
+    async fn dropped_future_runs_to_completion_and_close_waits_for_it() {
         let tasks = ClientTasks::default();
-        let (go, gone) = oneshot::channel::<()>();
+        let (resume, resumed) = oneshot::channel::<()>();
         let (done, finished) = oneshot::channel::<()>();
-        let mut work = Box::pin(tasks.to_the_end(async move {
-            gone.await.unwrap();
+        let mut work = Box::pin(tasks.run_to_completion(async move {
+            resumed.await.unwrap();
             done.send(()).unwrap();
         }));
         assert!(futures::poll!(&mut work).is_pending());
         drop(work);
-        go.send(()).unwrap();
-        tasks.finish_owed().await;
+        resume.send(()).unwrap();
+        tasks.wait_for_required().await;
         finished.await.unwrap();
-        // Who waits gets the answer.
-        assert_eq!(ClientTasks::default().to_the_end(async { 7 }).await, 7);
+        // A caller that awaits the future receives its output.
+        assert_eq!(
+            ClientTasks::default().run_to_completion(async { 7 }).await,
+            7
+        );
     }
 }

@@ -1,19 +1,19 @@
-//! Work over whole trees: copying, mirroring, moving, removing and changing any number of files.
+//! Recursive operations on any number of files: copy, mirror, rename, delete and attribute changes.
 //!
-//! One engine for the command, for mounts and for programs, over the trait [`FileSystem`] alone. It
-//! goes on past what fails and returns it with its reason. It holds a bounded number of things in
-//! memory, however wide or deep a tree is, and keeps many small files on their way at once; how many
-//! requests a store bears is decided below it, by `arustio-ufs`.
+//! [`TreeRunner`] implements them for the CLI, mounts and applications, using only the
+//! [`FileSystem`] trait. It continues after a failure and reports it in a [`TreeSummary`]. Its
+//! memory use is bounded however wide or deep the tree is. It processes many small files
+//! concurrently, and leaves limiting the requests per store to `arustio-ufs`.
 //!
-//! [`place`] names the two sides that a copy can have, [`plan`] decides what goes where, [`copy`] carries
-//! it out, [`mirror`] copies only what differs, [`local`] reads and writes
-//! the local disk, [`pattern`] finds names by patterns.
+//! [`place`] defines sources and targets, [`plan`] maps each source to its target, and [`copy`]
+//! executes the copy. [`mirror`] copies only what differs, [`local`] reads and writes the local
+//! disk, and [`pattern`] matches glob patterns.
 
 pub mod copy;
 pub mod local;
 pub mod mirror;
 mod modes;
-mod names;
+mod name_list;
 mod overlap;
 pub mod pattern;
 pub mod place;
@@ -28,77 +28,84 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use self::place::{Place, Stores};
+use self::place::{StoreLocator, TreePath};
 use crate::error::{FsError, Result};
 use crate::fs::{
     DeleteOptions, DeleteSummary, FileSystem, ListOptions, ReadStats, StatOptions, SyncFinding,
 };
 
-/// Files on their way at once, unless the caller says how many: enough that a store which is 30 ms away
-/// is kept busy by small files.
-const AT_ONCE: usize = 256;
-/// Of these, one part in so many begins together: what they ask and announce then travels in one request.
-const WAVES: usize = 8;
-/// A small file counts once for so many of its bytes, which are held until the store has them.
-const SMALL: u64 = 256 << 10;
-/// Of these, how many may be large: each of them holds buffers of its own.
-const LARGE_AT_ONCE: usize = 8;
-/// Local files that are being opened at a time: each takes a thread, and each thread memory of its own.
-const OPENED_AT_ONCE: usize = 16;
-/// From here on a file is large.
-const LARGE: u64 = 1 << 20;
-/// Failures that are told one by one.
-pub const MOST_TOLD: usize = 20;
-/// Failures one after the other that have nothing to do with a single file, before the rest is left.
-const HOPELESS: usize = 100;
+/// The default number of files in flight. It is enough for small files to keep a store with a 30 ms
+/// RTT busy.
+const DEFAULT_CONCURRENCY: usize = 256;
+/// Once all job slots are in use, new jobs start only when `concurrency / REFILL_BATCH_DIVISOR`
+/// slots are free. Jobs that start together have their metadata requests batched into one RPC.
+const REFILL_BATCH_DIVISOR: usize = 8;
+/// A small file takes one concurrency permit per this many bytes, because its data stays in memory
+/// until it is uploaded.
+const BYTES_PER_PERMIT: u64 = 256 << 10;
+/// The number of large files in flight at the default concurrency. It is low because each has its
+/// own buffers.
+const LARGE_FILE_CONCURRENCY: usize = 8;
+/// The maximum number of local files being opened concurrently. Each open takes a thread, and each
+/// thread takes memory.
+const LOCAL_OPEN_CONCURRENCY: usize = 16;
+/// The size in bytes above which a file counts as large.
+const MAX_SMALL_FILE_BYTES: u64 = 1 << 20;
+/// The maximum number of errors that [`TreeSummary::failures`] holds. Further failures are only
+/// counted.
+pub const MAX_REPORTED_FAILURES: usize = 20;
+/// The number of consecutive systemic failures (those not specific to one file) after which an
+/// operation is aborted.
+const MAX_CONSECUTIVE_FAILURES: usize = 100;
 
-/// What goes on while a tree is worked on; for progress and for those who want to see every name.
+/// A progress event of a tree operation, passed to the callback of [`TreeRunner::new`].
 #[derive(Debug, Clone, Copy)]
 pub enum TreeEvent<'a> {
-    /// So many bytes have moved.
+    /// This many more bytes have been transferred.
     Bytes(u64),
-    /// A file is there, whole.
+    /// A file has been copied completely, or would be copied in a dry run.
     Copied {
-        /// Its new name.
+        /// The path of the copy.
         to: &'a str,
-        /// Its size.
+        /// The size of the file, in bytes.
         bytes: u64,
-        /// Where the bytes came from.
+        /// The read statistics for this file, such as the bytes from the cache and from the store.
         read: &'a ReadStats,
     },
-    /// Something is gone.
+    /// The entry at this path has been deleted, or would be deleted in a dry run.
     Removed(&'a str),
 }
 
-/// What was done, and what was not.
+/// The counters and errors of a tree operation.
 #[derive(Debug, Clone, Default)]
 pub struct TreeSummary {
-    /// Files or names that are done.
+    /// The number of entries that were successfully copied, renamed, deleted or changed.
     pub done: u64,
-    /// Files that were as they should be already.
+    /// The number of files that a mirror skipped because they were already up to date.
     pub unchanged: u64,
-    /// Names that were removed to make one tree like another.
+    /// The number of entries that a mirror deleted from its target.
     pub removed: u64,
-    /// Bytes that moved.
+    /// The number of bytes that were copied.
     pub bytes: u64,
-    /// Where they came from, and what that cost.
+    /// The bytes from the cache and the store, and the store requests, summed over all files.
     pub read: ReadStats,
-    /// How many things failed.
+    /// The total number of failures.
     pub failed: u64,
-    /// The first of them, [`MOST_TOLD`] at most.
+    /// The errors of the first [`MAX_REPORTED_FAILURES`] failures.
     pub failures: Vec<FsError>,
-    /// The rest was left, since nothing succeeded any more.
-    pub gave_up: bool,
-    /// Names have moved whose objects a server moves after them.
-    pub objects_follow: bool,
-    hopeless: usize,
+    /// Whether the operation stopped early because of too many consecutive systemic failures.
+    pub aborted: bool,
+    /// Whether a rename handed objects over to a server, which moves them in the store in the
+    /// background.
+    pub objects_pending: bool,
+    consecutive_failures: usize,
 }
 
 impl TreeSummary {
-    /// Records a failure. Many failures of the kind that every file would meet, with no success between
-    /// them, end the work.
-    pub fn fail(&mut self, error: FsError) {
-        let of_all = matches!(
+    /// Records a failure. After 100 consecutive failures that would affect any file, such as
+    /// `Unavailable` or `NoSpace`, it sets `aborted`, which stops the operation.
+    pub fn record_failure(&mut self, error: FsError) {
+        let is_systemic = matches!(
             error.kind(),
             ErrorKind::Unavailable
                 | ErrorKind::Timeout
@@ -107,22 +114,28 @@ impl TreeSummary {
                 | ErrorKind::ReadOnly
                 | ErrorKind::Unsupported
         );
-        self.hopeless = if of_all { self.hopeless + 1 } else { 0 };
-        self.gave_up |= self.hopeless >= HOPELESS;
+        self.consecutive_failures = if is_systemic {
+            self.consecutive_failures + 1
+        } else {
+            0
+        };
+        self.aborted |= self.consecutive_failures >= MAX_CONSECUTIVE_FAILURES;
         self.failed += 1;
-        if self.failures.len() < MOST_TOLD {
+        if self.failures.len() < MAX_REPORTED_FAILURES {
             self.failures.push(error);
         }
     }
 
-    /// Adds what another one has not done.
+    /// Adds the failures of `other` to this summary, and ignores its other counters.
     pub fn add_failures(&mut self, other: Self) {
         self.failed += other.failed;
-        let room = MOST_TOLD.saturating_sub(self.failures.len());
-        self.failures.extend(other.failures.into_iter().take(room));
+        let free_slots = MAX_REPORTED_FAILURES.saturating_sub(self.failures.len());
+        self.failures
+            .extend(other.failures.into_iter().take(free_slots));
     }
 
-    /// Adds the keys that a removal has left.
+    /// Records a failure for each key that a delete left in the store because it is not a valid
+    /// path.
     fn add_unusable(&mut self, deleted: DeleteSummary) {
         let keys = deleted.first_unusable.iter();
         self.add_failures(Self {
@@ -134,10 +147,10 @@ impl TreeSummary {
         });
     }
 
-    fn succeed(&mut self, done: &FileDone) {
-        self.hopeless = 0;
+    fn record_success(&mut self, done: &JobOutcome) {
+        self.consecutive_failures = 0;
         self.done += u64::from(!done.uncounted);
-        self.objects_follow |= done.objects_follow;
+        self.objects_pending |= done.objects_pending;
         self.bytes += done.bytes;
         self.read.cache_bytes += done.read.cache_bytes;
         self.read.ufs_bytes += done.read.ufs_bytes;
@@ -145,107 +158,121 @@ impl TreeSummary {
     }
 }
 
-/// A key that cannot be a path, and what follows from that.
-fn unusable_key(finding: &SyncFinding, follows: &str) -> FsError {
-    let message = format!("{follows}: {}", finding.reason);
+/// Returns the error for a store key that is not a valid path. `consequence` says what was not done
+/// to the key.
+fn unusable_key(finding: &SyncFinding, consequence: &str) -> FsError {
+    let message = format!("{consequence}: {}", finding.reason);
     FsError::new(ErrorKind::InvalidPath, message).at_text(&finding.key)
 }
 
-/// What one file has cost.
+/// What one successful job contributes to the `TreeSummary`.
 #[derive(Debug, Clone, Copy, Default)]
-struct FileDone {
-    /// It is no file that was asked for: a directory on the way, or one that was as it should be.
+struct JobOutcome {
+    /// Excludes the job from the `done` count, for example because it only created a directory or
+    /// found a file up to date.
     uncounted: bool,
-    objects_follow: bool,
+    objects_pending: bool,
     bytes: u64,
     read: ReadStats,
 }
 
-/// Works on trees of one file system.
+/// Runs copy, mirror, rename, delete and attribute operations on whole trees of one [`FileSystem`].
 pub struct TreeRunner<'a> {
     fs: &'a dyn FileSystem,
-    watch: &'a (dyn Fn(TreeEvent<'_>) + Sync),
-    at_once: usize,
+    on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync),
+    concurrency: usize,
     permits: Semaphore,
-    opening: Semaphore,
-    large: u32,
-    links: bool,
-    /// Held while a local link is made, and while the directories of a local file are: nothing is
-    /// written through a link that was made meanwhile.
-    linking: Mutex<()>,
+    open_permits: Semaphore,
+    large_file_permits: u32,
+    preserve_links: bool,
+    /// Held while creating a local symbolic link or the parent directories of a local file, so that
+    /// nothing is written through a link that another job creates concurrently.
+    link_lock: Mutex<()>,
 }
 
 impl std::fmt::Debug for TreeRunner<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("TreeRunner")
             .field("fs", &self.fs)
-            .field("at_once", &self.at_once)
+            .field("at_once", &self.concurrency)
             .finish_non_exhaustive()
     }
 }
 
 impl<'a> TreeRunner<'a> {
-    /// Works on `fs` with `at_once` files at a time, or as many as are good for most stores.
+    /// Creates a runner for `fs` that reports progress to `on_event`.
+    ///
+    /// `concurrency` is the maximum number of files in flight. `None` allows 256 small files or 8
+    /// large ones (over 1 MiB), which suits most stores.
     pub fn new(
         fs: &'a dyn FileSystem,
-        at_once: Option<NonZeroUsize>,
-        watch: &'a (dyn Fn(TreeEvent<'_>) + Sync),
+        concurrency: Option<NonZeroUsize>,
+        on_event: &'a (dyn Fn(TreeEvent<'_>) + Sync),
     ) -> Self {
-        let (at_once, large) = match at_once {
+        let (concurrency, large_file_permits) = match concurrency {
             Some(given) => (given.get(), 1),
-            None => (AT_ONCE, AT_ONCE / LARGE_AT_ONCE),
+            None => (
+                DEFAULT_CONCURRENCY,
+                DEFAULT_CONCURRENCY / LARGE_FILE_CONCURRENCY,
+            ),
         };
         Self {
             fs,
-            watch,
-            at_once,
-            permits: Semaphore::new(at_once),
-            opening: Semaphore::new(OPENED_AT_ONCE),
-            large: u32::try_from(large).unwrap_or(1),
-            links: false,
-            linking: Mutex::default(),
+            on_event,
+            concurrency,
+            permits: Semaphore::new(concurrency),
+            open_permits: Semaphore::new(LOCAL_OPEN_CONCURRENCY),
+            large_file_permits: u32::try_from(large_file_permits).unwrap_or(1),
+            preserve_links: false,
+            link_lock: Mutex::default(),
         }
     }
 
-    /// Keeps symbolic links in both directions. Else those of the local disk are followed, and those of
-    /// the namespace, which nobody can follow here, are refused where they would become local.
+    /// Sets whether symbolic links are copied as links, in both directions. The default is `false`.
+    ///
+    /// If `false`, local links are followed. Links in the namespace are never followed, so copying
+    /// one to the local disk fails with `Unsupported`.
     #[must_use]
-    pub fn keep_links(mut self, links: bool) -> Self {
-        self.links = links;
+    pub fn keep_links(mut self, preserve_links: bool) -> Self {
+        self.preserve_links = preserve_links;
         self
     }
 
-    /// Does `work` for each of the jobs, many at a time, and goes on past what fails.
-    async fn each<J, F>(
+    /// Runs `work` for each job with bounded concurrency and records the results in `summary`.
+    /// Continues after a failure, unless the summary is marked as aborted.
+    async fn run_jobs<J, F>(
         &self,
         jobs: impl Stream<Item = Result<J>>,
         summary: &mut TreeSummary,
         work: impl Fn(J) -> F,
     ) where
-        F: Future<Output = Result<FileDone>>,
+        F: Future<Output = Result<JobOutcome>>,
     {
         let work = &work;
         let mut jobs = std::pin::pin!(jobs.fuse());
         let mut running = FuturesUnordered::new();
-        let mut takes = true;
-        while !summary.gave_up {
-            let room = self.at_once - running.len();
-            takes = room > 0 && (takes || room >= self.at_once / WAVES);
+        let mut accepting = true;
+        while !summary.aborted {
+            let free_slots = self.concurrency - running.len();
+            accepting = free_slots > 0
+                && (accepting || free_slots >= self.concurrency / REFILL_BATCH_DIVISOR);
             tokio::select! {
                 biased;
-                Some(job) = jobs.next(), if takes => running.push(async move { work(job?).await }),
-                Some(ended) = running.next() => match ended {
-                    Ok(done) => summary.succeed(&done),
-                    Err(error) => summary.fail(error),
+                Some(job) = jobs.next(), if accepting => running.push(async move { work(job?).await }),
+                Some(result) = running.next() => match result {
+                    Ok(done) => summary.record_success(&done),
+                    Err(error) => summary.record_failure(error),
                 },
                 else => return,
             }
         }
     }
 
-    /// Removes names; with `recursive` also directories with everything below. Keys of a store that
-    /// cannot be paths stay there, and are named. With `may_be_missing` a name that is not there is no
-    /// failure.
+    /// Deletes `paths` concurrently, including non-empty directories if `options.recursive` is set,
+    /// and returns the counts and failures.
+    ///
+    /// Store keys that are not valid paths are left in place and reported as failures. With
+    /// `may_be_missing`, a path that does not exist is not a failure.
     pub async fn remove(
         &self,
         paths: Vec<FsPath>,
@@ -253,26 +280,27 @@ impl<'a> TreeRunner<'a> {
         may_be_missing: bool,
     ) -> TreeSummary {
         let mut summary = TreeSummary::default();
-        let stay = Mutex::new(TreeSummary::default());
+        let leftover_keys = Mutex::new(TreeSummary::default());
         let remove = |path: FsPath| {
-            let stay = &stay;
+            let leftover_keys = &leftover_keys;
             async move {
                 match self.fs.delete(&path, options.clone()).await {
-                    Ok(deleted) => stay.lock().add_unusable(deleted),
+                    Ok(deleted) => leftover_keys.lock().add_unusable(deleted),
                     Err(error) if may_be_missing && error.kind() == ErrorKind::NotFound => {}
                     Err(error) => return Err(error),
                 }
-                (self.watch)(TreeEvent::Removed(path.as_str()));
-                Ok(FileDone::default())
+                (self.on_event)(TreeEvent::Removed(path.as_str()));
+                Ok(JobOutcome::default())
             }
         };
         let jobs = stream::iter(paths.into_iter().map(Ok));
-        self.each(jobs, &mut summary, remove).await;
-        summary.add_failures(stay.into_inner());
+        self.run_jobs(jobs, &mut summary, remove).await;
+        summary.add_failures(leftover_keys.into_inner());
         summary
     }
 
-    /// Changes attributes of names, and with `recursive` of everything below them.
+    /// Applies an attribute change to `paths`, and with `recursive` to all of their descendants.
+    /// Returns the counts and failures.
     pub async fn set_attributes(
         &self,
         paths: Vec<FsPath>,
@@ -281,94 +309,108 @@ impl<'a> TreeRunner<'a> {
     ) -> TreeSummary {
         let mut summary = TreeSummary::default();
         let jobs = stream::iter(paths).flat_map(|path| match recursive {
-            true => self.at_and_below(path),
+            true => self.walk_paths(path),
             false => stream::iter([Ok(path)]).boxed(),
         });
         let set = |path: FsPath| async move {
             self.fs.set_attributes(&path, change.clone()).await?;
-            Ok(FileDone::default())
+            Ok(JobOutcome::default())
         };
-        self.each(jobs, &mut summary, set).await;
+        self.run_jobs(jobs, &mut summary, set).await;
         summary
     }
 
-    /// A name and everything below it.
-    fn at_and_below(&self, path: FsPath) -> BoxStream<'_, Result<FsPath>> {
+    /// Returns a stream of `path` followed by all of its descendants.
+    fn walk_paths(&self, path: FsPath) -> BoxStream<'_, Result<FsPath>> {
         let options = ListOptions {
             recursive: true,
             ..ListOptions::default()
         };
         let below = self.fs.list(&path, options).map_ok(|entry| entry.path);
-        // A file lists itself.
+        // Listing a file returns the file itself, which must not be reported twice.
         let top = path.clone();
-        let below = below.try_filter(move |found| std::future::ready(*found != top));
+        let below = below.try_filter(move |entry_path| std::future::ready(*entry_path != top));
         stream::iter([Ok(path)]).chain(below).boxed()
     }
 
-    /// Names the keys at and below a path that cannot be paths: whoever works on the tree does not see
-    /// them, and would take it for complete.
-    fn left_out(&self, path: FsPath, stays: &'static str) -> BoxStream<'_, FsError> {
+    /// Returns an error for each store key under the directory `path` that is not a valid path.
+    /// Listings omit these keys, so without the errors the operation would appear to be complete.
+    fn unusable_keys(&self, path: FsPath, consequence: &'static str) -> BoxStream<'_, FsError> {
         let findings = async move {
             match self.is_stored_directory(&path).await {
-                true => self.stays(&path, stays),
+                true => self.unusable_key_errors(&path, consequence),
                 false => stream::empty().boxed(),
             }
         };
         stream::once(findings).flatten().boxed()
     }
 
-    /// Whether a store has the path, as a directory.
+    /// Returns whether `path` is a directory inside a mount.
     async fn is_stored_directory(&self, path: &FsPath) -> bool {
         let status = self.fs.stat(path, StatOptions::default()).await;
         status.is_ok_and(|status| status.is_dir() && status.mount.is_some())
     }
 
-    /// What a store has below a path and the namespace cannot have.
-    fn stays(&self, path: &FsPath, stays: &'static str) -> BoxStream<'static, FsError> {
-        let named = move |finding: Result<SyncFinding>| match finding {
-            Ok(finding) => unusable_key(&finding, stays),
+    /// Lists the store under `path` and converts each key that is not a valid path into an error.
+    fn unusable_key_errors(
+        &self,
+        path: &FsPath,
+        unusable_key_errors: &'static str,
+    ) -> BoxStream<'static, FsError> {
+        let to_error = move |finding: Result<SyncFinding>| match finding {
+            Ok(finding) => unusable_key(&finding, unusable_key_errors),
             Err(error) => error,
         };
-        self.fs.sync_report(path).map(named).boxed()
+        self.fs.sync_report(path).map(to_error).boxed()
     }
 
-    /// The same of the source of a copy.
-    fn not_copied(&self, from: &Place) -> BoxStream<'_, FsError> {
+    /// Returns an error for each store key that a copy from `from` skips because it is not a valid
+    /// path, including keys in nested mounts.
+    fn uncopied_keys(&self, from: &TreePath) -> BoxStream<'_, FsError> {
         match from {
-            Place::Namespace(path) => {
+            TreePath::Namespace(path) => {
                 let (from, top) = (from.clone(), path.clone());
                 let in_all_mounts = async move {
-                    match Stores::of(self.fs).await {
+                    match StoreLocator::load(self.fs).await {
                         Ok(stores) => stream::iter([top].into_iter().chain(stores.nested(&from)))
-                            .flat_map(|path| self.left_out(path, "it was not copied"))
+                            .flat_map(|path| self.unusable_keys(path, "it was not copied"))
                             .boxed(),
                         Err(error) => stream::iter([error]).boxed(),
                     }
                 };
                 stream::once(in_all_mounts).flatten().boxed()
             }
-            Place::Local(_) => stream::empty().boxed(),
+            TreePath::Local(_) => stream::empty().boxed(),
         }
     }
 
-    /// The same of what is about to be moved, as failures.
-    async fn unusable(&self, path: &FsPath, stays: &'static str, summary: &mut TreeSummary) {
+    /// Records a failure in `summary` for each store key under `path` that a rename will leave
+    /// behind because it is not a valid path.
+    async fn report_unusable_keys(
+        &self,
+        path: &FsPath,
+        consequence: &'static str,
+        summary: &mut TreeSummary,
+    ) {
         let status = self.fs.stat(path, StatOptions::default()).await;
         if status.is_ok_and(|status| status.mount_point) {
-            // It will be refused, and nobody has to wait for a look at all of it.
+            // Renaming a mount point is rejected anyway, so skip the listing of the whole store.
             return;
         }
-        let mut left_out = self.left_out(path.clone(), stays);
-        while let Some(error) = left_out.next().await {
-            summary.fail(error);
+        let mut errors = self.unusable_keys(path.clone(), consequence);
+        while let Some(error) = errors.next().await {
+            summary.record_failure(error);
         }
     }
 
-    /// Waits until a file of this size may be on its way.
-    async fn admit(&self, size: Option<u64>) -> tokio::sync::SemaphorePermit<'_> {
-        let small = size.filter(|size| *size <= LARGE);
-        let weight = small.and_then(|size| u32::try_from(size.div_ceil(SMALL)).ok());
-        let weight = weight.unwrap_or(self.large).clamp(1, self.large);
+    /// Waits for the concurrency permits that a file of `size` bytes needs. A file of unknown size
+    /// counts as large.
+    async fn acquire_permits(&self, size: Option<u64>) -> tokio::sync::SemaphorePermit<'_> {
+        let small = size.filter(|size| *size <= MAX_SMALL_FILE_BYTES);
+        let weight = small.and_then(|size| u32::try_from(size.div_ceil(BYTES_PER_PERMIT)).ok());
+        let weight = weight
+            .unwrap_or(self.large_file_permits)
+            .clamp(1, self.large_file_permits);
         let permits = self.permits.acquire_many(weight);
         permits.await.expect("the semaphore is never closed")
     }

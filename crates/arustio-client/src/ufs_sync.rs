@@ -42,7 +42,7 @@ use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
 use crate::metadata::{MetadataClient, unexpected};
-use crate::mounts::{MountTable, Mounted};
+use crate::mounts::{MountTable, OpenedMount};
 use crate::tasks::ClientTasks;
 use freshness::FreshnessCache;
 use links::LinkChecks;
@@ -215,7 +215,7 @@ impl UfsSync {
     /// else has within `max_age`.
     async fn look_in(
         &self,
-        mounted: &Mounted,
+        mounted: &OpenedMount,
         (dir, inode): (&FsPath, InodeId),
         name: &str,
         known: Option<&FileStatus>,
@@ -329,7 +329,7 @@ impl UfsSync {
         };
         match self.sessions.propose(Command::Merge(merge)).await?.0 {
             Outcome::Merged(report) => Ok(report),
-            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
             other => Err(unexpected("merging a listing", &other)),
         }
     }
@@ -420,7 +420,7 @@ impl UfsSync {
     /// Looks at a name, and tells the namespace what it does not know yet.
     async fn look_and_tell(
         &self,
-        mounted: &Mounted,
+        mounted: &OpenedMount,
         look: &LookDir,
         name: &str,
         mut known: Option<&FileStatus>,

@@ -35,7 +35,7 @@ use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, FileWriter};
 use crate::metadata::session::Sessions;
 use crate::metadata::{MetadataClient, unexpected};
-use crate::mounts::{MountTable, Mounted};
+use crate::mounts::{MountTable, OpenedMount};
 use crate::namespace::{Knowledge, NamespaceOps};
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
@@ -47,7 +47,7 @@ use writer::Writer;
 pub(crate) struct PendingWrite {
     pub(crate) write_path: Arc<WritePath>,
     pub(crate) session: SessionId,
-    pub(crate) mounted: Arc<Mounted>,
+    pub(crate) mounted: Arc<OpenedMount>,
     pub(crate) path: FsPath,
     pub(crate) grant: WriteGrant,
     pub(crate) write_id: WriteId,
@@ -203,7 +203,7 @@ impl WritePath {
         target: Option<String>,
     ) -> Result<Writer> {
         let (write_path, path) = (Arc::clone(self), path.clone());
-        let announced = self.tasks.to_the_end(async move {
+        let announced = self.tasks.run_to_completion(async move {
             let announce = || write_path.announce(&path, options.clone(), target.clone());
             write_path.effects.store_retry().run(announce).await
         });

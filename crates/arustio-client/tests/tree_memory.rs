@@ -1,7 +1,8 @@
-//! What work on whole trees holds in memory: as much for very many names as for few.
+//! Tests that the memory use of tree operations does not grow with the number of files.
 //!
-//! The tree is made up while it is listed, a wide directory and a deep one, so that nothing but the engine
-//! can hold it. Alone in its process, whose memory it measures.
+//! The tree, one wide and one deep directory, is generated while it is listed, so only the tree
+//! engine can hold it in memory. The test has its own binary because it measures the memory of the
+//! whole process.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -11,8 +12,8 @@ use std::sync::Arc;
 use arustio_client::tree::copy::CopyOptions;
 use arustio_client::tree::mirror::MirrorOptions;
 use arustio_client::tree::pattern::Filter;
-use arustio_client::tree::place::Place;
-use arustio_client::tree::plan::Target;
+use arustio_client::tree::place::TreePath;
+use arustio_client::tree::plan::TreeTarget;
 use arustio_client::tree::{TreeRunner, TreeSummary};
 use arustio_client::{
     Committed, CreateOptions, DeleteOptions, DeleteSummary, ErrorKind, FileLocation, FileReader,
@@ -32,17 +33,18 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
 
-/// Names in each of the two directories of a tree.
-const FEW: usize = 500;
-const MANY: usize = 50_000;
-/// What a hundred thousand names may cost more than a thousand: thirty bytes each, where a path alone
-/// takes sixty.
-const MOST_MORE: u64 = 3 << 20;
+/// The number of files in each of the two directories of the small tree.
+const SMALL_TREE_FILES: usize = 500;
+const LARGE_TREE_FILES: usize = 50_000;
+/// How much more memory 100,000 files may take than 1,000, in bytes. That is 30 bytes per file,
+/// while a single path takes 60.
+const MAX_EXTRA_BYTES: u64 = 3 << 20;
 const DEPTH: usize = 100;
 
-/// Has a tree wherever somebody lists `/many/...` or `/few/...`, and takes every change.
+/// A file system that generates a tree for any listing under `/many` or `/few`, and accepts every
+/// change.
 #[derive(Debug)]
-struct Endless;
+struct SyntheticFs;
 
 fn status(path: &str, kind: FileKind) -> FileStatus {
     FileStatus {
@@ -71,19 +73,20 @@ fn status(path: &str, kind: FileKind) -> FileStatus {
     }
 }
 
-/// A deep directory and then a wide one, each name before what is in it.
+/// Generates the entries of a deep directory and then a wide one, each directory before its
+/// contents.
 fn tree(top: &FsPath) -> impl Iterator<Item = FileStatus> + use<> {
     let count = match top.as_str().starts_with("/many") {
-        true => MANY,
-        false => FEW,
+        true => LARGE_TREE_FILES,
+        false => SMALL_TREE_FILES,
     };
-    // Trees of different names have no name in common.
-    let mark = top.name().unwrap_or_default().to_owned();
+    // Include the top directory's name, so that different trees have no relative path in common.
+    let suffix = top.name().unwrap_or_default().to_owned();
     let top = top.clone();
     let deep = (0..DEPTH).flat_map({
-        let (top, mark) = (top.clone(), mark.clone());
+        let (top, suffix) = (top.clone(), suffix.clone());
         move |depth| {
-            let dir = format!("{top}/deep-{mark}{}", "/z".repeat(depth));
+            let dir = format!("{top}/deep-{suffix}{}", "/z".repeat(depth));
             let file = {
                 let dir = dir.clone();
                 move |n| status(&format!("{dir}/f{n:06}"), FileKind::File)
@@ -92,33 +95,33 @@ fn tree(top: &FsPath) -> impl Iterator<Item = FileStatus> + use<> {
             std::iter::once(status(&dir, FileKind::Directory)).chain(files)
         }
     });
-    let wide = format!("{top}/wide-{mark}");
-    let all = std::iter::once(status(&wide, FileKind::Directory));
+    let wide = format!("{top}/wide-{suffix}");
+    let wide_dir = std::iter::once(status(&wide, FileKind::Directory));
     let files = (0..count).map(move |n| status(&format!("{wide}/f{n:06}"), FileKind::File));
-    deep.chain(all).chain(files)
+    deep.chain(wide_dir).chain(files)
 }
 
-fn never<T>() -> Result<T> {
+fn unsupported<T>() -> Result<T> {
     let message = "no work on a tree asks for it";
     Err(FsError::new(ErrorKind::Unsupported, message))
 }
 
 #[async_trait]
-impl FileSystem for Endless {
+impl FileSystem for SyntheticFs {
     async fn open(&self, path: &FsPath, _: OpenOptions) -> Result<Box<dyn FileReader>> {
-        Ok(Box::new(Empty(path.clone())))
+        Ok(Box::new(EmptyFile(path.clone())))
     }
     async fn create(&self, path: &FsPath, _: CreateOptions) -> Result<Box<dyn FileWriter>> {
-        Ok(Box::new(Empty(path.clone())))
+        Ok(Box::new(EmptyFile(path.clone())))
     }
     async fn symlink(&self, _: &str, path: &FsPath, _: CreateOptions) -> Result<FileStatus> {
         Ok(status(path.as_str(), FileKind::File))
     }
     async fn read_link(&self, _: &FsPath) -> Result<String> {
-        never()
+        unsupported()
     }
     async fn truncate(&self, _: &FsPath, _: u64) -> Result<()> {
-        never()
+        unsupported()
     }
     async fn stat(&self, path: &FsPath, _: StatOptions) -> Result<FileStatus> {
         match path.name().is_some_and(|name| name.starts_with("new")) {
@@ -148,28 +151,28 @@ impl FileSystem for Endless {
         Ok(status(path.as_str(), FileKind::File))
     }
     async fn locate(&self, _: InodeId) -> Result<FileStatus> {
-        never()
+        unsupported()
     }
     async fn mount(&self, _: MountRequest) -> Result<MountOutcome> {
-        never()
+        unsupported()
     }
     async fn update_mount(&self, _: MountRequest) -> Result<MountOutcome> {
-        never()
+        unsupported()
     }
     async fn check_mount(&self, _: MountRequest) -> Result<MountCheck> {
-        never()
+        unsupported()
     }
     async fn unmount(&self, _: &FsPath, _: bool) -> Result<UnmountSummary> {
-        never()
+        unsupported()
     }
     async fn mounts(&self) -> Result<Vec<MountEntry>> {
         Ok(Vec::new())
     }
     async fn conf(&self, _: &FsPath) -> Result<PathConfView> {
-        never()
+        unsupported()
     }
     async fn set_conf(&self, _: &FsPath, _: PathConf, _: Vec<String>) -> Result<()> {
-        never()
+        unsupported()
     }
     async fn sync(&self, _: &FsPath, _: SyncOptions) -> Result<SyncSummary> {
         Ok(SyncSummary::default())
@@ -178,40 +181,40 @@ impl FileSystem for Endless {
         stream::empty().boxed()
     }
     async fn pending(&self) -> Result<Vec<PendingItem>> {
-        never()
+        unsupported()
     }
     async fn settle_pending(&self) -> Result<PendingReport> {
-        never()
+        unsupported()
     }
     async fn dismiss_lost_files(&self, _: &[PendingItem]) -> Result<()> {
-        never()
+        unsupported()
     }
     async fn usage(&self, _: &FsPath, _: UsageOptions) -> Result<Usage> {
-        never()
+        unsupported()
     }
     async fn cached_bytes(&self, _: &[FileStatus]) -> Result<Vec<Option<u64>>> {
-        never()
+        unsupported()
     }
     async fn location(&self, _: &FsPath) -> Result<FileLocation> {
-        never()
+        unsupported()
     }
     fn load(&self, _: Vec<FsPath>, _: LoadOptions) -> BoxStream<'static, Result<LoadEvent>> {
-        stream::once(async { never() }).boxed()
+        stream::once(async { unsupported() }).boxed()
     }
     async fn free(&self, _: &FsPath) -> Result<FreeSummary> {
-        never()
+        unsupported()
     }
     async fn close(&self) -> Result<()> {
         Ok(())
     }
 }
 
-/// A file without bytes, as a reader and as a writer.
+/// An empty file that implements both `FileReader` and `FileWriter`.
 #[derive(Debug)]
-struct Empty(FsPath);
+struct EmptyFile(FsPath);
 
 #[async_trait]
-impl FileReader for Empty {
+impl FileReader for EmptyFile {
     fn status(&self) -> Arc<FileStatus> {
         Arc::new(status(self.0.as_str(), FileKind::File))
     }
@@ -227,14 +230,14 @@ impl FileReader for Empty {
 }
 
 #[async_trait]
-impl FileWriter for Empty {
+impl FileWriter for EmptyFile {
     async fn write(&mut self, _: Bytes) -> Result<()> {
         Ok(())
     }
     fn content_id(&self) -> ContentId {
         ContentId::new(1)
     }
-    fn describe(&mut self, _: AttributeChange) {}
+    fn set_attributes(&mut self, _: AttributeChange) {}
     async fn commit(self: Box<Self>) -> Result<Committed> {
         Ok(Committed {
             status: status(self.0.as_str(), FileKind::File),
@@ -251,22 +254,22 @@ impl FileWriter for Empty {
     }
 }
 
-/// Most memory that this process has had since the last call.
-fn peak() -> u64 {
+/// Returns the process's peak resident memory since the last call, in bytes.
+fn take_peak_rss() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kib = line.unwrap().trim().trim_end_matches(" kB");
-    // Begins to count anew.
+    // Reset the peak.
     std::fs::write("/proc/self/clear_refs", "5").unwrap();
     kib.parse::<u64>().unwrap() << 10
 }
 
-fn place(path: &str) -> Place {
-    Place::Namespace(FsPath::new(path).unwrap())
+fn place(path: &str) -> TreePath {
+    TreePath::Namespace(FsPath::new(path).unwrap())
 }
 
-/// Everything that the engine does with a tree.
-async fn work(runner: &TreeRunner<'_>, verb: &str, size: &str) -> TreeSummary {
+/// Runs one tree operation on the tree under `/few` or `/many`, as selected by `size`.
+async fn run_operation(runner: &TreeRunner<'_>, operation: &str, size: &str) -> TreeSummary {
     let top = FsPath::new(&format!("/{size}/a")).unwrap();
     let mirror = async |filter| {
         let options = MirrorOptions {
@@ -274,21 +277,24 @@ async fn work(runner: &TreeRunner<'_>, verb: &str, size: &str) -> TreeSummary {
             filter,
             ..MirrorOptions::default()
         };
-        let (from, to) = (Place::Namespace(top.clone()), place(&format!("/{size}/b")));
+        let (from, to) = (
+            TreePath::Namespace(top.clone()),
+            place(&format!("/{size}/b")),
+        );
         runner.mirror(&from, &to, &options).await.unwrap()
     };
     let mut summary = TreeSummary::default();
-    match verb {
+    match operation {
         "copy" => {
             let options = CopyOptions {
                 recursive: true,
                 overwrite: true,
             };
-            let target = Target {
+            let target = TreeTarget {
                 place: place("/new"),
                 is_directory: true,
             };
-            let sources = vec![Place::Namespace(top.clone())];
+            let sources = vec![TreePath::Namespace(top.clone())];
             let copied = runner.copy(sources, &target, options, &mut summary);
             copied.await.unwrap();
         }
@@ -303,27 +309,36 @@ async fn work(runner: &TreeRunner<'_>, verb: &str, size: &str) -> TreeSummary {
             let filter = Filter::new(&["f*".to_owned()], &[]).unwrap();
             summary = mirror(filter).await;
         }
-        _ => unreachable!("{verb}"),
+        _ => unreachable!("{operation}"),
     }
     summary
 }
 
 #[tokio::test]
-async fn work_on_a_tree_takes_as_much_memory_for_many_names_as_for_few() {
-    let runner = TreeRunner::new(&Endless, None, &|_| {});
-    for verb in ["copy", "change", "mirror", "mirror a part"] {
-        let few = work(&runner, verb, "few").boxed_local().await;
-        assert_eq!((few.failed, few.done > 900), (0, true), "{verb}: {few:?}");
-        peak();
-        work(&runner, verb, "few").boxed_local().await;
-        let before = peak();
-        let many = work(&runner, verb, "many").boxed_local().await;
-        let more = peak().saturating_sub(before);
+async fn tree_operations_use_constant_memory_regardless_of_file_count() {
+    let runner = TreeRunner::new(&SyntheticFs, None, &|_| {});
+    for operation in ["copy", "change", "mirror", "mirror a part"] {
+        let few = run_operation(&runner, operation, "few").boxed_local().await;
+        assert_eq!(
+            (few.failed, few.done > 900),
+            (0, true),
+            "{operation}: {few:?}"
+        );
+        take_peak_rss();
+        run_operation(&runner, operation, "few").boxed_local().await;
+        let before = take_peak_rss();
+        let many = run_operation(&runner, operation, "many")
+            .boxed_local()
+            .await;
+        let extra_bytes = take_peak_rss().saturating_sub(before);
         assert_eq!(
             (many.failed, many.done > 90_000),
             (0, true),
-            "{verb}: {many:?}"
+            "{operation}: {many:?}"
         );
-        assert!(more < MOST_MORE, "{verb}: {more} bytes more");
+        assert!(
+            extra_bytes < MAX_EXTRA_BYTES,
+            "{operation}: {extra_bytes} bytes more"
+        );
     }
 }

@@ -38,7 +38,7 @@ impl Recovery {
             match fs.revoke_sessions(*client).await {
                 Ok(work) => {
                     let intents = work.into_iter().filter(is_intent);
-                    writes.extend(intents.map(|intent| (intent.on, intent.id)));
+                    writes.extend(intents.map(|intent| (intent.subject, intent.id)));
                 }
                 Err(error) => {
                     tracing::warn!("{error}; its paths stay busy until its lease expires")

@@ -78,8 +78,8 @@ impl Recovery {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                let builder = Builder::new().of_this_process();
-                let builder = builder.lending(self.lent.iter().cloned());
+                let builder = Builder::new().from_env();
+                let builder = builder.allow_own_credentials_for(self.lent.iter().cloned());
                 builder.addresses([self.address.clone()]).connect().await?
             }
         };

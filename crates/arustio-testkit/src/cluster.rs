@@ -373,7 +373,7 @@ impl LocalCluster {
         for node in running.filter(|node| node.member.is_none() && node.is_running()) {
             let address = node.grpc.to_string();
             let mut known = nodes.nodes.iter();
-            let known = known.find(|known| known.entry.node.address == address && known.lives);
+            let known = known.find(|known| known.entry.node.address == address && known.is_alive);
             ensure!(known.is_some(), "{} is not registered", node.name);
         }
         Ok(())

@@ -9,7 +9,7 @@ mod nodes;
 mod report;
 
 use arustio_client::FsError;
-use arustio_client::admin::{Admin, Group, GroupChange, GroupMember};
+use arustio_client::admin::{Admin, GroupChange, GroupMember, MetadataGroup};
 use arustio_client::entropy::Entropy;
 use arustio_client::types::{LogIndex, NodeId};
 use serde_json::{Value, json};
@@ -47,7 +47,7 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
     match verb {
         RaftCommand::List => show(out, &admin.group().await?),
         RaftCommand::Add { id, address } => {
-            let id = GroupChange::member(id)?;
+            let id = GroupChange::parse_member_id(id)?;
             let said = format!(
                 "member {id} follows at {address}; once it is close to the others give it a vote \
                  with: arustio admin raft promote {id}"
@@ -55,8 +55,8 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
             change(admin, out, GroupChange::Add { id, address }, &said).await
         }
         RaftCommand::Promote { id, replace } => {
-            let id = GroupChange::member(id)?;
-            let replacing = replace.map(GroupChange::member).transpose()?;
+            let id = GroupChange::parse_member_id(id)?;
+            let replacing = replace.map(GroupChange::parse_member_id).transpose()?;
             let said = match replacing {
                 Some(old) => format!(
                     "member {id} votes in place of {old}, whose server may be stopped for good"
@@ -66,12 +66,12 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
             change(admin, out, GroupChange::Promote { id, replacing }, &said).await
         }
         RaftCommand::Remove { id } => {
-            let id = GroupChange::member(id)?;
+            let id = GroupChange::parse_member_id(id)?;
             let said = format!("member {id} was removed; its server may be stopped for good");
             change(admin, out, GroupChange::Remove { id }, &said).await
         }
         RaftCommand::Transfer { id } => {
-            let to = id.map(GroupChange::member).transpose()?;
+            let to = id.map(GroupChange::parse_member_id).transpose()?;
             let leader = admin.transfer(to).await?;
             match out.is_json() {
                 true => out.object(&json!({"leader": leader.get()})),
@@ -81,10 +81,12 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
         RaftCommand::Snapshot => {
             let made = admin.snapshot().await?;
             match out.is_json() {
-                true => out.object(&json!({"member": made.by.get(), "index": made.index.get()})),
+                true => {
+                    out.object(&json!({"member": made.created_by.get(), "index": made.index.get()}))
+                }
                 false => out.line(&format!(
                     "member {} made a snapshot up to entry {} and dropped its log below it",
-                    made.by, made.index
+                    made.created_by, made.index
                 )),
             }
         }
@@ -104,7 +106,7 @@ async fn change(
     }
 }
 
-fn show(out: &mut Output, group: &Group) -> Result<(), FsError> {
+fn show(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
     if out.is_json() {
         return objects(out, group);
     }
@@ -117,7 +119,7 @@ fn show(out: &mut Output, group: &Group) -> Result<(), FsError> {
     };
     out.line(&format!(
         "\n{leader}. Answered by member {} at {}: log {} to {} ({}), {} decided.",
-        group.answered_by,
+        group.responder_id,
         group.server,
         group.log_first,
         group.log_last,
@@ -134,14 +136,14 @@ fn show(out: &mut Output, group: &Group) -> Result<(), FsError> {
     Ok(())
 }
 
-fn objects(out: &mut Output, group: &Group) -> Result<(), FsError> {
+fn objects(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
     for member in &group.members {
         out.object(&object(group, member))?;
     }
     Ok(())
 }
 
-fn object(group: &Group, member: &GroupMember) -> Value {
+fn object(group: &MetadataGroup, member: &GroupMember) -> Value {
     json!({
         "id": member.id.get(),
         "address": member.address,
@@ -151,14 +153,14 @@ fn object(group: &Group, member: &GroupMember) -> Value {
         "applied": applied(group, member).map(LogIndex::get),
         "term": group.term,
         "leader": group.leader.map(NodeId::get),
-        "answered_by": group.answered_by.get(),
+        "answered_by": group.responder_id.get(),
     })
 }
 
 /// What a member does at the moment, in a word or two.
-fn state(group: &Group, member: &GroupMember) -> String {
+fn state(group: &MetadataGroup, member: &GroupMember) -> String {
     let Some(progress) = member.progress else {
-        return match member.id == group.answered_by {
+        return match member.id == group.responder_id {
             true => "answers".to_owned(),
             false => "unknown".to_owned(),
         };
@@ -173,11 +175,11 @@ fn state(group: &Group, member: &GroupMember) -> String {
 }
 
 /// Only the one that answers says what it has applied.
-fn applied(group: &Group, member: &GroupMember) -> Option<LogIndex> {
-    (member.id == group.answered_by).then_some(group.applied)
+fn applied(group: &MetadataGroup, member: &GroupMember) -> Option<LogIndex> {
+    (member.id == group.responder_id).then_some(group.applied)
 }
 
-fn table(group: &Group) -> Vec<String> {
+fn table(group: &MetadataGroup) -> Vec<String> {
     let header = ["ID", "ADDRESS", "ROLE", "STATE", "MATCHED", "APPLIED"];
     let mut rows = vec![header.map(str::to_owned)];
     let dash = |number: Option<LogIndex>| number.map_or("-".to_owned(), |n| n.to_string());
@@ -228,10 +230,10 @@ mod tests {
         }
     }
 
-    fn group() -> Group {
-        Group {
+    fn group() -> MetadataGroup {
+        MetadataGroup {
             server: "node1:7411".to_owned(),
-            answered_by: NodeId::new(1),
+            responder_id: NodeId::new(1),
             leader: Some(NodeId::new(1)),
             term: 3,
             commit: LogIndex::new(100),

@@ -9,8 +9,8 @@ use std::time::Instant;
 use arustio_client::tree::copy::CopyOptions;
 use arustio_client::tree::mirror::MirrorOptions;
 use arustio_client::tree::pattern::Filter;
-use arustio_client::tree::place::Place;
-use arustio_client::tree::plan::Target;
+use arustio_client::tree::place::TreePath;
+use arustio_client::tree::plan::TreeTarget;
 use arustio_client::tree::{TreeEvent, TreeRunner, TreeSummary};
 use arustio_client::{FileSystem, FsError, RenameOptions};
 use serde_json::json;
@@ -37,26 +37,28 @@ pub(crate) enum Direction {
 }
 
 impl Direction {
-    async fn sources(self, fs: &dyn FileSystem, typed: &OsStr) -> Result<Vec<Place>, FsError> {
+    async fn sources(self, fs: &dyn FileSystem, typed: &OsStr) -> Result<Vec<TreePath>, FsError> {
         match self {
-            Self::FromLocal if typed == DASH => Ok(vec![Place::Local("/dev/stdin".into())]),
-            Self::FromLocal => Ok(vec![Place::Local(PathBuf::from(typed))]),
-            Self::Inside if matches!(place(typed), Ok(Place::Local(_))) => Ok(vec![place(typed)?]),
+            Self::FromLocal if typed == DASH => Ok(vec![TreePath::Local("/dev/stdin".into())]),
+            Self::FromLocal => Ok(vec![TreePath::Local(PathBuf::from(typed))]),
+            Self::Inside if matches!(place(typed), Ok(TreePath::Local(_))) => {
+                Ok(vec![place(typed)?])
+            }
             Self::Inside | Self::ToLocal => {
                 let paths = fs_paths(fs, typed).await?;
-                Ok(paths.into_iter().map(Place::Namespace).collect())
+                Ok(paths.into_iter().map(TreePath::Namespace).collect())
             }
         }
     }
 
-    fn target(self, typed: &OsStr) -> Result<Target, FsError> {
+    fn target(self, typed: &OsStr) -> Result<TreeTarget, FsError> {
         let place = match self {
-            Self::ToLocal if typed == DASH => Place::Local("/dev/stdout".into()),
-            Self::ToLocal => Place::Local(PathBuf::from(typed)),
+            Self::ToLocal if typed == DASH => TreePath::Local("/dev/stdout".into()),
+            Self::ToLocal => TreePath::Local(PathBuf::from(typed)),
             Self::Inside | Self::FromLocal => place(typed)?,
         };
         let is_directory = means_directory(typed);
-        Ok(Target {
+        Ok(TreeTarget {
             place,
             is_directory,
         })
@@ -78,7 +80,7 @@ pub(crate) async fn copy(
     for typed in &args.from {
         match direction.sources(fs, typed).await {
             Ok(found) => sources.extend(found),
-            Err(error) => summary.fail(error.during("copy")),
+            Err(error) => summary.record_failure(error.during("copy")),
         }
     }
     let progress = Progress::new(global.quiet || global.json, "copying", None);
@@ -179,7 +181,7 @@ pub(crate) async fn mv(
     runner
         .rename(sources, &target, options, &mut summary)
         .await?;
-    if summary.objects_follow && !global.quiet {
+    if summary.objects_pending && !global.quiet {
         eprintln!("moved; the store follows (see `arustio fs pending`, or use --wait)");
     }
     exit_code(summary)

@@ -123,7 +123,7 @@ impl Run {
         event: LoadEvent,
     ) -> Result<(), FsError> {
         match event {
-            LoadEvent::Begins { replicas } => {
+            LoadEvent::Started { replicas } => {
                 if let Some(wanted) = options.replicas.filter(|wanted| *wanted > replicas) {
                     self.progress.say(&format!(
                         "warning: {replicas} of {wanted} replicas are made: no more block nodes \
@@ -151,7 +151,7 @@ impl Run {
         if out.is_json() {
             out.object(&object(&file))?;
         }
-        if let Some(error) = file.failed {
+        if let Some(error) = file.error {
             self.failed += 1;
             if self.failures.len() < MOST_NAMED {
                 self.failures.push(error);
@@ -230,7 +230,7 @@ impl Run {
 
 /// A file for programs.
 fn object(file: &LoadedFile) -> serde_json::Value {
-    let error = file.failed.as_ref();
+    let error = file.error.as_ref();
     json!({
         "path": file.path.as_str(),
         "size": file.size,

@@ -47,9 +47,13 @@ fn by_node(out: &mut Output, found: &FileLocation) -> Result<(), FsError> {
         rows.push([
             share.node.id.to_string(),
             printable(&share.node.address),
-            format!("{} of {} blocks{drains}", share.owns, found.blocks()),
+            format!(
+                "{} of {} blocks{drains}",
+                share.owned_blocks,
+                found.blocks()
+            ),
             share
-                .cached
+                .cached_bytes
                 .map_or("-".to_owned(), |bytes| size(bytes, true)),
         ]);
     }
@@ -62,9 +66,9 @@ fn share_object(found: &FileLocation, share: &NodeShare) -> Value {
         "node": share.node.id.get(),
         "address": share.node.address,
         "draining": share.node.draining,
-        "owned_blocks": share.owns,
+        "owned_blocks": share.owned_blocks,
         "blocks": found.blocks(),
-        "cached_bytes": share.cached,
+        "cached_bytes": share.cached_bytes,
     })
 }
 

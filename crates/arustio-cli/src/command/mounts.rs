@@ -98,7 +98,7 @@ pub(crate) async fn mount(
     let done = fs.mount(request).await?;
     if out.is_json() {
         out.object(&mount_json(&done.entry))?;
-    } else if done.already {
+    } else if done.already_mounted {
         out.line(&format!("already mounted: {}", summary(&done.entry)))?;
     } else {
         out.line(&format!("mounted {}", summary(&done.entry)))?;
@@ -126,11 +126,11 @@ async fn check(
         out.object(&json!({
             "uri": found.uri,
             "capabilities": found.capabilities.line,
-            "tried": found.tried,
+            "tried": found.checks,
         }))?;
         return Ok(0);
     }
-    for line in &found.tried {
+    for line in &found.checks {
         out.line(line)?;
     }
     out.line(&format!("{}: {}", found.uri, found.capabilities.line))?;

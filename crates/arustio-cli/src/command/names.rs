@@ -366,7 +366,7 @@ pub(crate) async fn rm(
         match fs_paths(fs, typed).await {
             Ok(found) => paths.extend(found),
             Err(error) if is_missing(&error) => {}
-            Err(error) => refused.fail(error.during("remove")),
+            Err(error) => refused.record_failure(error.during("remove")),
         }
     }
     let runner = TreeRunner::new(fs, None, &|_| {});

@@ -32,7 +32,7 @@ pub(crate) async fn named(
     for typed in typed {
         match fs_paths(fs, typed).await {
             Ok(found) => paths.extend(found),
-            Err(error) => refused.fail(error.during(operation)),
+            Err(error) => refused.record_failure(error.during(operation)),
         }
     }
     (paths, refused)
@@ -58,7 +58,7 @@ async fn each_path(
             Ok(()) => summary.done += 1,
             // Nobody reads the output any more.
             Err(error) if error.message() == Output::CLOSED => return Err(error),
-            Err(error) => summary.fail(error),
+            Err(error) => summary.record_failure(error),
         }
     }
     exit_code(summary)
@@ -81,7 +81,7 @@ pub(crate) fn exit_code(mut summary: TreeSummary) -> Result<u8, FsError> {
         0 => String::new(),
         unnamed => format!(", {unnamed} of which are not named here"),
     };
-    let rest = match summary.gave_up {
+    let rest = match summary.aborted {
         true => "; the rest was left, since nothing succeeded any more",
         false => "",
     };

@@ -69,7 +69,7 @@ pub(crate) async fn settle(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, 
     let report = fs.settle_pending().await?;
     let lost = report.lost.iter().map(|lost| {
         let reason = lost.last_error.as_deref().unwrap_or_default();
-        format!("{}: {reason}", lost.what)
+        format!("{}: {reason}", lost.description)
     });
     let failed: Vec<_> = report.failed.iter().cloned().chain(lost).collect();
     let mut stderr = std::io::stderr();
@@ -101,8 +101,8 @@ pub(crate) async fn pending(fs: &dyn FileSystem, out: &mut Output) -> Result<u8,
             out.object(&json!({
                 "kind": item.kind.name(),
                 "id": item.id,
-                "on": item.on,
-                "what": item.what,
+                "on": item.subject,
+                "what": item.description,
                 "age_s": item.age.as_secs_f64(),
                 "last_error": item.last_error,
             }))?;
@@ -115,8 +115,8 @@ pub(crate) async fn pending(fs: &dyn FileSystem, out: &mut Output) -> Result<u8,
             "{} {}  {}  {}  age {}{error}",
             item.kind.name(),
             item.id,
-            printable(&item.on),
-            printable(&item.what),
+            printable(&item.subject),
+            printable(&item.description),
             age(item.age)
         ))?;
     }

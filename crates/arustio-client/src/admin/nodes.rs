@@ -1,7 +1,9 @@
-//! Block nodes: who they are, how full, and what an operator decides about them.
+//! Block node administration: listing nodes with their cache usage, and draining, reweighting or
+//! removing them.
 //!
-//! The leading metadata server answers: what was decided is replicated, signs of life are
-//! heard by it alone. A decision says what is to be, so that it is sent again freely.
+//! Requests go to the metadata leader: operator changes are replicated, but only the leader
+//! receives heartbeats. A change specifies the desired state, so it is idempotent and can always be
+//! retried.
 
 use std::time::Duration;
 
@@ -11,41 +13,44 @@ use arustio_proto::convert;
 use arustio_types::cluster::{NodeChange, NodeEntry};
 use arustio_types::{Classify as _, ErrorKind, NodeId};
 
-use super::{Admin, millis};
+use super::{Admin, deadline_millis};
 use crate::error::{FsError, Result};
 use crate::metadata::leader_router::{Repeat, Want, request};
 
-/// The block nodes of a cluster.
+/// The block nodes of a cluster, as returned by [`Admin::nodes`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockNodes {
-    /// By number, removed ones included.
+    /// All block nodes, including removed ones, ordered by node ID.
     pub nodes: Vec<BlockNode>,
-    /// Epoch of the view that clients are given.
+    /// The epoch (version) of the cluster view that clients currently receive.
     pub epoch: u64,
 }
 
-/// A block node.
+/// The status of one block node (cache server).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockNode {
-    /// As it is recorded.
+    /// The node's replicated record in the metadata service.
     pub entry: NodeEntry,
-    /// It is in the view that clients are given.
-    pub lives: bool,
-    /// Since its last sign of life to the server that leads; `None`: it heard none yet.
-    pub heard_ago: Option<Duration>,
-    /// How full its tiers were then.
+    /// Whether the node is considered alive, and so is part of the cluster view that clients
+    /// receive.
+    pub is_alive: bool,
+    /// The time since the leader received the node's last heartbeat, or `None` if the current
+    /// leader has not received one.
+    pub since_heartbeat: Option<Duration>,
+    /// The usage of the node's cache tiers, as of its last heartbeat.
     pub tiers: Vec<NodeTier>,
 }
 
 impl BlockNode {
-    /// Its number.
+    /// Returns the node's ID.
     pub fn id(&self) -> NodeId {
         self.entry.node.id
     }
 
-    /// What it is, in one word.
+    /// Returns the node's state. This is the first of `removed`, `down`, `draining` and `serves`
+    /// that applies.
     pub fn state(&self) -> &'static str {
-        match (&self.entry, self.lives) {
+        match (&self.entry, self.is_alive) {
             (entry, _) if entry.removed => "removed",
             (_, false) => "down",
             (entry, true) if entry.node.draining => "draining",
@@ -54,31 +59,32 @@ impl BlockNode {
     }
 }
 
-/// How full a tier of a block node is, in bytes.
+/// The usage and hit counters of one cache tier (memory or disk) of a block node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeTier {
-    /// `memory` or `disk`.
+    /// The tier's name: `memory` or `disk`.
     pub name: String,
-    /// Bytes that it may use.
+    /// The tier's capacity, in bytes.
     pub capacity: u64,
-    /// Bytes that it uses.
+    /// The space in use, in bytes.
     pub used: u64,
-    /// Blocks, partial ones included.
+    /// The number of cached blocks, including partial ones.
     pub blocks: u64,
-    /// Bytes that may not be evicted.
+    /// The number of bytes that cannot be evicted.
     pub pinned: u64,
-    /// It takes writes at the moment.
+    /// Whether the tier currently accepts writes.
     pub writable: bool,
-    /// Reads since the node was started that found all they asked for.
+    /// The number of reads since the node started that found all requested bytes in this tier.
     pub hits: u64,
-    /// Reads that found some of it.
+    /// The number of reads since the node started that found only some of the requested bytes.
     pub partial_hits: u64,
-    /// Reads that found nothing.
+    /// The number of reads since the node started that found none of the requested bytes.
     pub misses: u64,
 }
 
 impl NodeTier {
-    /// Reads of this tier since the node was started.
+    /// Returns the number of reads of this tier since the node started: hits, partial hits and
+    /// misses.
     pub fn reads(&self) -> u64 {
         let reads = self.hits.saturating_add(self.partial_hits);
         reads.saturating_add(self.misses)
@@ -86,49 +92,53 @@ impl NodeTier {
 }
 
 impl Admin {
-    /// The block nodes, as the leader knows them. Safe to drop.
+    /// Returns the status of all block nodes, as known to the metadata leader. This method is
+    /// cancel safe.
     ///
     /// # Errors
-    /// `Unavailable` when no server leads.
+    /// Returns `Unavailable` if the metadata service has no leader.
     pub async fn nodes(&self) -> Result<BlockNodes> {
         let call = self.call(Want::Leader, Repeat::Freely);
-        let answered = self.route.call(call, |channel, left| async move {
-            let asked = request(wire::ListNodesRequest {}, left);
-            AdminClient::new(channel).list_nodes(asked).await
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = request(wire::ListNodesRequest {}, time_left);
+            AdminClient::new(channel).list_nodes(rpc).await
         });
-        let answered = answered.await;
-        let answered = answered.map_err(|failed| failed.explain().during("list the block nodes"));
-        nodes(answered?.value)
+        let response = response.await;
+        let response = response.map_err(|failed| failed.explain().during("list the block nodes"));
+        nodes_from_wire(response?.value)
     }
 
-    /// Decides about a block node; returns when that is so, with all nodes as they are then.
-    /// Dropping the future does not withdraw it.
+    /// Changes a block node's weight, starts or stops draining it, or removes it. Returns the
+    /// status of all nodes after the change has been applied.
+    ///
+    /// Dropping the future does not cancel the change.
     ///
     /// # Errors
-    /// `NotFound` for a number that no node has, `Conflict` for one that was removed.
+    /// Returns `NotFound` if no node has this ID, and `Conflict` if the node has been removed.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<BlockNodes> {
         let caller = self.caller();
         let call = self.call(Want::Leader, Repeat::Freely);
-        let answered = self.route.call(call, |channel, left| async move {
-            let asked = wire::ChangeNodeRequest {
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = wire::ChangeNodeRequest {
                 caller: Some(caller),
                 change: Some(convert::encode_node_change(node, change)),
-                deadline_millis: millis(left),
+                deadline_millis: deadline_millis(time_left),
             };
             let mut admin = AdminClient::new(channel);
-            admin.change_node(request(asked, left)).await
+            admin.change_node(request(rpc, time_left)).await
         });
-        let answered = answered.await;
-        let answered = answered.map_err(|failed| failed.explain().during(verb(change)))?;
-        match answered.value.nodes {
-            Some(found) => nodes(found),
-            // The server that made the change has stopped leading since.
+        let response = response.await;
+        let response =
+            response.map_err(|failed| failed.explain().during(operation_name(change)))?;
+        match response.value.nodes {
+            Some(wire_nodes) => nodes_from_wire(wire_nodes),
+            // The server applied the change but then lost leadership, so query the new leader.
             None => self.nodes().await,
         }
     }
 }
 
-fn verb(change: NodeChange) -> &'static str {
+fn operation_name(change: NodeChange) -> &'static str {
     match change {
         NodeChange::Weight(_) => "change the weight of the block node",
         NodeChange::Draining(true) => "drain the block node",
@@ -137,15 +147,19 @@ fn verb(change: NodeChange) -> &'static str {
     }
 }
 
-fn nodes(found: wire::ListNodesResponse) -> Result<BlockNodes> {
-    let nodes = found.nodes.into_iter().map(node).collect::<Result<_>>()?;
+fn nodes_from_wire(wire_nodes: wire::ListNodesResponse) -> Result<BlockNodes> {
+    let nodes = wire_nodes
+        .nodes
+        .into_iter()
+        .map(node_from_wire)
+        .collect::<Result<_>>()?;
     Ok(BlockNodes {
         nodes,
-        epoch: found.epoch,
+        epoch: wire_nodes.epoch,
     })
 }
 
-fn node(state: wire::NodeState) -> Result<BlockNode> {
+fn node_from_wire(state: wire::NodeState) -> Result<BlockNode> {
     let entry = state.entry.ok_or_else(|| {
         FsError::new(
             ErrorKind::Internal,
@@ -167,8 +181,8 @@ fn node(state: wire::NodeState) -> Result<BlockNode> {
     };
     Ok(BlockNode {
         entry,
-        lives: state.lives,
-        heard_ago: state.heard_ago.map(Into::into),
+        is_alive: state.lives,
+        since_heartbeat: state.heard_ago.map(Into::into),
         tiers: state.tiers.into_iter().map(tier).collect(),
     })
 }
@@ -180,8 +194,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_decided_comes_before_what_is_heard() {
-        let node = |removed, draining, lives| BlockNode {
+    fn state_precedence_is_removed_then_down_then_draining() {
+        let node = |removed, draining, is_alive| BlockNode {
             entry: NodeEntry {
                 node: NodeInfo {
                     id: NodeId::new(1),
@@ -193,8 +207,8 @@ mod tests {
                 instance: 1,
                 removed,
             },
-            lives,
-            heard_ago: None,
+            is_alive,
+            since_heartbeat: None,
             tiers: Vec::new(),
         };
         assert_eq!(node(true, true, true).state(), "removed");

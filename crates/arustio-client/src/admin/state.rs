@@ -1,8 +1,8 @@
-//! The state of a metadata server on its way here: a backup, or its records.
+//! Downloads the state of a metadata server, as a backup or as a dump of its records.
 //!
-//! Both come as streams that are never silent for long; dropping one ends the work on the
-//! server, and leaves nothing there. Bytes come in pieces with checksums and are given on in
-//! order, without a gap, or not at all.
+//! Both are streaming RPCs on which the server sends regular progress messages. Dropping a stream
+//! cancels the work on the server and leaves nothing behind there. Data arrives in checksummed
+//! chunks, which are returned in order and without gaps; otherwise the stream fails.
 
 use std::time::Duration;
 
@@ -21,247 +21,270 @@ use crate::error::{FsError, Result};
 use crate::metadata::leader_router::{Repeat, Want};
 use crate::metadata::trouble::stated;
 
-/// A server that says nothing for so long has gone: it speaks every second.
-const SILENCE: Duration = Duration::from_secs(30);
-/// Largest piece that is believed.
-const MOST: usize = 2 << 20;
+/// How long a stream may be idle before the server is considered down. A working server sends a
+/// message every second.
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The largest chunk that is accepted, in bytes. A larger one is treated as corruption.
+const MAX_CHUNK_BYTES: usize = 2 << 20;
 
-const BACK_UP: &str = "back up the metadata";
-const DUMP: &str = "dump the metadata";
+const BACKUP_OPERATION: &str = "back up the metadata";
+const DUMP_OPERATION: &str = "dump the metadata";
 
-/// A backup on its way here.
+/// A metadata backup that is being downloaded, returned by [`Admin::back_up`].
 #[derive(Debug)]
 pub struct BackupStream {
-    from: Streaming<wire::BackUpStateResponse>,
+    stream: Streaming<wire::BackUpStateResponse>,
     server: String,
-    pieces: Pieces,
-    made: Option<BackupMade>,
+    verifier: ChunkVerifier,
+    completed: Option<CompletedBackup>,
 }
 
-/// A backup that is complete.
+/// A description of a metadata backup that was downloaded completely.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BackupMade {
-    /// The number of the server that made it.
-    pub by: NodeId,
-    /// Of which cluster.
+pub struct CompletedBackup {
+    /// The member ID of the server that created the backup.
+    pub created_by: NodeId,
+    /// The ID of the cluster that was backed up.
     pub cluster: ClusterId,
-    /// In which of its lives.
+    /// The cluster's incarnation, which changes whenever the cluster is restored from a backup.
     pub incarnation: Incarnation,
-    /// Up to which entry.
+    /// The index of the last log entry that the backup includes.
     pub index: LogIndex,
-    /// When, by the server's clock.
-    pub made: Timestamp,
-    /// Records in it.
+    /// When the backup was created, according to the server's clock.
+    pub created_at: Timestamp,
+    /// The number of metadata records in the backup.
     pub records: u64,
-    /// Its bytes.
+    /// The size of the backup, in bytes.
     pub bytes: u64,
 }
 
-/// Records on their way here, as lines of JSON.
+/// A dump of metadata records in JSON Lines format that is being downloaded, returned by
+/// [`Admin::dump`].
 #[derive(Debug)]
 pub struct DumpStream {
-    from: Streaming<wire::DumpStateResponse>,
+    stream: Streaming<wire::DumpStateResponse>,
     server: String,
-    pieces: Pieces,
+    verifier: ChunkVerifier,
     records: Option<u64>,
 }
 
 impl Admin {
-    /// Begins a backup of everything that was acknowledged before; the leader makes it, or
-    /// else any server. Dropping what is returned ends it.
+    /// Starts a metadata backup that includes every change acknowledged before this call.
+    ///
+    /// The leader creates the backup, with a fallback to any other server. Dropping the returned
+    /// stream cancels it.
     ///
     /// # Errors
-    /// `Unavailable` when no server answers that knows what is newest; `Conflict` when the
-    /// server is at another backup, dump or check.
+    /// Returns `Unavailable` if no server that can confirm the latest state responds, and
+    /// `Conflict` if the server is already running a backup, dump or state check.
     pub async fn back_up(&self) -> Result<BackupStream> {
         let call = self.call(Want::Newest, Repeat::Freely);
-        let answered = self.route.call(call, |channel, _| async move {
-            // Without a limit: it takes as long as it takes.
-            let asked = tonic::Request::new(wire::BackUpStateRequest::default());
-            AdminClient::new(channel).back_up_state(asked).await
+        let response = self.router.call(call, |channel, _| async move {
+            // No deadline, because the duration depends on the size of the state.
+            let rpc = tonic::Request::new(wire::BackUpStateRequest::default());
+            AdminClient::new(channel).back_up_state(rpc).await
         });
-        let answered = answered.await;
-        let answered = answered.map_err(|failed| failed.explain().during(BACK_UP))?;
+        let response = response.await;
+        let response = response.map_err(|failed| failed.explain().during(BACKUP_OPERATION))?;
         Ok(BackupStream {
-            from: answered.value,
-            server: answered.server,
-            pieces: Pieces::default(),
-            made: None,
+            stream: response.value,
+            server: response.server,
+            verifier: ChunkVerifier::default(),
+            completed: None,
         })
     }
 
-    /// Begins a dump: of what is at or below a path, or of everything; of one member as it
-    /// is, or of what is newest. Dropping what is returned ends it.
+    /// Starts a dump of the metadata records at and below `path`, or of all records if `path` is
+    /// `None`.
+    ///
+    /// With `member`, it dumps that server's local state, which may lag behind. Otherwise it dumps
+    /// the latest state. Dropping the returned stream cancels the dump.
     ///
     /// # Errors
-    /// As for [`back_up`](Self::back_up); `NotFound` where there is no such member.
+    /// Returns the same errors as [`back_up`](Self::back_up), and `NotFound` if `member` is not in
+    /// the group.
     pub async fn dump(&self, path: Option<&FsPath>, member: Option<NodeId>) -> Result<DumpStream> {
-        let asked = wire::DumpStateRequest {
+        let rpc = wire::DumpStateRequest {
             member: member.map_or(0, NodeId::get),
             path: path.map(ToString::to_string).unwrap_or_default(),
         };
-        let asked = &asked;
-        let ask = |channel, _| async move {
-            let asked = tonic::Request::new(asked.clone());
-            AdminClient::new(channel).dump_state(asked).await
+        let rpc = &rpc;
+        let send = |channel, _| async move {
+            let rpc = tonic::Request::new(rpc.clone());
+            AdminClient::new(channel).dump_state(rpc).await
         };
-        let answered = match member {
+        let response = match member {
             None => {
                 let call = self.call(Want::Newest, Repeat::Freely);
-                let answered = self.route.call(call, ask).await;
-                answered.map(|answered| (answered.server, answered.value))
+                let response = self.router.call(call, send).await;
+                response.map(|response| (response.server, response.value))
             }
             Some(member) => {
-                let server = self.member(member).await?.reached()?.to_owned();
-                let from = self.route.one(&server, self.timeout, ask).await;
-                from.map(|from| (server, from))
+                let server = self.member(member).await?.known_address()?.to_owned();
+                let stream = self.router.one(&server, self.timeout, send).await;
+                stream.map(|stream| (server, stream))
             }
         };
-        let (server, from) = answered.map_err(|failed| failed.explain().during(DUMP))?;
+        let (server, stream) =
+            response.map_err(|failed| failed.explain().during(DUMP_OPERATION))?;
         Ok(DumpStream {
-            from,
+            stream,
             server,
-            pieces: Pieces::default(),
+            verifier: ChunkVerifier::default(),
             records: None,
         })
     }
 }
 
 impl BackupStream {
-    /// The next bytes; `None` after the last, when all of it has arrived as it was sent.
+    /// Returns the next chunk of the backup, or `None` once all of it has been received and
+    /// verified.
     ///
     /// # Errors
-    /// Whatever ended it early: nothing that has arrived is of any use then.
+    /// Returns `Corrupt` if the data fails verification, `Timeout` if the server is silent for 30
+    /// seconds, `Unavailable` if the stream ends early, or the server's error. After any error, the
+    /// chunks received so far are unusable.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
-        self.advance().await.map_err(|error| error.during(BACK_UP))
+        self.advance()
+            .await
+            .map_err(|error| error.during(BACKUP_OPERATION))
     }
 
     async fn advance(&mut self) -> Result<Option<Bytes>> {
-        while self.made.is_none() {
-            match next(&mut self.from, &self.server, |said| said.kind).await? {
+        while self.completed.is_none() {
+            match next_message(&mut self.stream, &self.server, |received| received.kind).await? {
                 BackUp::Seen(_) => {}
-                BackUp::Piece(piece) => return self.pieces.take(piece).map(Some),
-                BackUp::Made(made) => self.made = Some(self.pieces.complete(&made)?),
+                BackUp::Piece(chunk) => return self.verifier.accept(chunk).map(Some),
+                BackUp::Made(summary) => self.completed = Some(self.verifier.complete(&summary)?),
             }
         }
         Ok(None)
     }
 
-    /// What was made, once all has arrived.
-    pub fn made(&self) -> Option<&BackupMade> {
-        self.made.as_ref()
+    /// Returns the description of the backup, or `None` until all of it has been received.
+    pub fn completed(&self) -> Option<&CompletedBackup> {
+        self.completed.as_ref()
     }
 }
 
 impl DumpStream {
-    /// The next bytes; `None` after the last. A piece may end inside a line.
+    /// Returns the next chunk of the dump, or `None` after the last one. A chunk may end in the
+    /// middle of a line.
     ///
     /// # Errors
-    /// Whatever ended it early.
+    /// Returns `Corrupt` if the data fails verification, `Timeout` if the server is silent for 30
+    /// seconds, `Unavailable` if the stream ends early, or the server's error.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
-        self.advance().await.map_err(|error| error.during(DUMP))
+        self.advance()
+            .await
+            .map_err(|error| error.during(DUMP_OPERATION))
     }
 
     async fn advance(&mut self) -> Result<Option<Bytes>> {
         while self.records.is_none() {
-            match next(&mut self.from, &self.server, |said| said.kind).await? {
+            match next_message(&mut self.stream, &self.server, |received| received.kind).await? {
                 Dump::Seen(_) => {}
-                Dump::Piece(piece) => return self.pieces.take(piece).map(Some),
-                Dump::Made(made) => {
-                    self.pieces.end()?;
-                    self.records = Some(made.records);
+                Dump::Piece(chunk) => return self.verifier.accept(chunk).map(Some),
+                Dump::Made(summary) => {
+                    self.verifier.check_ended()?;
+                    self.records = Some(summary.records);
                 }
             }
         }
         Ok(None)
     }
 
-    /// How many records there were, once all have arrived.
+    /// Returns the number of records in the dump, or `None` until all of them have been received.
     pub fn records(&self) -> Option<u64> {
         self.records
     }
 }
 
-/// What the server says next.
-pub(super) async fn next<T, K>(
-    from: &mut Streaming<T>,
+/// Receives the next message of a server stream and returns the payload that `kind` extracts. Fails
+/// if the stream ends, breaks or stays idle for `STREAM_IDLE_TIMEOUT`.
+pub(super) async fn next_message<T, K>(
+    stream: &mut Streaming<T>,
     server: &str,
     kind: impl FnOnce(T) -> Option<K>,
 ) -> Result<K> {
-    let said = tokio::time::timeout(SILENCE, from.message()).await;
-    let said = said.map_err(|_| {
-        let message = format!("{server} has said nothing for {} s", SILENCE.as_secs());
+    let received = tokio::time::timeout(STREAM_IDLE_TIMEOUT, stream.message()).await;
+    let received = received.map_err(|_| {
+        let message = format!(
+            "{server} has said nothing for {} s",
+            STREAM_IDLE_TIMEOUT.as_secs()
+        );
         FsError::new(ErrorKind::Timeout, message)
     })?;
-    let said = said.map_err(|status| broken(server, Failure::from(&status)))?;
-    said.and_then(kind).ok_or_else(|| {
+    let received = received.map_err(|status| stream_error(server, Failure::from(&status)))?;
+    received.and_then(kind).ok_or_else(|| {
         let message = format!("{server} ended it before it was complete; repeat the command");
         FsError::new(ErrorKind::Unavailable, message)
     })
 }
 
-fn broken(server: &str, failure: Failure) -> FsError {
+fn stream_error(server: &str, failure: Failure) -> FsError {
     if failure.from_service {
         return stated(failure);
     }
-    let why = failure.message;
-    let message = format!("the connection to {server} broke ({why}); repeat the command");
+    let reason = failure.message;
+    let message = format!("the connection to {server} broke ({reason}); repeat the command");
     FsError::new(ErrorKind::Unavailable, message)
 }
 
-/// Pieces in their order, each checked.
+/// Verifies that the chunks of a stream are contiguous and match their CRC32C checksums.
 #[derive(Debug, Default)]
-struct Pieces {
-    at: u64,
+struct ChunkVerifier {
+    next_offset: u64,
     crc32c: u32,
     ended: bool,
 }
 
-impl Pieces {
-    fn take(&mut self, piece: SnapshotData) -> Result<Bytes> {
-        let bytes = piece.bytes;
-        let fits = !self.ended && piece.offset == self.at && bytes.len() <= MOST;
-        if !fits || crc32c::crc32c(&bytes) != piece.crc32c {
-            return Err(self.damaged());
+impl ChunkVerifier {
+    fn accept(&mut self, chunk: SnapshotData) -> Result<Bytes> {
+        let bytes = chunk.bytes;
+        let is_expected =
+            !self.ended && chunk.offset == self.next_offset && bytes.len() <= MAX_CHUNK_BYTES;
+        if !is_expected || crc32c::crc32c(&bytes) != chunk.crc32c {
+            return Err(self.corruption_error());
         }
-        self.at += bytes.len() as u64;
+        self.next_offset += bytes.len() as u64;
         self.crc32c = crc32c::crc32c_append(self.crc32c, &bytes);
-        if let Some(whole) = piece.file_crc32c {
+        if let Some(stream_checksum) = chunk.file_crc32c {
             self.ended = true;
-            if whole != self.crc32c {
-                return Err(self.damaged());
+            if stream_checksum != self.crc32c {
+                return Err(self.corruption_error());
             }
         }
         Ok(bytes)
     }
 
-    fn end(&self) -> Result<()> {
+    fn check_ended(&self) -> Result<()> {
         match self.ended {
             true => Ok(()),
-            false => Err(self.damaged()),
+            false => Err(self.corruption_error()),
         }
     }
 
-    fn complete(&self, made: &wire::BackUpMade) -> Result<BackupMade> {
-        self.end()?;
-        if made.bytes != self.at {
-            return Err(self.damaged());
+    fn complete(&self, summary: &wire::BackUpMade) -> Result<CompletedBackup> {
+        self.check_ended()?;
+        if summary.bytes != self.next_offset {
+            return Err(self.corruption_error());
         }
-        Ok(BackupMade {
-            by: NodeId::new(made.answered_by),
-            cluster: ClusterId::new(made.cluster.map(u128::from).unwrap_or_default()),
-            incarnation: Incarnation::new(made.incarnation),
-            index: LogIndex::new(made.index),
-            made: Timestamp::from_millis(made.made_millis),
-            records: made.records,
-            bytes: made.bytes,
+        Ok(CompletedBackup {
+            created_by: NodeId::new(summary.answered_by),
+            cluster: ClusterId::new(summary.cluster.map(u128::from).unwrap_or_default()),
+            incarnation: Incarnation::new(summary.incarnation),
+            index: LogIndex::new(summary.index),
+            created_at: Timestamp::from_millis(summary.made_millis),
+            records: summary.records,
+            bytes: summary.bytes,
         })
     }
 
-    fn damaged(&self) -> FsError {
+    fn corruption_error(&self) -> FsError {
         let message = format!(
             "what arrived is not what was sent, near byte {}; repeat the command",
-            self.at
+            self.next_offset
         );
         FsError::new(ErrorKind::Corrupt, message)
     }
@@ -271,45 +294,48 @@ impl Pieces {
 mod tests {
     use super::*;
 
-    fn piece(offset: u64, bytes: &'static [u8], whole: Option<&[u8]>) -> SnapshotData {
+    fn chunk(offset: u64, bytes: &'static [u8], stream_checksum: Option<&[u8]>) -> SnapshotData {
         SnapshotData {
             file: 0,
             offset,
             bytes: Bytes::from_static(bytes),
             crc32c: crc32c::crc32c(bytes),
-            file_crc32c: whole.map(crc32c::crc32c),
+            file_crc32c: stream_checksum.map(crc32c::crc32c),
         }
     }
 
     #[test]
-    fn pieces_are_taken_in_order_without_a_gap_and_with_their_checksums() {
-        let mut pieces = Pieces::default();
-        assert_eq!(pieces.take(piece(0, b"ab", None)).unwrap(), "ab");
-        assert!(pieces.end().is_err());
-        assert_eq!(pieces.take(piece(2, b"c", Some(b"abc"))).unwrap(), "c");
-        pieces.end().unwrap();
-        let made = |bytes| wire::BackUpMade {
+    fn contiguous_chunks_with_valid_checksums_are_accepted() {
+        let mut verifier = ChunkVerifier::default();
+        assert_eq!(verifier.accept(chunk(0, b"ab", None)).unwrap(), "ab");
+        assert!(verifier.check_ended().is_err());
+        assert_eq!(verifier.accept(chunk(2, b"c", Some(b"abc"))).unwrap(), "c");
+        verifier.check_ended().unwrap();
+        let summary = |bytes| wire::BackUpMade {
             bytes,
             ..wire::BackUpMade::default()
         };
-        assert_eq!(pieces.complete(&made(3)).unwrap().bytes, 3);
-        assert!(pieces.complete(&made(4)).is_err());
-        assert!(pieces.take(piece(3, b"d", None)).is_err(), "it has ended");
+        assert_eq!(verifier.complete(&summary(3)).unwrap().bytes, 3);
+        assert!(verifier.complete(&summary(4)).is_err());
+        assert!(
+            verifier.accept(chunk(3, b"d", None)).is_err(),
+            "it has ended"
+        );
     }
 
     #[test]
-    fn a_gap_a_repeat_and_damage_are_refused() {
-        let refused = |next| {
-            let mut pieces = Pieces::default();
-            pieces.take(piece(0, b"ab", None)).unwrap();
-            let error = pieces.take(next).unwrap_err();
+    fn gaps_duplicates_and_corrupt_chunks_are_rejected() {
+        let assert_rejected = |next| {
+            let mut verifier = ChunkVerifier::default();
+            verifier.accept(chunk(0, b"ab", None)).unwrap();
+            let error = verifier.accept(next).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Corrupt);
         };
-        refused(piece(3, b"d", None));
-        refused(piece(0, b"ab", None));
-        refused(piece(2, b"c", Some(b"abd")));
-        let mut flipped = piece(2, b"c", None);
+        assert_rejected(chunk(3, b"d", None));
+        assert_rejected(chunk(0, b"ab", None));
+        assert_rejected(chunk(2, b"c", Some(b"abd")));
+        let mut flipped = chunk(2, b"c", None);
         flipped.crc32c ^= 1;
-        refused(flipped);
+        assert_rejected(flipped);
     }
 }

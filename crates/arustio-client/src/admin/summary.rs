@@ -1,4 +1,4 @@
-//! What the cluster did and what it still has to do, in numbers.
+//! Cluster-wide statistics: client usage counters and the number of pending operations.
 
 use std::time::Duration;
 
@@ -11,43 +11,49 @@ use super::Admin;
 use crate::error::{FsError, Result};
 use crate::metadata::leader_router::{Repeat, Want, request};
 
-/// In numbers.
+/// Cluster-wide statistics, as returned by [`Admin::summary`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Summary {
-    /// What clients told the server that leads, since it was started.
-    pub used: ClientUsage,
-    /// How long ago that was.
-    pub since: Duration,
-    /// Intents and effects that are still to be carried out; at least so many.
+pub struct ClusterSummary {
+    /// The usage counters that clients have reported to the current leader since that server
+    /// started.
+    pub client_usage: ClientUsage,
+    /// The time since the current leader's process started, which is the period that the counters
+    /// cover.
+    pub leader_uptime: Duration,
+    /// The number of pending operations (intents and effects). It is a lower bound if
+    /// `has_more_pending` is set.
     pub pending: u64,
-    /// There are more.
-    pub pending_more: bool,
+    /// Whether there are more pending operations than `pending` counts.
+    pub has_more_pending: bool,
 }
 
 impl Admin {
-    /// What was done and is to be done, as the leader knows it. Clients tell every few
-    /// seconds and when they close. Safe to drop.
+    /// Returns the leader's client usage counters and the number of pending operations.
+    ///
+    /// Clients report their counters every few seconds and when they close. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// `Unavailable` when no server leads.
-    pub async fn summary(&self) -> Result<Summary> {
+    /// Returns `Unavailable` if the metadata service has no leader.
+    pub async fn summary(&self) -> Result<ClusterSummary> {
         let call = self.call(Want::Leader, Repeat::Freely);
-        let answered = self.route.call(call, |channel, left| async move {
-            let asked = request(wire::GetSummaryRequest {}, left);
-            AdminClient::new(channel).get_summary(asked).await
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = request(wire::GetSummaryRequest {}, time_left);
+            AdminClient::new(channel).get_summary(rpc).await
         });
-        let doing = "sum up what the cluster does";
-        let answered = answered.await;
-        let found = answered
-            .map_err(|failed| failed.explain().during(doing))?
+        let operation = "sum up what the cluster does";
+        let response = response.await;
+        let response = response
+            .map_err(|failed| failed.explain().during(operation))?
             .value;
-        let used = ClientUsage::try_from(found.used.unwrap_or_default());
-        let used = used.map_err(|error| FsError::new(error.kind(), error.to_string()))?;
-        Ok(Summary {
-            used,
-            since: found.since.map(Into::into).unwrap_or_default(),
-            pending: found.pending,
-            pending_more: found.pending_more,
+        let client_usage = ClientUsage::try_from(response.used.unwrap_or_default());
+        let client_usage =
+            client_usage.map_err(|error| FsError::new(error.kind(), error.to_string()))?;
+        Ok(ClusterSummary {
+            client_usage,
+            leader_uptime: response.since.map(Into::into).unwrap_or_default(),
+            pending: response.pending,
+            has_more_pending: response.pending_more,
         })
     }
 }

@@ -1,11 +1,13 @@
-//! Whether what the metadata servers hold is sound, and the same.
+//! Verifies that each metadata server's state is consistent and that all replicas are identical.
 //!
-//! One server checks its state after the other, so that they are not all slow at once. States
-//! are compared where all that were checked have come to the same entry. That is so where
-//! nothing is written; otherwise the leader puts an entry into the log at which each takes
-//! down the sum over what it has, later than everything that was checked. A sum follows from
-//! the one before and the records that change: replicas that have equal sums there, each of
-//! which fitted to its own records before, hold the same.
+//! The servers check their state one at a time, so that they are not all slowed down together.
+//! State hashes can only be compared at the same log index. An idle cluster is already at one
+//! index. Otherwise the leader appends a state checkpoint to the log after all checks have
+//! finished, and each server records its state hash when it applies that entry.
+//!
+//! The hash is updated incrementally from the records that change. So replicas hold the same data
+//! if their hashes are equal at the checkpoint and each hash matched its server's records during
+//! the earlier check.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,98 +19,99 @@ use arustio_proto::admin::v1::verify_state_response::Kind;
 use arustio_proto::common::v1::Bits128;
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
-use super::state::next;
-use super::{Admin, GroupMember, millis};
+use super::state::next_message;
+use super::{Admin, GroupMember, deadline_millis};
 use crate::error::{FsError, Result};
 use crate::metadata::leader_router::{Repeat, Want, request};
 use crate::metadata::trouble::Failed;
 
-const VERIFY: &str = "verify the metadata";
+const VERIFY_OPERATION: &str = "verify the metadata";
 
-/// What a server found when it checked its state.
+/// The result of one metadata server's consistency check of its own state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StateReport {
-    /// The last entry that the state reflects.
+    /// The index of the last log entry that the checked state includes.
     pub index: LogIndex,
-    /// Over all records as they are.
-    pub sum: u128,
-    /// Records of every kind.
+    /// The hash of all records in the state.
+    pub hash: u128,
+    /// The total number of records of all kinds.
     pub records: u64,
-    /// Files.
+    /// The number of files.
     pub files: u64,
-    /// Directories.
+    /// The number of directories.
     pub directories: u64,
-    /// Names.
+    /// The number of directory entries.
     pub names: u64,
-    /// Mounts.
+    /// The number of mounts.
     pub mounts: u64,
-    /// Announced writes.
+    /// The number of intents (writes that were started but not finished).
     pub intents: u64,
-    /// Work owed to stores.
+    /// The number of effects (pending store operations).
     pub effects: u64,
-    /// Sessions of clients.
+    /// The number of client sessions.
     pub sessions: u64,
-    /// Block nodes.
+    /// The number of block node records.
     pub nodes: u64,
-    /// What is wrong.
+    /// Descriptions of the inconsistencies found, up to the limit passed to [`Admin::verify`].
     pub problems: Vec<String>,
-    /// Problems beyond those.
+    /// The number of further inconsistencies that are not listed in `problems`.
     pub more_problems: u64,
 }
 
 impl StateReport {
-    /// Everything that is wrong, counted.
-    pub fn wrong(&self) -> u64 {
+    /// Returns the total number of inconsistencies found, including those that are not listed.
+    pub fn problem_count(&self) -> u64 {
         self.problems.len() as u64 + self.more_problems
     }
 }
 
-/// One server's part of a check.
+/// The result of checking one member during [`Admin::verify`].
 #[derive(Debug, Clone)]
 pub struct MemberCheck {
-    /// Its number.
+    /// The member ID.
     pub id: NodeId,
-    /// Where it was asked; empty where the group does not know it.
+    /// The member's address (`host:port`), or an empty string if the group does not know it.
     pub address: String,
-    /// What it found, or why there is nothing.
-    pub found: Result<StateReport>,
+    /// The member's report, or the error that prevented the check.
+    pub report: Result<StateReport>,
 }
 
-/// The sums over the states of several servers at one entry.
+/// The state hashes of several metadata servers at the same log index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SumsAt {
-    /// The entry.
+pub struct StateHashes {
+    /// The log index at which the hashes were taken.
     pub index: LogIndex,
-    /// Who has which.
-    pub sums: BTreeMap<NodeId, u128>,
+    /// The state hash of each server, by member ID.
+    pub hashes: BTreeMap<NodeId, u128>,
 }
 
-impl SumsAt {
-    /// Who has the same, the larger groups first; one group where all do.
+impl StateHashes {
+    /// Groups the members by state hash and returns the groups, largest first. There is a single
+    /// group if all members agree.
     pub fn groups(&self) -> Vec<Vec<NodeId>> {
         let mut groups: BTreeMap<u128, Vec<NodeId>> = BTreeMap::new();
-        for (member, sum) in &self.sums {
-            groups.entry(*sum).or_default().push(*member);
+        for (member, hash) in &self.hashes {
+            groups.entry(*hash).or_default().push(*member);
         }
         let mut groups: Vec<_> = groups.into_values().collect();
         groups.sort_by_key(|group| (Reverse(group.len()), group.first().copied()));
         groups
     }
 
-    /// Whether all have the same.
+    /// Returns whether all members have the same state hash.
     pub fn agree(&self) -> bool {
         self.groups().len() < 2
     }
 
-    /// Who holds something else than whom, in words.
-    fn differing(&self) -> String {
+    /// Returns a message that lists the groups of members whose states differ from each other.
+    fn describe_mismatch(&self) -> String {
         let groups = self.groups().into_iter().map(|group| {
             let numbers: Vec<_> = group.iter().map(NodeId::to_string).collect();
-            let word = match group.len() {
+            let noun = match group.len() {
                 1 => "member",
                 _ => "members",
             };
-            format!("{word} {}", numbers.join(", "))
+            format!("{noun} {}", numbers.join(", "))
         });
         format!(
             "the states differ at entry {}: {}",
@@ -118,65 +121,82 @@ impl SumsAt {
     }
 }
 
-/// What a check of several servers found.
+/// The result of [`Admin::verify`]. Call [`verdict`](Self::verdict) to turn it into success or an
+/// error.
 #[derive(Debug, Clone)]
 pub struct Verification {
-    /// By number.
+    /// The result for each checked member, ordered by member ID.
     pub members: Vec<MemberCheck>,
-    /// Where the states were compared; `None` where there were no two of them.
-    pub compared: Option<Result<SumsAt>>,
+    /// The state hashes that were compared, or the error that prevented the comparison. `None` if
+    /// fewer than two members returned a report.
+    pub compared: Option<Result<StateHashes>>,
 }
 
 impl Verification {
-    /// What has to be said of it: nothing, or the worst.
+    /// Returns `Ok(())` if every check succeeded and found no problem, or else the most serious
+    /// error.
     ///
     /// # Errors
-    /// `Corrupt` where a state is not sound, or differs from another one; else why a server
-    /// was not checked, or the states were not compared.
+    /// Returns `Corrupt` if a member's state is inconsistent or differs from another member's.
+    /// Otherwise returns the error that prevented a member's check or the comparison.
     pub fn verdict(&self) -> Result<()> {
-        let wrong = self.wrong();
-        if !wrong.is_empty() {
+        let problems = self.describe_problems();
+        if !problems.is_empty() {
             let message = format!(
                 "{}. Replace a member that differs from the others or is not sound (arustio \
                  admin raft remove, then add under a number that was never used, with an empty \
                  data folder), keep its log and a dump of it, and report this",
-                wrong.join("; ")
+                problems.join("; ")
             );
-            return Err(FsError::new(ErrorKind::Corrupt, message).during(VERIFY));
+            return Err(FsError::new(ErrorKind::Corrupt, message).during(VERIFY_OPERATION));
         }
-        let failed = self.members.iter().find_map(|one| one.found.as_ref().err());
-        let compared = self.compared.as_ref().and_then(|sums| sums.as_ref().err());
+        let failed = self
+            .members
+            .iter()
+            .find_map(|one| one.report.as_ref().err());
+        let compared = self
+            .compared
+            .as_ref()
+            .and_then(|hashes| hashes.as_ref().err());
         match failed.or(compared) {
             Some(error) => Err(error.clone()),
             None => Ok(()),
         }
     }
 
-    fn wrong(&self) -> Vec<String> {
-        let unsound = self.members.iter().filter_map(|member| {
-            let wrong = member.found.as_ref().ok()?.wrong();
-            let told = || format!("member {} has {wrong} problems", member.id);
-            (wrong > 0).then(told)
+    fn describe_problems(&self) -> Vec<String> {
+        let inconsistent = self.members.iter().filter_map(|member| {
+            let count = member.report.as_ref().ok()?.problem_count();
+            let message = || format!("member {} has {count} problems", member.id);
+            (count > 0).then(message)
         });
-        let sums = self.compared.as_ref().and_then(|sums| sums.as_ref().ok());
-        let differing = sums.filter(|sums| !sums.agree()).map(SumsAt::differing);
-        unsound.chain(differing).collect()
+        let hashes = self
+            .compared
+            .as_ref()
+            .and_then(|hashes| hashes.as_ref().ok());
+        let mismatch = hashes
+            .filter(|hashes| !hashes.agree())
+            .map(StateHashes::describe_mismatch);
+        inconsistent.chain(mismatch).collect()
     }
 }
 
 impl Admin {
-    /// Has each member check its state, or this one alone, and compares what they hold.
-    /// `seen` is told how many records a member has looked at. Dropping the future ends the
-    /// work on the servers.
+    /// Runs a consistency check on every member, or on the member `only`, and compares their
+    /// states.
+    ///
+    /// Each report lists at most `max_problems` problems. `on_progress` is called with a member ID
+    /// and the number of records that this member has checked. Dropping the future cancels the work
+    /// on the servers.
     ///
     /// # Errors
-    /// When the group cannot be listed, or has no such member. What is wrong with members is
-    /// no error here: see [`Verification::verdict`].
+    /// Fails if the group cannot be listed, and with `NotFound` if `only` is not a member. Problems
+    /// of individual members are part of the result: see [`Verification::verdict`].
     pub async fn verify(
         &self,
         only: Option<NodeId>,
-        most_problems: u32,
-        mut seen: impl FnMut(NodeId, u64) + Send,
+        max_problems: u32,
+        mut on_progress: impl FnMut(NodeId, u64) + Send,
     ) -> Result<Verification> {
         let members = match only {
             Some(member) => vec![self.member(member).await?],
@@ -184,9 +204,10 @@ impl Admin {
         };
         let mut checks = Vec::new();
         for member in members {
-            let found = self.check(&member, most_problems, &mut seen).await;
+            let report = self.check(&member, max_problems, &mut on_progress).await;
             checks.push(MemberCheck {
-                found: found.map_err(|error| of(member.id, error.during(VERIFY))),
+                report: report
+                    .map_err(|error| with_member(member.id, error.during(VERIFY_OPERATION))),
                 id: member.id,
                 address: member.address,
             });
@@ -197,11 +218,11 @@ impl Admin {
         })
     }
 
-    /// The member with this number.
+    /// Returns the member with this ID, or fails with `NotFound`.
     pub(super) async fn member(&self, id: NodeId) -> Result<GroupMember> {
         let group = self.group().await?;
-        let found = group.members.into_iter().find(|member| member.id == id);
-        found.ok_or_else(|| {
+        let report = group.members.into_iter().find(|member| member.id == id);
+        report.ok_or_else(|| {
             let message = format!("the group has no member {id}; see: arustio admin raft list");
             FsError::new(ErrorKind::NotFound, message)
         })
@@ -210,128 +231,130 @@ impl Admin {
     async fn check(
         &self,
         member: &GroupMember,
-        most_problems: u32,
-        seen: &mut (impl FnMut(NodeId, u64) + Send),
+        max_problems: u32,
+        on_progress: &mut (impl FnMut(NodeId, u64) + Send),
     ) -> Result<StateReport> {
-        let asked = wire::VerifyStateRequest {
+        let rpc = wire::VerifyStateRequest {
             member: member.id.get(),
-            most_problems,
+            most_problems: max_problems,
         };
-        let server = member.reached()?;
-        let ask = |channel, _| {
-            // Without a limit: it takes as long as it takes.
-            let asked = tonic::Request::new(asked);
-            async move { AdminClient::new(channel).verify_state(asked).await }
+        let server = member.known_address()?;
+        let send = |channel, _| {
+            // No deadline, because the duration depends on the size of the state.
+            let rpc = tonic::Request::new(rpc);
+            async move { AdminClient::new(channel).verify_state(rpc).await }
         };
-        let begun = self.route.one(server, self.timeout, ask).await;
-        let mut from = begun.map_err(Failed::explain)?;
+        let started = self.router.one(server, self.timeout, send).await;
+        let mut stream = started.map_err(Failed::explain)?;
         loop {
-            match next(&mut from, server, |said| said.kind).await? {
-                Kind::Seen(count) => seen(member.id, count),
-                Kind::Report(found) => return Ok(found.into()),
+            match next_message(&mut stream, server, |message| message.kind).await? {
+                Kind::Seen(count) => on_progress(member.id, count),
+                Kind::Report(report) => return Ok(report.into()),
             }
         }
     }
 
-    /// Compares the states of those who have told theirs.
-    async fn compare(&self, checks: &[MemberCheck]) -> Option<Result<SumsAt>> {
+    /// Compares the state hashes of the members that returned a report. Returns `None` if there are
+    /// fewer than two.
+    async fn compare(&self, checks: &[MemberCheck]) -> Option<Result<StateHashes>> {
         let mut members = Vec::new();
-        let mut places: BTreeMap<LogIndex, BTreeMap<NodeId, u128>> = BTreeMap::new();
+        let mut by_index: BTreeMap<LogIndex, BTreeMap<NodeId, u128>> = BTreeMap::new();
         for check in checks {
-            if let Ok(found) = &check.found {
+            if let Ok(report) = &check.report {
                 members.push(check);
-                let place = places.entry(found.index).or_default();
-                place.insert(check.id, found.sum);
+                let entry = by_index.entry(report.index).or_default();
+                entry.insert(check.id, report.hash);
             }
         }
         if members.len() < 2 {
             return None;
         }
-        let places = places.into_iter();
-        let mut places = places.map(|(index, sums)| SumsAt { index, sums });
-        let first = places.next()?;
-        if first.sums.len() == members.len() {
+        let by_index = by_index.into_iter();
+        let mut by_index = by_index.map(|(index, hashes)| StateHashes { index, hashes });
+        let first = by_index.next()?;
+        if first.hashes.len() == members.len() {
             return Some(Ok(first));
         }
-        // Two that differ do not show which of them is wrong, so all are asked even then.
-        let differing = std::iter::once(first)
-            .chain(places)
-            .find(|sums| !sums.agree());
-        let marked = self.mark(&members).await;
-        Some(marked.or_else(|error| differing.ok_or(error)))
+        // A mismatch between two members does not show which is wrong, so compare all members at a
+        // checkpoint even if one was already found.
+        let mismatch = std::iter::once(first)
+            .chain(by_index)
+            .find(|hashes| !hashes.agree());
+        let checkpoint_hashes = self.compare_at_checkpoint(&members).await;
+        Some(checkpoint_hashes.or_else(|error| mismatch.ok_or(error)))
     }
 
-    /// Has everybody take down the sum at one new entry, and collects them.
-    async fn mark(&self, members: &[&MemberCheck]) -> Result<SumsAt> {
-        let what = "compare the metadata servers";
+    /// Appends a state checkpoint to the log and collects each member's state hash at that entry.
+    async fn compare_at_checkpoint(&self, members: &[&MemberCheck]) -> Result<StateHashes> {
+        let operation = "compare the metadata servers";
         let caller = self.caller();
-        // One more of them harms nobody.
+        // A duplicate checkpoint is harmless, so the request can always be retried.
         let call = self.call(Want::Leader, Repeat::Freely);
-        let taken = self.route.call(call, |channel, left| async move {
-            let asked = wire::TakeMarkRequest {
+        let response = self.router.call(call, |channel, time_left| async move {
+            let rpc = wire::TakeMarkRequest {
                 caller: Some(caller),
-                deadline_millis: millis(left),
+                deadline_millis: deadline_millis(time_left),
             };
             let mut admin = AdminClient::new(channel);
-            admin.take_mark(request(asked, left)).await
+            admin.take_mark(request(rpc, time_left)).await
         });
-        let taken = taken.await;
-        let taken = taken.map_err(|failed| failed.explain().during(what))?;
-        let mark = taken.value.mark.unwrap_or_default();
-        let index = LogIndex::new(mark.index);
-        let mut sums = BTreeMap::new();
+        let response = response.await;
+        let response = response.map_err(|failed| failed.explain().during(operation))?;
+        let checkpoint = response.value.mark.unwrap_or_default();
+        let index = LogIndex::new(checkpoint.index);
+        let mut hashes = BTreeMap::new();
         for member in members {
-            let at = match member.id.get() == mark.answered_by {
-                true => Ok(sum(mark.sum)),
-                false => self.mark_at(member, index).await,
+            let hash = match member.id.get() == checkpoint.answered_by {
+                true => Ok(hash_from_wire(checkpoint.sum)),
+                false => self.checkpoint_hash_at(member, index).await,
             };
-            let at = at.map_err(|error| of(member.id, error.during(what)))?;
-            sums.insert(member.id, at);
+            let hash = hash.map_err(|error| with_member(member.id, error.during(operation)))?;
+            hashes.insert(member.id, hash);
         }
-        Ok(SumsAt { index, sums })
+        Ok(StateHashes { index, hashes })
     }
 
-    async fn mark_at(&self, member: &MemberCheck, index: LogIndex) -> Result<u128> {
-        let ask = |channel, left: Duration| {
-            let asked = wire::GetMarkRequest {
+    async fn checkpoint_hash_at(&self, member: &MemberCheck, index: LogIndex) -> Result<u128> {
+        let send = |channel, time_left: Duration| {
+            let rpc = wire::GetMarkRequest {
                 member: member.id.get(),
                 index: index.get(),
-                deadline_millis: millis(left),
+                deadline_millis: deadline_millis(time_left),
             };
-            let asked = request(asked, left);
-            async move { AdminClient::new(channel).get_mark(asked).await }
+            let rpc = request(rpc, time_left);
+            async move { AdminClient::new(channel).get_mark(rpc).await }
         };
-        let got = self.route.one(&member.address, self.timeout, ask).await;
-        let got = got.map_err(Failed::explain)?;
-        Ok(sum(got.mark.unwrap_or_default().sum))
+        let response = self.router.one(&member.address, self.timeout, send).await;
+        let response = response.map_err(Failed::explain)?;
+        Ok(hash_from_wire(response.mark.unwrap_or_default().sum))
     }
 }
 
-/// Says whose trouble it is.
-fn of(member: NodeId, error: FsError) -> FsError {
+/// Adds the member ID to an error as its subject.
+fn with_member(member: NodeId, error: FsError) -> FsError {
     error.at_text(&format!("member {member}"))
 }
 
-fn sum(bits: Option<Bits128>) -> u128 {
+fn hash_from_wire(bits: Option<Bits128>) -> u128 {
     bits.map(u128::from).unwrap_or_default()
 }
 
 impl From<wire::StateReport> for StateReport {
-    fn from(found: wire::StateReport) -> Self {
+    fn from(report: wire::StateReport) -> Self {
         Self {
-            index: LogIndex::new(found.index),
-            sum: sum(found.sum),
-            records: found.records,
-            files: found.files,
-            directories: found.directories,
-            names: found.names,
-            mounts: found.mounts,
-            intents: found.intents,
-            effects: found.effects,
-            sessions: found.sessions,
-            nodes: found.nodes,
-            problems: found.problems,
-            more_problems: found.more_problems,
+            index: LogIndex::new(report.index),
+            hash: hash_from_wire(report.sum),
+            records: report.records,
+            files: report.files,
+            directories: report.directories,
+            names: report.names,
+            mounts: report.mounts,
+            intents: report.intents,
+            effects: report.effects,
+            sessions: report.sessions,
+            nodes: report.nodes,
+            problems: report.problems,
+            more_problems: report.more_problems,
         }
     }
 }
@@ -341,59 +364,59 @@ mod tests {
     use super::*;
 
     fn check(id: u64, problems: &[&str]) -> MemberCheck {
-        let found = wire::StateReport {
+        let report = wire::StateReport {
             problems: problems.iter().map(|one| (*one).to_owned()).collect(),
             ..wire::StateReport::default()
         };
         MemberCheck {
             id: NodeId::new(id),
             address: format!("node{id}:7411"),
-            found: Ok(found.into()),
+            report: Ok(report.into()),
         }
     }
 
-    fn sums(sums: &[(u64, u128)]) -> SumsAt {
-        let sums = sums.iter().map(|(id, sum)| (NodeId::new(*id), *sum));
-        SumsAt {
+    fn hashes(hashes: &[(u64, u128)]) -> StateHashes {
+        let hashes = hashes.iter().map(|(id, hash)| (NodeId::new(*id), *hash));
+        StateHashes {
             index: LogIndex::new(7),
-            sums: sums.collect(),
+            hashes: hashes.collect(),
         }
     }
 
-    fn verdict(members: Vec<MemberCheck>, compared: Option<Result<SumsAt>>) -> Result<()> {
+    fn verdict(members: Vec<MemberCheck>, compared: Option<Result<StateHashes>>) -> Result<()> {
         let verification = Verification { members, compared };
         verification.verdict()
     }
 
     #[test]
-    fn whoever_differs_or_is_not_sound_is_named() {
+    fn verdict_names_diverged_and_inconsistent_members() {
         let all = || vec![check(1, &[]), check(2, &[]), check(3, &[])];
-        let equal = sums(&[(1, 5), (2, 5), (3, 5)]);
+        let equal = hashes(&[(1, 5), (2, 5), (3, 5)]);
         assert!(verdict(all(), Some(Ok(equal))).is_ok());
-        let differs = sums(&[(1, 5), (2, 6), (3, 5)]);
+        let differs = hashes(&[(1, 5), (2, 6), (3, 5)]);
         let error = verdict(all(), Some(Ok(differs))).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt);
         let text = error.to_string();
-        let told = "entry 7: members 1, 3 against member 2";
-        assert!(text.contains(told), "{text}");
+        let message = "entry 7: members 1, 3 against member 2";
+        assert!(text.contains(message), "{text}");
         let error = verdict(vec![check(4, &["a", "b"])], None).unwrap_err();
         let text = error.to_string();
         assert!(text.contains("member 4 has 2 problems"), "{text}");
     }
 
     #[test]
-    fn what_was_not_checked_is_no_success_but_less_than_what_is_wrong() {
-        let gone = || FsError::new(ErrorKind::Unavailable, "gone");
-        let silent = || MemberCheck {
-            found: Err(gone()),
+    fn unchecked_member_fails_the_verdict_but_corruption_takes_precedence() {
+        let unavailable = || FsError::new(ErrorKind::Unavailable, "gone");
+        let unreachable_member = || MemberCheck {
+            report: Err(unavailable()),
             ..check(2, &[])
         };
         let kind = |members, compared| verdict(members, compared).unwrap_err().kind();
-        let members = vec![check(1, &[]), silent()];
+        let members = vec![check(1, &[]), unreachable_member()];
         assert_eq!(kind(members, None), ErrorKind::Unavailable);
-        let members = vec![check(1, &["a"]), silent()];
+        let members = vec![check(1, &["a"]), unreachable_member()];
         assert_eq!(kind(members, None), ErrorKind::Corrupt);
-        let compared = Some(Err(gone()));
+        let compared = Some(Err(unavailable()));
         assert_eq!(kind(vec![check(1, &[])], compared), ErrorKind::Unavailable);
     }
 }

@@ -25,8 +25,8 @@ impl BlockCache {
                 let cached = asked.ok().and_then(|present| present.first().copied());
                 NodeShare {
                     node,
-                    owns: 0,
-                    cached,
+                    owned_blocks: 0,
+                    cached_bytes: cached,
                 }
             }
         };
@@ -37,7 +37,7 @@ impl BlockCache {
             content,
             replicas: self.config.replicas,
         };
-        location.count();
+        location.count_owned_blocks();
         Ok(location)
     }
 }

@@ -281,7 +281,9 @@ impl EffectRunner {
             Ok(ClaimResult::Refused) => rounds.failed(work.owed),
             Err(error) => {
                 rounds.failed(work.owed);
-                report.failed.push(format!("{}: {error}", work.item.what));
+                report
+                    .failed
+                    .push(format!("{}: {error}", work.item.description));
             }
         })
         .await;
@@ -330,10 +332,15 @@ impl EffectRunner {
                 }
             }
             Ok(ClaimResult::Refused) => {
-                let message = format!("{}: its store cannot be opened from here", work.item.what);
+                let message = format!(
+                    "{}: its store cannot be opened from here",
+                    work.item.description
+                );
                 report.failed.push(message);
             }
-            Err(error) => report.failed.push(format!("{}: {error}", work.item.what)),
+            Err(error) => report
+                .failed
+                .push(format!("{}: {error}", work.item.description)),
         })
         .await;
         (blocked, longest)
@@ -342,11 +349,14 @@ impl EffectRunner {
     /// Removes the reports of lost files that are still as in `shown`.
     pub(crate) async fn dismiss_lost_files(&self, shown: &[PendingItem]) -> Result<()> {
         // The text of a mount's last report changes when it counts further files.
-        let shown: HashSet<_> = shown.iter().map(|item| (item.id, &item.what)).collect();
+        let shown: HashSet<_> = shown
+            .iter()
+            .map(|item| (item.id, &item.description))
+            .collect();
         for lost in self.pending_items().await? {
             if let PendingOp::Effect(effect) = lost.owed
                 && !lost.is_work()
-                && shown.contains(&(lost.item.id, &lost.item.what))
+                && shown.contains(&(lost.item.id, &lost.item.description))
             {
                 let marker = None;
                 let dismiss = Command::FinishEffect { effect, marker };
@@ -388,7 +398,7 @@ impl EffectRunner {
             return Ok(effects);
         };
         let mounted = self.mounts.mounted(first.mount).await?;
-        if !mounted.has_credentials_of_its_own() || mounted.ufs.capabilities().atomic_rename {
+        if !mounted.has_mount_credentials() || mounted.ufs.capabilities().atomic_rename {
             return Ok(effects);
         }
         let given = effects.into_iter().map(|effect| async move {
@@ -412,7 +422,7 @@ impl EffectRunner {
         work: &OwedItem,
     ) -> Result<ClaimResult> {
         if let Err(error) = self.mounts.mounted(work.mount).await {
-            tracing::debug!(what = work.item.what, %error, "left to others");
+            tracing::debug!(what = work.item.description, %error, "left to others");
             return Ok(ClaimResult::Refused);
         }
         let (runner, owed) = (Arc::clone(self), work.owed);
@@ -420,7 +430,7 @@ impl EffectRunner {
         match origin.awaited {
             // If the caller were cancelled after the claim, this session would hold the work for as
             // long as the client lives. Daemons are cancelled only when their client closes.
-            true => self.tasks.to_the_end(take_over).await,
+            true => self.tasks.run_to_completion(take_over).await,
             false => take_over.await,
         }
     }
@@ -466,8 +476,8 @@ impl EffectRunner {
             let item = PendingItem {
                 kind: PendingKind::Intent,
                 id: intent.id.get(),
-                on: intent.path.to_string(),
-                what: if intent.published {
+                subject: intent.path.to_string(),
+                description: if intent.published {
                     "a published write that may still be repeated".to_owned()
                 } else {
                     format!("a write of {}", intent.path)
@@ -493,8 +503,8 @@ impl EffectRunner {
             let item = PendingItem {
                 kind,
                 id: effect.id.get(),
-                on,
-                what,
+                subject: on,
+                description: what,
                 age: age(effect.recorded_time),
                 last_error: effect.last_error,
             };
@@ -520,7 +530,7 @@ pub(crate) async fn come_by(runner: Weak<EffectRunner>) {
         let Some(runner) = runner.upgrade() else {
             return;
         };
-        let open = runner.mounts.used_with_own_rights();
+        let open = runner.mounts.writable_with_own_credentials();
         if open.is_empty() {
             continue;
         }
@@ -579,8 +589,8 @@ mod tests {
             item: PendingItem {
                 kind: PendingKind::Effect,
                 id,
-                on: String::new(),
-                what: String::new(),
+                subject: String::new(),
+                description: String::new(),
                 age: Duration::ZERO,
                 last_error: None,
             },

@@ -17,7 +17,7 @@ use super::abandoned::Abandoned;
 use super::{EffectRunner, SMALL_REQUEST};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
-use crate::mounts::Mounted;
+use crate::mounts::OpenedMount;
 use crate::ufs_sync::probe::link_target;
 
 /// How much earlier than by our reckoning an upload may have begun and still be the dead
@@ -79,7 +79,7 @@ impl EffectRunner {
                 Outcome::Committed(_) | Outcome::Done | Outcome::Superseded => return Ok(()),
                 // The name changed meanwhile: the object stays, the next sync shows it.
                 Outcome::Rejected(refusal) if refusal.kind == ErrorKind::Conflict => {}
-                Outcome::Rejected(refusal) => return Err(FsError::refused(refusal)),
+                Outcome::Rejected(refusal) => return Err(FsError::from_rejection(refusal)),
                 other => return Err(unexpected("publishing a write", &other)),
             }
         }
@@ -90,7 +90,7 @@ impl EffectRunner {
         let abort = Command::AbortWrite { intent: intent.id };
         match self.retry_until_quiesced(session, abort).await? {
             Outcome::Done | Outcome::Superseded => Ok(()),
-            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
             other => Err(unexpected("clearing an intent", &other)),
         }
     }
@@ -99,7 +99,7 @@ impl EffectRunner {
     /// clock of its store.
     pub(crate) async fn abort_uploads(
         &self,
-        mounted: &Arc<Mounted>,
+        mounted: &Arc<OpenedMount>,
         key: &UfsKey,
         recorded: &[String],
         younger: Duration,

@@ -36,7 +36,7 @@ use super::{EffectRunner, RunningGuard, SMALL_REQUEST, Sent, has_unanswered_atte
 use crate::block::BlockExtent;
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
-use crate::mounts::Mounted;
+use crate::mounts::OpenedMount;
 use crate::store_retry::StoreRetry;
 use rename::Move;
 
@@ -85,7 +85,7 @@ impl EffectRunner {
     pub(crate) fn settle_later(self: &Arc<Self>, effects: Vec<Effect>, session: SessionId) {
         // Known as ours before anything else of this client meets one of the names.
         let (runner, begun) = (Arc::clone(self), self.begin(effects));
-        self.tasks.owed(async move {
+        self.tasks.required(async move {
             let settled = runner.settle_begun(Origin::ACKNOWLEDGED, begun, session);
             if let Err(error) = settled.await {
                 tracing::warn!(%error, "objects that follow a move");
@@ -127,7 +127,7 @@ impl EffectRunner {
         let retry = self.store_retry();
         let carry_out = |group| {
             let work = Arc::clone(self).carry_out(origin, group, session, retry.clone());
-            self.tasks.to_the_end(work)
+            self.tasks.run_to_completion(work)
         };
         let depth = |(effect, _): &(Effect, RunningGuard)| depth_of(&effect.kind);
         if !directories_are_real(&mounted) {
@@ -154,7 +154,7 @@ impl EffectRunner {
         // The caller retries. Until then the effects are released, so that others can claim them.
         let no_retry = StoreRetry::new(None, Arc::clone(&self.entropy));
         let work = Arc::clone(self).carry_out(origin, self.begin(effects), session, no_retry);
-        self.tasks.to_the_end(work).await
+        self.tasks.run_to_completion(work).await
     }
 
     /// Records the error of an effect and releases it. After an outage, this client keeps retrying
@@ -338,7 +338,7 @@ impl Origin {
 }
 
 /// Whether directories exist by themselves, with or without a marker that anybody wrote.
-fn directories_are_real(mounted: &Mounted) -> bool {
+fn directories_are_real(mounted: &OpenedMount) -> bool {
     mounted.ufs.describe().scheme == "file"
 }
 
@@ -374,7 +374,7 @@ fn depth_of_directory(key: &UfsKey) -> usize {
 struct Settler {
     runner: Arc<EffectRunner>,
     session: SessionId,
-    mounted: Arc<Mounted>,
+    mounted: Arc<OpenedMount>,
     origin: Origin,
     effect: EffectId,
     /// Cloned for each step.
@@ -756,7 +756,7 @@ impl Settler {
         let recorded = self.runner.retry_until_quiesced(self.session, command);
         match recorded.await? {
             Outcome::Superseded => Err(Stop::Superseded),
-            Outcome::Rejected(refusal) => Err(FsError::refused(refusal).into()),
+            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal).into()),
             outcome => Ok(outcome),
         }
     }

@@ -1,7 +1,7 @@
-//! Where the blocks of a file belong, and how much of it is there.
+//! The placement of a file's blocks on block nodes, and how much of the file each node has cached.
 //!
-//! No location is recorded anywhere: where a block belongs follows from its key and the view
-//! of the cluster, what is there is asked of the nodes.
+//! Block locations are not recorded anywhere. A block's owners are computed from its key and the
+//! cluster view, and the cached amounts are queried from the nodes.
 
 use std::sync::Arc;
 
@@ -9,37 +9,39 @@ use arustio_types::cluster::{ClusterView, NodeInfo};
 use arustio_types::meta::FileStatus;
 use arustio_types::{BlockKey, ContentId, placement};
 
-/// Where the blocks of a file belong, by one view of the cluster.
+/// The placement of a file's blocks under one cluster view, as returned by
+/// [`FileSystem::location`](crate::FileSystem::location).
 #[derive(Debug, Clone)]
 pub struct FileLocation {
-    /// The file.
+    /// The status of the file.
     pub status: FileStatus,
-    /// The block nodes that live, by number.
+    /// Each live block node's share of the file, ordered by node ID.
     pub nodes: Vec<NodeShare>,
     pub(crate) view: Arc<ClusterView>,
     pub(crate) content: ContentId,
     pub(crate) replicas: usize,
 }
 
-/// What a block node has to do with a file.
+/// The part of a file that one block node owns and has cached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeShare {
-    /// The node.
+    /// The block node.
     pub node: NodeInfo,
-    /// Blocks of the file that belong on it.
-    pub owns: u64,
-    /// Bytes of the file that it has; `None`: it does not answer, or the file has too many
-    /// blocks to be counted.
-    pub cached: Option<u64>,
+    /// The number of the file's blocks that are assigned to this node.
+    pub owned_blocks: u64,
+    /// The number of the file's bytes that this node has cached. `None` if the node did not respond
+    /// or the file has too many blocks to count.
+    pub cached_bytes: Option<u64>,
 }
 
 impl FileLocation {
-    /// The number of blocks.
+    /// Returns the number of blocks in the file.
     pub fn blocks(&self) -> u64 {
         self.status.size.div_ceil(self.status.block_size.bytes())
     }
 
-    /// The nodes on which a block belongs, best first.
+    /// Returns the nodes that own block number `index` (counted from 0), in order of preference.
+    /// There are at most `read.replicas` of them.
     pub fn owners(&self, index: u64) -> Vec<&NodeInfo> {
         let key = BlockKey {
             content: self.content,
@@ -51,12 +53,12 @@ impl FileLocation {
         owners
     }
 
-    /// Counts for each node how many blocks belong on it.
-    pub(crate) fn count(&mut self) {
+    /// Fills in `owned_blocks` for each node.
+    pub(crate) fn count_owned_blocks(&mut self) {
         for index in 0..self.blocks() {
             let owners: Vec<_> = self.owners(index).iter().map(|node| node.id).collect();
             for share in &mut self.nodes {
-                share.owns += u64::from(owners.contains(&share.node.id));
+                share.owned_blocks += u64::from(owners.contains(&share.node.id));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Knobs of single calls and what the calls report, as plain data.
+//! The options and results of [`FileSystem`](crate::FileSystem) methods.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -13,46 +13,54 @@ use arustio_types::{BlockSize, ContentId, FileId, FsPath, Timestamp};
 
 use crate::error::FsError;
 
-/// How to open a file for reading.
+/// Options for [`FileSystem::open`](crate::FileSystem::open). The default opens the current version
+/// of the file.
 #[derive(Debug, Clone, Default)]
 pub struct OpenOptions {
-    /// Accept what the nearest metadata server knows, however old.
+    /// Allows any metadata server to respond from its local state, however stale it is (N1).
+    /// Default: `false`.
     pub stale_ok: bool,
-    /// Exactly this version, as a look at its name has shown it: nobody is asked again, and a read
-    /// that finds it gone fails with `Stale`.
+    /// Opens exactly the version described by this status from an earlier `stat`, without another
+    /// lookup. A read fails with `Stale` if that version no longer exists. Default: `None`.
     pub version: Option<Arc<FileStatus>>,
 }
 
-/// How to open a name for writing.
+/// Options for [`FileSystem::create`](crate::FileSystem::create). The default creates a new file in
+/// an existing directory and fails if the path exists.
 #[derive(Debug, Clone, Default)]
 pub struct CreateOptions {
-    /// Replace a file that is there; without it the name must be free.
+    /// Replaces an existing file. If `false` (the default), an existing file causes
+    /// `AlreadyExists`.
     pub overwrite: bool,
-    /// Add to the file that is there. No store can do that: it is refused with
+    /// Requests appending to an existing file. Stores cannot do that, so `true` always fails with
     /// `Unsupported` (W6).
     pub append: bool,
-    /// Replace only the file that has this content; a name with any other is a `Conflict`. The new
-    /// object keeps the HTTP headers, user metadata and tags of the old one.
+    /// Replaces the file only if it has this content ID, and fails with `Conflict` otherwise. The
+    /// new object keeps the HTTP headers, user metadata and tags of the old one.
     pub replaces: Option<ContentId>,
-    /// A name that somebody else is writing is `AlreadyExists` at once, as a lock file wants it. Else
-    /// the end of his write is waited for.
+    /// Fails immediately with `AlreadyExists` if another writer has the path open, which is what a
+    /// lock file needs. If `false` (the default), the call waits for that write to finish.
     pub no_wait: bool,
-    /// Make missing parents.
+    /// Creates missing parent directories. Default: `false`.
     pub parents: bool,
-    /// Overrides the path's setting.
+    /// The write type, which determines whether the data is also cached. `None` uses the path's
+    /// setting.
     pub write_type: Option<WriteType>,
-    /// Overrides the path's setting.
+    /// The block size with which the file is cached. `None` uses the path's setting.
     pub block_size: Option<BlockSize>,
-    /// Bytes that the file will have, where that is known. A large one is then sent in parts of
-    /// one size, which some stores ask for. One that comes out otherwise is written all the same.
+    /// The expected size of the file in bytes, if known. A large file is then uploaded in parts of
+    /// equal size, which some stores require. This is only a hint: the write also succeeds if the
+    /// actual size differs.
     pub length: Option<u64>,
-    /// Permission bits of a new file; one that is replaced keeps its own.
+    /// The permission bits of a new file, such as `0o644`. A file that is replaced keeps its mode.
     pub mode: Option<u32>,
-    /// When the content was last changed, where that is not now: a copy has the time of its source.
+    /// The modification time to record, such as that of a copy's source. `None` uses the current
+    /// time.
     pub modified: Option<Timestamp>,
     /// The attributes that the file gets at the commit; an existing file keeps those that are not
     /// set. They also apply if recovery publishes the file. `mode` and `modified` above take
-    /// precedence, and [`FileWriter::describe`](crate::FileWriter::describe) overrides both.
+    /// precedence, and [`FileWriter::set_attributes`](crate::FileWriter::set_attributes) overrides
+    /// both.
     pub attributes: AttributeChange,
     /// The id of the new version: a random one from [`FileId::MINTED`] or, together with `replaces`,
     /// the id of the replaced version if the write only appends to it. The file gets a fresh id if
@@ -63,10 +71,10 @@ pub struct CreateOptions {
     pub guards: Vec<Guard>,
 }
 
-/// How to look at a name.
+/// Options for [`FileSystem::stat`](crate::FileSystem::stat). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
 pub struct StatOptions {
-    /// Accept what the nearest metadata server knows, however old.
+    /// Allows any metadata server to respond from its local state, however stale it is (N1).
     pub stale_ok: bool,
     /// Checks the store now, regardless of `sync.interval`. Takes precedence over `stale_ok`.
     pub refresh: bool,
@@ -78,13 +86,14 @@ pub struct StatOptions {
     pub guards: Vec<Guard>,
 }
 
-/// How to list.
+/// Options for [`FileSystem::list`](crate::FileSystem::list). The default lists all direct entries
+/// of the directory.
 #[derive(Debug, Clone, Default)]
 pub struct ListOptions {
-    /// Everything below as well, each directory before its entries.
+    /// Lists all descendants, each directory before its entries.
     pub recursive: bool,
-    /// Accept what the nearest metadata server knows, however old; the under file system
-    /// is not asked, not even for a directory of which nothing is known yet.
+    /// Allows any metadata server to respond from its local state, however stale it is (N1). The
+    /// store is never queried, even for a directory that has not been loaded yet.
     pub stale_ok: bool,
     /// In a recursive listing, returns nested mount points but not their contents.
     pub skip_mounts: bool,
@@ -96,27 +105,29 @@ pub struct ListOptions {
     pub guards: Vec<Guard>,
 }
 
-/// How to make a directory.
+/// Options for [`FileSystem::mkdir`](crate::FileSystem::mkdir). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
 pub struct MkdirOptions {
-    /// Make missing parents.
+    /// Creates missing parent directories, like `mkdir -p`.
     pub parents: bool,
-    /// A directory that exists is success, and stays as it is.
+    /// Succeeds if the directory already exists, and leaves it unchanged.
     pub exist_ok: bool,
-    /// What a directory that is made has instead of the usual; missing parents have that.
+    /// Attributes that override the defaults of the new directory. Parent directories that are
+    /// created get the defaults.
     pub attributes: AttributeChange,
     /// Preconditions; the request fails with `Moved` unless all of them hold.
     pub guards: Vec<Guard>,
 }
 
-/// How to move.
+/// Options for [`FileSystem::rename`](crate::FileSystem::rename). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
 pub struct RenameOptions {
-    /// Replace a file that is there.
+    /// Replaces an existing file at the destination.
     pub replace: bool,
-    /// Make missing parents of the new name.
+    /// Creates missing parent directories of the destination.
     pub parents: bool,
-    /// Who moves the objects, and when.
+    /// When the objects in the store are moved, and by which process. By default they are moved
+    /// before the call returns.
     pub objects: ObjectsMove,
     /// Writes a marker for the source's parent directory if it is left empty and has none, so that
     /// it survives a sync.
@@ -125,48 +136,51 @@ pub struct RenameOptions {
     pub guards: Vec<Guard>,
 }
 
-/// When the objects of a moved name follow it.
+/// Selects when a rename moves the objects in the store. The namespace always changes immediately.
 ///
-/// Where they do so later, a move that fails keeps its new name, and stands with the reason among what
-/// is [`pending`](crate::FileSystem::pending).
+/// If a background move fails, the entry keeps its new path, and the move is listed with its error
+/// by [`pending`](crate::FileSystem::pending).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ObjectsMove {
-    /// Before the call returns.
+    /// This client moves the objects before the call returns. This is the default.
     #[default]
-    Awaited,
-    /// Later, by a server; before the call returns where none can.
+    BeforeReturn,
+    /// A server moves the objects in the background. If no server can access the store, this client
+    /// moves them before the call returns.
     ByServer,
-    /// Later, by this client. Closing it waits for that.
+    /// This client moves the objects in the background. Closing the client waits for that.
     ByClient,
 }
 
-/// What moving a name leaves to be done.
+/// The result of [`FileSystem::rename`](crate::FileSystem::rename).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RenameSummary {
-    /// The names have moved, and a server moves the objects after them.
-    pub objects_follow: bool,
+    /// Whether a server has taken over moving the objects in the store, so that they may not have
+    /// moved yet. Only [`ObjectsMove::ByServer`] can make this `true`.
+    pub objects_pending: bool,
 }
 
-/// What one round over the pending work did.
+/// The result of one recovery pass over the pending operations.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PendingReport {
-    /// Intents and effects that were looked at.
+    /// The number of intents and effects that were examined.
     pub seen: usize,
-    /// Taken over and brought to their end.
+    /// The number of operations that this client took over and completed.
     pub finished: usize,
-    /// Taken over, and failed: one line each.
+    /// A one-line error message for each operation that this client took over but could not
+    /// complete.
     pub failed: Vec<String>,
     /// The files that dropped out of a move. They are not counted in the other fields, and stay listed
     /// until they are passed to [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files).
     pub lost: Vec<PendingItem>,
 }
 
-/// How to remove.
+/// Options for [`FileSystem::delete`](crate::FileSystem::delete). All flags default to `false`.
 #[derive(Debug, Clone, Default)]
 pub struct DeleteOptions {
-    /// Also a directory with entries.
+    /// Deletes a non-empty directory with all of its contents.
     pub recursive: bool,
-    /// Forget the name here and leave the objects alone.
+    /// Removes the entry from the namespace only, and leaves its objects in the store.
     pub arustio_only: bool,
     /// Writes a marker for the parent directory if it is left empty and has none, so that
     /// it survives a sync.
@@ -175,34 +189,37 @@ pub struct DeleteOptions {
     pub guards: Vec<Guard>,
 }
 
-/// What was removed.
+/// The result of [`FileSystem::delete`](crate::FileSystem::delete).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeleteSummary {
-    /// Names that went.
-    pub names: u64,
-    /// Keys below a directory that cannot be paths, and so stay in the store (U3).
+    /// The number of entries that were removed from the namespace.
+    pub entries: u64,
+    /// The number of keys below the deleted directory that remain in the store because they are not
+    /// valid paths (U3).
     pub unusable: u64,
-    /// The first twenty of them.
+    /// The first 20 of the keys that `unusable` counts.
     pub first_unusable: Vec<SyncFinding>,
 }
 
-/// What to mount, as it was typed.
+/// A store to mount and its mount point. The URI and options are validated when the request is
+/// used.
 #[derive(Clone)]
 pub struct MountRequest {
-    /// The mount point.
+    /// The mount point in the namespace.
     pub path: FsPath,
-    /// Such as `s3a://bucket/prefix`.
+    /// The URI of the store, such as `s3a://bucket/prefix`.
     pub uri: String,
-    /// Options under any of their names, secrets in clear.
+    /// The store's options, keyed by their canonical names or aliases. Secrets are in plain text;
+    /// the `Debug` output omits all values.
     pub options: BTreeMap<String, String>,
-    /// Refuse every change.
+    /// Whether the mount rejects all changes.
     pub readonly: bool,
-    /// Others than the mounting user may use it.
+    /// Whether the mount is marked as usable by users other than the one who created it.
     pub shared: bool,
 }
 
 impl MountRequest {
-    /// Writable, without options.
+    /// Creates a request for a writable, non-shared mount with no options.
     pub fn new(path: FsPath, uri: impl Into<String>) -> Self {
         Self {
             path,
@@ -213,7 +230,7 @@ impl MountRequest {
         }
     }
 
-    /// Adds an option under any of its names.
+    /// Sets a store option, given by its canonical name or an alias.
     #[must_use]
     pub fn option(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.options.insert(name.into(), value.into());
@@ -234,80 +251,82 @@ impl std::fmt::Debug for MountRequest {
     }
 }
 
-/// The mount that stands.
+/// The result of creating or updating a mount.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MountOutcome {
-    /// As it is now, without credential.
+    /// The current record of the mount, without its credentials.
     pub entry: MountEntry,
-    /// It stood before, with the same URI and options.
-    pub already: bool,
+    /// Whether the mount already existed with the same URI and options.
+    pub already_mounted: bool,
 }
 
-/// What an under file system was seen to do.
+/// The result of probing a store with [`FileSystem::check_mount`](crate::FileSystem::check_mount).
 #[derive(Debug, Clone, PartialEq)]
 pub struct MountCheck {
-    /// The canonical URI.
+    /// The canonical URI of the store.
     pub uri: String,
-    /// What it obeys.
+    /// The features that the store was found to support.
     pub capabilities: MountCapabilities,
-    /// One line for each thing that was tried, in order.
-    pub tried: Vec<String>,
+    /// A one-line description of each check that was run, in order.
+    pub checks: Vec<String>,
 }
 
-/// What unmounting left behind.
+/// The result of [`FileSystem::unmount`](crate::FileSystem::unmount).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnmountSummary {
-    /// What was abandoned by force, one line each.
+    /// A one-line description of each pending operation that a forced unmount abandoned.
     pub abandoned: Vec<String>,
 }
 
-/// Settings of a path.
+/// The settings of a path, as returned by [`FileSystem::conf`](crate::FileSystem::conf).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PathConfView {
-    /// Set on exactly this path.
+    /// The settings that are set on the path itself.
     pub own: PathConf,
-    /// With everything inherited.
+    /// The settings that apply to the path, including those inherited from its ancestors.
     pub effective: PathConf,
-    /// Where each of those was set; what is not named here is a default.
+    /// The path on which each effective setting was set. A setting that is not listed has its
+    /// default value.
     pub origins: Vec<Origin>,
 }
 
 impl PathConfView {
-    /// The path on which the value of a canonical key was set; `None` for a default.
+    /// Returns the path on which the setting with the canonical key `key` was set, or `None` if it
+    /// has its default value.
     pub fn origin(&self, key: &str) -> Option<&FsPath> {
         let origin = self.origins.iter().find(|origin| origin.key == key);
         origin.map(|origin| &origin.path)
     }
 }
 
-/// How far to look.
+/// Options for [`FileSystem::sync`](crate::FileSystem::sync).
 #[derive(Debug, Clone, Default)]
 pub struct SyncOptions {
-    /// Everything below, not only the entries.
+    /// Syncs the whole tree instead of only the directory's direct entries. Default: `false`.
     pub recursive: bool,
 }
 
-/// What looking brought.
+/// The changes that a sync found in the store and applied to the namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SyncSummary {
-    /// Names that appeared.
+    /// The number of entries that were added.
     pub added: u64,
-    /// Names whose content changed.
+    /// The number of files whose content changed.
     pub changed: u64,
-    /// Names that went.
+    /// The number of entries that were removed.
     pub removed: u64,
-    /// Directories that were listed.
+    /// The number of directories that were listed.
     pub directories: u64,
-    /// Keys that cannot be a path; `sync --report` names them.
+    /// The number of store keys that are not valid paths. `sync --report` lists them.
     pub unusable: u64,
 }
 
-/// A key that cannot be a path.
+/// A store key that is not a valid path, and so does not appear in the namespace (U3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SyncFinding {
-    /// The key, as the store has it, relative to the mount's root.
+    /// The key as it is in the store, relative to the mount's root.
     pub key: String,
-    /// Why not.
+    /// Why the key is not a valid path.
     pub reason: String,
 }
 
@@ -320,29 +339,31 @@ pub struct LeaseHolder {
     pub late_request: Duration,
 }
 
-/// Something announced or owed.
+/// An unfinished write, a pending store operation or a lost file, as listed by
+/// [`FileSystem::pending`](crate::FileSystem::pending).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingItem {
-    /// What it is.
+    /// The kind of the item.
     pub kind: PendingKind,
-    /// Its number.
+    /// The ID of the intent or effect.
     pub id: u64,
-    /// The path, where one is known, else the key.
-    pub on: String,
-    /// One line for people.
-    pub what: String,
-    /// How long ago it was recorded.
+    /// The affected path, or the store key if the path is not known.
+    pub subject: String,
+    /// A one-line, human-readable description of the item.
+    pub description: String,
+    /// The time since the item was recorded.
     pub age: Duration,
-    /// What the store said last when it refused.
+    /// The store's error from the most recent failed attempt, if any.
     pub last_error: Option<String>,
 }
 
-/// What is pending.
+/// The kind of a [`PendingItem`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PendingKind {
-    /// A writer's announcement.
+    /// A write that was started but has not been committed or aborted yet.
     Intent,
-    /// Work owed to the under file system.
+    /// A change that was applied to the namespace but not yet to the store, such as deleting or
+    /// moving objects.
     Effect,
     /// A file that dropped out of a move after the rename had returned. It blocks nothing, and is
     /// listed until [`dismiss_lost_files`](crate::FileSystem::dismiss_lost_files) removes it.
@@ -350,7 +371,7 @@ pub enum PendingKind {
 }
 
 impl PendingKind {
-    /// One word for people.
+    /// Returns the kind's name for display: `intent`, `effect` or `lost`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Intent => "intent",
@@ -360,108 +381,115 @@ impl PendingKind {
     }
 }
 
-/// How to count.
+/// Options for [`FileSystem::usage`](crate::FileSystem::usage).
 #[derive(Debug, Clone, Default)]
 pub struct UsageOptions {
-    /// Accept what the nearest metadata server knows, however old; what the under file
-    /// system holds in directories that were never listed is not counted.
+    /// Allows any metadata server to respond from its local state, however stale it is (N1).
+    /// Objects in directories that were never loaded from the store are not counted. Default:
+    /// `false`.
     pub stale_ok: bool,
 }
 
-/// What lies at and below a path.
+/// The number and total size of the entries at and below a path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Files.
+    /// The number of files.
     pub files: u64,
-    /// Directories, the path itself included.
+    /// The number of directories, including the path itself.
     pub directories: u64,
-    /// Bytes of all files.
+    /// The total size of all files, in bytes.
     pub bytes: u64,
 }
 
-/// What was dropped from the cache.
+/// The result of evicting files from the cache with [`FileSystem::free`](crate::FileSystem::free).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FreeSummary {
-    /// Files whose blocks were dropped.
+    /// The number of files whose blocks were evicted.
     pub files: u64,
-    /// Bytes of them that nodes held just before, as far as they said so.
+    /// The number of bytes of those files that block nodes reported as cached just before the
+    /// eviction.
     pub bytes: u64,
-    /// Block nodes that could not be asked.
+    /// The number of block nodes that could not be reached.
     pub unreachable: u64,
 }
 
-/// How to bring files to the block nodes.
+/// Options for prefetching files into the cache with [`FileSystem::load`](crate::FileSystem::load).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LoadOptions {
-    /// Nodes that each block is given to, 1 to 8; as readers are set up unless given.
+    /// The number of block nodes that cache each block, from 1 to 8. The default, `None`, uses
+    /// `read.replicas`.
     pub replicas: Option<usize>,
-    /// Read back what is cached and compare it with its checksums, and the version with the
-    /// store; what is missing or damaged is loaded once more.
+    /// Reads the cached data back to verify its checksums, and checks the file's version against
+    /// the store. Missing or corrupt data is loaded once more. Default: `false`.
     pub verify: bool,
-    /// Bytes a second that are read from under file systems at most.
+    /// The maximum rate of reads from stores, in bytes per second. The default, `None`, is
+    /// unlimited.
     pub bandwidth: Option<NonZeroU64>,
 }
 
-/// What a load tells while it goes on.
+/// A progress event of [`FileSystem::load`](crate::FileSystem::load).
 #[derive(Debug, Clone)]
 pub enum LoadEvent {
-    /// It begins: each block is given to so many nodes. Fewer than asked for where fewer
-    /// take blocks.
-    Begins {
-        /// Nodes for each block.
+    /// The load has started.
+    Started {
+        /// The number of nodes that each block is cached on. It is lower than requested if too few
+        /// nodes accept blocks.
         replicas: usize,
     },
-    /// So many bytes more are on block nodes, or were there.
+    /// This many more bytes were loaded or found to be cached already.
     Bytes(u64),
-    /// Nothing more is to be done for a file.
+    /// A file has finished loading, successfully or not.
     File(LoadedFile),
 }
 
-/// What became of a file that was to be loaded.
+/// The result of loading one file into the cache.
 #[derive(Debug, Clone)]
 pub struct LoadedFile {
-    /// Its name.
+    /// The path of the file.
     pub path: FsPath,
-    /// Its bytes.
+    /// The size of the file, in bytes.
     pub size: u64,
-    /// Bytes that block nodes had, or that others brought meanwhile.
+    /// The number of bytes that were already cached, or that another client fetched during the
+    /// load.
     pub cache_bytes: u64,
-    /// Bytes that were read from the under file system.
+    /// The number of bytes that were read from the store.
     pub ufs_bytes: u64,
-    /// Requests to the under file system.
+    /// The number of requests that were sent to the store.
     pub ufs_requests: u64,
-    /// Why it is not, or not wholly, on the block nodes.
-    pub failed: Option<FsError>,
+    /// The error that kept all or part of the file from being cached, or `None` on success.
+    pub error: Option<FsError>,
 }
 
-/// Where the bytes of a reader came from.
+/// The statistics of one reader: where its data came from, and how the cache performed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReadStats {
-    /// Bytes from block nodes.
+    /// The number of bytes read from block nodes (cache hits).
     pub cache_bytes: u64,
-    /// Bytes from the under file system, what was read too much included.
+    /// The number of bytes read from the store, including any that were fetched beyond what the
+    /// caller requested.
     pub ufs_bytes: u64,
-    /// Requests to the under file system.
+    /// The number of requests sent to the store.
     pub ufs_requests: u64,
-    /// Blocks, or pieces of blocks, offered to block nodes.
+    /// The number of cache fills: whole or partial blocks that were offered to block nodes.
     pub fills: u64,
-    /// Those not offered because the node or the client was busy.
+    /// The number of cache fills that were skipped because the node or the client was busy.
     pub fills_dropped: u64,
-    /// Bytes from a node that did not match their checksum.
+    /// The number of block reads whose data did not match its checksum.
     pub corrupt_blocks: u64,
-    /// Blocks that were asked for elsewhere, too, since their node was late.
+    /// The number of hedged reads: blocks that were also requested from another source because
+    /// their node was slow.
     pub hedges: u64,
-    /// Those of them that came from there first.
+    /// The number of hedged reads in which the other source responded first.
     pub hedges_won: u64,
 }
 
-/// Where the bytes of a writer went.
+/// The statistics of one writer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WriteStats {
-    /// Bytes accepted.
+    /// The number of bytes that the writer has accepted from the caller.
     pub bytes: u64,
-    /// Requests to the under file system.
+    /// The number of requests sent to the store.
     pub ufs_requests: u64,
-    /// Blocks that block nodes took.
+    /// The number of written blocks that block nodes accepted into the cache.
     pub cached_blocks: u64,
 }

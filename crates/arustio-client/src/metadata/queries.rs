@@ -124,7 +124,7 @@ impl dyn MetadataClient {
 /// What was said instead of a page.
 fn no_page(dir: &FsPath, answer: QueryResponse) -> FsError {
     match answer {
-        QueryResponse::Rejected(refusal) => FsError::refused(refusal),
+        QueryResponse::Rejected(refusal) => FsError::from_rejection(refusal),
         QueryResponse::Absent(_) => crate::error::not_found(dir),
         other => unexpected("listing a directory", &other),
     }

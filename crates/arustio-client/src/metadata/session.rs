@@ -288,7 +288,7 @@ impl Sessions {
         let proposed = parts.metadata.propose(&context, &command).await?;
         let id = match proposed.outcome {
             Outcome::SessionOpened { session } => session,
-            Outcome::Rejected(refusal) => return Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => return Err(FsError::from_rejection(refusal)),
             other => return Err(unexpected("opening a session", &other)),
         };
         *self.0.current.lock() = Some(Current {

@@ -45,7 +45,7 @@ impl NamespaceOps {
         // still the same.
         if existing.is_none_or(|entry| entry.spec.options.contains_key(ENDPOINT)) {
             self.mounts
-                .locate(&mut open, existing.map(|entry| &entry.spec))?;
+                .pin_location(&mut open, existing.map(|entry| &entry.spec))?;
         }
         let mut spec = self.spec(&request, &open);
         match existing {
@@ -67,11 +67,11 @@ impl NamespaceOps {
     ) -> Result<MountOutcome> {
         let mut open = self.parse_mount(&request)?;
         self.keep_secrets(&request.path, &mut open).await?;
-        self.mounts.locate(&mut open, None)?;
+        self.mounts.pin_location(&mut open, None)?;
         let mut spec = self.spec(&request, &open);
         spec.capabilities = self.measure(&open, request.readonly).await?.capabilities;
         let outcome = self.record_mount(Command::UpdateMount(spec)).await?;
-        self.mounts.forget(outcome.entry.id);
+        self.mounts.invalidate(outcome.entry.id);
         self.ufs_sync.freshness.forget();
         Ok(outcome)
     }
@@ -118,7 +118,7 @@ impl NamespaceOps {
             Outcome::Unmounted { mount, abandoned } => (mount, abandoned),
             other => return Err(unexpected("unmounting", &other)),
         };
-        self.mounts.forget(mount);
+        self.mounts.invalidate(mount);
         self.ufs_sync.freshness.forget();
         // Best effort: the blocks can never be taken for anything else.
         self.cache.remove(BlockSelector::Mount(mount)).await;
@@ -234,7 +234,7 @@ impl NamespaceOps {
         Ok(MountCheck {
             uri: open.uri.to_string(),
             capabilities,
-            tried,
+            checks: tried,
         })
     }
 
@@ -245,7 +245,10 @@ impl NamespaceOps {
             .await?
             .outcome
         {
-            Outcome::Mounted { entry, already } => Ok(MountOutcome { entry, already }),
+            Outcome::Mounted { entry, already } => Ok(MountOutcome {
+                entry,
+                already_mounted: already,
+            }),
             other => Err(unexpected("mounting", &other)),
         }
     }
@@ -272,7 +275,7 @@ fn overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
         "{} overlaps {}, which is mounted writable at {}; mount one of them with --readonly",
         spec.uri, other.uri, other.path
     );
-    FsError::refused(Rejection::on(ErrorKind::Conflict, &spec.path, message))
+    FsError::from_rejection(Rejection::on(ErrorKind::Conflict, &spec.path, message))
 }
 
 fn may_overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
@@ -282,7 +285,7 @@ fn may_overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
          with --readonly",
         spec.uri, other.path
     );
-    FsError::refused(Rejection::on(ErrorKind::Conflict, &spec.path, message))
+    FsError::from_rejection(Rejection::on(ErrorKind::Conflict, &spec.path, message))
 }
 
 fn below(uri: &str, ancestor: &str) -> bool {

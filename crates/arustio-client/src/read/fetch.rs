@@ -129,7 +129,11 @@ impl NodeReadResult {
 impl Fetcher {
     /// Blocks of a mount that is gone may still be cached: they are not handed out (N8).
     pub(crate) async fn check_mount(&self) -> Result<()> {
-        let stands = self.read_path.mounts.stands(self.pin.mounted.id()).await;
+        let stands = self
+            .read_path
+            .mounts
+            .check_still_mounted(self.pin.mounted.id())
+            .await;
         stands.map_err(|_| self.pin.stale())
     }
 
@@ -312,7 +316,7 @@ impl Fetcher {
             self.read_path.misses.store(0, Ordering::Relaxed);
         }
         Counters::add(&self.counters.cache_bytes, bytes);
-        self.read_path.mounts.tally.cached(bytes);
+        self.read_path.mounts.usage_counters.cached(bytes);
     }
 
     /// Streams a range from the store; the bytes also go to the nodes.

@@ -76,7 +76,7 @@ async fn run(
     read_path.tasks.check_open()?;
     let job = Arc::new(Job::new(&read_path, options, events.clone()).await?);
     let replicas = job.replicas;
-    job.tell(LoadEvent::Begins { replicas }).await;
+    job.tell(LoadEvent::Started { replicas }).await;
     let everything = ListOptions {
         recursive: true,
         ..ListOptions::default()
@@ -185,7 +185,7 @@ impl Job {
         let failed = self.load_file(status, &counters).await.err();
         let read = counters.snapshot();
         LoadedFile {
-            failed: failed.map(|error| error.at(&path).during("load")),
+            error: failed.map(|error| error.at(&path).during("load")),
             path,
             size,
             cache_bytes: read.cache_bytes,

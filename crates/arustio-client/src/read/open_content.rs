@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::cache::fill_demand::FillDemand;
 use crate::error::{FsError, Result};
 use crate::fs::ReadStats;
-use crate::mounts::Mounted;
+use crate::mounts::OpenedMount;
 use crate::read::ReadPath;
 
 /// A store that renames in one step has done so a moment before the namespace is told.
@@ -26,7 +26,7 @@ const ARRIVAL_LOOKS: u32 = 10;
 #[derive(Debug)]
 pub(crate) struct OpenContent {
     pub(crate) status: Arc<FileStatus>,
-    pub(crate) mounted: Arc<Mounted>,
+    pub(crate) mounted: Arc<OpenedMount>,
     pub(crate) content: ContentId,
     /// Changes when the object follows a move of its name.
     source: Mutex<Source>,

@@ -45,7 +45,7 @@ impl ReadPath {
         };
         if exactly && let Some(mount) = status.mount {
             // Nobody was asked for the name, and nobody is waited for to hear that its mount is as it was.
-            self.mounts.stands(mount).await?;
+            self.mounts.check_still_mounted(mount).await?;
         }
         let pin = Arc::new(OpenContent::new(self, status).await?);
         Ok(Reader(Arc::new(Handle {

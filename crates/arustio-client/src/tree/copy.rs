@@ -8,11 +8,11 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
-use super::local::{LocalSource, LocalTarget, link as local_link, make_directory, make_link};
+use super::local::{LocalSource, LocalTarget, create_directory, create_link, link as local_link};
 use super::modes::DirectoryModes;
-use super::place::{Place, TreeEntry, TreeKind, is_below};
-use super::plan::{Planned, Target, refused};
-use super::{FileDone, TreeEvent, TreeRunner, TreeSummary};
+use super::place::{TreeEntry, TreeKind, TreePath, is_below};
+use super::plan::{PlannedCopy, TreeTarget, copy_error};
+use super::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
 use crate::error::{FsError, Result};
 use crate::fs::{
     CreateOptions, FileReader, FileSystem, FileWriter, MkdirOptions, OpenOptions, ReadStats,
@@ -22,102 +22,113 @@ use crate::fs::{
 /// One step of a copy.
 #[derive(Debug)]
 pub(super) enum CopyStep {
-    /// A file.
+    /// Copies a file or a symbolic link.
     File {
-        from: Place,
-        to: Place,
-        /// As far as it is known.
+        from: TreePath,
+        to: TreePath,
+        /// The size of the source in bytes, or `None` for a pipe or a device.
         size: Option<u64>,
-        /// The target has a file of this name.
+        /// Whether the target is known to exist already.
         replaces: bool,
-        /// It is a symbolic link, and leads here.
+        /// The link's target, if the source is a symbolic link.
         link: Option<String>,
-        /// Directories between the top of its tree and it.
+        /// The number of directories between the top of the tree and the file.
         depth: usize,
     },
-    /// A directory with nothing in it; the others come with their files.
+    /// Creates an empty directory. Other directories are created implicitly along with their files.
     Directory {
-        place: Place,
-        /// Directories below the top of its tree, itself included.
+        place: TreePath,
+        /// The number of directories below the top of the tree, including this one.
         depth: usize,
     },
 }
 
-/// What a copy may do.
+/// Options for [`TreeRunner::copy`]. Both flags default to `false`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CopyOptions {
-    /// Copy trees with everything below.
+    /// Copies directories with all of their contents. Without it, a directory as a source fails
+    /// with `IsADirectory`.
     pub recursive: bool,
-    /// Replace files that are there.
+    /// Replaces existing files. Without it, an existing target file fails with `AlreadyExists`.
     pub overwrite: bool,
 }
 
 impl TreeRunner<'_> {
-    /// Copies files and trees to a target, or into it. What failed is in `summary`; an error means that
-    /// nothing was done.
+    /// Copies files and trees to `target`, or into it if it is a directory, following the rules of
+    /// `cp`. Counts and failures of individual files are added to `summary`.
+    ///
+    /// # Errors
+    /// An error means that nothing was copied. For example, it is `NotADirectory` if there are
+    /// several sources and the target is not a directory.
     pub async fn copy(
         &self,
-        sources: Vec<Place>,
-        target: &Target,
+        sources: Vec<TreePath>,
+        target: &TreeTarget,
         options: CopyOptions,
         summary: &mut TreeSummary,
     ) -> Result<()> {
         let planned = self.plan(sources, target, options.recursive).await?;
-        let modes = DirectoryModes::new(&target.place, !self.links);
-        let steps = planned.flat_map(|one| match one {
-            Ok(one) => self.steps(one, &target.place, &modes),
+        let modes = DirectoryModes::new(&target.place, !self.preserve_links);
+        let steps = planned.flat_map(|item| match item {
+            Ok(item) => self.steps(item, &target.place, &modes),
             Err(error) => stream::iter([Err(error)]).boxed(),
         });
-        let step = |step| self.step(step, options.overwrite, self.links);
-        self.each(steps, summary, step).await;
+        let step = |step| self.step(step, options.overwrite, self.preserve_links);
+        self.run_jobs(steps, summary, step).await;
         modes.finish(self, summary).await;
         Ok(())
     }
 
-    /// Moves names within their mounts; the rules for the target are those of a copy.
+    /// Renames `sources` to `target`, or into it if it is a directory, with the same rules as
+    /// [`copy`](Self::copy). Each source must stay within its mount. Counts and failures of
+    /// individual sources are added to `summary`.
+    ///
+    /// # Errors
+    /// An error means that nothing was renamed.
     pub async fn rename(
         &self,
         sources: Vec<FsPath>,
-        target: &Target,
+        target: &TreeTarget,
         options: RenameOptions,
         summary: &mut TreeSummary,
     ) -> Result<()> {
-        let sources = sources.into_iter().map(Place::Namespace).collect();
-        let moving = |error: FsError| error.as_part_of("move");
+        let sources = sources.into_iter().map(TreePath::Namespace).collect();
+        let as_move = |error: FsError| error.as_part_of("move");
         let planned = self.plan(sources, target, true).await;
-        let planned = planned.map_err(moving)?.map_err(moving);
-        let stay = Mutex::new(TreeSummary::default());
+        let planned = planned.map_err(as_move)?.map_err(as_move);
+        let leftover_keys = Mutex::new(TreeSummary::default());
         let options = &options;
-        let rename = |one: Planned| {
-            let stay = &stay;
+        let rename = |item: PlannedCopy| {
+            let leftover_keys = &leftover_keys;
             async move {
-                let (Place::Namespace(from), Place::Namespace(to)) = (&one.from, &one.to) else {
+                let (TreePath::Namespace(from), TreePath::Namespace(to)) = (&item.from, &item.to)
+                else {
                     let message = "names move within the namespace; copy the file, then remove it";
-                    return Err(refused(ErrorKind::Unsupported, &one.from, message));
+                    return Err(copy_error(ErrorKind::Unsupported, &item.from, message));
                 };
                 let mut unusable = TreeSummary::default();
-                self.unusable(from, "it stays where it was", &mut unusable)
+                self.report_unusable_keys(from, "it stays where it was", &mut unusable)
                     .await;
                 let moved = self.fs.rename(from, to, options.clone()).await?;
-                stay.lock().add_failures(unusable);
-                Ok(FileDone {
-                    objects_follow: moved.objects_follow,
-                    ..FileDone::default()
+                leftover_keys.lock().add_failures(unusable);
+                Ok(JobOutcome {
+                    objects_pending: moved.objects_pending,
+                    ..JobOutcome::default()
                 })
             }
         };
-        self.each(planned, summary, rename).await;
-        summary.add_failures(stay.into_inner());
+        self.run_jobs(planned, summary, rename).await;
+        summary.add_failures(leftover_keys.into_inner());
         Ok(())
     }
 
     fn steps<'s>(
         &'s self,
-        planned: Planned,
-        target: &Place,
+        planned: PlannedCopy,
+        target: &TreePath,
         modes: &'s DirectoryModes<'_>,
     ) -> BoxStream<'s, Result<CopyStep>> {
-        let Planned { from, to, source } = planned;
+        let PlannedCopy { from, to, source } = planned;
         if source.kind != TreeKind::Directory {
             let size = (source.kind == TreeKind::File).then_some(source.size);
             let step = CopyStep::File {
@@ -138,15 +149,15 @@ impl TreeRunner<'_> {
             Ok(top) => top,
             Err(error) => return stream::iter([Err(error)]).boxed(),
         };
-        let entries = from.walk(self.fs, self.links);
-        let left_out = self.not_copied(&from);
+        let entries = from.walk(self.fs, self.preserve_links);
+        let uncopied_keys = self.uncopied_keys(&from);
         let mut empty = EmptyDirectories::new(to.clone());
-        // The end is an entry of its own, so that the last directory is not forgotten.
+        // Append `None` as an end marker, so that an empty last directory is created too.
         let entries = entries.map(Some).chain(stream::iter([None]));
         let steps = entries.flat_map(move |entry| {
             let mut steps = Vec::new();
             match entry {
-                None => steps.extend(empty.end().map(Ok)),
+                None => steps.extend(empty.finish().map(Ok)),
                 Some(Err(error)) => steps.push(Err(error)),
                 Some(Ok(entry)) => {
                     if entry.kind == TreeKind::Directory {
@@ -154,7 +165,7 @@ impl TreeRunner<'_> {
                         let visited = modes.visit(name.trim_start_matches('/'), &entry, false);
                         steps.extend(visited.err().map(Err));
                     }
-                    steps.extend(empty.pass(&entry, &to).transpose());
+                    steps.extend(empty.advance(&entry, &to).transpose());
                     if entry.kind != TreeKind::Directory {
                         steps.push(file_step(&from, &to, &entry, false));
                     }
@@ -162,8 +173,8 @@ impl TreeRunner<'_> {
             }
             stream::iter(steps)
         });
-        // The store is looked through while files are on their way.
-        stream::select(steps, left_out.map(Err)).boxed()
+        // Scan the store for unusable keys concurrently with the copy.
+        stream::select(steps, uncopied_keys.map(Err)).boxed()
     }
 
     /// Executes one step. With `keep_links`, no symbolic link in a local target is followed.
@@ -172,7 +183,7 @@ impl TreeRunner<'_> {
         step: CopyStep,
         overwrite: bool,
         keep_links: bool,
-    ) -> Result<FileDone> {
+    ) -> Result<JobOutcome> {
         let (from, to, size, replaces, link) = match step {
             CopyStep::File {
                 from,
@@ -182,95 +193,102 @@ impl TreeRunner<'_> {
                 link,
                 depth,
             } => {
-                if keep_links && let Place::Local(path) = &to {
-                    self.prepare(path.parent(), depth)?;
+                if keep_links && let TreePath::Local(path) = &to {
+                    self.create_parents_without_links(path.parent(), depth)?;
                 }
                 (from, to, size, replaces, link)
             }
             CopyStep::Directory { place, depth } => {
-                if keep_links && let Place::Local(path) = &place {
-                    self.prepare(Some(path), depth)?;
+                if keep_links && let TreePath::Local(path) = &place {
+                    self.create_parents_without_links(Some(path), depth)?;
                 }
                 self.make_directory(&place).await?;
-                return Ok(FileDone {
+                return Ok(JobOutcome {
                     uncounted: true,
-                    ..FileDone::default()
+                    ..JobOutcome::default()
                 });
             }
         };
-        let _permit = self.admit(size).await;
-        // A new name costs a store less than one that has to be looked at, and most names are new. What
-        // comes out of a pipe comes only once.
-        let is_tried = overwrite && !replaces && size.is_some();
+        let _permit = self.acquire_permits(size).await;
+        // Try an exclusive create first: most targets are new, and an overwrite has to check the
+        // existing object in the store. This does not work for a pipe, whose data can be read only
+        // once.
+        let try_create_first = overwrite && !replaces && size.is_some();
         let copy = async |overwrite| match &link {
             Some(target) => self.link(&from, &to, target, overwrite).await,
             None => self.copy_file(&from, &to, overwrite, keep_links).await,
         };
-        match copy(overwrite && !is_tried).await {
-            Err(error) if is_tried && error.kind() == ErrorKind::AlreadyExists => copy(true).await,
+        match copy(overwrite && !try_create_first).await {
+            Err(error) if try_create_first && error.kind() == ErrorKind::AlreadyExists => {
+                copy(true).await
+            }
             copied => copied,
         }
     }
 
-    /// Opens a file to be read from its beginning to its end.
-    pub(super) async fn open(&self, place: &Place) -> Result<Source> {
+    /// Opens a local or namespace file for sequential reading.
+    pub(super) async fn open(&self, place: &TreePath) -> Result<CopySource> {
         Ok(match place {
-            Place::Local(path) => {
-                let _turn = self.opening.acquire().await;
-                Source::Local(Box::new(LocalSource::open(path.clone()).await?))
+            TreePath::Local(path) => {
+                let _permit = self.open_permits.acquire().await;
+                CopySource::Local(Box::new(LocalSource::open(path.clone()).await?))
             }
-            Place::Namespace(path) => {
+            TreePath::Namespace(path) => {
                 let reader = self.fs.open(path, OpenOptions::default()).await?;
                 let bytes = reader.stream(0..u64::MAX);
-                Source::Namespace { reader, bytes }
+                CopySource::Namespace { reader, bytes }
             }
         })
     }
 
     async fn copy_file(
         &self,
-        from: &Place,
-        to: &Place,
+        from: &TreePath,
+        to: &TreePath,
         overwrite: bool,
         keep_links: bool,
-    ) -> Result<FileDone> {
+    ) -> Result<JobOutcome> {
         let mut source = self.open(from).await?;
-        let about = source.about();
+        let entry = source.entry();
         let mut target = match to {
-            Place::Local(path) => Writing::Local(LocalTarget::create(path, overwrite, keep_links)?),
-            Place::Namespace(path) => Writing::create(self.fs, path, &about, overwrite).await?,
+            TreePath::Local(path) => {
+                CopyTarget::Local(LocalTarget::create(path, overwrite, keep_links)?)
+            }
+            TreePath::Namespace(path) => {
+                CopyTarget::create(self.fs, path, &entry, overwrite).await?
+            }
         };
         let mut bytes = 0;
-        while let Some(piece) = source.next().await? {
-            bytes += piece.len() as u64;
-            (self.watch)(TreeEvent::Bytes(piece.len() as u64));
-            target.write(piece).await?;
+        while let Some(chunk) = source.next().await? {
+            bytes += chunk.len() as u64;
+            (self.on_event)(TreeEvent::Bytes(chunk.len() as u64));
+            target.write(chunk).await?;
         }
-        let requests = target.publish(&about).await?;
+        let requests = target.publish(&entry).await?;
         let mut read = source.stats(bytes);
         read.ufs_requests += requests;
-        (self.watch)(TreeEvent::Copied {
+        (self.on_event)(TreeEvent::Copied {
             to: &to.to_string(),
             bytes,
             read: &read,
         });
-        Ok(FileDone {
+        Ok(JobOutcome {
             bytes,
             read,
-            ..FileDone::default()
+            ..JobOutcome::default()
         })
     }
 
-    /// Makes a symbolic link with the same target.
+    /// Creates a symbolic link to `target` at `to`, as a copy of the link `from`.
     async fn link(
         &self,
-        from: &Place,
-        to: &Place,
+        from: &TreePath,
+        to: &TreePath,
         target: &str,
         overwrite: bool,
-    ) -> Result<FileDone> {
+    ) -> Result<JobOutcome> {
         match to {
-            Place::Namespace(path) => {
+            TreePath::Namespace(path) => {
                 let options = CreateOptions {
                     overwrite,
                     parents: true,
@@ -278,69 +296,72 @@ impl TreeRunner<'_> {
                 };
                 self.fs.symlink(target, path, options).await?;
             }
-            Place::Local(path) if self.links => {
-                let _alone = self.linking.lock();
-                make_link(path, target, overwrite)?;
+            TreePath::Local(path) if self.preserve_links => {
+                let _guard = self.link_lock.lock();
+                create_link(path, target, overwrite)?;
             }
-            Place::Local(_) => {
+            TreePath::Local(_) => {
                 let message =
                     format!("it is a symbolic link to {target:?}; use --links to keep it");
-                return Err(refused(ErrorKind::Unsupported, from, message));
+                return Err(copy_error(ErrorKind::Unsupported, from, message));
             }
         }
         let bytes = target.len() as u64;
-        (self.watch)(TreeEvent::Copied {
+        (self.on_event)(TreeEvent::Copied {
             to: &to.to_string(),
             bytes,
             read: &ReadStats::default(),
         });
-        Ok(FileDone {
+        Ok(JobOutcome {
             bytes,
-            ..FileDone::default()
+            ..JobOutcome::default()
         })
     }
 
-    /// Where links are kept, makes the directories of a local tree that a file is to lie in, unless one of
-    /// them is a link: it may have been made by this very copy, and lead anywhere.
-    fn prepare(&self, directory: Option<&Path>, depth: usize) -> Result<()> {
+    /// Creates the local `directory` and its parents, and fails if any of its last `depth`
+    /// components is a symbolic link. This copy may have created that link itself, and it could
+    /// point anywhere.
+    fn create_parents_without_links(&self, directory: Option<&Path>, depth: usize) -> Result<()> {
         let Some(directory) = directory.filter(|_| depth > 0) else {
             return Ok(());
         };
-        let _alone = self.linking.lock();
+        let _guard = self.link_lock.lock();
         let mut below_top = directory.ancestors().take(depth);
         if let Some(link) = below_top.find(|path| path.is_symlink()) {
             let message =
                 "it is a symbolic link, and nothing is written through it; remove it first";
-            let link = Place::Local(link.to_owned());
-            return Err(refused(ErrorKind::NotADirectory, &link, message).as_part_of("write below"));
+            let link = TreePath::Local(link.to_owned());
+            return Err(
+                copy_error(ErrorKind::NotADirectory, &link, message).as_part_of("write below")
+            );
         }
-        make_directory(directory)
+        create_directory(directory)
     }
 
-    /// What stands at a local place that is a symbolic link, where links are kept.
-    pub(super) fn kept_link(&self, place: &Place) -> Result<Option<TreeEntry>> {
+    /// Returns the entry for `place` if it is a local symbolic link and links are being preserved.
+    pub(super) fn preserved_link(&self, place: &TreePath) -> Result<Option<TreeEntry>> {
         match place {
-            Place::Local(path) if self.links => local_link(path),
-            Place::Local(_) | Place::Namespace(_) => Ok(None),
+            TreePath::Local(path) if self.preserve_links => local_link(path),
+            TreePath::Local(_) | TreePath::Namespace(_) => Ok(None),
         }
     }
 
-    async fn make_directory(&self, place: &Place) -> Result<()> {
+    async fn make_directory(&self, place: &TreePath) -> Result<()> {
         let options = MkdirOptions {
             parents: true,
             exist_ok: true,
             ..MkdirOptions::default()
         };
         match place {
-            Place::Local(path) => make_directory(path),
-            Place::Namespace(path) => self.fs.mkdir(path, options).await.map(drop),
+            TreePath::Local(path) => create_directory(path),
+            TreePath::Namespace(path) => self.fs.mkdir(path, options).await.map(drop),
         }
     }
 }
 
 pub(super) fn file_step(
-    from: &Place,
-    to: &Place,
+    from: &TreePath,
+    to: &TreePath,
     entry: &TreeEntry,
     replaces: bool,
 ) -> Result<CopyStep> {
@@ -354,22 +375,23 @@ pub(super) fn file_step(
     })
 }
 
-/// Finds the directories of a walk that have nothing in them: the name behind such a one does not lie
-/// below it.
+/// Detects the empty directories in a walk. A directory is empty if the next entry is not inside
+/// it.
 #[derive(Debug)]
 pub(super) struct EmptyDirectories {
-    last: Option<(String, Place)>,
+    last: Option<(String, TreePath)>,
 }
 
 impl EmptyDirectories {
-    pub(super) fn new(top: Place) -> Self {
+    pub(super) fn new(top: TreePath) -> Self {
         Self {
             last: Some((String::new(), top)),
         }
     }
 
-    /// Goes on with the next name; what it is not in has turned out to be empty.
-    pub(super) fn pass(&mut self, entry: &TreeEntry, to: &Place) -> Result<Option<CopyStep>> {
+    /// Processes the next entry of the walk. Returns the step that creates the previous directory
+    /// if that turned out to be empty.
+    pub(super) fn advance(&mut self, entry: &TreeEntry, to: &TreePath) -> Result<Option<CopyStep>> {
         let empty = self.last.take();
         let empty = empty.filter(|(path, _)| !is_below(&entry.path, path));
         if entry.kind == TreeKind::Directory {
@@ -378,24 +400,26 @@ impl EmptyDirectories {
         Ok(empty.map(Self::step))
     }
 
-    fn step((path, place): (String, Place)) -> CopyStep {
+    fn step((path, place): (String, TreePath)) -> CopyStep {
         let depth = path.split('/').filter(|name| !name.is_empty()).count();
         CopyStep::Directory { place, depth }
     }
 
-    /// The last directory is there already.
-    pub(super) fn is_there(&mut self) {
+    /// Records that the most recent directory already exists in the target, so that no step is
+    /// needed for it.
+    pub(super) fn mark_existing(&mut self) {
         self.last = None;
     }
 
-    /// The walk has ended.
-    pub(super) fn end(&mut self) -> Option<CopyStep> {
+    /// Ends the walk. Returns the step that creates the last entry if it was a directory, which
+    /// must be empty.
+    pub(super) fn finish(&mut self) -> Option<CopyStep> {
         self.last.take().map(Self::step)
     }
 }
 
-/// A file that is read, on either side.
-pub(super) enum Source {
+/// A file that is being read, either on the local disk or in the namespace.
+pub(super) enum CopySource {
     Local(Box<LocalSource>),
     Namespace {
         reader: Box<dyn FileReader>,
@@ -403,11 +427,13 @@ pub(super) enum Source {
     },
 }
 
-impl Source {
-    pub(super) fn about(&self) -> TreeEntry {
+impl CopySource {
+    pub(super) fn entry(&self) -> TreeEntry {
         match self {
-            Self::Local(source) => source.about().clone(),
-            Self::Namespace { reader, .. } => TreeEntry::named(String::new(), &reader.status()),
+            Self::Local(source) => source.entry().clone(),
+            Self::Namespace { reader, .. } => {
+                TreeEntry::from_status(String::new(), &reader.status())
+            }
         }
     }
 
@@ -420,7 +446,7 @@ impl Source {
 
     fn stats(&self, bytes: u64) -> ReadStats {
         match self {
-            // What a store is sent counts as its bytes.
+            // Count the bytes uploaded from a local file as store bytes.
             Self::Local(_) => ReadStats {
                 ufs_bytes: bytes,
                 ..ReadStats::default()
@@ -430,20 +456,20 @@ impl Source {
     }
 }
 
-/// A file that is written, on either side.
-enum Writing {
+/// A file that is being written, either on the local disk or in the namespace.
+enum CopyTarget {
     Local(LocalTarget),
     Namespace(Box<dyn FileWriter>),
 }
 
-impl Writing {
+impl CopyTarget {
     async fn create(
         fs: &dyn FileSystem,
         path: &FsPath,
         source: &TreeEntry,
         overwrite: bool,
     ) -> Result<Self> {
-        // What comes out of a pipe has neither a size nor a mode nor a time.
+        // A pipe has no meaningful size, mode or modification time.
         let is_file = source.kind == TreeKind::File;
         let options = CreateOptions {
             overwrite,
@@ -456,14 +482,14 @@ impl Writing {
         fs.create(path, options).await.map(Self::Namespace)
     }
 
-    async fn write(&mut self, piece: Bytes) -> Result<()> {
+    async fn write(&mut self, chunk: Bytes) -> Result<()> {
         match self {
-            Self::Local(target) => target.write(piece).await,
-            Self::Namespace(writer) => writer.write(piece).await,
+            Self::Local(target) => target.write(chunk).await,
+            Self::Namespace(writer) => writer.write(chunk).await,
         }
     }
 
-    /// Returns how many requests the store was sent.
+    /// Commits the file and returns the number of store requests that writing it took.
     async fn publish(self, source: &TreeEntry) -> Result<u64> {
         match self {
             Self::Local(target) => target.publish(source).map(|()| 0),

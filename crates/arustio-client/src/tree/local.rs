@@ -1,9 +1,9 @@
-//! The local disk as one side of a copy.
+//! The local disk as the source or target of a copy.
 //!
-//! A file that somebody writes to while it is read is refused: its bytes would be those of two
-//! versions. A file that is written stands under a hidden temporary name until it is whole; whatever ends
-//! the work early drops it, and with it the temporary name. What is no regular file, such as a pipe or
-//! `/dev/null`, is read to its end and written into, and never replaced.
+//! Copying a file fails if it is modified while it is read, because the copy would mix two
+//! versions. A target file is written under a hidden temporary name until it is complete, and that
+//! file is deleted if the copy ends early. A special file such as a pipe or `/dev/null` is read to
+//! its end or written in place, and is never replaced.
 
 mod root;
 mod source;
@@ -23,20 +23,21 @@ pub use target::LocalFile;
 
 pub(super) use root::LocalRoot;
 pub(super) use source::LocalSource;
-pub(super) use target::{LocalTarget, make_directory, make_link};
+pub(super) use target::{LocalTarget, create_directory, create_link};
 use walk::LocalWalk;
 
 use super::pattern::Filter;
 use super::place::{Scope, TreeEntry};
 use crate::error::{FsError, Result};
 
-/// Entries that a walk hands on together.
-const TOGETHER: usize = 256;
-/// Of these, how many times as many may wait to be taken.
-const WAITING: usize = 4;
+/// The number of entries that the walk thread sends in one batch.
+const WALK_BATCH_ENTRIES: usize = 256;
+/// The number of batches that the walk thread may queue before it blocks.
+const MAX_QUEUED_BATCHES: usize = 4;
 
-/// An error of the local file system, on what and during what.
-pub fn local_error(verb: &'static str, path: &Path, error: &io::Error) -> FsError {
+/// Converts an I/O error on the local `path` to an [`FsError`] of the matching kind, or `Internal`
+/// if there is none. `operation` is a verb such as `read`.
+pub fn local_error(operation: &'static str, path: &Path, error: &io::Error) -> FsError {
     use io::ErrorKind as Io;
     let kind = match error.kind() {
         Io::NotFound => ErrorKind::NotFound,
@@ -60,7 +61,7 @@ pub fn local_error(verb: &'static str, path: &Path, error: &io::Error) -> FsErro
         _ => format!("local {error}"),
     };
     FsError::new(kind, message)
-        .during(verb)
+        .during(operation)
         .at_text(&path.to_string_lossy())
 }
 
@@ -71,7 +72,7 @@ pub(super) fn not_utf8(path: &Path) -> FsError {
         .at_text(&path.to_string_lossy())
 }
 
-/// Runs what may wait for the disk where nobody else waits for it.
+/// Runs blocking disk I/O on tokio's blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -81,15 +82,16 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-/// What stands there if it is a symbolic link. Standard input is one, and never meant as such.
+/// Returns the entry for `path` if it is a symbolic link. `/dev/stdin` is a link too, but is never
+/// treated as one.
 pub(super) fn link(path: &Path) -> Result<Option<TreeEntry>> {
     match std::fs::symlink_metadata(path) {
-        Ok(found) if found.is_symlink() && path != Path::new(source::STANDARD_INPUT) => {
+        Ok(metadata) if metadata.is_symlink() && path != Path::new(source::STANDARD_INPUT) => {
             let target = Some(link_target(path)?);
-            let entry = TreeEntry::local(String::new(), &found);
+            let entry = TreeEntry::from_metadata(String::new(), &metadata);
             Ok(Some(TreeEntry { target, ..entry }))
         }
-        // Whatever else is the matter shows when it is looked at.
+        // Any error is reported later, when the path is accessed again.
         _ => Ok(None),
     }
 }
@@ -105,19 +107,20 @@ fn link_target(path: &Path) -> Result<String> {
     })
 }
 
-/// Everything below a directory. Links are kept, or followed; then one that leads back is an error.
+/// Returns a stream of all entries below the local directory `top`. `scope` determines whether
+/// symbolic links are followed; if they are, a link cycle yields an error.
 pub(super) fn walk(
     top: PathBuf,
     scope: Scope,
     filter: Filter,
 ) -> BoxStream<'static, Result<TreeEntry>> {
-    let (sender, mut receiver) = mpsc::channel(WAITING);
-    // It ends when nobody takes its entries any more.
+    let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_BATCHES);
+    // The thread exits when the stream is dropped.
     spawn_blocking(move || {
         let mut entries = LocalWalk::new(top, scope).with_filter(filter);
         loop {
-            let together: Vec<_> = entries.by_ref().take(TOGETHER).collect();
-            if together.is_empty() || sender.blocking_send(together).is_err() {
+            let batch: Vec<_> = entries.by_ref().take(WALK_BATCH_ENTRIES).collect();
+            if batch.is_empty() || sender.blocking_send(batch).is_err() {
                 return;
             }
         }

@@ -1,15 +1,15 @@
-//! Making one tree like another, by sending only what differs.
+//! Mirrors a source tree to a target by copying only what differs.
 //!
-//! Both sides are walked in the same order and compared name by name, so that nothing has to be held but
-//! the names that are to be removed (`NameList`). Nothing is removed before everything was copied, and nothing at all where a part
-//! of the source could not be read, or the source is empty: that is what a disk looks like that is not
-//! mounted.
+//! Both sides are walked in the same order and compared entry by entry, so only the paths to delete
+//! are kept in memory (`NameList`). Deletions start after everything has been copied. Nothing is
+//! deleted if part of the source could not be read, or if the source is empty, which is how an
+//! unmounted disk appears.
 //!
 //! Both sides are synced with their stores first. The walk of the target never follows a symbolic
 //! link or enters another mount, and nothing is written or deleted behind either.
 //!
-//! A target file that is a directory in the source, or the reverse, is deleted with the extra entries
-//! and under the same conditions. A second walk of the source then copies its replacement.
+//! A target file that is a directory in the source, or the reverse, is deleted with the extra
+//! entries and under the same conditions. A second walk of the source then copies its replacement.
 
 use std::cmp::Ordering;
 use std::collections::{HashSet, VecDeque};
@@ -21,43 +21,45 @@ use futures::stream::{self, BoxStream, Peekable};
 use futures::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 
-use super::copy::{CopyStep, EmptyDirectories, Source, file_step};
+use super::copy::{CopySource, CopyStep, EmptyDirectories, file_step};
 use super::local::LocalRoot;
 use super::modes::DirectoryModes;
-use super::names::NameList;
+use super::name_list::NameList;
 use super::overlap::OverlapCheck;
 use super::pattern::Filter;
 use super::place::{
-    Place, Scope, Stores, TreeEntry, TreeKind, ancestors, into_itself, is_below, nothing,
+    Scope, StoreLocator, TreeEntry, TreeKind, TreePath, ancestors, copy_into_itself_error,
+    empty_walk, is_below,
 };
-use super::plan::refused;
-use super::{FileDone, TreeEvent, TreeRunner, TreeSummary};
+use super::plan::copy_error;
+use super::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOptions, SyncOptions};
 use crate::ufs_sync::tree::gone;
 
-/// How one tree is made like another.
+/// Options for [`TreeRunner::mirror`]. The default copies all new and changed files and deletes
+/// nothing.
 #[derive(Debug, Clone, Default)]
 pub struct MirrorOptions {
-    /// Remove what the source does not have.
+    /// Deletes target entries that do not exist in the source.
     pub delete: bool,
-    /// Remove it also when the source is empty.
+    /// Lets `delete` proceed even if the source, or a mount in it, has no files (T2).
     pub force: bool,
-    /// Change nothing, and tell what would be done.
+    /// Reports what would be copied and deleted without changing anything.
     pub dry_run: bool,
-    /// Compare the bytes of files that have the same size, instead of their times.
+    /// Compares files of equal size byte by byte instead of relying on their timestamps.
     pub checksum: bool,
-    /// What takes part.
+    /// The include and exclude patterns that select the entries to mirror.
     pub filter: Filter,
 }
 
 type Walk = std::pin::Pin<Box<Peekable<BoxStream<'static, Result<TreeEntry>>>>>;
 
-/// What is to be done about a name.
+/// The action that a path needs to bring the target up to date.
 #[derive(Debug)]
 enum Difference {
     Copy(CopyStep),
-    /// Both sides have a file of this size, and their bytes decide.
+    /// Both sides have a file of the same size, which is copied only if the contents differ.
     Compare {
         step: CopyStep,
         /// The relative path, if the target's times should be updated when the bytes are equal.
@@ -65,14 +67,14 @@ enum Difference {
     },
 }
 
-/// What the comparison leaves for the time after it.
+/// The results of comparing both trees that are needed after the copy phase.
 #[derive(Debug, Default)]
-struct Seen {
+struct ComparisonState {
     /// The entries to delete. Unless whole trees are deleted, a directory follows its contents.
     extra: NameList,
-    /// Files that the source has.
+    /// The number of files in the source.
     files: u64,
-    /// Of these, the ones that the target has, too.
+    /// The number of source files that are already up to date in the target.
     unchanged: u64,
     /// The mounts of the source that were entered, in walk order.
     mounts: Vec<SourceMount>,
@@ -80,7 +82,7 @@ struct Seen {
     replaced: HashSet<String>,
 }
 
-impl Seen {
+impl ComparisonState {
     /// Counts an entry of the source.
     fn record_source(&mut self, source: &TreeEntry) {
         if source.kind == TreeKind::Directory {
@@ -122,7 +124,7 @@ impl SourceMount {
 
 /// The target of a mirror.
 struct TargetSide<'a> {
-    place: &'a Place,
+    place: &'a TreePath,
     /// Set for a local directory that existed when the mirror started.
     root: Option<LocalRoot>,
     /// Extra directories are deleted recursively. This requires a target in the namespace with no
@@ -130,16 +132,16 @@ struct TargetSide<'a> {
     delete_trees: bool,
 }
 
-/// Two walks side by side.
+/// Merges the sorted walks of the source and the target into a sequence of differences.
 struct Comparison<'a> {
-    from: &'a Place,
-    to: &'a Place,
+    from: &'a TreePath,
+    to: &'a TreePath,
     source: Walk,
     target: Walk,
     /// `None` with include patterns, where only directories that receive a file are created.
     empty: Option<EmptyDirectories>,
     ready: VecDeque<Result<Difference>>,
-    seen: &'a Mutex<Seen>,
+    state: &'a Mutex<ComparisonState>,
     options: &'a MirrorOptions,
     modes: &'a DirectoryModes<'a>,
     /// Extra directories are deleted recursively instead of entry by entry.
@@ -155,14 +157,14 @@ struct Comparison<'a> {
 
 impl<'a> Comparison<'a> {
     fn new(
-        from: &'a Place,
+        from: &'a TreePath,
         side: &TargetSide<'a>,
         [source, target]: [BoxStream<'static, Result<TreeEntry>>; 2],
-        seen: &'a Mutex<Seen>,
+        state: &'a Mutex<ComparisonState>,
         options: &'a MirrorOptions,
         modes: &'a DirectoryModes<'a>,
     ) -> Self {
-        let copies_directories = options.filter.takes_directory("");
+        let copies_directories = options.filter.selects_directory("");
         Self {
             from,
             to: side.place,
@@ -171,7 +173,7 @@ impl<'a> Comparison<'a> {
             target: Box::pin(target.peekable()),
             empty: copies_directories.then(|| EmptyDirectories::new(side.place.clone())),
             ready: VecDeque::new(),
-            seen,
+            state,
             options,
             modes,
             delete_trees: side.delete_trees,
@@ -191,7 +193,7 @@ impl<'a> Comparison<'a> {
     /// Returns an error about the target entry at `path`.
     fn target_error(&self, kind: ErrorKind, path: &str, message: &str) -> FsError {
         let place = self.to.join(path);
-        place.map_or_else(|error| error, |place| refused(kind, &place, message))
+        place.map_or_else(|error| error, |place| copy_error(kind, &place, message))
     }
 
     async fn next(&mut self) -> Option<Result<Difference>> {
@@ -204,12 +206,12 @@ impl<'a> Comparison<'a> {
             let order = match (source, target) {
                 (None, None) => {
                     self.close_extra_dirs("");
-                    let last = self.empty.as_mut().and_then(EmptyDirectories::end);
+                    let last = self.empty.as_mut().and_then(EmptyDirectories::finish);
                     return last.map(|step| Ok(Difference::Copy(step)));
                 }
                 (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
                 (_, Some(Err(_))) | (None, Some(_)) => Ordering::Greater,
-                (Some(Ok(source)), Some(Ok(target))) => in_order(&source.path, &target.path),
+                (Some(Ok(source)), Some(Ok(target))) => walk_order(&source.path, &target.path),
             };
             let source = match order {
                 Ordering::Greater => None,
@@ -235,7 +237,7 @@ impl<'a> Comparison<'a> {
         let is_dir = target.kind == TreeKind::Directory;
         let is_excluded = match is_dir {
             true => self.options.filter.excludes_directory(&target.path),
-            false => !self.options.filter.takes(&target.path),
+            false => !self.options.filter.selects(&target.path),
         };
         if target.mount_point || is_excluded {
             self.extra_dirs.clear();
@@ -251,21 +253,21 @@ impl<'a> Comparison<'a> {
             }
             return;
         }
-        let mut seen = self.seen.lock();
-        if let Some(mount) = seen.mount_of(&target.path) {
+        let mut state = self.state.lock();
+        if let Some(mount) = state.mount_of(&target.path) {
             mount.has_extra = true;
         }
         if is_dir && !self.delete_trees {
             self.extra_dirs.push(target.path.clone());
-        } else if !seen.extra.is_in_last(&target.path) {
-            seen.extra.push(&target.path, target.kind);
+        } else if !state.extra.is_in_last_directory(&target.path) {
+            state.extra.push(&target.path, target.kind);
         }
     }
 
     /// Records the extra directories that do not contain `next`, innermost first.
     fn close_extra_dirs(&mut self, next: &str) {
         while let Some(dir) = self.extra_dirs.pop_if(|dir| !is_below(next, dir)) {
-            self.seen.lock().extra.push(&dir, TreeKind::Directory);
+            self.state.lock().extra.push(&dir, TreeKind::Directory);
         }
     }
 
@@ -275,7 +277,7 @@ impl<'a> Comparison<'a> {
         let is_dir = target.kind == TreeKind::Directory;
         if self.options.delete {
             self.replaced_dir = is_dir.then(|| target.path.clone());
-            self.seen.lock().replaced.insert(target.path.clone());
+            self.state.lock().replaced.insert(target.path.clone());
             self.record_extra(target);
             return;
         }
@@ -320,7 +322,7 @@ impl<'a> Comparison<'a> {
             && is_dir != (target.kind == TreeKind::Directory)
         {
             let filter = &self.options.filter;
-            if is_dir && (!filter.takes(&target.path) || filter.prunes(&source.path)) {
+            if is_dir && (!filter.selects(&target.path) || filter.prunes(&source.path)) {
                 let message =
                     "it is an excluded file, but a directory in the source; move it away first";
                 let error = self.target_error(ErrorKind::NotADirectory, &target.path, message);
@@ -332,7 +334,7 @@ impl<'a> Comparison<'a> {
         }
         match &mut self.blocked {
             Some((dir, error)) if *dir == source.path || is_below(&source.path, dir) => {
-                if !is_dir || self.options.filter.takes_directory(&source.path) {
+                if !is_dir || self.options.filter.selects_directory(&source.path) {
                     self.ready.extend(error.take().map(Err));
                 }
                 true
@@ -342,35 +344,35 @@ impl<'a> Comparison<'a> {
     }
 
     fn compare(&mut self, source: &TreeEntry, target: Option<&TreeEntry>) {
-        self.seen.lock().record_source(source);
+        self.state.lock().record_source(source);
         let is_blocked = self.is_blocked(source, target);
         if is_blocked && source.kind != TreeKind::Directory {
             return;
         }
         let lazy = source.kind == TreeKind::Directory
-            && !self.options.filter.takes_directory(&source.path);
+            && !self.options.filter.selects_directory(&source.path);
         if !self.options.dry_run && !is_blocked {
             let visited = self.modes.visit(&source.path, source, lazy);
             self.ready.extend(visited.err().map(Err));
         }
         if let Some(empty) = self.empty.as_mut().filter(|_| !lazy) {
-            let step = empty.pass(source, self.to).transpose();
+            let step = empty.advance(source, self.to).transpose();
             self.ready
                 .extend(step.map(|step| step.map(Difference::Copy)));
             if target.is_some() || is_blocked {
-                empty.is_there();
+                empty.mark_existing();
             }
         }
         if source.kind == TreeKind::Directory {
             return;
         }
-        let mut seen = self.seen.lock();
+        let mut state = self.state.lock();
         let step = file_step(self.from, self.to, source, target.is_some());
         match target {
-            Some(target) if is_alike(source, target) => {
+            Some(target) if may_be_identical(source, target) => {
                 let is_current = is_current(source, target);
                 if source.target.is_some() || (is_current && !self.options.checksum) {
-                    seen.unchanged += 1;
+                    state.unchanged += 1;
                 } else if target.modified < source.modified && !self.options.checksum {
                     self.ready.push_back(step.map(Difference::Copy));
                 } else {
@@ -384,8 +386,9 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// Whether two names may be the same; of links there is nothing more to compare.
-fn is_alike(source: &TreeEntry, target: &TreeEntry) -> bool {
+/// Returns whether two entries have the same kind, size and link target. For symbolic links, that
+/// means that they are identical.
+fn may_be_identical(source: &TreeEntry, target: &TreeEntry) -> bool {
     let form = |entry: &TreeEntry| (entry.kind, entry.size);
     form(source) == form(target) && source.target == target.target
 }
@@ -396,104 +399,116 @@ fn is_current(source: &TreeEntry, target: &TreeEntry) -> bool {
     target.modified == source.modified && target.changed > source.changed
 }
 
-/// The order of a walk: a directory before what is in it, and names by their bytes.
-fn in_order(one: &str, other: &str) -> Ordering {
+/// Compares relative paths in walk order: a directory comes before its contents, and siblings are
+/// sorted bytewise.
+fn walk_order(one: &str, other: &str) -> Ordering {
     one.split('/').cmp(other.split('/'))
 }
 
 impl TreeRunner<'_> {
-    /// Makes `to` like `from`, a directory each. What failed is in the summary; an error means that
-    /// nothing was done.
+    /// Makes the directory `to` match the directory `from` by copying new and changed files, and
+    /// optionally deleting extra entries. Failures of individual entries are returned in the
+    /// summary.
+    ///
+    /// # Errors
+    /// An error means that nothing was changed. It is `NotFound` if the source does not exist,
+    /// `NotADirectory` if either side is not a directory, and `InvalidArgument` if the two overlap
+    /// (T7).
     pub async fn mirror(
         &self,
-        from: &Place,
-        to: &Place,
+        from: &TreePath,
+        to: &TreePath,
         options: &MirrorOptions,
     ) -> Result<TreeSummary> {
         for side in [from, to] {
-            if matches!(side, Place::Local(path) if path.as_os_str().is_empty()) {
+            if matches!(side, TreePath::Local(path) if path.as_os_str().is_empty()) {
                 let message = "the local path is empty; use local:. for the current directory";
                 return Err(FsError::new(ErrorKind::NotFound, message));
             }
         }
-        let stores = Stores::of(self.fs).await?;
+        let stores = StoreLocator::load(self.fs).await?;
         let source_mounts = stores.nested(from);
-        let mounts = source_mounts.iter().cloned().map(Place::Namespace);
-        let overlaps = |from: Place| stores.contains(&from, to) || stores.contains(to, &from);
+        let mounts = source_mounts.iter().cloned().map(TreePath::Namespace);
+        let overlaps = |from: TreePath| stores.contains(&from, to) || stores.contains(to, &from);
         if mounts.chain([from.clone()]).any(overlaps) {
-            return Err(into_itself(from, to));
+            return Err(copy_into_itself_error(from, to));
         }
         let overlap = OverlapCheck::new(stores.clone(), to.clone())?;
         overlap.reject(from, |path| options.filter.prunes(path))?;
         for side in [from, to] {
-            if let Place::Namespace(path) = side {
+            if let TreePath::Namespace(path) = side {
                 self.refresh(path).await?;
             }
         }
-        let top = match from.look(self.fs).await? {
-            Some(found) if found.kind == TreeKind::Directory => found,
+        let top = match from.stat(self.fs).await? {
+            Some(entry) if entry.kind == TreeKind::Directory => entry,
             Some(_) => {
                 let message = "it is no directory; a single file is copied";
-                return Err(refused(ErrorKind::NotADirectory, from, message));
+                return Err(copy_error(ErrorKind::NotADirectory, from, message));
             }
-            None => return Err(refused(ErrorKind::NotFound, from, "no such directory")),
+            None => return Err(copy_error(ErrorKind::NotFound, from, "no such directory")),
         };
         let source = self.walk_source(from, &stores, &options.filter)?;
         let source = reject_links_into_target(source, from, overlap, &options.filter);
         let target_mounts = stores.mount_points(to, |path| options.filter.prunes(path))?;
         let has_mounts = !target_mounts.is_empty();
-        let (target, root) = match (to.look(self.fs).await?, to) {
-            (Some(found), _) if found.kind != TreeKind::Directory => {
+        let (target, root) = match (to.stat(self.fs).await?, to) {
+            (Some(entry), _) if entry.kind != TreeKind::Directory => {
                 let message = "it is no directory";
-                return Err(refused(ErrorKind::NotADirectory, to, message));
+                return Err(copy_error(ErrorKind::NotADirectory, to, message));
             }
             (Some(_), _) => {
                 let root = match to {
-                    Place::Local(path) => Some(LocalRoot::open(path)?),
-                    Place::Namespace(_) => None,
+                    TreePath::Local(path) => Some(LocalRoot::open(path)?),
+                    TreePath::Namespace(_) => None,
                 };
                 let walk = to.walk_with(self.fs, Scope::SameMount, &options.filter);
                 (stop_at_mounts(walk, target_mounts), root)
             }
-            (None, _) => (nothing(), None),
+            (None, _) => (empty_walk(), None),
         };
         let mut summary = TreeSummary::default();
         for mount in &source_mounts {
             if let Err(error) = self.refresh(mount).await {
-                summary.fail(error);
+                summary.record_failure(error);
             }
         }
         let modes = DirectoryModes::new(to, false);
         if !options.dry_run {
-            modes.visit("", &top, !options.filter.takes_directory(""))?;
+            modes.visit("", &top, !options.filter.selects_directory(""))?;
         }
         let side = TargetSide {
             place: to,
-            delete_trees: options.filter.takes_all() && root.is_none() && !has_mounts,
+            delete_trees: options.filter.selects_all() && root.is_none() && !has_mounts,
             root,
         };
-        let seen = Mutex::new(Seen::default());
-        seen.lock().mounts.push(SourceMount::default());
+        let state = Mutex::new(ComparisonState::default());
+        state.lock().mounts.push(SourceMount::default());
         let walks = [source, target];
-        let differences = Comparison::new(from, &side, walks, &seen, options, &modes).differences();
-        let work = |difference| self.even_out(difference, &side, options, &seen);
-        let left_out = self.not_copied(from).map(Err);
-        self.each(differences.chain(left_out), &mut summary, work)
+        let differences =
+            Comparison::new(from, &side, walks, &state, options, &modes).differences();
+        let work = |difference| self.apply_difference(difference, &side, options, &state);
+        let uncopied_keys = self.uncopied_keys(from).map(Err);
+        self.run_jobs(differences.chain(uncopied_keys), &mut summary, work)
             .await;
-        let mut seen = seen.into_inner();
-        summary.unchanged = seen.unchanged;
-        let replaced = std::mem::take(&mut seen.replaced);
-        if seen.extra.count() > 0 {
-            self.remove_extra(&side, seen, options, &mut summary).await;
+        let mut state = state.into_inner();
+        summary.unchanged = state.unchanged;
+        let replaced = std::mem::take(&mut state.replaced);
+        if state.extra.count() > 0 {
+            self.remove_extra(&side, state, options, &mut summary).await;
         }
         // After a failure, a mount or a link that was not deleted may be at one of these paths.
         if !replaced.is_empty() && summary.failed == 0 {
-            let source = from.walk_with(self.fs, Scope::of_source(self.links), &options.filter);
-            let walks = [only_subtrees(source, replaced), nothing()];
-            let seen = Mutex::default();
-            let comparison = Comparison::new(from, &side, walks, &seen, options, &modes);
-            let work = |difference| self.even_out(difference, &side, options, &seen);
-            self.each(comparison.differences(), &mut summary, work)
+            let source = from.walk_with(
+                self.fs,
+                Scope::of_source(self.preserve_links),
+                &options.filter,
+            );
+            let walks = [only_subtrees(source, replaced), empty_walk()];
+            let state = Mutex::default();
+            let comparison = Comparison::new(from, &side, walks, &state, options, &modes);
+            let work = |difference| self.apply_difference(difference, &side, options, &state);
+            self.run_jobs(comparison.differences(), &mut summary, work)
                 .await;
         }
         modes.finish(self, &mut summary).await;
@@ -503,12 +518,12 @@ impl TreeRunner<'_> {
     /// Returns a walk of the source in which the operating system's mount points are marked too.
     fn walk_source(
         &self,
-        from: &Place,
-        stores: &Stores,
+        from: &TreePath,
+        stores: &StoreLocator,
         filter: &Filter,
     ) -> Result<BoxStream<'static, Result<TreeEntry>>> {
         let mut mounts = stores.mount_points(from, |path| filter.prunes(path))?;
-        let walk = from.walk_with(self.fs, Scope::of_source(self.links), filter);
+        let walk = from.walk_with(self.fs, Scope::of_source(self.preserve_links), filter);
         let (from, stores, filter) = (from.clone(), stores.clone(), filter.clone());
         let mut mark = move |mut entry: TreeEntry| {
             entry.mount_point |= mounts.contains(&entry.path);
@@ -535,9 +550,15 @@ impl TreeRunner<'_> {
 
     /// Gives a target file the mtime of its identical source, so that the next run need not read
     /// either. Errors are ignored because they only cost that comparison.
-    async fn touch(&self, side: &TargetSide<'_>, name: &str, source: &Source, target: &Source) {
-        let modified = source.about().modified;
-        if let Source::Namespace { reader, .. } = target {
+    async fn touch(
+        &self,
+        side: &TargetSide<'_>,
+        name: &str,
+        source: &CopySource,
+        target: &CopySource,
+    ) {
+        let modified = source.entry().modified;
+        if let CopySource::Namespace { reader, .. } = target {
             let status = reader.status();
             let change = AttributeChange {
                 modified: Some(modified),
@@ -561,27 +582,27 @@ impl TreeRunner<'_> {
         }
     }
 
-    async fn even_out(
+    async fn apply_difference(
         &self,
         difference: Difference,
         side: &TargetSide<'_>,
         options: &MirrorOptions,
-        seen: &Mutex<Seen>,
-    ) -> Result<FileDone> {
+        state: &Mutex<ComparisonState>,
+    ) -> Result<JobOutcome> {
         let step = match difference {
             Difference::Copy(step) => step,
             Difference::Compare { step, touch } => {
                 if let CopyStep::File { from, to, size, .. } = &step {
-                    let _permit = self.admit(*size).await;
+                    let _permit = self.acquire_permits(*size).await;
                     let (mut source, mut target) = (self.open(from).await?, self.open(to).await?);
                     if Self::same_bytes(&mut source, &mut target).await? {
                         if let Some(name) = touch.filter(|_| !options.dry_run) {
                             self.touch(side, &name, &source, &target).await;
                         }
-                        seen.lock().unchanged += 1;
-                        return Ok(FileDone {
+                        state.lock().unchanged += 1;
+                        return Ok(JobOutcome {
                             uncounted: true,
-                            ..FileDone::default()
+                            ..JobOutcome::default()
                         });
                     }
                 }
@@ -594,20 +615,20 @@ impl TreeRunner<'_> {
         let mut bytes = 0;
         if let CopyStep::File { to, size, .. } = &step {
             bytes = size.unwrap_or_default();
-            (self.watch)(TreeEvent::Copied {
+            (self.on_event)(TreeEvent::Copied {
                 to: &to.to_string(),
                 bytes,
                 read: &Default::default(),
             });
         }
-        Ok(FileDone {
+        Ok(JobOutcome {
             uncounted: matches!(step, CopyStep::Directory { .. }),
             bytes,
-            ..FileDone::default()
+            ..JobOutcome::default()
         })
     }
 
-    async fn same_bytes(one: &mut Source, other: &mut Source) -> Result<bool> {
+    async fn same_bytes(one: &mut CopySource, other: &mut CopySource) -> Result<bool> {
         let (mut left, mut right) = (bytes::Bytes::new(), bytes::Bytes::new());
         loop {
             if left.is_empty() {
@@ -626,89 +647,97 @@ impl TreeRunner<'_> {
         }
     }
 
-    /// Removes what only the target has, unless a part of the source is not known.
+    /// Deletes the entries that exist only in the target. Deletes nothing and records a failure if
+    /// there was an earlier error or, without `force`, if the source or a mount in it is empty
+    /// (T2).
     async fn remove_extra(
         &self,
         side: &TargetSide<'_>,
-        seen: Seen,
+        state: ComparisonState,
         options: &MirrorOptions,
         summary: &mut TreeSummary,
     ) {
         let to = side.place;
         let is_emptied = |mount: &SourceMount| mount.has_extra && !mount.has_files;
-        let kept = match (summary.failed, seen.files) {
+        let skip_reason = match (summary.failed, state.files) {
             (0, 0) if !options.force => "the source is empty; use --force if it shall be",
-            (0, _) if seen.mounts.iter().any(is_emptied) && !options.force => {
+            (0, _) if state.mounts.iter().any(is_emptied) && !options.force => {
                 "a mount in the source is empty; use --force if that is intended"
             }
             (0, _) => "",
             _ => "a part of the source was not read or not copied",
         };
-        if !kept.is_empty() {
-            let count = seen.extra.count();
-            let message = format!("{count} names that only it has were kept, since {kept}");
-            summary.fail(refused(ErrorKind::NotEmpty, to, message).as_part_of("remove from"));
+        if !skip_reason.is_empty() {
+            let count = state.extra.count();
+            let message = format!("{count} names that only it has were kept, since {skip_reason}");
+            summary.record_failure(
+                copy_error(ErrorKind::NotEmpty, to, message).as_part_of("remove from"),
+            );
             return;
         }
         let mut removed = TreeSummary::default();
-        let stay = &Mutex::new(TreeSummary::default());
+        let leftover_keys = &Mutex::new(TreeSummary::default());
         let remove = |(name, kind): (String, TreeKind)| async move {
             let place = to.join(&name)?;
-            let is_gone = options.dry_run || self.remove_one(side, &name, kind, stay).await?;
-            if is_gone {
-                (self.watch)(TreeEvent::Removed(&place.to_string()));
+            let is_removed =
+                options.dry_run || self.remove_one(side, &name, kind, leftover_keys).await?;
+            if is_removed {
+                (self.on_event)(TreeEvent::Removed(&place.to_string()));
             }
-            Ok(FileDone {
-                uncounted: !is_gone,
-                ..FileDone::default()
+            Ok(JobOutcome {
+                uncounted: !is_removed,
+                ..JobOutcome::default()
             })
         };
         if side.delete_trees {
-            let names = stream::iter(seen.extra.iter().map(Ok));
-            self.each(names, &mut removed, remove).await;
+            let names = stream::iter(state.extra.iter().map(Ok));
+            self.run_jobs(names, &mut removed, remove).await;
         } else {
             let is_file = |(_, kind): &(String, TreeKind)| *kind != TreeKind::Directory;
-            let files = stream::iter(seen.extra.iter().filter(is_file).map(Ok));
-            self.each(files, &mut removed, remove).await;
-            for directory in seen.extra.iter().filter(|entry| !is_file(entry)) {
+            let files = stream::iter(state.extra.iter().filter(is_file).map(Ok));
+            self.run_jobs(files, &mut removed, remove).await;
+            for directory in state.extra.iter().filter(|entry| !is_file(entry)) {
                 match remove(directory).await {
-                    Ok(done) => removed.succeed(&done),
-                    Err(error) => removed.fail(error),
+                    Ok(done) => removed.record_success(&done),
+                    Err(error) => removed.record_failure(error),
                 }
             }
         }
-        let left_out = seen.extra.left_out();
-        if left_out > 0 {
+        let omitted = state.extra.omitted();
+        if omitted > 0 {
             let message = format!(
-                "{left_out} more names that only it has were kept, since they are too many for once; \
+                "{omitted} more names that only it has were kept, since they are too many for once; \
                  repeat the command"
             );
-            removed.fail(refused(ErrorKind::NotEmpty, to, message).as_part_of("remove from"));
+            removed.record_failure(
+                copy_error(ErrorKind::NotEmpty, to, message).as_part_of("remove from"),
+            );
         }
         summary.removed = removed.done;
         summary.add_failures(removed);
-        summary.add_failures(std::mem::take(&mut stay.lock()));
+        summary.add_failures(std::mem::take(&mut leftover_keys.lock()));
     }
 
-    /// Returns whether it is gone: where something takes no part, a directory may have to stay.
+    /// Deletes one target entry and returns whether it no longer exists. A directory remains if it
+    /// still contains entries, such as excluded ones.
     async fn remove_one(
         &self,
         side: &TargetSide<'_>,
         name: &str,
         kind: TreeKind,
-        stay: &Mutex<TreeSummary>,
+        leftover_keys: &Mutex<TreeSummary>,
     ) -> Result<bool> {
         let recursive = kind == TreeKind::Directory && side.delete_trees;
         let removed = match (&side.place.join(name)?, &side.root) {
-            (Place::Local(_), Some(root)) => root.remove(name, kind),
-            (Place::Local(_), None) => return Ok(false),
-            (Place::Namespace(path), _) => {
+            (TreePath::Local(_), Some(root)) => root.remove(name, kind),
+            (TreePath::Local(_), None) => return Ok(false),
+            (TreePath::Namespace(path), _) => {
                 let options = DeleteOptions {
                     recursive,
                     ..DeleteOptions::default()
                 };
                 let deleted = self.fs.delete(path, options).await;
-                deleted.map(|deleted| stay.lock().add_unusable(deleted))
+                deleted.map(|deleted| leftover_keys.lock().add_unusable(deleted))
             }
         };
         match removed {
@@ -722,7 +751,7 @@ impl TreeRunner<'_> {
 /// Replaces each followed link that overlaps the target, and everything below it, with one error.
 fn reject_links_into_target(
     walk: BoxStream<'static, Result<TreeEntry>>,
-    from: &Place,
+    from: &TreePath,
     overlap: OverlapCheck,
     filter: &Filter,
 ) -> BoxStream<'static, Result<TreeEntry>> {
@@ -737,7 +766,7 @@ fn reject_links_into_target(
         }
         let is_read = || match entry.kind {
             TreeKind::Directory => !filter.prunes(&entry.path),
-            TreeKind::File | TreeKind::Stream => filter.takes(&entry.path),
+            TreeKind::File | TreeKind::Stream => filter.selects(&entry.path),
         };
         if entry.followed_link && is_read() {
             let is_pruned = |below: &str| filter.prunes(&format!("{}/{below}", entry.path));
@@ -775,13 +804,13 @@ fn only_subtrees(
     walk.try_filter(is_inside).boxed()
 }
 
-/// What takes part of a walk.
+/// Drops the files that `filter` does not select from a walk. Directories are always kept.
 fn filtered(walk: BoxStream<'static, Result<TreeEntry>>, filter: &Filter) -> Walk {
     let filter = filter.clone();
-    let takes_part = move |entry: &TreeEntry| {
-        std::future::ready(entry.kind == TreeKind::Directory || filter.takes(&entry.path))
+    let is_selected = move |entry: &TreeEntry| {
+        std::future::ready(entry.kind == TreeKind::Directory || filter.selects(&entry.path))
     };
-    Box::pin(walk.try_filter(takes_part).boxed().peekable())
+    Box::pin(walk.try_filter(is_selected).boxed().peekable())
 }
 
 #[cfg(test)]
@@ -789,9 +818,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_walk_goes_into_a_directory_before_its_neighbours() {
+    fn walk_order_puts_directory_contents_before_siblings() {
         let mut names = ["a.b", "a/x", "a", "b", "a/x/y", "a-"];
-        names.sort_by(|one, other| in_order(one, other));
+        names.sort_by(|one, other| walk_order(one, other));
         assert_eq!(names, ["a", "a/x", "a/x/y", "a-", "a.b", "b"]);
     }
 }

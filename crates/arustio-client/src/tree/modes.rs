@@ -16,10 +16,10 @@ use arustio_types::meta::command::AttributeChange;
 use futures::stream;
 use parking_lot::Mutex;
 
-use super::local::make_directory;
-use super::names::NameList;
-use super::place::{Place, TreeEntry, TreeKind, is_below};
-use super::{FileDone, TreeRunner, TreeSummary};
+use super::local::create_directory;
+use super::name_list::NameList;
+use super::place::{TreeEntry, TreeKind, TreePath, is_below};
+use super::{JobOutcome, TreeRunner, TreeSummary};
 use crate::error::Result;
 use crate::fs::StatOptions;
 
@@ -30,7 +30,7 @@ const OWNER_BITS: u32 = 0o700;
 /// The directory modes of one copy or mirror.
 #[derive(Debug)]
 pub(super) struct DirectoryModes<'a> {
-    target: &'a Place,
+    target: &'a TreePath,
     follow_links: bool,
     state: Mutex<State>,
 }
@@ -46,7 +46,7 @@ struct State {
 }
 
 impl<'a> DirectoryModes<'a> {
-    pub(super) fn new(target: &'a Place, follow_links: bool) -> Self {
+    pub(super) fn new(target: &'a TreePath, follow_links: bool) -> Self {
         Self {
             target,
             follow_links,
@@ -79,12 +79,12 @@ impl<'a> DirectoryModes<'a> {
             }
             let mode = mode | OWNER_BITS;
             match self.target.join(&dir)? {
-                Place::Namespace(_) if mode & DEFAULT_MODE == DEFAULT_MODE => {}
-                Place::Namespace(_) => {
+                TreePath::Namespace(_) if mode & DEFAULT_MODE == DEFAULT_MODE => {}
+                TreePath::Namespace(_) => {
                     let names = state.deferred.entry(mode & DEFAULT_MODE);
                     names.or_default().push(&dir, TreeKind::Directory);
                 }
-                Place::Local(path) => {
+                TreePath::Local(path) => {
                     if !create_local(&path, mode, self.follow_links || dir.is_empty()) {
                         state.skipped = Some(dir);
                     }
@@ -105,21 +105,25 @@ impl<'a> DirectoryModes<'a> {
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     result => result?,
                 }
-                Ok(FileDone::default())
+                Ok(JobOutcome::default())
             };
             runner
-                .each(
+                .run_jobs(
                     stream::iter(names.directories().map(Ok)),
                     &mut applied,
                     apply,
                 )
                 .await;
-            if names.left_out() > 0 {
+            if names.omitted() > 0 {
                 let message = format!(
                     "{} directories did not get mode {mode:o} because there are too many; use chmod",
-                    names.left_out()
+                    names.omitted()
                 );
-                applied.fail(super::plan::refused(ErrorKind::NoSpace, target, message));
+                applied.record_failure(super::plan::copy_error(
+                    ErrorKind::NoSpace,
+                    target,
+                    message,
+                ));
             }
         }
         summary.add_failures(applied);
@@ -131,7 +135,7 @@ impl<'a> DirectoryModes<'a> {
 fn create_local(path: &Path, mode: u32, follow_links: bool) -> bool {
     if path
         .parent()
-        .is_some_and(|parent| make_directory(parent).is_err())
+        .is_some_and(|parent| create_directory(parent).is_err())
     {
         return false;
     }
@@ -139,11 +143,12 @@ fn create_local(path: &Path, mode: u32, follow_links: bool) -> bool {
         true => fs::metadata(path),
         false => fs::symlink_metadata(path),
     };
-    DirBuilder::new().mode(mode).create(path).is_ok() || find().is_ok_and(|found| found.is_dir())
+    DirBuilder::new().mode(mode).create(path).is_ok()
+        || find().is_ok_and(|metadata| metadata.is_dir())
 }
 
-async fn set_mode(runner: &TreeRunner<'_>, place: &Place, mode: u32) -> Result<()> {
-    let Place::Namespace(path) = place else {
+async fn set_mode(runner: &TreeRunner<'_>, place: &TreePath, mode: u32) -> Result<()> {
+    let TreePath::Namespace(path) = place else {
         return Ok(());
     };
     let status = runner.fs.stat(path, StatOptions::default()).await?;

@@ -11,8 +11,8 @@ use std::sync::OnceLock;
 
 use arustio_types::ErrorKind;
 
-use super::place::{MAX_MOUNT_CHAIN, Place, Stores, read_mount_table, shown_by_fuse};
-use super::plan::refused;
+use super::place::{MAX_MOUNT_CHAIN, StoreLocator, TreePath, read_mount_table, shown_by_fuse};
+use super::plan::copy_error;
 use crate::error::Result;
 use crate::mount_table::{SystemMount, join};
 
@@ -35,15 +35,15 @@ impl Location {
 /// Checks sources against the target of a mirror.
 #[derive(Debug)]
 pub(super) struct OverlapCheck {
-    stores: Stores,
+    stores: StoreLocator,
     /// The operating system's mounts, read when the first local path is seen.
     table: OnceLock<Vec<SystemMount>>,
-    target: Place,
+    target: TreePath,
     target_locations: Vec<Location>,
 }
 
 impl OverlapCheck {
-    pub(super) fn new(stores: Stores, target: Place) -> Result<Self> {
+    pub(super) fn new(stores: StoreLocator, target: TreePath) -> Result<Self> {
         let mut check = Self {
             stores,
             table: OnceLock::new(),
@@ -56,7 +56,7 @@ impl OverlapCheck {
 
     /// Fails if `source` shares any data with the target. Local mounts below `source` are ignored if
     /// `is_pruned` returns `true` for their relative path.
-    pub(super) fn reject(&self, source: &Place, is_pruned: impl Fn(&str) -> bool) -> Result<()> {
+    pub(super) fn reject(&self, source: &TreePath, is_pruned: impl Fn(&str) -> bool) -> Result<()> {
         for location in self.locations(source, true, is_pruned)? {
             let mut targets = self.target_locations.iter();
             if let Some(target) = targets.find(|target| target.overlaps(&location)) {
@@ -65,13 +65,13 @@ impl OverlapCheck {
                      the target includes {}; choose a target outside the source",
                     self.target, location.label, target.label
                 );
-                return Err(refused(ErrorKind::InvalidArgument, source, message));
+                return Err(copy_error(ErrorKind::InvalidArgument, source, message));
             }
         }
         Ok(())
     }
 
-    fn table(&self, place: &Place) -> Result<&[SystemMount]> {
+    fn table(&self, place: &TreePath) -> Result<&[SystemMount]> {
         if let Some(table) = self.table.get() {
             return Ok(table);
         }
@@ -82,11 +82,11 @@ impl OverlapCheck {
     /// Returns the locations of the data at `top`, and with `enter_mounts` of the mounts below it.
     fn locations(
         &self,
-        top: &Place,
+        top: &TreePath,
         enter_mounts: bool,
         is_pruned: impl Fn(&str) -> bool,
     ) -> Result<Vec<Location>> {
-        let mut found = Vec::new();
+        let mut all_locations = Vec::new();
         let mut visited = HashSet::new();
         let mut queue = VecDeque::from([(top.clone(), enter_mounts, 0)]);
         while let Some((place, enter_mounts, chain)) = queue.pop_front() {
@@ -95,11 +95,11 @@ impl OverlapCheck {
             }
             if enter_mounts {
                 let nested = self.stores.nested(&place).into_iter();
-                queue.extend(nested.map(|path| (Place::Namespace(path), true, chain)));
+                queue.extend(nested.map(|path| (TreePath::Namespace(path), true, chain)));
             }
             let (store, path) = self.stores.locate(&place);
             let is_local = store.is_empty();
-            found.push(Location {
+            all_locations.push(Location {
                 store,
                 path: path.clone(),
                 label: place.to_string(),
@@ -125,16 +125,16 @@ impl OverlapCheck {
                 // The layers of a container's root, for example, cannot be reached from inside it.
                 let is_reachable = |layer: &&PathBuf| !layer.starts_with(&mount.path);
                 for layer in mount.layers.iter().filter(is_reachable) {
-                    queue.push_back((Place::Local(join(layer, &inner)), false, chain + 1));
+                    queue.push_back((TreePath::Local(join(layer, &inner)), false, chain + 1));
                 }
                 let store = format!("device {}", mount.device);
-                found.push(Location {
+                all_locations.push(Location {
                     label: format!("{} on {store}", inner.display()),
                     store,
                     path: inner,
                 });
             }
         }
-        Ok(found)
+        Ok(all_locations)
     }
 }

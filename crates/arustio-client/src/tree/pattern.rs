@@ -1,5 +1,5 @@
-//! Names by patterns: `*` stands for any text within a name, `?` for one character of it, `**` for any
-//! text, slashes included.
+//! Glob patterns for paths. `*` matches any text within a path component, `?` matches one character
+//! of a component, and `**` matches any text including slashes.
 
 use arustio_types::{ErrorKind, FsPath};
 use futures::TryStreamExt as _;
@@ -49,24 +49,30 @@ impl ExcludePattern {
 }
 
 impl Filter {
-    /// Reads patterns.
+    /// Compiles include and exclude patterns into a filter.
+    ///
+    /// # Errors
+    /// Returns `InvalidArgument` if a pattern is malformed or uses unsupported syntax, such as
+    /// nested braces or backslash escapes.
     pub fn new(include: &[String], exclude: &[String]) -> Result<Self> {
         include
             .iter()
             .chain(exclude)
-            .try_for_each(|typed| check_syntax(typed))?;
+            .try_for_each(|input| check_syntax(input))?;
         let mut filter = Self::default();
-        for typed in include {
-            for pattern in alternatives(typed) {
-                filter.include.push(compile(&of_path(&pattern), typed)?);
+        for input in include {
+            for pattern in alternatives(input) {
+                filter
+                    .include
+                    .push(compile(&to_path_glob(&pattern), input)?);
             }
         }
-        for typed in exclude {
-            for pattern in alternatives(typed) {
+        for input in exclude {
+            for pattern in alternatives(input) {
                 // A single slash is the top directory, and covers everything.
                 let directory = pattern.strip_suffix('/').filter(|dir| !dir.is_empty());
                 filter.exclude.push(ExcludePattern {
-                    pattern: compile(&of_path(directory.unwrap_or(&pattern)), typed)?,
+                    pattern: compile(&to_path_glob(directory.unwrap_or(&pattern)), input)?,
                     only_directories: directory.is_some(),
                 });
             }
@@ -74,32 +80,37 @@ impl Filter {
         Ok(filter)
     }
 
-    /// Whether nothing is left out.
-    pub fn takes_all(&self) -> bool {
+    /// Returns whether the filter has no patterns, and so selects every entry.
+    pub fn selects_all(&self) -> bool {
         self.include.is_empty() && self.exclude.is_empty()
     }
 
-    /// Whether a file takes part.
-    pub fn takes(&self, path: &str) -> bool {
+    /// Returns whether the filter selects the file at `path`, which is relative to the top
+    /// directory.
+    pub fn selects(&self, path: &str) -> bool {
         let mut exclude = self.exclude.iter();
         if self.include.is_empty() {
-            return !exclude.any(|one| one.matches_file(path) || one.matches_ancestor(path));
+            return !exclude
+                .any(|candidate| candidate.matches_file(path) || candidate.matches_ancestor(path));
         }
         self.include
             .iter()
-            .any(|one| one.matches_with(path, OPTIONS))
-            && !exclude.any(|one| one.matches_ancestor(path) && !one.matches_file(path))
+            .any(|candidate| candidate.matches_with(path, OPTIONS))
+            && !exclude
+                .any(|candidate| candidate.matches_ancestor(path) && !candidate.matches_file(path))
     }
 
     /// Returns whether an exclude pattern matches the directory `path` or one above it.
     pub(super) fn excludes_directory(&self, path: &str) -> bool {
         let mut exclude = self.exclude.iter();
-        exclude.any(|one| one.pattern.matches_with(path, OPTIONS) || one.matches_ancestor(path))
+        exclude.any(|candidate| {
+            candidate.pattern.matches_with(path, OPTIONS) || candidate.matches_ancestor(path)
+        })
     }
 
     /// Returns whether the directory `path` is copied even if no file under it is selected. The top
     /// directory has an empty path.
-    pub(super) fn takes_directory(&self, path: &str) -> bool {
+    pub(super) fn selects_directory(&self, path: &str) -> bool {
         self.include.is_empty() && (path.is_empty() || !self.excludes_directory(path))
     }
 
@@ -110,9 +121,9 @@ impl Filter {
 }
 
 /// Rejects patterns that mean something else in a shell or in rsync, and so would protect the wrong files.
-fn check_syntax(typed: &str) -> Result<()> {
+fn check_syntax(input: &str) -> Result<()> {
     // A brace in a character class is literal, as in `[{]`.
-    let unquoted = typed.replace("[{]", "").replace("[}]", "");
+    let unquoted = input.replace("[{]", "").replace("[}]", "");
     let has_nested_braces = unquoted
         .split('}')
         .any(|part| part.matches('{').count() > 1);
@@ -122,30 +133,30 @@ fn check_syntax(typed: &str) -> Result<()> {
             .split_once('}')
             .is_some_and(|(list, _)| list.contains(','))
     };
-    let has_odd_component =
-        typed.contains("//") || typed.split('/').any(|name| name == "." || name == "..");
-    let reason = if typed.is_empty() {
+    let has_invalid_component =
+        input.contains("//") || input.split('/').any(|name| name == "." || name == "..");
+    let reason = if input.is_empty() {
         "it is empty"
     } else if has_nested_braces {
         "nested braces are not supported; list the alternatives in one pair"
     } else if !groups.all(is_list) {
         "braces must enclose alternatives, as in {one,other}; write [{] for a literal brace"
-    } else if typed.replace("[\\]", "").contains('\\') {
+    } else if input.replace("[\\]", "").contains('\\') {
         "a backslash does not escape; put the character in brackets, as in [*]"
-    } else if has_odd_component {
+    } else if has_invalid_component {
         "it has a `.`, `..` or empty component; start with / to match from the top directory"
-    } else if typed.contains("[:") && typed.contains(":]") {
+    } else if input.contains("[:") && input.contains(":]") {
         "character classes are not supported; use a range such as [a-z]"
-    } else if typed.contains("[^") {
+    } else if input.contains("[^") {
         "write [!ab] instead of [^ab]"
     } else {
         return Ok(());
     };
-    let message = format!("invalid pattern {typed:?}: {reason}");
+    let message = format!("invalid pattern {input:?}: {reason}");
     Err(FsError::new(ErrorKind::InvalidArgument, message))
 }
 
-/// `a{b,c}d` is `abd` and `acd`.
+/// Expands the braces in a pattern: `a{b,c}d` becomes `abd` and `acd`.
 fn alternatives(pattern: &str) -> Vec<String> {
     let is_literal = |at: &usize| pattern[..*at].ends_with('[') && pattern[*at..].starts_with("{]");
     let mut braces = pattern.match_indices('{').map(|(at, _)| at);
@@ -157,14 +168,14 @@ fn alternatives(pattern: &str) -> Vec<String> {
         return vec![pattern.to_owned()];
     };
     let rests = alternatives(after);
-    let one = |choice: &str| {
+    let expand_choice = |choice: &str| {
         let whole = rests.iter().map(|rest| format!("{before}{choice}{rest}"));
         whole.collect::<Vec<_>>()
     };
-    inside.split(',').flat_map(one).collect()
+    inside.split(',').flat_map(expand_choice).collect()
 }
 
-fn of_path(pattern: &str) -> String {
+fn to_path_glob(pattern: &str) -> String {
     let below = if pattern.ends_with('/') { "**" } else { "" };
     match pattern.strip_prefix('/') {
         Some(anchored) => format!("{anchored}{below}"),
@@ -172,31 +183,36 @@ fn of_path(pattern: &str) -> String {
     }
 }
 
-fn compile(pattern: &str, typed: &str) -> Result<Pattern> {
+fn compile(pattern: &str, input: &str) -> Result<Pattern> {
     Pattern::new(pattern).map_err(|error| {
-        let message = format!("cannot read the pattern {typed:?}: {}", error.msg);
+        let message = format!("cannot read the pattern {input:?}: {}", error.msg);
         FsError::new(ErrorKind::InvalidArgument, message)
     })
 }
 
-/// A pattern for names, of which only stars and question marks are special.
+/// A glob pattern in which only `*`, `**` and `?` are special. A backslash escapes the next
+/// character.
 #[derive(Debug, Clone)]
 pub struct NamePattern(Pattern);
 
 impl NamePattern {
-    /// Reads it.
-    pub fn new(typed: &str) -> Result<Self> {
-        compile(&only_stars(typed), typed).map(Self)
+    /// Compiles a pattern.
+    ///
+    /// # Errors
+    /// Returns `InvalidArgument` if the pattern is malformed.
+    pub fn new(input: &str) -> Result<Self> {
+        compile(&escape_except_wildcards(input), input).map(Self)
     }
 
-    /// Whether a name, or a relative path, matches.
+    /// Returns whether the pattern matches `name`, which may also be a relative path.
     pub fn matches(&self, name: &str) -> bool {
         self.0.matches_with(name, OPTIONS)
     }
 }
 
-/// The same for a library that has more special characters, and no escapes.
-fn only_stars(pattern: &str) -> String {
+/// Translates a pattern for the `glob` crate, which has more special characters and no backslash
+/// escapes. Only unescaped `*` and `?` stay special.
+fn escape_except_wildcards(pattern: &str) -> String {
     let mut plain = String::with_capacity(pattern.len());
     let mut characters = pattern.chars();
     while let Some(character) = characters.next() {
@@ -233,16 +249,23 @@ fn without_escapes(text: &str) -> String {
     plain
 }
 
-/// The names that a path with patterns means, in order. A name that exists literally is meant alone, and
-/// `\*` is a star. With a slash at its end it means directories only.
-pub async fn expand(fs: &dyn FileSystem, typed: &str) -> Result<Vec<FsPath>> {
-    let only_directories = typed.ends_with('/');
-    let literal = FsPath::new(typed)?;
-    if !only_directories && !typed.contains(['*', '?']) {
+/// Expands an absolute path that may contain `*`, `?` or `**` to the matching paths of the
+/// namespace, in listing order.
+///
+/// If the path exists literally, it is the only result. `\*` is a literal star, and a trailing
+/// slash matches only directories. A path without wildcards is returned even if it does not exist.
+///
+/// # Errors
+/// Returns `NotFound` if nothing matches the pattern, `InvalidPath` if the path is malformed, and
+/// `NotADirectory` if it has a trailing slash but is a file.
+pub async fn expand(fs: &dyn FileSystem, input: &str) -> Result<Vec<FsPath>> {
+    let only_directories = input.ends_with('/');
+    let literal = FsPath::new(input)?;
+    if !only_directories && !input.contains(['*', '?']) {
         return Ok(vec![literal]);
     }
     match fs.stat(&literal, StatOptions::default()).await {
-        Ok(found) if only_directories && !found.is_dir() => {
+        Ok(status) if only_directories && !status.is_dir() => {
             let message = "it is a file, and a slash at its end means a directory";
             return Err(FsError::on(ErrorKind::NotADirectory, &literal, message));
         }
@@ -250,43 +273,44 @@ pub async fn expand(fs: &dyn FileSystem, typed: &str) -> Result<Vec<FsPath>> {
         Err(error) if is_missing(&error) => {}
         Err(error) => return Err(error),
     }
-    if !typed.contains(['*', '?']) {
+    if !input.contains(['*', '?']) {
         return Ok(vec![literal]);
     }
-    if !has_pattern(typed) {
-        return Ok(vec![FsPath::new(&without_escapes(typed))?]);
+    if !has_pattern(input) {
+        return Ok(vec![FsPath::new(&without_escapes(input))?]);
     }
-    let names: Vec<&str> = typed.split('/').filter(|name| !name.is_empty()).collect();
-    let mut found = vec![FsPath::root()];
+    let names: Vec<&str> = input.split('/').filter(|name| !name.is_empty()).collect();
+    let mut matches = vec![FsPath::root()];
     for (at, name) in names.iter().enumerate() {
         let last = at + 1 == names.len();
         if name.contains("**") {
-            return below(fs, found, &names[at..], only_directories).await;
+            return matching_recursively(fs, matches, &names[at..], only_directories).await;
         }
-        found = match has_pattern(name) {
+        matches = match has_pattern(name) {
             false => {
                 let name = without_escapes(name);
-                let joined = found
+                let joined = matches
                     .iter()
                     .map(|dir| dir.join(&name).map_err(FsError::from));
                 let joined = joined.collect::<Result<_>>()?;
                 existing(fs, joined, last && only_directories).await?
             }
-            true => matching(fs, &found, name, !last || only_directories).await?,
+            true => matching(fs, &matches, name, !last || only_directories).await?,
         };
     }
-    some(found, typed)
+    require_matches(matches, input)
 }
 
-fn some(found: Vec<FsPath>, typed: &str) -> Result<Vec<FsPath>> {
-    if found.is_empty() {
+fn require_matches(matches: Vec<FsPath>, input: &str) -> Result<Vec<FsPath>> {
+    if matches.is_empty() {
         let error = FsError::new(ErrorKind::NotFound, "no name matches this pattern");
-        return Err(error.at_text(typed));
+        return Err(error.at_text(input));
     }
-    Ok(found)
+    Ok(matches)
 }
 
-/// Nothing has this name; also where something above it is a file.
+/// Returns whether the error means that the path does not exist, including because one of its
+/// ancestors is a file.
 fn is_missing(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
@@ -296,16 +320,16 @@ async fn existing(
     paths: Vec<FsPath>,
     only_directories: bool,
 ) -> Result<Vec<FsPath>> {
-    let mut found = Vec::new();
+    let mut matches = Vec::new();
     for path in paths {
         match fs.stat(&path, StatOptions::default()).await {
             Ok(status) if only_directories && !status.is_dir() => {}
-            Ok(_) => found.push(path),
+            Ok(_) => matches.push(path),
             Err(error) if is_missing(&error) => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(found)
+    Ok(matches)
 }
 
 async fn matching(
@@ -315,23 +339,24 @@ async fn matching(
     only_directories: bool,
 ) -> Result<Vec<FsPath>> {
     let pattern = NamePattern::new(pattern)?;
-    let mut found = Vec::new();
+    let mut matches = Vec::new();
     for directory in directories {
         let mut entries = fs.list(directory, ListOptions::default());
         while let Some(entry) = entries.try_next().await? {
             let name = entry.path.name().unwrap_or_default();
-            // A file lists itself.
+            // Listing a file returns the file itself, which is not a child entry.
             let is_in = entry.path != *directory && (entry.is_dir() || !only_directories);
             if is_in && pattern.matches(name) {
-                found.push(entry.path);
+                matches.push(entry.path);
             }
         }
     }
-    Ok(found)
+    Ok(matches)
 }
 
-/// From a name with `**` on, everything below is compared as a whole.
-async fn below(
+/// Lists `directories` recursively and returns the entries whose relative path matches `names`, the
+/// pattern's components from the first one that contains `**`.
+async fn matching_recursively(
     fs: &dyn FileSystem,
     directories: Vec<FsPath>,
     names: &[&str],
@@ -339,7 +364,7 @@ async fn below(
 ) -> Result<Vec<FsPath>> {
     let pattern = names.join("/");
     let matcher = NamePattern::new(&pattern)?;
-    let mut found = Vec::new();
+    let mut matches = Vec::new();
     for directory in &directories {
         let options = ListOptions {
             recursive: true,
@@ -349,11 +374,11 @@ async fn below(
         while let Some(entry) = entries.try_next().await? {
             let relative = entry.path.relative_to(directory).unwrap_or_default();
             if matcher.matches(relative) && (entry.is_dir() || !only_directories) {
-                found.push(entry.path);
+                matches.push(entry.path);
             }
         }
     }
-    some(found, &pattern)
+    require_matches(matches, &pattern)
 }
 
 #[cfg(test)]
@@ -367,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_read_patterns_as_rclone_does() {
+    fn filter_patterns_match_like_rclone() {
         let cases = [
             ("*.jpg", "a/b.jpg", true),
             ("/*.jpg", "a/b.jpg", false),
@@ -381,18 +406,20 @@ mod tests {
         ];
         for (pattern, path, matches) in cases {
             assert_eq!(
-                filter(&[pattern], &[]).takes(path),
+                filter(&[pattern], &[]).selects(path),
                 matches,
                 "{pattern} {path}"
             );
             assert_eq!(
-                filter(&[], &[pattern]).takes(path),
+                filter(&[], &[pattern]).selects(path),
                 !matches,
                 "{pattern} {path}"
             );
         }
         let both = filter(&["keep.log"], &["*.log"]);
-        assert!(both.takes("keep.log") && !both.takes("other.log") && !both.takes("other.txt"));
+        assert!(
+            both.selects("keep.log") && !both.selects("other.log") && !both.selects("other.txt")
+        );
         assert!(Filter::new(&["a[".to_owned()], &[]).is_err());
     }
 
@@ -415,28 +442,28 @@ mod tests {
                 "{pattern}"
             );
         }
-        assert!(!filter(&[], &["{a,b}{c,d}[!x]"]).takes("bcy"));
-        assert!(!filter(&[], &[r"[{]a[}][\]{b,c}"]).takes(r"{a}\c"));
+        assert!(!filter(&[], &["{a,b}{c,d}[!x]"]).selects("bcy"));
+        assert!(!filter(&[], &[r"[{]a[}][\]{b,c}"]).selects(r"{a}\c"));
     }
 
     #[test]
     fn exclude_patterns_cover_directories() {
         for pattern in ["cache", "cache/", "/cache", "/cache/", "c*e", "{x,cache}"] {
             let filter = filter(&[], &[pattern]);
-            assert!(!filter.takes("cache/d/f"), "{pattern}");
+            assert!(!filter.selects("cache/d/f"), "{pattern}");
             assert!(filter.prunes("cache") && filter.prunes("cache/d"));
-            assert!(filter.takes("cache2/f") && !filter.prunes("cache2"));
-            assert_eq!(filter.takes("cache"), pattern.ends_with('/'));
-            assert_eq!(filter.takes("a/cache/f"), pattern.starts_with('/'));
+            assert!(filter.selects("cache2/f") && !filter.prunes("cache2"));
+            assert_eq!(filter.selects("cache"), pattern.ends_with('/'));
+            assert_eq!(filter.selects("a/cache/f"), pattern.starts_with('/'));
         }
-        assert!(!filter(&["*.jpg"], &[]).takes("a/b.jpg/c"));
-        assert!(filter(&["*.csv"], &["*"]).takes("d/a.csv"));
+        assert!(!filter(&["*.jpg"], &[]).selects("a/b.jpg/c"));
+        assert!(filter(&["*.csv"], &["*"]).selects("d/a.csv"));
         let both = filter(&["*.csv"], &[".git"]);
-        assert!(both.takes("d/a.csv") && !both.takes(".git/a.csv"));
+        assert!(both.selects("d/a.csv") && !both.selects(".git/a.csv"));
     }
 
     #[test]
-    fn on_a_command_line_only_stars_and_question_marks_are_special() {
+    fn command_line_patterns_support_only_stars_and_question_marks() {
         assert!(has_pattern("a*") && has_pattern("a\\\\*") && !has_pattern("a\\*b"));
         assert_eq!(without_escapes("a\\*b"), "a*b");
         let matches = |pattern, name| NamePattern::new(pattern).unwrap().matches(name);

@@ -1,4 +1,4 @@
-//! The two sides of a copy: the local disk and the namespace.
+//! The paths and entries of tree operations, which can be on the local disk or in the namespace.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -21,16 +21,17 @@ use crate::mount_table::{SystemMount, join, system_mounts};
 /// FUSE mount of the namespace can form a cycle.
 pub(super) const MAX_MOUNT_CHAIN: usize = 4;
 
-/// Where a tree or a file is, or will be.
+/// The path of a source or target, either on the local disk or in the Arustio namespace. It need
+/// not exist.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Place {
-    /// On the local disk.
+pub enum TreePath {
+    /// A path on the local disk.
     Local(PathBuf),
-    /// In the namespace.
+    /// A path in the Arustio namespace.
     Namespace(FsPath),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for TreePath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Local(path) => write!(f, "{}", path.display()),
@@ -39,25 +40,25 @@ impl fmt::Display for Place {
     }
 }
 
-/// What stands at a place.
+/// The type of a [`TreeEntry`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreeKind {
-    /// A sequence of bytes that has a size.
+    /// A regular file, or a symbolic link that is not followed.
     File,
-    /// A set of names.
+    /// A directory.
     Directory,
-    /// A pipe or a device: bytes go into it or come out of it, and it stays what it is.
+    /// A special file such as a pipe or a device. It can be read or written, but is never replaced.
     Stream,
 }
 
-/// What a walk enters.
+/// Selects whether a walk follows local symbolic links and enters other mounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// Local symbolic links and other mounts.
+    /// Follows local symbolic links and enters other mounts.
     All,
-    /// Other mounts, but no symbolic links.
+    /// Enters other mounts, but does not follow symbolic links.
     NoLinks,
-    /// Neither symbolic links nor other mounts.
+    /// Neither follows symbolic links nor enters other mounts.
     SameMount,
 }
 
@@ -68,51 +69,54 @@ impl Scope {
     }
 }
 
-/// A name of a tree.
+/// The metadata of a file or directory in a local or namespace tree.
 #[derive(Debug, Clone)]
 pub struct TreeEntry {
-    /// Relative to the tree's top, which is empty.
+    /// The path relative to the top of the tree. It is empty for the top itself.
     pub path: String,
-    /// File or directory.
+    /// Whether the entry is a file, a directory or a special file.
     pub kind: TreeKind,
-    /// Bytes of a file.
+    /// The size of a file, in bytes.
     pub size: u64,
-    /// When its content was last changed.
+    /// The mtime: when the content last changed.
     pub modified: Timestamp,
-    /// Permission bits.
+    /// The permission bits, masked with `0o777`.
     pub mode: u32,
     /// The ctime: the last change of content, attributes or name.
     pub changed: Timestamp,
-    /// Another mount starts here. For local directories, only walks set it.
+    /// Whether the entry is a mount point. For local directories, only walks set this.
     pub mount_point: bool,
-    /// The entry is what a local symbolic link at this path points to.
+    /// Whether the path is a local symbolic link that was followed, so that the entry describes the
+    /// link's target.
     pub followed_link: bool,
-    /// It is a symbolic link, and leads here.
+    /// The link's target if the entry is a symbolic link, or `None` otherwise.
     pub target: Option<String>,
 }
 
 impl TreeEntry {
-    pub(super) fn local(path: String, found: &std::fs::Metadata) -> Self {
-        let kind = match found.file_type() {
+    pub(super) fn from_metadata(path: String, metadata: &std::fs::Metadata) -> Self {
+        let kind = match metadata.file_type() {
             kind if kind.is_dir() => TreeKind::Directory,
             kind if kind.is_file() || kind.is_symlink() => TreeKind::File,
             _ => TreeKind::Stream,
         };
-        let modified = found.mtime() * 1000 + found.mtime_nsec() / 1_000_000;
+        let modified = metadata.mtime() * 1000 + metadata.mtime_nsec() / 1_000_000;
         Self {
             path,
             kind,
-            size: found.len(),
+            size: metadata.len(),
             modified: Timestamp::from_millis(modified),
-            mode: found.mode() & 0o777,
-            changed: Timestamp::from_millis(found.ctime() * 1000 + found.ctime_nsec() / 1_000_000),
+            mode: metadata.mode() & 0o777,
+            changed: Timestamp::from_millis(
+                metadata.ctime() * 1000 + metadata.ctime_nsec() / 1_000_000,
+            ),
             mount_point: false,
             followed_link: false,
             target: None,
         }
     }
 
-    pub(super) fn named(path: String, status: &FileStatus) -> Self {
+    pub(super) fn from_status(path: String, status: &FileStatus) -> Self {
         Self {
             path,
             kind: match status.is_dir() {
@@ -130,8 +134,11 @@ impl TreeEntry {
     }
 }
 
-impl Place {
-    /// The place of a name below this one; of an empty one, this one.
+impl TreePath {
+    /// Appends a relative path. An empty one returns this path unchanged.
+    ///
+    /// # Errors
+    /// Returns `InvalidPath` if the result is not a valid namespace path.
     pub fn join(&self, relative: &str) -> Result<Self> {
         Ok(match self {
             _ if relative.is_empty() => self.clone(),
@@ -140,27 +147,37 @@ impl Place {
         })
     }
 
-    /// What stands there; links of the local disk are followed.
-    pub async fn look(&self, fs: &dyn FileSystem) -> Result<Option<TreeEntry>> {
+    /// Returns the metadata of this path, or `None` if it does not exist. Local symbolic links are
+    /// followed.
+    ///
+    /// # Errors
+    /// Returns any error of the lookup other than `NotFound`.
+    pub async fn stat(&self, fs: &dyn FileSystem) -> Result<Option<TreeEntry>> {
         match self {
             Self::Local(path) => match std::fs::metadata(path) {
-                Ok(found) => Ok(Some(TreeEntry::local(String::new(), &found))),
+                Ok(metadata) => Ok(Some(TreeEntry::from_metadata(String::new(), &metadata))),
                 Err(error) if is_missing(&error) => Ok(None),
                 Err(error) => Err(local::local_error("look at", path, &error)),
             },
             Self::Namespace(path) => match fs.stat(path, StatOptions::default()).await {
-                Ok(status) => Ok(Some(TreeEntry::named(String::new(), &status))),
+                Ok(status) => Ok(Some(TreeEntry::from_status(String::new(), &status))),
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(error),
             },
         }
     }
 
-    /// Everything below a directory, each directory before what is in it, names in the order of their
-    /// bytes. What cannot be seen is an error, and the walk goes on behind it. Links of the local disk are
-    /// followed, unless they are to be kept.
-    pub fn walk(&self, fs: &dyn FileSystem, links: bool) -> BoxStream<'static, Result<TreeEntry>> {
-        self.walk_with(fs, Scope::of_source(links), &Filter::default())
+    /// Returns a stream of all entries below this directory. Each directory comes before its
+    /// contents, and siblings are sorted bytewise.
+    ///
+    /// A local entry that cannot be read yields an error, and the walk continues. Local symbolic
+    /// links are followed unless `keep_links` is set.
+    pub fn walk(
+        &self,
+        fs: &dyn FileSystem,
+        keep_links: bool,
+    ) -> BoxStream<'static, Result<TreeEntry>> {
+        self.walk_with(fs, Scope::of_source(keep_links), &Filter::default())
     }
 
     /// Like [`walk`](Self::walk), but enters only what `scope` allows. Local directories that
@@ -184,19 +201,20 @@ impl Place {
         entries
             .map_ok(move |status| {
                 let relative = status.path.relative_to(&top).unwrap_or_default();
-                TreeEntry::named(relative.to_owned(), &status)
+                TreeEntry::from_status(relative.to_owned(), &status)
             })
             .boxed()
     }
 
-    /// Its last name, which a copy into a directory keeps.
+    /// Returns the last path component, which is the name that a copy into a directory gets.
     pub(super) fn name(&self) -> Result<String> {
         match self {
             Self::Namespace(path) => Ok(path.name().unwrap_or_default().to_owned()),
             Self::Local(path) => {
                 let mut full = path.clone();
                 if full.file_name().is_none() {
-                    // `.` and `..` have a name of their own only after that.
+                    // A path that ends in `.` or `..` has a file name only after it is
+                    // canonicalized.
                     full = std::fs::canonicalize(path)
                         .map_err(|error| local::local_error("copy", path, &error))?;
                 }
@@ -213,19 +231,20 @@ fn is_missing(error: &std::io::Error) -> bool {
     error.kind() == std::io::ErrorKind::NotFound
 }
 
-/// Where bytes really are: two places of the namespace, or one of them and one on the local disk, can be
-/// the same folder.
+/// Resolves paths to their physical location using the namespace's mounts. Two namespace paths, or
+/// a namespace path and a local one, can refer to the same directory.
 #[derive(Debug, Clone)]
-pub(super) struct Stores(Vec<MountEntry>);
+pub(super) struct StoreLocator(Vec<MountEntry>);
 
-impl Stores {
-    pub(super) async fn of(fs: &dyn FileSystem) -> Result<Self> {
+impl StoreLocator {
+    pub(super) async fn load(fs: &dyn FileSystem) -> Result<Self> {
         fs.mounts().await.map(Self)
     }
 
-    /// Returns the mount points strictly below a place of the namespace.
-    pub(super) fn nested(&self, place: &Place) -> Vec<FsPath> {
-        let Place::Namespace(top) = place else {
+    /// Returns the namespace's mount points that are strictly below `place`. There are none for a
+    /// local path.
+    pub(super) fn nested(&self, place: &TreePath) -> Vec<FsPath> {
+        let TreePath::Namespace(top) = place else {
             return Vec::new();
         };
         let paths = self.0.iter().map(|entry| &entry.spec.path);
@@ -239,7 +258,7 @@ impl Stores {
     /// A FUSE mount at a path for which `is_pruned` returns `true` is not queried, since it may hang.
     pub(super) fn mount_points(
         &self,
-        top: &Place,
+        top: &TreePath,
         is_pruned: impl Fn(&str) -> bool,
     ) -> Result<HashSet<String>> {
         let mut points = Vec::new();
@@ -247,11 +266,11 @@ impl Stores {
         let mut queue = vec![(top.clone(), PathBuf::new(), 0)];
         while let Some((place, at, chain)) = queue.pop() {
             let mut stores = vec![(place.clone(), at.clone())];
-            if let Place::Namespace(path) = &place {
+            if let TreePath::Namespace(path) = &place {
                 for nested in self.nested(&place) {
                     let at = at.join(nested.relative_to(path).unwrap_or_default());
                     points.push(at.clone());
-                    stores.push((Place::Namespace(nested), at));
+                    stores.push((TreePath::Namespace(nested), at));
                 }
             }
             for (place, at) in stores {
@@ -283,29 +302,33 @@ impl Stores {
         Ok(points.into_iter().filter_map(text).collect())
     }
 
-    /// Whether `inner` lies in `outer`, or is it.
-    pub(super) fn contains(&self, outer: &Place, inner: &Place) -> bool {
+    /// Returns whether the physical location of `inner` is at or below that of `outer`.
+    pub(super) fn contains(&self, outer: &TreePath, inner: &TreePath) -> bool {
         let (outer, inner) = (self.locate(outer), self.locate(inner));
         outer.0 == inner.0 && inner.1.starts_with(&outer.1)
     }
 
-    /// The store, and the path in it.
-    pub(super) fn locate(&self, place: &Place) -> (String, PathBuf) {
+    /// Returns an identifier of the store that holds `place`, and the path within that store. The
+    /// identifier is empty for the local disk.
+    pub(super) fn locate(&self, place: &TreePath) -> (String, PathBuf) {
         let path = match place {
-            Place::Local(path) => return (String::new(), resolved(path)),
-            Place::Namespace(path) => path,
+            TreePath::Local(path) => return (String::new(), resolve_existing_prefix(path)),
+            TreePath::Namespace(path) => path,
         };
-        let above = self
+        let enclosing = self
             .0
             .iter()
             .filter(|entry| path.starts_with(&entry.spec.path));
-        let Some(mount) = above.max_by_key(|entry| entry.spec.path.depth()) else {
+        let Some(mount) = enclosing.max_by_key(|entry| entry.spec.path.depth()) else {
             return ("the namespace".to_owned(), PathBuf::from(path.as_str()));
         };
         let relative = path.relative_to(&mount.spec.path).unwrap_or_default();
         let uri = &mount.spec.uri;
-        if let Some(folder) = uri.strip_prefix("file://") {
-            return (String::new(), resolved(&Path::new(folder).join(relative)));
+        if let Some(dir) = uri.strip_prefix("file://") {
+            return (
+                String::new(),
+                resolve_existing_prefix(&Path::new(dir).join(relative)),
+            );
         }
         let endpoint = mount.spec.options.get("endpoint");
         let (scheme, rest) = uri.split_once("://").unwrap_or(("", uri));
@@ -316,13 +339,13 @@ impl Stores {
 
 /// Returns the place in the namespace that `mount` shows at the relative path `inside`, if it is an
 /// Arustio FUSE mount.
-pub(super) fn shown_by_fuse(mount: &SystemMount, inside: &Path) -> Option<Place> {
+pub(super) fn shown_by_fuse(mount: &SystemMount, inside: &Path) -> Option<TreePath> {
     let path = join(&mount.current_namespace_path()?, inside);
-    FsPath::new(path.to_str()?).ok().map(Place::Namespace)
+    FsPath::new(path.to_str()?).ok().map(TreePath::Namespace)
 }
 
 /// Reads the operating system's mount table. `place` is only used in the error.
-pub(super) fn read_mount_table(place: &Place) -> Result<Vec<SystemMount>> {
+pub(super) fn read_mount_table(place: &TreePath) -> Result<Vec<SystemMount>> {
     system_mounts().map_err(|error| {
         let message = format!("cannot read /proc/self/mountinfo ({error}); mount /proc first");
         FsError::new(ErrorKind::Unavailable, message)
@@ -336,43 +359,44 @@ pub(super) fn ancestors(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(end, _)| &path[..end])
 }
 
-/// A local path without links, as far as it exists.
-fn resolved(path: &Path) -> PathBuf {
+/// Returns the absolute form of a local path, with symbolic links resolved in the part that exists.
+fn resolve_existing_prefix(path: &Path) -> PathBuf {
     let full = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let mut missing = Vec::new();
-    let mut there = full.as_path();
+    let mut existing = full.as_path();
     loop {
-        if let Ok(found) = std::fs::canonicalize(there) {
+        if let Ok(canonical) = std::fs::canonicalize(existing) {
             return missing
                 .iter()
                 .rev()
-                .fold(found, |path, name| path.join(name));
+                .fold(canonical, |path, name| path.join(name));
         }
-        let (Some(name), Some(parent)) = (there.file_name(), there.parent()) else {
+        let (Some(name), Some(parent)) = (existing.file_name(), existing.parent()) else {
             return full;
         };
         missing.push(name.to_owned());
-        there = parent;
+        existing = parent;
     }
 }
 
-/// Whether a relative path lies below another one.
-pub(super) fn is_below(path: &str, above: &str) -> bool {
-    above.is_empty()
+/// Returns whether the relative `path` is strictly below `ancestor`. An empty `ancestor` is the top
+/// directory, which contains every path.
+pub(super) fn is_below(path: &str, ancestor: &str) -> bool {
+    ancestor.is_empty()
         || path
-            .strip_prefix(above)
+            .strip_prefix(ancestor)
             .is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// The refusal of what would have to be inside itself.
-pub(super) fn into_itself(from: &Place, to: &Place) -> FsError {
+/// Returns the error for a target that is the source itself or is inside it.
+pub(super) fn copy_into_itself_error(from: &TreePath, to: &TreePath) -> FsError {
     let message = format!("{to} lies in it, or is the same; choose a target beside it");
     FsError::new(ErrorKind::InvalidArgument, message)
         .during("copy")
         .at_text(&from.to_string())
 }
 
-/// A stream of what is there already, for sides that have nothing.
-pub(super) fn nothing() -> BoxStream<'static, Result<TreeEntry>> {
+/// Returns an empty walk, for a target that does not exist yet.
+pub(super) fn empty_walk() -> BoxStream<'static, Result<TreeEntry>> {
     stream::empty().boxed()
 }

@@ -1,10 +1,13 @@
-//! What goes where.
+//! Determines the target path of each source of a copy or rename.
 //!
-//! The rules are those of `cp`: an existing directory as the target means into it, and so does a slash
-//! at its end; several sources need a directory. That is decided before the first byte moves. Refused are
-//! sources that are not there, a tree without `recursive`, a tree that would be copied into itself, also
-//! where a mount leads to the same folder, and a second source that would replace the first. That is
-//! decided of each source when its turn comes: a pattern may mean a million of them.
+//! The rules are those of `cp`. Sources go into the target if it is an existing directory or has a
+//! trailing slash, and several sources require a directory. This is decided before any data is
+//! copied.
+//!
+//! A source is rejected if it does not exist, if it is a directory and `recursive` is not set, if
+//! it would be copied into itself (including through a mount), or if it has the same target as an
+//! earlier source. Each source is checked only when it is reached, because a pattern may expand to
+//! millions of them.
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -15,127 +18,134 @@ use futures::stream::BoxStream;
 use futures::{StreamExt as _, stream};
 
 use super::TreeRunner;
-use super::place::{Place, Stores, TreeEntry, TreeKind, into_itself};
+use super::place::{StoreLocator, TreeEntry, TreeKind, TreePath, copy_into_itself_error};
 use crate::error::{FsError, Result};
 
-/// Where copies go.
+/// The destination of a copy or rename.
 #[derive(Debug, Clone)]
-pub struct Target {
-    /// A file, or a directory.
-    pub place: Place,
-    /// It was written with a slash at its end: a directory, whether it is there or not.
+pub struct TreeTarget {
+    /// The path of the target file or directory.
+    pub place: TreePath,
+    /// Whether the target is a directory even if it does not exist yet, as a trailing slash
+    /// indicates.
     pub is_directory: bool,
 }
 
-/// One source with its own target.
+/// A source together with its resolved target path.
 #[derive(Debug)]
-pub(super) struct Planned {
-    /// A file or the top of a tree.
-    pub(super) from: Place,
-    /// What it is called afterwards.
-    pub(super) to: Place,
-    /// What stood at the source.
+pub(super) struct PlannedCopy {
+    /// The source file, or the top directory of the source tree.
+    pub(super) from: TreePath,
+    /// The path that the source is copied or renamed to.
+    pub(super) to: TreePath,
+    /// The metadata of the source at the time of planning.
     pub(super) source: TreeEntry,
 }
 
-/// What is decided for all sources.
+/// The decisions that apply to all sources of one copy or rename.
 struct Plan<'a> {
     runner: &'a TreeRunner<'a>,
-    target: &'a Place,
-    /// The target is a directory that takes them.
-    into: bool,
-    /// A single tree takes a new name as its own, as with `cp -r`.
-    takes_name: bool,
+    target: &'a TreePath,
+    /// Whether the target is a directory that the sources go into.
+    into_directory: bool,
+    /// Whether there is a single source and the target does not exist. A directory is then copied
+    /// as the target instead of into it, as with `cp -r`.
+    rename_tree: bool,
     recursive: bool,
-    stores: Stores,
+    stores: StoreLocator,
 }
 
 impl TreeRunner<'_> {
-    /// Decides where each source goes, in their order. What cannot be copied is an error in its place;
-    /// an error at once concerns all of them.
+    /// Returns a stream with the target of each source, in source order. A source that cannot be
+    /// copied yields an error item. An error from this function itself applies to all sources.
     pub(super) async fn plan<'p>(
         &'p self,
-        sources: Vec<Place>,
-        target: &'p Target,
+        sources: Vec<TreePath>,
+        target: &'p TreeTarget,
         recursive: bool,
-    ) -> Result<BoxStream<'p, Result<Planned>>> {
+    ) -> Result<BoxStream<'p, Result<PlannedCopy>>> {
         let place = &target.place;
-        let there = place.look(self.fs).await?.map(|found| found.kind);
-        let into = match there {
+        let existing = place.stat(self.fs).await?.map(|entry| entry.kind);
+        let into_directory = match existing {
             Some(TreeKind::Directory) => true,
             None if target.is_directory => true,
             Some(_) if target.is_directory || sources.len() > 1 => {
                 let message = "it is no directory, and several files cannot become one";
-                return Err(refused(ErrorKind::NotADirectory, place, message));
+                return Err(copy_error(ErrorKind::NotADirectory, place, message));
             }
             None if sources.len() > 1 => {
                 let message = "several files need a directory, and there is none; put a slash at \
                                its end to make it";
-                return Err(refused(ErrorKind::NotADirectory, place, message));
+                return Err(copy_error(ErrorKind::NotADirectory, place, message));
             }
             Some(_) | None => false,
         };
         let plan = Arc::new(Plan {
             runner: self,
             target: place,
-            into,
-            takes_name: there.is_none() && sources.len() == 1,
+            into_directory,
+            rename_tree: existing.is_none() && sources.len() == 1,
             recursive,
-            stores: Stores::of(self.fs).await?,
+            stores: StoreLocator::load(self.fs).await?,
         });
         let planned = stream::iter(sources).map(move |from| {
             let plan = Arc::clone(&plan);
-            async move { plan.one(from).await }
+            async move { plan.plan_source(from).await }
         });
-        let mut taken = HashSet::new();
-        let once = move |planned: Result<Planned>| {
+        let mut used_targets = HashSet::new();
+        let reject_duplicate = move |planned: Result<PlannedCopy>| {
             let planned = planned?;
-            if !taken.insert(mark(&planned.to)) {
+            if !used_targets.insert(fingerprint(&planned.to)) {
                 let to = &planned.to;
                 let message = format!("another one that this command copies is called {to}, too");
-                return Err(refused(ErrorKind::AlreadyExists, &planned.from, message));
+                return Err(copy_error(ErrorKind::AlreadyExists, &planned.from, message));
             }
             Ok(planned)
         };
-        Ok(planned.buffered(self.at_once).map(once).boxed())
+        Ok(planned
+            .buffered(self.concurrency)
+            .map(reject_duplicate)
+            .boxed())
     }
 }
 
 impl Plan<'_> {
-    async fn one(&self, from: Place) -> Result<Planned> {
-        let source = match self.runner.kept_link(&from)? {
-            None => from.look(self.runner.fs).await?,
+    async fn plan_source(&self, from: TreePath) -> Result<PlannedCopy> {
+        let source = match self.runner.preserved_link(&from)? {
+            None => from.stat(self.runner.fs).await?,
             link => link,
         };
         let Some(source) = source else {
             let message = "no such file or directory";
-            return Err(refused(ErrorKind::NotFound, &from, message));
+            return Err(copy_error(ErrorKind::NotFound, &from, message));
         };
         let is_tree = source.kind == TreeKind::Directory;
         if is_tree && !self.recursive {
             let message = "it is a directory; use -r to copy it";
-            return Err(refused(ErrorKind::IsADirectory, &from, message));
+            return Err(copy_error(ErrorKind::IsADirectory, &from, message));
         }
-        let to = match self.into && !(is_tree && self.takes_name) {
+        let to = match self.into_directory && !(is_tree && self.rename_tree) {
             true => self.target.join(&from.name()?)?,
             false => self.target.clone(),
         };
-        // What is typed may be a link; what is found in a directory was perhaps made by a copy.
-        if is_tree && to != *self.target && self.runner.kept_link(&to)?.is_some() {
+        // The target that the user specified may be a link. A link inside it is rejected, because
+        // an earlier copy may have created it.
+        if is_tree && to != *self.target && self.runner.preserved_link(&to)?.is_some() {
             let message =
                 "it is a symbolic link, and nothing is written through it; remove it first";
-            return Err(refused(ErrorKind::NotADirectory, &to, message));
+            return Err(copy_error(ErrorKind::NotADirectory, &to, message));
         }
         let is_in = |inner, outer| self.stores.contains(outer, inner);
         if is_in(&to, &from) && (is_tree || is_in(&from, &to)) {
-            return Err(into_itself(&from, &to));
+            return Err(copy_into_itself_error(&from, &to));
         }
-        Ok(Planned { from, to, source })
+        Ok(PlannedCopy { from, to, source })
     }
 }
 
-/// Tells places apart in few bytes.
-fn mark(place: &Place) -> (u64, u64) {
+/// Returns a 128-bit hash of a path, so that duplicate targets can be detected without storing the
+/// paths.
+fn fingerprint(place: &TreePath) -> (u64, u64) {
     let half = |salt: u8| {
         let mut hasher = DefaultHasher::new();
         (salt, place).hash(&mut hasher);
@@ -144,7 +154,7 @@ fn mark(place: &Place) -> (u64, u64) {
     (half(0), half(1))
 }
 
-pub(super) fn refused(kind: ErrorKind, place: &Place, message: impl Into<String>) -> FsError {
+pub(super) fn copy_error(kind: ErrorKind, place: &TreePath, message: impl Into<String>) -> FsError {
     FsError::new(kind, message)
         .during("copy")
         .at_text(&place.to_string())

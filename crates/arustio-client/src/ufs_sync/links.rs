@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use super::probe::link_target;
 use super::{LookDir, UfsSync};
 use crate::error::Result;
-use crate::mounts::Mounted;
+use crate::mounts::OpenedMount;
 
 /// Files of a directory that are checked one at a time before batching starts.
 const SINGLE_CHECKS: usize = 3;
@@ -207,7 +207,11 @@ impl UfsSync {
     }
 
     /// Returns the merge entry for `file`, or `None` if the store no longer has its version.
-    async fn head_entry(&self, mounted: &Mounted, file: &FileStatus) -> Result<Option<MergeEntry>> {
+    async fn head_entry(
+        &self,
+        mounted: &OpenedMount,
+        file: &FileStatus,
+    ) -> Result<Option<MergeEntry>> {
         let (Some(source), Some(name)) = (&file.source, file.path.name()) else {
             return Ok(None);
         };

@@ -36,7 +36,7 @@ use super::tree::gone;
 use super::{LookDir, UfsSync};
 use crate::error::{FsError, Result};
 use crate::fs::SyncSummary;
-use crate::mounts::Mounted;
+use crate::mounts::OpenedMount;
 
 /// Pages fetched ahead.
 const AHEAD: usize = 2;
@@ -62,7 +62,7 @@ pub(crate) enum Reach {
 #[derive(Debug)]
 pub(crate) struct DirWalk<'a> {
     sync: &'a UfsSync,
-    mounted: Arc<Mounted>,
+    mounted: Arc<OpenedMount>,
     pub(super) reach: Reach,
     /// When the whole look began.
     began: Instant,
@@ -101,7 +101,7 @@ struct Stage {
 
 impl Stage {
     /// Asks for pages until one of them goes on behind the directory `last`.
-    fn begin(mounted: &Mounted, options: UfsListOptions, last: Option<UfsKey>) -> Self {
+    fn begin(mounted: &OpenedMount, options: UfsListOptions, last: Option<UfsKey>) -> Self {
         let mut listing = mounted.ufs.list(options);
         let (sender, pages) = mpsc::channel(AHEAD);
         let fetch = tokio::spawn(async move {
@@ -196,7 +196,7 @@ impl<'a> DirWalk<'a> {
 
     fn through(
         sync: &'a UfsSync,
-        mounted: Arc<Mounted>,
+        mounted: Arc<OpenedMount>,
         reach: Reach,
         seen: (LogIndex, Instant),
         open: OpenDir,

@@ -18,14 +18,14 @@ use arustio_types::{FsPath, InodeId};
 use super::listing::{DirWalk, Reach};
 use super::{LookDir, SyncOutcome, UfsSync};
 use crate::error::Result;
-use crate::mounts::Mounted;
+use crate::mounts::OpenedMount;
 
 impl UfsSync {
     /// Looks at all names of a directory instead of one that is about to be looked at, where
     /// that pays. `None`: look at the one.
     pub(super) async fn look_at_all(
         &self,
-        mounted: &Mounted,
+        mounted: &OpenedMount,
         dir: &FsPath,
         inode: InodeId,
         max_age: Duration,

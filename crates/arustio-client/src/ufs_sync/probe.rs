@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::UfsSync;
 use super::order::{agrees, file_entry, only};
 use crate::error::Result;
-use crate::mounts::Mounted;
+use crate::mounts::OpenedMount;
 
 /// What a store has under a name.
 #[derive(Debug, Clone, PartialEq)]
@@ -32,7 +32,7 @@ pub(crate) enum Found {
 
 impl UfsSync {
     /// Looks at the name of `path`.
-    pub(crate) async fn probe(&self, mounted: &Mounted, path: &FsPath) -> Result<Found> {
+    pub(crate) async fn probe(&self, mounted: &OpenedMount, path: &FsPath) -> Result<Found> {
         let ufs = &mounted.ufs;
         let file = mounted.file_key(path)?;
         let prefix = mounted.directory_key(path)?;

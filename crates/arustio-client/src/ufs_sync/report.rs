@@ -13,7 +13,7 @@ use super::{UfsSync, outside};
 use crate::error::{FsError, Result};
 use crate::fs::SyncFinding;
 use crate::metadata::unexpected;
-use crate::mounts::Mounted;
+use crate::mounts::OpenedMount;
 
 impl UfsSync {
     /// Walks the keys below a path of a mount. The namespace need not have the path: what cannot be
@@ -39,7 +39,7 @@ impl UfsSync {
 }
 
 fn findings(
-    mounted: Arc<Mounted>,
+    mounted: Arc<OpenedMount>,
     path: FsPath,
 ) -> Result<BoxStream<'static, Result<SyncFinding>>> {
     let prefix = mounted.directory_key(&path)?;
@@ -53,7 +53,7 @@ fn findings(
     Ok(found.try_flatten().boxed())
 }
 
-fn of_page(mounted: &Mounted, shadows: &mut Shadows, page: ListPage) -> Vec<SyncFinding> {
+fn of_page(mounted: &OpenedMount, shadows: &mut Shadows, page: ListPage) -> Vec<SyncFinding> {
     let mut found = Vec::new();
     for skipped in page.skipped {
         found.push(SyncFinding {
@@ -77,7 +77,7 @@ fn of_page(mounted: &Mounted, shadows: &mut Shadows, page: ListPage) -> Vec<Sync
     found
 }
 
-fn fault(mounted: &Mounted, entry: &ObjectEntry) -> Option<String> {
+fn fault(mounted: &OpenedMount, entry: &ObjectEntry) -> Option<String> {
     if let Err(fault) = classify_key(&entry.key, entry.size) {
         return Some(fault.to_string());
     }

@@ -168,7 +168,7 @@ impl PendingWrite {
                 namespace.described(status, attributes).await
             }
             Outcome::Superseded => Err(self.lost()),
-            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
             other => Err(unexpected("publishing a write", &other)),
         }
     }
@@ -195,7 +195,7 @@ impl PendingWrite {
             .retry_until_quiesced(self.session, abort)
             .await?
         {
-            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
             _ => {
                 self.intent.set_ended();
                 Ok(())

@@ -188,7 +188,7 @@ mod tests {
             ContentId::new(1)
         }
 
-        fn describe(&mut self, _change: AttributeChange) {}
+        fn set_attributes(&mut self, _change: AttributeChange) {}
 
         async fn commit(self: Box<Self>) -> Result<Committed> {
             Err(FsError::new(ErrorKind::Unsupported, "committed"))

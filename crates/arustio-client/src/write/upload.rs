@@ -92,7 +92,7 @@ impl PendingWrite {
     pub(crate) fn begin_upload(self: &Arc<Self>) -> oneshot::Receiver<Begun> {
         let (told, begun) = oneshot::channel();
         let write = Arc::clone(self);
-        self.write_path.tasks.owed(async move {
+        self.write_path.tasks.required(async move {
             let mut unheld = None;
             let sending = write.try_begin(&mut unheld).await;
             // The writer may be gone together with its runtime.
@@ -170,7 +170,7 @@ impl PendingWrite {
             .await?
         {
             Outcome::Done => Ok(()),
-            Outcome::Rejected(refusal) => Err(FsError::refused(refusal)),
+            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
             _ => Err(self.lost()),
         }
     }
@@ -215,7 +215,7 @@ impl Sending {
         }
         let config = &write.write_path.config.write;
         let all = config.in_flight.max(config.buffer).get();
-        let budget = write.mounted.parts.get_or_init(|| Budget::new(all));
+        let budget = write.mounted.upload_budget.get_or_init(|| Budget::new(all));
         let share = budget.wait_for(bytes.min(all)).await;
         let number = u32::try_from(self.sent + 1).unwrap_or(u32::MAX);
         let (upload, write) = (Arc::clone(&self.upload), Arc::clone(write));

@@ -143,7 +143,7 @@ impl Drop for Writer {
     fn drop(&mut self) {
         if let Some(work) = self.work.take() {
             let tasks = work.write.write_path.tasks.clone();
-            tasks.owed(async move {
+            tasks.required(async move {
                 let path = work.write.path.clone();
                 if let Err(error) = work.abort().await {
                     tracing::debug!(%path, %error, "an abandoned write is left to recovery");
@@ -167,7 +167,7 @@ impl FileWriter for Writer {
         self.content
     }
 
-    fn describe(&mut self, change: AttributeChange) {
+    fn set_attributes(&mut self, change: AttributeChange) {
         if let Some(work) = &mut self.work {
             work.change = change;
         }
@@ -181,7 +181,7 @@ impl FileWriter for Writer {
         };
         let path = work.write.path.clone();
         let write_path = Arc::clone(&work.write.write_path);
-        let committed = write_path.tasks.to_the_end(work.commit(sent)).await;
+        let committed = write_path.tasks.run_to_completion(work.commit(sent)).await;
         committed.map_err(|error| error.at(&path).during("write"))
     }
 
@@ -191,7 +191,7 @@ impl FileWriter for Writer {
         };
         let path = work.write.path.clone();
         let write_path = Arc::clone(&work.write.write_path);
-        let aborted = write_path.tasks.to_the_end(work.abort()).await;
+        let aborted = write_path.tasks.run_to_completion(work.abort()).await;
         aborted.map_err(|error| error.at(&path).during("abort"))
     }
 

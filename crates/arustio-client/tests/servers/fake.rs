@@ -1,4 +1,5 @@
-//! A metadata cluster of fake servers: real gRPC, one shared log, and moods.
+//! A cluster of fake metadata servers that use real gRPC, share one log, and have configurable
+//! failure behaviors.
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, TcpListener};
@@ -24,107 +25,111 @@ use tonic::{Request, Response, Status};
 
 /// How a fake server behaves.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Mood {
-    /// Leads.
-    Leads,
-    /// Does not, and says that this one does.
-    Follows(Option<String>),
-    /// Leads; applies what it gets, and cuts the answer off.
-    Cuts,
-    /// Leads; applies what it gets, and never answers.
-    Swallows,
-    /// Takes connections and never answers anything.
-    Mute,
-    /// Leads; loses leadership while it works on a request, which it applies or not.
-    Falters,
+pub(crate) enum Behavior {
+    /// Acts as a healthy leader.
+    Leader,
+    /// Acts as a follower, and returns this address as its leader hint.
+    Follower(Option<String>),
+    /// Acts as the leader and applies commands, but returns a connection error instead of the
+    /// response.
+    DropsConnection,
+    /// Acts as the leader and applies commands, but never responds to them.
+    NeverResponds,
+    /// Accepts connections but never responds to any request.
+    Unresponsive,
+    /// Acts as the leader, but loses leadership during the next command and reports its outcome as
+    /// in doubt.
+    LosesLeadership,
 }
 
-/// What all servers of a cluster share.
+/// The state that all servers of a fake cluster share.
 #[derive(Debug, Default)]
-pub(crate) struct Log {
+pub(crate) struct SharedLog {
     outcomes: HashMap<(u64, u64), u64>,
-    /// Sequence numbers, in the order in which they were applied.
+    /// The sequence numbers of the applied commands, in the order in which they were applied.
     pub(crate) applied: Vec<u64>,
-    /// Requests that arrived, repeats included.
-    pub(crate) arrived: u32,
-    /// Those, and the questions who leads.
-    asked: watch::Sender<u32>,
-    /// Sequence numbers for which there is no room.
-    pub(crate) refuses: Vec<u64>,
-    /// So many of the commands that come with another one are carried out; a server of an earlier
-    /// release knows nothing of them.
-    pub(crate) takes: usize,
-    /// Who answered reads.
-    pub(crate) readers: Vec<String>,
+    /// The number of `Propose` RPCs received, including retries.
+    pub(crate) proposals_received: u32,
+    /// The number of `Propose` and `Hello` (leader discovery) RPCs received.
+    request_count: watch::Sender<u32>,
+    /// The sequence numbers of commands that are rejected with `NoSpace`.
+    pub(crate) rejected_sequences: Vec<u64>,
+    /// How many of the additional commands in a batched request are applied. Zero simulates an
+    /// older server that does not support batching.
+    pub(crate) batch_limit: usize,
+    /// The address of the server that handled each query, in order.
+    pub(crate) query_servers: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Fake {
+pub(crate) struct FakeService {
     cluster: u128,
     address: String,
-    mood: Arc<Mutex<Mood>>,
-    log: Arc<Mutex<Log>>,
+    behavior: Arc<Mutex<Behavior>>,
+    log: Arc<Mutex<SharedLog>>,
 }
 
-/// A running server. Like a process it has a runtime of its own, which takes the
-/// connections with it when it ends.
+/// A running fake server. It has its own runtime, so that stopping it closes all of its
+/// connections, as a process exit would.
 #[derive(Debug)]
-pub(crate) struct Running {
-    pub(crate) fake: Fake,
-    process: Option<Runtime>,
+pub(crate) struct RunningServer {
+    pub(crate) fake: FakeService,
+    runtime: Option<Runtime>,
 }
 
-impl Drop for Running {
+impl Drop for RunningServer {
     fn drop(&mut self) {
-        if let Some(process) = self.process.take() {
-            process.shutdown_background();
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
         }
     }
 }
 
-/// Several of them, with one log.
-pub(crate) struct Cluster {
-    pub(crate) servers: Vec<Running>,
-    pub(crate) log: Arc<Mutex<Log>>,
+/// A group of fake servers that share one log.
+pub(crate) struct FakeCluster {
+    pub(crate) servers: Vec<RunningServer>,
+    pub(crate) log: Arc<Mutex<SharedLog>>,
 }
 
-impl Cluster {
-    /// The first one leads, the others follow and say so.
+impl FakeCluster {
+    /// Starts `count` servers, with the first one as the leader.
     pub(crate) async fn start(count: usize) -> Self {
         let log = Arc::default();
         let mut servers = Vec::new();
         for _ in 0..count {
-            servers.push(Running::start(7, Arc::clone(&log), Mood::Follows(None)).await);
+            servers.push(RunningServer::start(7, Arc::clone(&log), Behavior::Follower(None)).await);
         }
         let cluster = Self { servers, log };
         cluster.elect(0);
         cluster
     }
 
-    pub(crate) fn address(&self, at: usize) -> String {
-        self.servers[at].fake.address.clone()
+    pub(crate) fn address(&self, index: usize) -> String {
+        self.servers[index].fake.address.clone()
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
-        (0..self.servers.len()).map(|at| self.address(at)).collect()
+        (0..self.servers.len())
+            .map(|index| self.address(index))
+            .collect()
     }
 
-    pub(crate) fn mood(&self, at: usize, mood: Mood) {
-        *self.servers[at].fake.mood.lock() = mood;
+    pub(crate) fn behavior(&self, index: usize, behavior: Behavior) {
+        *self.servers[index].fake.behavior.lock() = behavior;
     }
 
-    /// One leads; the others name it.
+    /// Makes the server at index `leader` the leader, and all others followers that point to it.
     pub(crate) fn elect(&self, leader: usize) {
-        for at in 0..self.servers.len() {
-            self.mood(at, Mood::Follows(Some(self.address(leader))));
+        for index in 0..self.servers.len() {
+            self.behavior(index, Behavior::Follower(Some(self.address(leader))));
         }
-        self.mood(leader, Mood::Leads);
+        self.behavior(leader, Behavior::Leader);
     }
 
-    /// Nobody leads.
-    pub(crate) fn depose(&self) {
-        for at in 0..self.servers.len() {
-            self.mood(at, Mood::Follows(None));
+    /// Makes every server a follower that knows of no leader.
+    pub(crate) fn clear_leader(&self) {
+        for index in 0..self.servers.len() {
+            self.behavior(index, Behavior::Follower(None));
         }
     }
 
@@ -132,51 +137,58 @@ impl Cluster {
         self.log.lock().applied.clone()
     }
 
-    /// Waits until clients have asked so often from now on, for a change or who leads.
-    pub(crate) async fn until_asked(&self, times: u32) {
-        let mut asked = self.log.lock().asked.subscribe();
-        let enough = *asked.borrow() + times;
-        asked.wait_for(|asked| *asked >= enough).await.unwrap();
+    /// Waits until the servers have received `times` more `Propose` or `Hello` RPCs.
+    pub(crate) async fn wait_for_requests(&self, times: u32) {
+        let mut requests = self.log.lock().request_count.subscribe();
+        let target = *requests.borrow() + times;
+        requests
+            .wait_for(|requests| *requests >= target)
+            .await
+            .unwrap();
     }
 }
 
-impl Running {
-    pub(crate) async fn start(cluster: u128, log: Arc<Mutex<Log>>, mood: Mood) -> Self {
+impl RunningServer {
+    pub(crate) async fn start(
+        cluster: u128,
+        log: Arc<Mutex<SharedLog>>,
+        behavior: Behavior,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let fake = Fake {
+        let fake = FakeService {
             cluster,
             address: listener.local_addr().unwrap().to_string(),
-            mood: Arc::new(Mutex::new(mood)),
+            behavior: Arc::new(Mutex::new(behavior)),
             log,
         };
         Self {
-            process: Some(fake.serve(listener)),
+            runtime: Some(fake.serve(listener)),
             fake,
         }
     }
 
-    /// The process is gone, with all its connections.
+    /// Stops the server and closes all of its connections.
     pub(crate) async fn kill(&mut self) {
-        let process = self.process.take().unwrap();
-        let ended = tokio::task::spawn_blocking(move || process.shutdown_timeout(LONG));
+        let runtime = self.runtime.take().unwrap();
+        let ended = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(LONG_TIMEOUT));
         ended.await.unwrap();
     }
 
-    /// It runs again at the same address.
+    /// Restarts the server at the same address.
     pub(crate) async fn restart(&mut self) {
         let address: SocketAddr = self.fake.address.parse().unwrap();
         let listener = TcpListener::bind(address).unwrap();
-        self.process = Some(self.fake.serve(listener));
+        self.runtime = Some(self.fake.serve(listener));
     }
 }
 
-impl Fake {
+impl FakeService {
     pub(crate) fn address(&self) -> String {
         self.address.clone()
     }
 
-    pub(crate) fn set(&self, mood: Mood) {
-        *self.mood.lock() = mood;
+    pub(crate) fn set_behavior(&self, behavior: Behavior) {
+        *self.behavior.lock() = behavior;
     }
 
     pub(crate) fn applied(&self) -> Vec<u64> {
@@ -186,28 +198,31 @@ impl Fake {
     fn serve(&self, listener: TcpListener) -> Runtime {
         let service = MetadataServiceServer::new(self.clone());
         listener.set_nonblocking(true).unwrap();
-        let mut process = tokio::runtime::Builder::new_multi_thread();
-        let process = process.worker_threads(1).enable_all().build().unwrap();
-        process.spawn(async move {
+        let mut runtime = tokio::runtime::Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
+        runtime.spawn(async move {
             let listener = tokio::net::TcpListener::from_std(listener).unwrap();
             let served = Server::builder()
                 .add_service(service)
                 .serve_with_incoming(TcpIncoming::from(listener));
             served.await.unwrap();
         });
-        process
+        runtime
     }
 
-    async fn mood(&self) -> Mood {
-        let mood = self.mood.lock().clone();
-        if mood == Mood::Mute {
+    async fn current_behavior(&self) -> Behavior {
+        let behavior = self.behavior.lock().clone();
+        if behavior == Behavior::Unresponsive {
             std::future::pending::<()>().await;
         }
-        mood
+        behavior
     }
 
-    fn asked(&self) {
-        self.log.lock().asked.send_modify(|asked| *asked += 1);
+    fn count_request(&self) {
+        self.log
+            .lock()
+            .request_count
+            .send_modify(|count| *count += 1);
     }
 
     fn apply(&self, context: &wire::RequestContext) -> u64 {
@@ -223,28 +238,28 @@ impl Fake {
     }
 }
 
-fn follows(leader: Option<String>) -> Status {
+fn not_leader_error(leader: Option<String>) -> Status {
     Failure::new(ErrorKind::Unavailable, "this server does not lead")
         .not_leader(None, leader)
         .into()
 }
 
 #[tonic::async_trait]
-impl MetadataService for Fake {
+impl MetadataService for FakeService {
     async fn hello(
         &self,
         _: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
-        self.asked();
-        let mood = self.mood().await;
-        let leader = match &mood {
-            Mood::Follows(leader) => leader.clone(),
+        self.count_request();
+        let behavior = self.current_behavior().await;
+        let leader = match &behavior {
+            Behavior::Follower(leader) => leader.clone(),
             _ => None,
         };
         Ok(Response::new(wire::HelloResponse {
             cluster: Some(self.cluster.into()),
             incarnation: Incarnation::new(1).get(),
-            leading: !matches!(mood, Mood::Follows(_)),
+            leading: !matches!(behavior, Behavior::Follower(_)),
             leader: leader.unwrap_or_default(),
             ..wire::HelloResponse::default()
         }))
@@ -255,32 +270,32 @@ impl MetadataService for Fake {
         request: Request<wire::ProposeRequest>,
     ) -> Result<Response<wire::ProposeResponse>, Status> {
         let wire::ProposeRequest { context, more, .. } = request.into_inner();
-        let takes = self.log.lock().takes;
-        let more = more.into_iter().take(takes);
+        let batch_limit = self.log.lock().batch_limit;
+        let more = more.into_iter().take(batch_limit);
         let more: Vec<_> = more.map(|other| other.context.unwrap()).collect();
         let context = context.unwrap();
-        let refuses = self.log.lock().refuses.clone();
-        if more.is_empty() && refuses.contains(&context.sequence) {
+        let rejected_sequences = self.log.lock().rejected_sequences.clone();
+        if more.is_empty() && rejected_sequences.contains(&context.sequence) {
             return Err(Failure::new(ErrorKind::NoSpace, "no room").into());
         }
-        self.log.lock().arrived += 1;
-        self.asked();
-        let position = match self.mood().await {
-            Mood::Follows(leader) => return Err(follows(leader)),
-            Mood::Cuts => {
+        self.log.lock().proposals_received += 1;
+        self.count_request();
+        let position = match self.current_behavior().await {
+            Behavior::Follower(leader) => return Err(not_leader_error(leader)),
+            Behavior::DropsConnection => {
                 self.apply(&context);
                 return Err(Status::unavailable("the connection broke"));
             }
-            Mood::Swallows => {
+            Behavior::NeverResponds => {
                 self.apply(&context);
                 return std::future::pending().await;
             }
-            Mood::Falters => {
-                *self.mood.lock() = Mood::Follows(None);
+            Behavior::LosesLeadership => {
+                *self.behavior.lock() = Behavior::Follower(None);
                 let lost = Failure::new(ErrorKind::Unavailable, "the leader changed");
                 return Err(lost.undecided().into());
             }
-            Mood::Leads | Mood::Mute => self.apply(&context),
+            Behavior::Leader | Behavior::Unresponsive => self.apply(&context),
         };
         let done = |position| wire::ProposeResponse {
             outcome: convert::encode_outcome(&Outcome::Done).into(),
@@ -288,14 +303,15 @@ impl MetadataService for Fake {
             more: Vec::new(),
             refused: false,
         };
-        let or_refused = |other: &wire::RequestContext| match refuses.contains(&other.sequence) {
-            true => wire::ProposeResponse {
-                refused: true,
-                ..wire::ProposeResponse::default()
-            },
-            false => done(self.apply(other)),
-        };
-        let more = more.iter().map(or_refused).collect();
+        let apply_or_reject =
+            |other: &wire::RequestContext| match rejected_sequences.contains(&other.sequence) {
+                true => wire::ProposeResponse {
+                    refused: true,
+                    ..wire::ProposeResponse::default()
+                },
+                false => done(self.apply(other)),
+            };
+        let more = more.iter().map(apply_or_reject).collect();
         Ok(Response::new(wire::ProposeResponse {
             more,
             ..done(position)
@@ -306,10 +322,10 @@ impl MetadataService for Fake {
         &self,
         _: Request<wire::QueryRequest>,
     ) -> Result<Response<wire::QueryResponse>, Status> {
-        self.mood().await;
-        let answer = {
+        self.current_behavior().await;
+        let response = {
             let mut log = self.log.lock();
-            log.readers.push(self.address.clone());
+            log.query_servers.push(self.address.clone());
             QueryResponse::Identity {
                 cluster: arustio_types::ClusterId::new(self.cluster),
                 incarnation: Incarnation::new(1),
@@ -317,7 +333,7 @@ impl MetadataService for Fake {
             }
         };
         Ok(Response::new(wire::QueryResponse {
-            answer: Some((&answer).into()),
+            answer: Some((&response).into()),
             more: Vec::new(),
         }))
     }
@@ -344,12 +360,12 @@ impl MetadataService for Fake {
     }
 }
 
-/// Nothing here takes so long unless it never ends.
-pub(crate) const LONG: Duration = Duration::from_secs(60);
+/// A timeout that expires only if an operation hangs.
+pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A client of these servers.
+/// Creates a metadata client for `addresses` with a long request timeout.
 pub(crate) fn client(addresses: Vec<String>) -> Arc<RemoteMetadata> {
-    client_within(addresses, LONG)
+    client_within(addresses, LONG_TIMEOUT)
 }
 
 pub(crate) fn client_within(
@@ -365,8 +381,8 @@ pub(crate) fn client_within(
     RemoteMetadata::new(&config, Principal::default(), entropy).unwrap()
 }
 
-/// Addresses that were free a moment ago and that nobody listens on.
-pub(crate) fn nobody(count: usize) -> Vec<String> {
+/// Returns `count` loopback addresses that were free a moment ago and have no listener.
+pub(crate) fn unused_addresses(count: usize) -> Vec<String> {
     let bind = |_| TcpListener::bind("127.0.0.1:0").unwrap();
     let listeners: Vec<_> = (0..count).map(bind).collect();
     let address = |listener: &TcpListener| listener.local_addr().unwrap().to_string();

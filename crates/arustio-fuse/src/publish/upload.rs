@@ -242,7 +242,7 @@ impl Publisher {
                 ..record.pending.clone()
             }
         };
-        upload.writer.describe(change);
+        upload.writer.set_attributes(change);
         let content = upload.writer.content_id();
         let committed = upload.writer.commit().await;
         if committed

@@ -76,7 +76,7 @@ impl Backend {
             Interface::Library => {
                 tracing_subscriber::fmt().with_writer(io::stderr).init();
                 let connect = async || {
-                    let builder = Builder::new().of_this_process();
+                    let builder = Builder::new().from_env();
                     Ok(builder.addresses(&config.servers).connect().await?)
                 };
                 Ok(Self::Library(eventually(connect).await?))

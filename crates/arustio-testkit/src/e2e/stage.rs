@@ -299,13 +299,13 @@ impl Stage {
 
 /// A client of the cluster at these addresses.
 pub(crate) async fn connect(addresses: Vec<String>) -> Result<ArustioFileSystem> {
-    let builder = Builder::new().of_this_process().addresses(addresses);
+    let builder = Builder::new().from_env().addresses(addresses);
     Ok(builder.connect().await?)
 }
 
 /// Ends a client, and adds what it has repeated.
 pub(crate) async fn close(fs: ArustioFileSystem, tally: &mut Tally) -> Result<()> {
-    tally.repeats += fs.metadata_repeats();
+    tally.repeats += fs.metadata_retries();
     Ok(fs.close().await?)
 }
 

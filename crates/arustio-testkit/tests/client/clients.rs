@@ -457,7 +457,7 @@ impl FileSystemExt for ArustioFileSystem {
 
     async fn rm(&self, path: &str) -> Result<u64> {
         let removed = within(self.delete(&p(path), DeleteOptions::default())).await?;
-        Ok(removed.names)
+        Ok(removed.entries)
     }
 
     async fn rm_r(&self, path: &str) -> Result<u64> {
@@ -465,7 +465,7 @@ impl FileSystemExt for ArustioFileSystem {
             recursive: true,
             ..DeleteOptions::default()
         };
-        Ok(within(self.delete(&p(path), options)).await?.names)
+        Ok(within(self.delete(&p(path), options)).await?.entries)
     }
 
     async fn mkdirs(&self, path: &str) {

@@ -2,8 +2,8 @@
 
 use arustio_client::tree::copy::CopyOptions;
 use arustio_client::tree::mirror::MirrorOptions;
-use arustio_client::tree::place::Place;
-use arustio_client::tree::plan::Target;
+use arustio_client::tree::place::TreePath;
+use arustio_client::tree::plan::TreeTarget;
 use arustio_client::tree::{TreeRunner, TreeSummary, pattern};
 use arustio_client::{FileSystem as _, ListOptions, LoadOptions, StatOptions, UsageOptions};
 use arustio_testkit::test_cluster::{TestCluster, p};
@@ -63,8 +63,8 @@ fn t5_recursive_operations_work_on_a_deep_bucket() {
             .set_attributes(vec![top.clone()], &change, true)
             .await;
         assert_eq!(changed.failed, 0, "{changed:?}");
-        let target = Target {
-            place: Place::Namespace(p("/data/u")),
+        let target = TreeTarget {
+            place: TreePath::Namespace(p("/data/u")),
             is_directory: false,
         };
         let options = CopyOptions {
@@ -72,7 +72,12 @@ fn t5_recursive_operations_work_on_a_deep_bucket() {
             overwrite: false,
         };
         let mut copied = TreeSummary::default();
-        let copy = runner.copy(vec![Place::Namespace(top)], &target, options, &mut copied);
+        let copy = runner.copy(
+            vec![TreePath::Namespace(top)],
+            &target,
+            options,
+            &mut copied,
+        );
         copy.await.unwrap();
         assert_eq!((copied.done, copied.failed), (1, 0), "{copied:?}");
         fs.mv("/data/u", "/data/v").await.unwrap();
@@ -122,7 +127,7 @@ fn t5_a_local_tree_is_mirrored_and_deleted_at_the_maximum_depth() {
             ..MirrorOptions::default()
         };
         for (from, to, copied) in [(&from, &to, 1), (&empty, &to, 0), (&empty, &from, 0)] {
-            let (from, to) = (Place::Local(from.clone()), Place::Local(to.clone()));
+            let (from, to) = (TreePath::Local(from.clone()), TreePath::Local(to.clone()));
             let summary = runner.mirror(&from, &to, &options).await.unwrap();
             assert_eq!((summary.done, summary.failed), (copied, 0), "{summary:?}");
         }

@@ -349,7 +349,7 @@ async fn n12_attributes_that_follow_a_commit_are_not_applied_to_the_next_version
         .create(&p("/data/f"), CreateOptions::default())
         .await
         .unwrap();
-    writer.describe(mode(0o666));
+    writer.set_attributes(mode(0o666));
     writer.commit().await.unwrap();
     assert_eq!(stat(&other, "/data/f").await.mode, 0o644);
 }

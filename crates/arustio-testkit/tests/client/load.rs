@@ -43,11 +43,7 @@ impl Told {
 
     #[track_caller]
     fn all_well(&self) {
-        let failed: Vec<_> = self
-            .files
-            .iter()
-            .filter_map(|f| f.failed.as_ref())
-            .collect();
+        let failed: Vec<_> = self.files.iter().filter_map(|f| f.error.as_ref()).collect();
         assert!(failed.is_empty(), "{failed:?}");
     }
 }
@@ -58,7 +54,7 @@ async fn load(fs: &ArustioFileSystem, paths: &[&str], options: LoadOptions) -> R
     let mut told = Told::default();
     while let Some(event) = within(events.try_next()).await? {
         match event {
-            LoadEvent::Begins { replicas } => told.replicas = replicas,
+            LoadEvent::Started { replicas } => told.replicas = replicas,
             LoadEvent::Bytes(bytes) => told.bytes += bytes,
             LoadEvent::File(file) => told.files.push(file),
         }
@@ -290,10 +286,10 @@ async fn r1_a_file_that_was_replaced_is_told_and_the_others_are_loaded() {
     cluster.put("a", vec![3; MIB]);
     let told = load_all(&fs).await;
     assert_eq!(told.files.len(), 2);
-    let failed: Vec<_> = told.files.iter().filter(|f| f.failed.is_some()).collect();
+    let failed: Vec<_> = told.files.iter().filter(|f| f.error.is_some()).collect();
     assert_eq!(failed.len(), 1);
     assert_eq!(failed[0].path, p("/data/a"));
-    let error = failed[0].failed.as_ref().unwrap();
+    let error = failed[0].error.as_ref().unwrap();
     assert_eq!(error.kind(), ErrorKind::Stale);
     assert_eq!(told.bytes, MIB as u64, "only what is there is counted");
     assert_eq!(cached(&fs, "/data/b").await, MIB as u64);
@@ -401,7 +397,7 @@ async fn what_is_missing_or_damaged_when_it_is_verified_is_loaded_once_more() {
         );
         assert_eq!(cached(&fs, "/data/f").await, 9 * MIB as u64);
         let lost = verified(&cluster, 1000, damaged).await;
-        let error = lost.files[0].failed.as_ref().unwrap();
+        let error = lost.files[0].error.as_ref().unwrap();
         assert_eq!(error.kind(), ErrorKind::NoSpace);
     }
 }

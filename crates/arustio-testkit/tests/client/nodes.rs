@@ -246,7 +246,7 @@ async fn blocks_follow_weights_drains_deaths_and_removals() {
         "{share:?}"
     );
     let found = fs.location(&p("/data/first")).await.unwrap();
-    let owns: Vec<u64> = found.nodes.iter().map(|share| share.owns).collect();
+    let owns: Vec<u64> = found.nodes.iter().map(|share| share.owned_blocks).collect();
     assert_eq!(owns, share, "each has what belongs on it");
     // As of its last sign of life.
     eventually(async || {
@@ -571,7 +571,7 @@ async fn load(fs: &ArustioFileSystem, replicas: usize) -> (ReadStats, Vec<FsErro
         };
         stats.cache_bytes += file.cache_bytes;
         stats.ufs_bytes += file.ufs_bytes;
-        failed.extend(file.failed);
+        failed.extend(file.error);
     }
     (stats, failed)
 }

@@ -44,7 +44,7 @@ async fn p1_what_is_owed_is_shown_with_key_kind_age_and_the_last_error() {
         "{items:?}"
     );
     let item = |text: &str| {
-        let mut found = items.iter().filter(|item| item.what.contains(text));
+        let mut found = items.iter().filter(|item| item.description.contains(text));
         found
             .next()
             .unwrap_or_else(|| panic!("{text}: {items:?}"))
@@ -53,7 +53,7 @@ async fn p1_what_is_owed_is_shown_with_key_kind_age_and_the_last_error() {
     assert_eq!(items.len(), 4, "{items:?}");
     let write = item("write of /data/w");
     assert_eq!(
-        (write.kind, write.on.as_str()),
+        (write.kind, write.subject.as_str()),
         (PendingKind::Intent, "/data/w")
     );
     assert_eq!(write.last_error, None);
@@ -63,7 +63,10 @@ async fn p1_what_is_owed_is_shown_with_key_kind_age_and_the_last_error() {
         ("move of g to h", "/data/h"),
     ] {
         let effect = item(what);
-        assert_eq!((effect.kind, effect.on.as_str()), (PendingKind::Effect, on));
+        assert_eq!(
+            (effect.kind, effect.subject.as_str()),
+            (PendingKind::Effect, on)
+        );
         let error = effect.last_error.clone().unwrap_or_default();
         assert!(
             error.contains("busy") && error.contains(BUCKET),

@@ -306,7 +306,7 @@ async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settle
         fs.take_over_all().await;
 
         let lost = fs.owed().await;
-        let mut paths: Vec<_> = lost.iter().map(|item| item.on.as_str()).collect();
+        let mut paths: Vec<_> = lost.iter().map(|item| item.subject.as_str()).collect();
         paths.sort_unstable();
         assert_eq!(paths, ["/data/e/001", "/data/e/002"]);
         assert!(lost.iter().all(|item| item.kind == PendingKind::LostFile));
@@ -341,7 +341,7 @@ async fn u4_every_file_that_drops_out_of_an_awaited_move_is_listed() {
     let moved = mover.await.mv("/data/d", "/data/e").await;
     fails(moved, ErrorKind::Conflict);
     let lost = fs.settle_pending().await.unwrap().lost;
-    let mut paths: Vec<_> = lost.iter().map(|item| item.on.as_str()).collect();
+    let mut paths: Vec<_> = lost.iter().map(|item| item.subject.as_str()).collect();
     paths.sort_unstable();
     assert_eq!(paths, ["/data/e/a", "/data/e/b"]);
 }
@@ -354,7 +354,10 @@ async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
     moved.unwrap();
     cluster.put("a", "replaced");
     let report = fs.settle_pending().await.unwrap();
-    assert!(report.lost[0].what.contains("dropped out"), "{report:?}");
+    assert!(
+        report.lost[0].description.contains("dropped out"),
+        "{report:?}"
+    );
     fs.dismiss_lost_files(&report.lost).await.unwrap();
     assert_eq!(fs.owed().await, []);
 }

@@ -285,7 +285,7 @@ async fn w3_a_late_commit_keeps_attributes_that_changed_after_its_contents_becam
         let mut writer = victim.fs.create(&path, options).await.unwrap();
         writer.write("newer".into()).await.unwrap();
         victim.cut_off();
-        writer.describe(change(Some(0o4755), Some("ann"), Some(1_000)));
+        writer.set_attributes(change(Some(0o4755), Some("ann"), Some(1_000)));
         let commit = victim.start(writer.commit());
         eventually(async || match cluster.object("f").unwrap() {
             object if object == "newer" => Ok(()),
@@ -476,7 +476,7 @@ async fn p4_the_server_uses_its_own_files_only_where_its_operator_says_so() {
             std::future::pending::<()>().await;
         });
         eventually(
-            async || match fs.owed().await.iter().any(|item| item.on == path) {
+            async || match fs.owed().await.iter().any(|item| item.subject == path) {
                 true => Ok(()),
                 false => Err(format!("{path} is not announced")),
             },
@@ -490,7 +490,7 @@ async fn p4_the_server_uses_its_own_files_only_where_its_operator_says_so() {
     for path in ["/lent/f", "/lent/g"] {
         announce(path).await;
         eventually(async || match &fs.owed().await[..] {
-            [left] if left.on == "/own/f" => Ok(()),
+            [left] if left.subject == "/own/f" => Ok(()),
             items => Err(format!("{items:?}")),
         })
         .await;

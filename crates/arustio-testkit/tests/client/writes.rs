@@ -184,7 +184,7 @@ async fn w1_attributes_come_with_the_command_that_makes_a_name() {
         let made = fs.mkdir(&dir, options).await.unwrap();
         let file = dir.join("f").unwrap();
         let mut writer = fs.create(&file, CreateOptions::default()).await.unwrap();
-        writer.describe(wanted(0o600));
+        writer.set_attributes(wanted(0o600));
         let written = writer.commit().await.unwrap().status;
         for (told, mode) in [(made, 0o700), (written, 0o600)] {
             let found = fs.stat(&told.path, StatOptions::default()).await.unwrap();

@@ -183,7 +183,7 @@ async fn operators_and_block_nodes_need_to_reach_only_a_follower() {
     node.start().await;
     let admin = Admin::new(&client_config(follower), Entropy::from_seed(1)).unwrap();
     eventually("the leader receives a heartbeat", async || {
-        admin.nodes().await.unwrap().nodes.first()?.heard_ago
+        admin.nodes().await.unwrap().nodes.first()?.since_heartbeat
     })
     .await;
     admin.summary().await.unwrap();

@@ -109,7 +109,7 @@ async fn a_backup_under_load_holds_everything_that_was_acknowledged_before() {
         client.mkdir(&format!("/before/{number}")).await;
         let mut backup = operator(&cluster).back_up().await.unwrap();
         let bytes = received(&mut backup).await.unwrap();
-        let made = backup.made().unwrap().clone();
+        let made = backup.completed().unwrap().clone();
         assert_eq!(made.bytes, bytes.len() as u64);
         for member in &cluster.servers {
             assert_eq!(copies(member.folder()), 0);
@@ -204,16 +204,16 @@ async fn members_that_hold_the_same_are_found_to_at_rest_and_under_load() {
     let found = verified(&cluster).await;
     found.verdict().unwrap();
     for check in &found.members {
-        let report = check.found.as_ref().unwrap();
+        let report = check.report.as_ref().unwrap();
         assert_eq!((report.files, report.directories), (0, 3));
-        assert_eq!(report.wrong(), 0);
+        assert_eq!(report.problem_count(), 0);
     }
     let (stop, writing) = writer(&cluster, "/load");
     for _ in 0..5 {
         let found = verified(&cluster).await;
         found.verdict().unwrap();
         let sums = found.compared.unwrap().unwrap();
-        assert!(sums.agree() && sums.sums.len() == 3, "{sums:?}");
+        assert!(sums.agree() && sums.hashes.len() == 3, "{sums:?}");
     }
     stop.store(true, Ordering::Release);
     assert!(writing.await.unwrap() > 0);
@@ -264,7 +264,7 @@ async fn a_damaged_record_is_found_and_its_member_named() {
     .await;
     let found = verified(&cluster).await;
     for check in &found.members {
-        let wrong = check.found.as_ref().unwrap().wrong();
+        let wrong = check.report.as_ref().unwrap().problem_count();
         assert_eq!(wrong > 0, check.id == bad, "{check:?}");
     }
     let error = found.verdict().unwrap_err();
@@ -335,7 +335,7 @@ async fn a_member_that_does_not_run_is_named_and_the_others_are_checked() {
         error.to_string().contains(&format!("member {number}")),
         "{error}"
     );
-    let checked = found.members.iter().filter(|check| check.found.is_ok());
+    let checked = found.members.iter().filter(|check| check.report.is_ok());
     assert_eq!(checked.count(), 2);
     let admin = operator(&cluster);
     let none = admin.verify(Some(NodeId::new(9)), 20, |_, _| {});

@@ -404,7 +404,7 @@ async fn load(fs: &ArustioFileSystem, path: &str) -> Result<Brought, FsError> {
     let mut events = fs.load(vec![p(path)], LoadOptions::default());
     while let Some(event) = events.next().await {
         let failed = match event {
-            Ok(LoadEvent::File(file)) => file.failed,
+            Ok(LoadEvent::File(file)) => file.error,
             Ok(_) => None,
             Err(error) => Some(error),
         };

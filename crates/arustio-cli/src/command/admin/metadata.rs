@@ -7,7 +7,8 @@ use std::path::Path;
 
 use arustio_client::FsError;
 use arustio_client::admin::{
-    Admin, BackupMade, BackupStream, GroupChange, MemberCheck, StateReport, SumsAt, Verification,
+    Admin, BackupStream, CompletedBackup, GroupChange, MemberCheck, StateHashes, StateReport,
+    Verification,
 };
 use arustio_client::tree::local::LocalFile;
 use arustio_types::{ErrorKind, NodeId};
@@ -29,11 +30,11 @@ pub(super) async fn run(
         AdminMetadataCommand::Backup { file } => back_up(admin, out, global, &file).await,
         AdminMetadataCommand::Restore { file } => Err(no_restore(&file)),
         AdminMetadataCommand::Verify { member, problems } => {
-            let member = member.map(GroupChange::member).transpose()?;
+            let member = member.map(GroupChange::parse_member_id).transpose()?;
             verify(admin, out, global, member, problems).await
         }
         AdminMetadataCommand::Dump { member, path } => {
-            let member = member.map(GroupChange::member).transpose()?;
+            let member = member.map(GroupChange::parse_member_id).transpose()?;
             let path = path.as_deref().map(fs_path).transpose()?;
             let mut lines = admin.dump(path.as_ref(), member).await?;
             while let Some(piece) = lines.next().await? {
@@ -77,7 +78,7 @@ async fn back_up(
     progress.finish();
     received?;
     local.publish_new().await?;
-    let Some(made) = backup.made() else {
+    let Some(made) = backup.completed() else {
         return Ok(());
     };
     match out.is_json() {
@@ -90,7 +91,7 @@ async fn back_up(
             made.index,
             made.records,
             size(made.bytes, true),
-            made.by
+            made.created_by
         )),
     }
 }
@@ -107,14 +108,14 @@ async fn receive(
     Ok(())
 }
 
-fn made_json(made: &BackupMade, file: &Path) -> Value {
+fn made_json(made: &CompletedBackup, file: &Path) -> Value {
     json!({
         "file": file.to_string_lossy(),
-        "member": made.by.get(),
+        "member": made.created_by.get(),
         "cluster": made.cluster.to_string(),
         "incarnation": made.incarnation.get(),
         "index": made.index.get(),
-        "made": rfc3339(made.made),
+        "made": rfc3339(made.created_at),
         "records": made.records,
         "bytes": made.bytes,
     })
@@ -155,7 +156,7 @@ fn objects(out: &mut Output, found: &Verification) -> Result<(), FsError> {
 
 fn check_json(check: &MemberCheck) -> Value {
     let (member, address) = (check.id.get(), &check.address);
-    match &check.found {
+    match &check.report {
         Err(error) => json!({
             "member": member,
             "address": address,
@@ -166,8 +167,8 @@ fn check_json(check: &MemberCheck) -> Value {
             "member": member,
             "address": address,
             "index": found.index.get(),
-            "sum": hex(found.sum),
-            "sound": found.wrong() == 0,
+            "sum": hex(found.hash),
+            "sound": found.problem_count() == 0,
             "records": found.records,
             "files": found.files,
             "directories": found.directories,
@@ -183,8 +184,8 @@ fn check_json(check: &MemberCheck) -> Value {
     }
 }
 
-fn sums_json(sums: &SumsAt) -> Value {
-    let members = sums.sums.iter();
+fn sums_json(sums: &StateHashes) -> Value {
+    let members = sums.hashes.iter();
     let members = members.map(|(member, sum)| json!({"member": member.get(), "sum": hex(*sum)}));
     json!({
         "compared_at": sums.index.get(),
@@ -203,7 +204,7 @@ fn text(out: &mut Output, found: &Verification) -> Result<(), FsError> {
             "" => format!("member {}", check.id),
             address => format!("member {} at {}", check.id, printable(address)),
         };
-        match &check.found {
+        match &check.report {
             Ok(report) => told(out, &whom, report)?,
             Err(error) => out.line(&format!("{whom}: not checked: {}", error.message()))?,
         }
@@ -216,7 +217,7 @@ fn text(out: &mut Output, found: &Verification) -> Result<(), FsError> {
 }
 
 fn told(out: &mut Output, whom: &str, report: &StateReport) -> Result<(), FsError> {
-    let verdict = match report.wrong() {
+    let verdict = match report.problem_count() {
         0 => "sound".to_owned(),
         wrong => format!("NOT SOUND, {wrong} problems"),
     };
@@ -234,7 +235,7 @@ fn told(out: &mut Output, whom: &str, report: &StateReport) -> Result<(), FsErro
         report.sessions,
         report.nodes
     ))?;
-    out.line(&format!("  state {}", hex(report.sum)))?;
+    out.line(&format!("  state {}", hex(report.hash)))?;
     for problem in &report.problems {
         out.line(&format!("  {}", printable(problem)))?;
     }
@@ -244,7 +245,7 @@ fn told(out: &mut Output, whom: &str, report: &StateReport) -> Result<(), FsErro
     }
 }
 
-fn compared(sums: &SumsAt) -> String {
+fn compared(sums: &StateHashes) -> String {
     let groups = sums.groups();
     let numbers = |group: &[NodeId]| {
         let numbers: Vec<_> = group.iter().map(NodeId::to_string).collect();
@@ -283,9 +284,9 @@ mod tests {
 
     #[test]
     fn who_holds_what_is_said_in_one_line() {
-        let sums = |sums: [u128; 3]| SumsAt {
+        let sums = |sums: [u128; 3]| StateHashes {
             index: LogIndex::new(9),
-            sums: (1..).map(NodeId::new).zip(sums).collect(),
+            hashes: (1..).map(NodeId::new).zip(sums).collect(),
         };
         let same = compared(&sums([5, 5, 5]));
         assert_eq!(same, "members 1, 2, 3 hold the same at entry 9");

@@ -88,8 +88,8 @@ fn object(nodes: &BlockNodes, node: &BlockNode) -> Value {
         "weight": info.weight,
         "draining": info.draining,
         "removed": node.entry.removed,
-        "lives": node.lives,
-        "heard_ms_ago": node.heard_ago.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
+        "lives": node.is_alive,
+        "heard_ms_ago": node.since_heartbeat.map(|ago| u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)),
         "capacity": known.then(|| sum(node, |tier| tier.capacity)),
         "used": known.then(|| sum(node, |tier| tier.used)),
         "epoch": nodes.epoch,
@@ -115,7 +115,7 @@ fn table(nodes: &BlockNodes) -> Vec<String> {
             printable(&node.entry.node.address),
             node.state().to_owned(),
             node.entry.node.weight.to_string(),
-            ago(node.heard_ago),
+            ago(node.since_heartbeat),
             known(sum(node, |tier| tier.capacity)),
             known(sum(node, |tier| tier.used)),
         ]);
@@ -133,7 +133,7 @@ fn ago(heard: Option<Duration>) -> String {
 
 /// The tiers of nodes that live.
 pub(super) fn tiers(nodes: &BlockNodes) -> impl Iterator<Item = (&BlockNode, &NodeTier)> {
-    let there = nodes.nodes.iter().filter(|node| node.lives);
+    let there = nodes.nodes.iter().filter(|node| node.is_alive);
     there.flat_map(|node| node.tiers.iter().map(move |tier| (node, tier)))
 }
 
@@ -228,8 +228,8 @@ mod tests {
                 instance: 9,
                 removed: id == 3,
             },
-            lives,
-            heard_ago: heard.map(Duration::from_millis),
+            is_alive: lives,
+            since_heartbeat: heard.map(Duration::from_millis),
             tiers: match heard {
                 Some(_) => vec![tier("memory", 1 << 30, 1 << 29), tier("disk", 1 << 30, 0)],
                 None => Vec::new(),

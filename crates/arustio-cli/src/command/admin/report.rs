@@ -1,7 +1,7 @@
 //! `arustio admin report`: the cluster at a glance.
 
 use arustio_client::FsError;
-use arustio_client::admin::{Admin, BlockNodes, Group, Summary};
+use arustio_client::admin::{Admin, BlockNodes, ClusterSummary, MetadataGroup};
 use arustio_client::types::client_usage::{ClientUsage, UFS_OPERATIONS};
 use arustio_client::types::unit::format_duration;
 use serde_json::{Map, Value, json};
@@ -19,20 +19,30 @@ pub(super) async fn summary(admin: &Admin, out: &mut Output) -> Result<(), FsErr
     lines.try_for_each(|(name, text)| out.line(&format!("{name:<10}{text}")))
 }
 
-fn lines(group: &Group, nodes: &BlockNodes, summary: &Summary) -> Vec<(&'static str, String)> {
-    let since = std::time::Duration::from_secs(summary.since.as_secs().max(1));
+fn lines(
+    group: &MetadataGroup,
+    nodes: &BlockNodes,
+    summary: &ClusterSummary,
+) -> Vec<(&'static str, String)> {
+    let since = std::time::Duration::from_secs(summary.leader_uptime.as_secs().max(1));
     let since = format!("told by clients in the last {}", format_duration(since));
     vec![
         ("metadata", metadata(group)),
         ("blocks", states(nodes)),
         ("cache", cache(nodes)),
-        ("reads", format!("{}, {since}", reads(&summary.used))),
-        ("stores", format!("{}, {since}", stores(&summary.used))),
+        (
+            "reads",
+            format!("{}, {since}", reads(&summary.client_usage)),
+        ),
+        (
+            "stores",
+            format!("{}, {since}", stores(&summary.client_usage)),
+        ),
         ("pending", pending(summary)),
     ]
 }
 
-fn metadata(group: &Group) -> String {
+fn metadata(group: &MetadataGroup) -> String {
     let silent = |member: &&arustio_client::admin::GroupMember| {
         member.progress.is_some_and(|progress| !progress.active)
     };
@@ -120,39 +130,39 @@ fn stores(used: &ClientUsage) -> String {
     )
 }
 
-fn pending(summary: &Summary) -> String {
-    match (summary.pending, summary.pending_more) {
+fn pending(summary: &ClusterSummary) -> String {
+    match (summary.pending, summary.has_more_pending) {
         (0, _) => "nothing".to_owned(),
         (count, false) => format!("{} (arustio fs pending)", counted(count, "change")),
         (count, true) => format!("more than {count} changes (arustio fs pending)"),
     }
 }
 
-fn object(group: &Group, nodes: &BlockNodes, summary: &Summary) -> Value {
+fn object(group: &MetadataGroup, nodes: &BlockNodes, summary: &ClusterSummary) -> Value {
     let (used, capacity) = full(nodes);
-    let operations = UFS_OPERATIONS.iter().zip(&summary.used.ufs);
+    let operations = UFS_OPERATIONS.iter().zip(&summary.client_usage.ufs);
     let operations: Map<String, Value> = operations
         .map(|(name, one)| ((*name).to_owned(), one.requests.into()))
         .collect();
-    let total = summary.used.ufs_total();
+    let total = summary.client_usage.ufs_total();
     json!({
         "members": group.members.len(),
         "leader": group.leader.map(|leader| leader.get()),
         "term": group.term,
         "nodes": nodes.nodes.iter().filter(|node| !node.entry.removed).count(),
-        "nodes_living": nodes.nodes.iter().filter(|node| node.lives).count(),
+        "nodes_living": nodes.nodes.iter().filter(|node| node.is_alive).count(),
         "cache_used": used,
         "cache_capacity": capacity,
-        "read_bytes": read_bytes(&summary.used),
-        "read_bytes_from_cache": summary.used.cache_bytes,
+        "read_bytes": read_bytes(&summary.client_usage),
+        "read_bytes_from_cache": summary.client_usage.cache_bytes,
         "ufs_requests": total.requests,
         "ufs_errors": total.errors,
         "ufs_bytes_read": total.bytes_in,
         "ufs_bytes_written": total.bytes_out,
         "ufs_requests_by_operation": operations,
-        "since_seconds": summary.since.as_secs(),
+        "since_seconds": summary.leader_uptime.as_secs(),
         "pending": summary.pending,
-        "pending_more": summary.pending_more,
+        "pending_more": summary.has_more_pending,
     })
 }
 
@@ -161,7 +171,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn summary() -> Summary {
+    fn summary() -> ClusterSummary {
         let mut used = ClientUsage {
             cache_bytes: 3 << 20,
             ..ClientUsage::default()
@@ -169,26 +179,26 @@ mod tests {
         let read = &mut used.ufs[ClientUsage::operation_index("read")];
         (read.requests, read.errors, read.bytes_in) = (4, 1, 1 << 20);
         used.ufs[ClientUsage::operation_index("list")].requests = 2;
-        Summary {
-            used,
-            since: Duration::from_secs(90),
+        ClusterSummary {
+            client_usage: used,
+            leader_uptime: Duration::from_secs(90),
             pending: 0,
-            pending_more: false,
+            has_more_pending: false,
         }
     }
 
     #[test]
     fn a_glance_says_where_bytes_came_from_and_what_it_cost() {
         let mut summary = summary();
-        assert_eq!(reads(&summary.used), "75% of 4 MiB from the cache");
+        assert_eq!(reads(&summary.client_usage), "75% of 4 MiB from the cache");
         assert_eq!(
-            stores(&summary.used),
+            stores(&summary.client_usage),
             "6 requests (4 read, 2 list), 1 failed or refused, 1 MiB read, 0 B written"
         );
         assert_eq!(pending(&summary), "nothing");
         summary.pending = 1;
         assert_eq!(pending(&summary), "1 change (arustio fs pending)");
-        summary.pending_more = true;
+        summary.has_more_pending = true;
         assert!(pending(&summary).starts_with("more than 1 "));
         assert_eq!(
             stores(&ClientUsage::default()),

@@ -184,7 +184,7 @@ async fn on_this_host(fs: &dyn FileSystem, path: &FsPath) -> bool {
     let mut have = found
         .nodes
         .iter()
-        .filter(|share| share.cached.is_none_or(|bytes| bytes > 0))
+        .filter(|share| share.cached_bytes.is_none_or(|bytes| bytes > 0))
         .peekable();
     have.peek().is_some() && have.all(|share| share.node.data.host.as_ref() == Some(&here))
 }

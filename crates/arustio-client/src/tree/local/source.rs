@@ -1,4 +1,4 @@
-//! A local file that is read from its beginning to its end.
+//! Reads a local file sequentially and detects concurrent modification.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Read as _};
@@ -13,36 +13,36 @@ use super::{blocking, local_error};
 use crate::error::{FsError, Result};
 use crate::tree::place::{TreeEntry, TreeKind};
 
-/// Bytes that are read at once.
-const PIECE: usize = 1 << 20;
-/// What a shell calls the standard input of a command.
+/// The maximum size of one read, in bytes.
+const READ_CHUNK_BYTES: usize = 1 << 20;
+/// The path that refers to the process's standard input.
 pub(super) const STANDARD_INPUT: &str = "/dev/stdin";
 
-/// What tells whether somebody has written to a file meanwhile.
+/// The identity, size and mtime of a file, which are compared to detect that it was modified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stamp {
+struct FileFingerprint {
     file: (u64, u64),
     size: u64,
     modified: (i64, i64),
 }
 
-impl Stamp {
-    fn of(found: &Metadata) -> Self {
+impl FileFingerprint {
+    fn from_metadata(metadata: &Metadata) -> Self {
         Self {
-            file: (found.dev(), found.ino()),
-            size: found.size(),
-            modified: (found.mtime(), found.mtime_nsec()),
+            file: (metadata.dev(), metadata.ino()),
+            size: metadata.size(),
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
         }
     }
 }
 
-/// The state that each read takes along to where it may wait for the disk.
+/// The open file and read progress. It is moved to a blocking thread for each read.
 #[derive(Debug)]
-struct Opened {
+struct ReadState {
     path: PathBuf,
     file: File,
-    about: TreeEntry,
-    stamp: Stamp,
+    entry: TreeEntry,
+    fingerprint: FileFingerprint,
     read: u64,
     ended: bool,
 }
@@ -50,61 +50,63 @@ struct Opened {
 /// A local file being read.
 #[derive(Debug)]
 pub(in crate::tree) struct LocalSource {
-    opened: Option<Opened>,
+    state: Option<ReadState>,
     first: Option<Bytes>,
-    about: TreeEntry,
+    entry: TreeEntry,
 }
 
 impl LocalSource {
-    /// Opens a file and reads its beginning.
+    /// Opens a file and reads its first chunk.
     pub(in crate::tree) async fn open(path: PathBuf) -> Result<Self> {
-        let (opened, first) = blocking(move || {
-            let failed = |error| local_error("read", &path, &error);
-            let file = open(&path).map_err(failed)?;
-            let found = file.metadata().map_err(failed)?;
-            let mut opened = Opened {
-                about: TreeEntry::local(String::new(), &found),
-                stamp: Stamp::of(&found),
+        let (state, first) = blocking(move || {
+            let to_error = |error| local_error("read", &path, &error);
+            let file = open(&path).map_err(to_error)?;
+            let metadata = file.metadata().map_err(to_error)?;
+            let mut state = ReadState {
+                entry: TreeEntry::from_metadata(String::new(), &metadata),
+                fingerprint: FileFingerprint::from_metadata(&metadata),
                 file,
                 read: 0,
                 ended: false,
                 path,
             };
-            let first = opened.next()?;
-            Ok((opened, first))
+            let first = state.next()?;
+            Ok((state, first))
         })
         .await?;
         Ok(Self {
-            about: opened.about.clone(),
-            opened: Some(opened),
+            entry: state.entry.clone(),
+            state: Some(state),
             first,
         })
     }
 
-    /// What stood there when it was opened.
-    pub(in crate::tree) fn about(&self) -> &TreeEntry {
-        &self.about
+    /// Returns the file's metadata as of when it was opened.
+    pub(in crate::tree) fn entry(&self) -> &TreeEntry {
+        &self.entry
     }
 
-    /// The next bytes; an error at the end where the file has changed since it was opened.
+    /// Returns the next chunk, or `None` at the end of the file. The final read fails with
+    /// `Conflict` if the file has changed since it was opened.
     pub(in crate::tree) async fn next(&mut self) -> Result<Option<Bytes>> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }
-        let Some(mut opened) = self.opened.take().filter(|opened| !opened.ended) else {
+        let Some(mut state) = self.state.take().filter(|state| !state.ended) else {
             return Ok(None);
         };
-        let (opened, next) = blocking(move || {
-            let next = opened.next()?;
-            Ok((opened, next))
+        let (state, next) = blocking(move || {
+            let next = state.next()?;
+            Ok((state, next))
         })
         .await?;
-        self.opened = Some(opened);
+        self.state = Some(state);
         Ok(next)
     }
 }
 
-/// Opens a file; what the shell gave as standard input goes on where it stands.
+/// Opens a file. For standard input it duplicates the descriptor, so that reading continues at the
+/// current offset.
 fn open(path: &Path) -> io::Result<File> {
     if path == Path::new(STANDARD_INPUT) {
         return Ok(io::stdin().as_fd().try_clone_to_owned()?.into());
@@ -112,33 +114,42 @@ fn open(path: &Path) -> io::Result<File> {
     File::open(path)
 }
 
-impl Opened {
+impl ReadState {
     fn next(&mut self) -> Result<Option<Bytes>> {
-        let failed = |error| local_error("read", &self.path, &error);
-        let expected = usize::try_from(self.stamp.size.saturating_sub(self.read));
-        // One byte more than is expected shows the end without another read.
-        let room = expected.unwrap_or(PIECE).saturating_add(1).min(PIECE);
-        let mut piece = Vec::with_capacity(room);
-        let read = (&self.file).take(PIECE as u64).read_to_end(&mut piece);
-        self.read += read.map_err(failed)? as u64;
-        if piece.len() < PIECE {
+        let to_error = |error| local_error("read", &self.path, &error);
+        let expected = usize::try_from(self.fingerprint.size.saturating_sub(self.read));
+        // One spare byte of capacity allows detecting the end of the file without another read.
+        let capacity = expected
+            .unwrap_or(READ_CHUNK_BYTES)
+            .saturating_add(1)
+            .min(READ_CHUNK_BYTES);
+        let mut chunk = Vec::with_capacity(capacity);
+        let read = (&self.file)
+            .take(READ_CHUNK_BYTES as u64)
+            .read_to_end(&mut chunk);
+        self.read += read.map_err(to_error)? as u64;
+        if chunk.len() < READ_CHUNK_BYTES {
             self.ended = true;
-            self.check()?;
+            self.check_unchanged()?;
         }
-        Ok((!piece.is_empty()).then(|| piece.into()))
+        Ok((!chunk.is_empty()).then(|| chunk.into()))
     }
 
-    /// Bytes of two versions must not get one name.
-    fn check(&self) -> Result<()> {
-        if self.about.kind != TreeKind::File {
+    /// Fails with `Conflict` if the file was modified or replaced while it was read, so that a copy
+    /// never mixes two versions.
+    fn check_unchanged(&self) -> Result<()> {
+        if self.entry.kind != TreeKind::File {
             return Ok(());
         }
-        let failed = |error| local_error("read", &self.path, &error);
-        let now = Stamp::of(&self.file.metadata().map_err(failed)?);
-        let same = now == self.stamp && self.read == self.stamp.size;
-        // A file that was removed meanwhile was read as it was last; another one has taken its name.
-        let replaced = std::fs::metadata(&self.path)
-            .is_ok_and(|found| found.is_file() && Stamp::of(&found).file != self.stamp.file);
+        let to_error = |error| local_error("read", &self.path, &error);
+        let current = FileFingerprint::from_metadata(&self.file.metadata().map_err(to_error)?);
+        let same = current == self.fingerprint && self.read == self.fingerprint.size;
+        // A file that was only deleted has still been read in its final version. It is an error
+        // only if another file has taken its path.
+        let replaced = std::fs::metadata(&self.path).is_ok_and(|metadata| {
+            metadata.is_file()
+                && FileFingerprint::from_metadata(&metadata).file != self.fingerprint.file
+        });
         if same && !replaced {
             return Ok(());
         }
@@ -156,19 +167,19 @@ mod tests {
 
     use super::*;
 
-    async fn rest(source: &mut LocalSource) -> Result<usize> {
+    async fn read_remaining(source: &mut LocalSource) -> Result<usize> {
         let mut read = 0;
-        while let Some(piece) = source.next().await? {
-            read += piece.len();
+        while let Some(chunk) = source.next().await? {
+            read += chunk.len();
         }
         Ok(read)
     }
 
     #[tokio::test]
-    async fn a_file_that_changes_while_it_is_read_is_refused_by_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("f");
-        let full = vec![7; 3 * PIECE];
+    async fn file_modified_during_read_fails_with_conflict_and_its_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
+        let full = vec![7; 3 * READ_CHUNK_BYTES];
         type Change = fn(&Path);
         let changes: [(&str, Change); 4] = [
             ("grows", |path| {
@@ -185,34 +196,41 @@ mod tests {
             }),
             ("is replaced", |path| {
                 let other = path.with_extension("new");
-                std::fs::write(&other, vec![8; 3 * PIECE]).unwrap();
+                std::fs::write(&other, vec![8; 3 * READ_CHUNK_BYTES]).unwrap();
                 std::fs::rename(other, path).unwrap();
             }),
             ("is gone", |path| std::fs::remove_file(path).unwrap()),
         ];
-        for (what, change) in changes {
+        for (case, change) in changes {
             std::fs::write(&path, &full).unwrap();
             let mut source = LocalSource::open(path.clone()).await.unwrap();
             change(&path);
-            let read = rest(&mut source).await;
-            if what == "is gone" {
+            let read = read_remaining(&mut source).await;
+            if case == "is gone" {
                 assert_eq!(read.unwrap(), full.len());
                 continue;
             }
             let error = read.unwrap_err();
-            assert_eq!(error.kind(), ErrorKind::Conflict, "{what}");
-            assert_eq!(error.path(), path.to_str(), "{what}");
+            assert_eq!(error.kind(), ErrorKind::Conflict, "{case}");
+            assert_eq!(error.path(), path.to_str(), "{case}");
         }
     }
 
     #[tokio::test]
-    async fn sizes_around_a_piece_are_read_whole() {
-        let folder = tempfile::tempdir().unwrap();
-        for size in [0, 1, PIECE - 1, PIECE, PIECE + 1, 2 * PIECE] {
-            let path = folder.path().join(size.to_string());
+    async fn sizes_near_the_chunk_boundary_are_read_completely() {
+        let dir = tempfile::tempdir().unwrap();
+        for size in [
+            0,
+            1,
+            READ_CHUNK_BYTES - 1,
+            READ_CHUNK_BYTES,
+            READ_CHUNK_BYTES + 1,
+            2 * READ_CHUNK_BYTES,
+        ] {
+            let path = dir.path().join(size.to_string());
             std::fs::write(&path, vec![1; size]).unwrap();
             let mut source = LocalSource::open(path).await.unwrap();
-            assert_eq!(rest(&mut source).await.unwrap(), size);
+            assert_eq!(read_remaining(&mut source).await.unwrap(), size);
         }
     }
 }

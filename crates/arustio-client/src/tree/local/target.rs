@@ -1,4 +1,5 @@
-//! A local file that is written.
+//! Writes local files, directories and symbolic links. A regular file appears atomically when it is
+//! complete.
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Write as _};
@@ -20,14 +21,15 @@ use super::{blocking, local_error};
 use crate::error::{FsError, Result};
 use crate::tree::place::TreeEntry;
 
-/// What a shell calls the standard output of a command.
+/// The path that refers to the process's standard output.
 const STANDARD_OUTPUT: &str = "/dev/stdout";
 
-/// So many bytes are in the page cache sooner than another thread is woken to put them there.
-const AT_ONCE: usize = 256 << 10;
+/// The largest write, in bytes, that is done on the calling task. Copying this much into the page
+/// cache is faster than waking a blocking thread.
+const MAX_INLINE_WRITE_BYTES: usize = 256 << 10;
 
-/// Makes a directory with everything above it.
-pub(in crate::tree) fn make_directory(path: &Path) -> Result<()> {
+/// Creates a local directory and any missing parents.
+pub(in crate::tree) fn create_directory(path: &Path) -> Result<()> {
     // `create_dir_all` recurses once per missing level.
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.is_dir();
     let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
@@ -47,72 +49,73 @@ pub(in crate::tree) fn make_directory(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Makes a symbolic link; what has the name, another link included, is replaced with `overwrite`.
-pub(in crate::tree) fn make_link(path: &Path, target: &str, overwrite: bool) -> Result<()> {
-    let failed = |error| local_error("link", path, &error);
+/// Creates a symbolic link at `path`. With `overwrite`, it atomically replaces an existing file or
+/// link.
+pub(in crate::tree) fn create_link(path: &Path, target: &str, overwrite: bool) -> Result<()> {
+    let to_error = |error| local_error("link", path, &error);
     if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
-        make_directory(parent)?;
+        create_directory(parent)?;
     }
     if !overwrite {
         return symlink(target, path).map_err(|error| match error.kind() {
-            io::ErrorKind::AlreadyExists => taken(path),
-            _ => failed(error),
+            io::ErrorKind::AlreadyExists => already_exists(path),
+            _ => to_error(error),
         });
     }
-    let (temporary, ()) = under_temporary_name(path, |name| symlink(target, name))?;
+    let (temporary, ()) = create_with_temporary_name(path, |name| symlink(target, name))?;
     fs::rename(&temporary, path).map_err(|error| {
-        // Best effort: the other error says more.
+        // The cleanup is best effort; the rename error is the one to report.
         let _ = fs::remove_file(&temporary);
-        failed(error)
+        to_error(error)
     })
 }
 
-fn taken(path: &Path) -> FsError {
+fn already_exists(path: &Path) -> FsError {
     let message = "the local file exists; use -f to replace it";
     FsError::new(ErrorKind::AlreadyExists, message)
         .during("write")
         .at_text(&path.to_string_lossy())
 }
 
-/// A local name that takes the bytes of a file.
+/// The local destination of a file copy.
 #[derive(Debug)]
 pub(in crate::tree) enum LocalTarget {
-    /// It appears when it is whole.
+    /// A regular file, which appears atomically when it is published.
     File {
         file: LocalFile,
-        /// The file that it replaces.
+        /// The metadata of the file that is being replaced, if any.
         replaced: Option<Box<Metadata>>,
     },
-    /// A pipe or a device, which stays what it is.
+    /// A pipe or a device, which is written in place.
     Stream { file: Arc<File>, path: PathBuf },
 }
 
 impl LocalTarget {
-    /// Looks at what stands there, and begins. A link is followed, unless links are kept: then it is
-    /// replaced as a file is.
-    pub(in crate::tree) fn create(path: &Path, overwrite: bool, links: bool) -> Result<Self> {
+    /// Opens `path` for writing, and creates missing parent directories. A symbolic link at `path`
+    /// is followed, unless `keep_links` is set, in which case it is replaced like a file.
+    pub(in crate::tree) fn create(path: &Path, overwrite: bool, keep_links: bool) -> Result<Self> {
         if path == Path::new(STANDARD_OUTPUT) {
             let output = io::stdout().as_fd().try_clone_to_owned();
             let output = output.map_err(|error| local_error("write", path, &error))?;
             return Ok(Self::stream(output.into(), path));
         }
-        let refuse = |kind, message: &str| {
+        let reject = |kind, message: &str| {
             let error = FsError::new(kind, message).during("write");
             Err(error.at_text(&path.to_string_lossy()))
         };
-        let found = match links {
+        let metadata = match keep_links {
             true => fs::symlink_metadata(path),
             false => fs::metadata(path),
         };
-        let found = match found {
-            Ok(found) => found,
+        let metadata = match metadata {
+            Ok(metadata) => metadata,
             Err(_) if path.is_symlink() => {
                 let message = "it is a link that leads nowhere; remove it first";
-                return refuse(ErrorKind::NotFound, message);
+                return reject(ErrorKind::NotFound, message);
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
-                    make_directory(parent)?;
+                    create_directory(parent)?;
                 }
                 return Ok(Self::File {
                     file: LocalFile::create(path)?,
@@ -121,29 +124,29 @@ impl LocalTarget {
             }
             Err(error) => return Err(local_error("write", path, &error)),
         };
-        if found.is_dir() {
+        if metadata.is_dir() {
             let message = "a local directory of this name is in the way";
-            return refuse(ErrorKind::IsADirectory, message);
+            return reject(ErrorKind::IsADirectory, message);
         }
-        if !found.is_file() && !found.is_symlink() {
+        if !metadata.is_file() && !metadata.is_symlink() {
             let file = File::options().write(true).open(path);
             let file = file.map_err(|error| local_error("write", path, &error))?;
             return Ok(Self::stream(file, path));
         }
         if !overwrite {
-            return Err(taken(path));
+            return Err(already_exists(path));
         }
-        if found.is_symlink() {
+        if metadata.is_symlink() {
             return Ok(Self::File {
                 file: LocalFile::create(path)?,
                 replaced: None,
             });
         }
-        // A link stays, and what it leads to is replaced.
+        // If `path` is a link, keep it and replace the file that it points to.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         Ok(Self::File {
             file: LocalFile::create(&path)?,
-            replaced: Some(Box::new(found)),
+            replaced: Some(Box::new(metadata)),
         })
     }
 
@@ -154,14 +157,14 @@ impl LocalTarget {
         }
     }
 
-    /// Appends.
-    pub(in crate::tree) async fn write(&mut self, piece: Bytes) -> Result<()> {
+    /// Appends `chunk` to the target.
+    pub(in crate::tree) async fn write(&mut self, chunk: Bytes) -> Result<()> {
         match self {
-            Self::File { file, .. } => file.write(piece).await,
+            Self::File { file, .. } => file.write(chunk).await,
             Self::Stream { file, path } => {
                 let (file, path) = (Arc::clone(file), path.clone());
                 let write = move || {
-                    let written = (&*file).write_all(&piece);
+                    let written = (&*file).write_all(&chunk);
                     written.map_err(|error| local_error("write", &path, &error))
                 };
                 blocking(write).await
@@ -169,39 +172,43 @@ impl LocalTarget {
         }
     }
 
-    /// Gives a new file the mode and the time of its source; one that is replaced keeps its mode and
-    /// its owner.
+    /// Renames a finished file to its final path, with the mtime of `source`. A new file also gets
+    /// the mode of `source`, while a replaced file keeps its mode and owner.
     pub(in crate::tree) fn publish(self, source: &TreeEntry) -> Result<()> {
         let Self::File { file, replaced } = self else {
             return Ok(());
         };
-        let mode = replaced.as_ref().map_or(source.mode, |found| found.mode());
+        let mode = replaced
+            .as_ref()
+            .map_or(source.mode, |metadata| metadata.mode());
         if let Some(replaced) = replaced {
-            // Only root may give files away; everybody else has replaced his own.
+            // Only root can give a file to another user. For other users the error is ignored, and
+            // they own the new file.
             let _ = fchown(&*file.file, Some(replaced.uid()), Some(replaced.gid()));
         }
         let changed = file
             .file
             .set_permissions(Permissions::from_mode(mode & 0o7777))
             .and_then(|()| file.file.set_modified(system_time(source.modified)));
-        changed.map_err(|error| file.failed(&error))?;
+        changed.map_err(|error| file.write_error(&error))?;
         file.publish()
     }
 }
 
 fn system_time(time: Timestamp) -> SystemTime {
-    let distance = Duration::from_millis(time.millis().unsigned_abs());
-    let found = match time.millis() < 0 {
-        true => SystemTime::UNIX_EPOCH.checked_sub(distance),
-        false => SystemTime::UNIX_EPOCH.checked_add(distance),
+    let offset = Duration::from_millis(time.millis().unsigned_abs());
+    let converted = match time.millis() < 0 {
+        true => SystemTime::UNIX_EPOCH.checked_sub(offset),
+        false => SystemTime::UNIX_EPOCH.checked_add(offset),
     };
-    found.unwrap_or(SystemTime::UNIX_EPOCH)
+    converted.unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
-/// A local file under its temporary name; dropped before it is published, it is removed.
+/// A local file that is written under a temporary name. It is deleted if it is dropped before it is
+/// published.
 ///
-/// That happens on the task that drops it, so that nothing stays although the process ends without
-/// waiting for the thread that writes.
+/// The deletion happens synchronously on drop, so no temporary file remains even if the process
+/// exits without waiting for the writing thread.
 #[derive(Debug)]
 pub struct LocalFile {
     file: Arc<File>,
@@ -216,7 +223,7 @@ impl LocalFile {
     pub fn create(target: &Path) -> Result<Self> {
         let mut options = File::options();
         options.write(true).create_new(true).mode(0o600);
-        let (temporary, file) = under_temporary_name(target, |name| options.open(name))?;
+        let (temporary, file) = create_with_temporary_name(target, |name| options.open(name))?;
         Ok(Self {
             file: Arc::new(file),
             temporary,
@@ -225,42 +232,49 @@ impl LocalFile {
         })
     }
 
-    /// Appends.
-    pub async fn write(&mut self, piece: Bytes) -> Result<()> {
-        if piece.len() <= AT_ONCE {
+    /// Appends `chunk` to the file.
+    ///
+    /// # Errors
+    /// Fails if the local write fails, for example with `NoSpace` if the disk is full.
+    pub async fn write(&mut self, chunk: Bytes) -> Result<()> {
+        if chunk.len() <= MAX_INLINE_WRITE_BYTES {
             return (&*self.file)
-                .write_all(&piece)
-                .map_err(|error| self.failed(&error));
+                .write_all(&chunk)
+                .map_err(|error| self.write_error(&error));
         }
-        self.on_disk(move |mut file| {
-            piece
+        self.run_blocking(move |mut file| {
+            chunk
                 .chunks(FILE_WRITE_BYTES)
                 .try_for_each(|slice| file.write_all(slice))
         })
         .await
     }
 
-    /// Gives it its name; a file that has the name is replaced.
+    /// Renames the file to its target path, replacing any existing file.
     fn publish(mut self) -> Result<()> {
         let renamed = fs::rename(&self.temporary, &self.target);
-        renamed.map_err(|error| self.failed(&error))?;
+        renamed.map_err(|error| self.write_error(&error))?;
         self.published = true;
         Ok(())
     }
 
-    /// Makes it durable and gives it its name, unless something has the name meanwhile.
+    /// Flushes the file to disk, renames it to its target path, and flushes the parent directory.
+    ///
+    /// # Errors
+    /// Returns `AlreadyExists` if the target path exists, or the error of the failed I/O operation.
     pub async fn publish_new(mut self) -> Result<()> {
-        self.on_disk(|file| file.sync_all()).await?;
+        self.run_blocking(|file| file.sync_all()).await?;
         let renamed = rename_new(&self.temporary, &self.target);
-        renamed.map_err(|error| self.failed(&error))?;
+        renamed.map_err(|error| self.write_error(&error))?;
         self.published = true;
-        let folder = self.target.parent();
-        let folder = folder.filter(|folder| !folder.as_os_str().is_empty());
-        let folder = folder.unwrap_or(Path::new(".")).to_owned();
-        self.on_disk(move |_| File::open(folder)?.sync_all()).await
+        let dir = self.target.parent();
+        let dir = dir.filter(|dir| !dir.as_os_str().is_empty());
+        let dir = dir.unwrap_or(Path::new(".")).to_owned();
+        self.run_blocking(move |_| File::open(dir)?.sync_all())
+            .await
     }
 
-    async fn on_disk(
+    async fn run_blocking(
         &self,
         work: impl FnOnce(&File) -> io::Result<()> + Send + 'static,
     ) -> Result<()> {
@@ -268,37 +282,39 @@ impl LocalFile {
         blocking(move || work(&file).map_err(|error| local_error("write", &target, &error))).await
     }
 
-    fn failed(&self, error: &io::Error) -> FsError {
+    fn write_error(&self, error: &io::Error) -> FsError {
         local_error("write", &self.target, error)
     }
 }
 
-/// Makes something beside its target, under a name that nothing has.
-fn under_temporary_name<T>(
+/// Calls `create` with temporary paths next to `target` until one is unused. Returns that path and
+/// the result of `create`.
+fn create_with_temporary_name<T>(
     target: &Path,
-    make: impl Fn(&Path) -> io::Result<T>,
+    create: impl Fn(&Path) -> io::Result<T>,
 ) -> Result<(PathBuf, T)> {
-    // Others have other process numbers, or another host; and a name that is taken is passed over.
+    // The process ID and this counter make collisions rare, except with other hosts. A name that
+    // exists is skipped.
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let name = target.file_name().unwrap_or_default().to_string_lossy();
-    // Long names would not fit with the mark, so only their head is kept.
+    // Truncate long names so that the suffix still fits.
     let head: String = name.chars().take(40).collect();
     loop {
-        let (process, mark) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let temporary = format!(".{head}.{process}-{mark}.arustio-part");
+        let (process, counter) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        let temporary = format!(".{head}.{process}-{counter}.arustio-part");
         let temporary = target.with_file_name(temporary);
-        match make(&temporary) {
-            Ok(made) => return Ok((temporary, made)),
+        match create(&temporary) {
+            Ok(created) => return Ok((temporary, created)),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(local_error("write", target, &error)),
         }
     }
 }
 
-/// Renames where nothing has the new name.
+/// Renames `from` to `to`, and fails with `AlreadyExists` if `to` exists.
 fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        // A file system that cannot refuse: what is there now is all that can be known.
+        // The file system does not support `RENAME_NOREPLACE`, so fall back to a non-atomic check.
         Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => match to.symlink_metadata() {
             Ok(_) => Err(io::ErrorKind::AlreadyExists.into()),
             Err(_) => fs::rename(from, to),
@@ -310,7 +326,7 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 impl Drop for LocalFile {
     fn drop(&mut self) {
         if !self.published {
-            // Best effort: there is nobody left to tell.
+            // Best effort: `drop` cannot report an error.
             let _ = fs::remove_file(&self.temporary);
         }
     }
@@ -321,8 +337,8 @@ mod tests {
     use super::*;
     use crate::tree::place::TreeKind;
 
-    fn names(folder: &Path) -> usize {
-        fs::read_dir(folder).unwrap().count()
+    fn entry_count(dir: &Path) -> usize {
+        fs::read_dir(dir).unwrap().count()
     }
 
     fn source(mode: u32) -> TreeEntry {
@@ -339,54 +355,54 @@ mod tests {
         }
     }
 
-    async fn half(target: &Path) -> LocalFile {
+    async fn partial_file(target: &Path) -> LocalFile {
         let mut local = LocalFile::create(target).unwrap();
         local.write(Bytes::from_static(b"half")).await.unwrap();
         local
     }
 
     #[tokio::test]
-    async fn an_unfinished_file_leaves_nothing_behind() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("f");
-        drop(half(&target).await);
-        assert_eq!(names(folder.path()), 0);
+    async fn unpublished_file_is_removed_on_drop() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("f");
+        drop(partial_file(&target).await);
+        assert_eq!(entry_count(dir.path()), 0);
 
-        let mut local = half(&target).await;
+        let mut local = partial_file(&target).await;
         local.write(Bytes::from_static(b" and half")).await.unwrap();
         local.publish().unwrap();
         assert_eq!(fs::read(&target).unwrap(), b"half and half");
-        assert_eq!(names(folder.path()), 1);
+        assert_eq!(entry_count(dir.path()), 1);
     }
 
     #[tokio::test]
-    async fn a_new_file_never_replaces_another_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("f");
-        let (first, second) = (half(&target).await, half(&target).await);
+    async fn publish_new_never_replaces_an_existing_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("f");
+        let (first, second) = (partial_file(&target).await, partial_file(&target).await);
         first.publish_new().await.unwrap();
         let error = second.publish_new().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::AlreadyExists);
-        assert_eq!(names(folder.path()), 1);
+        assert_eq!(entry_count(dir.path()), 1);
     }
 
     #[tokio::test]
-    async fn a_new_file_takes_mode_and_time_and_a_replaced_one_keeps_its_mode() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("f");
+    async fn new_file_gets_source_mode_and_mtime_and_replaced_file_keeps_mode() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("f");
         let write = async |path: &Path, mode| {
             let mut local = LocalTarget::create(path, true, false).unwrap();
             local.write(Bytes::from_static(b"bytes")).await.unwrap();
             local.publish(&source(mode)).unwrap();
         };
         write(&target, 0o600).await;
-        let found = fs::metadata(&target).unwrap();
-        assert_eq!(found.mode() & 0o7777, 0o600);
+        let metadata = fs::metadata(&target).unwrap();
+        assert_eq!(metadata.mode() & 0o7777, 0o600);
         assert_eq!(
-            (found.mtime(), found.mtime_nsec()),
+            (metadata.mtime(), metadata.mtime_nsec()),
             (1_000_000, 123_000_000)
         );
-        let link = folder.path().join("link");
+        let link = dir.path().join("link");
         symlink("f", &link).unwrap();
         write(&link, 0o755).await;
         assert!(link.is_symlink(), "the link stays");
@@ -395,10 +411,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_temporary_file_is_private_until_it_is_published() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = folder.path().join("f");
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("f");
         let mode = || {
-            let entry = fs::read_dir(folder.path()).unwrap().next().unwrap();
+            let entry = fs::read_dir(dir.path()).unwrap().next().unwrap();
             entry.unwrap().metadata().unwrap().mode() & 0o7777
         };
         let mut local = LocalTarget::create(&target, false, false).unwrap();
@@ -409,7 +425,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_device_is_written_into_and_stays() {
+    async fn device_is_written_in_place_and_not_replaced() {
         let null = Path::new("/dev/null");
         let mut local = LocalTarget::create(null, true, false).unwrap();
         local.write(Bytes::from_static(b"bytes")).await.unwrap();

@@ -1,8 +1,9 @@
-//! Everything below a local directory, in the order that both sides of a copy have.
+//! Walks a local directory tree in the same order as a recursive listing of the namespace.
 //!
-//! Links are kept, or followed; then one that leads back is an error. What cannot be seen is named, and the walk
-//! goes on behind it. Of a directory some names are held at a time ([`SmallestItems`]), so that neither the width
-//! of a tree nor its depth is a matter of memory.
+//! Symbolic links are either returned or followed; if they are followed, a link cycle is an error.
+//! An entry that cannot be read yields an error and the walk continues. Only a bounded batch of
+//! names per directory is buffered ([`SmallestItems`]), so wide and deep trees do not exhaust
+//! memory.
 
 use std::ffi::OsStr;
 use std::fs::{Metadata, read_dir};
@@ -20,37 +21,38 @@ use crate::error::{FsError, Result};
 use crate::tree::pattern::Filter;
 use crate::tree::place::{Scope, TreeEntry, TreeKind};
 
-/// A walk under way.
+/// A depth-first iterator over the entries below a local directory.
 #[derive(Debug)]
 pub(super) struct LocalWalk {
     top: PathBuf,
     scope: Scope,
     filter: Filter,
-    /// Directories that are being walked, the innermost last.
-    open: Vec<OpenFolder>,
-    /// Names of all of them that are held.
-    least: fn(usize) -> SmallestItems<Box<OsStr>>,
+    /// The stack of directories being walked, with the innermost last.
+    open: Vec<OpenDir>,
+    /// Creates the buffer for a directory's next batch of names, given the number of names that are
+    /// already buffered in all open directories.
+    new_batch: fn(usize) -> SmallestItems<Box<OsStr>>,
 }
 
 /// A directory that is being walked.
 #[derive(Debug)]
-struct OpenFolder {
+struct OpenDir {
     path: PathBuf,
-    /// Device and inode, by which a link that leads back is recognised.
+    /// The device and inode numbers, which are used to detect link cycles.
     id: Option<(u64, u64)>,
-    /// The mount that it is on.
+    /// The ID of the operating system mount that contains the directory.
     mount: Option<u64>,
-    /// The next names, in reverse order.
+    /// The current batch of names, in reverse order so that `pop` returns the next one.
     names: Vec<Box<OsStr>>,
-    rest: Rest,
+    unread: Unread,
 }
 
-/// What of a directory is still to be read.
+/// The part of a directory that has not been read yet.
 #[derive(Debug)]
-enum Rest {
+enum Unread {
     All,
-    /// Names behind this one.
-    Behind(Box<OsStr>),
+    /// The names that sort after this one.
+    After(Box<OsStr>),
     Nothing,
 }
 
@@ -59,11 +61,11 @@ impl LocalWalk {
         let id = std::fs::metadata(&top).ok().as_ref().map(id);
         let mount = mount_id(CWD, &top, AtFlags::empty()).ok();
         Self {
-            open: vec![OpenFolder::new(top.clone(), id, mount)],
+            open: vec![OpenDir::new(top.clone(), id, mount)],
             top,
             scope,
             filter: Filter::default(),
-            least: SmallestItems::for_nested_directory,
+            new_batch: SmallestItems::for_nested_directory,
         }
     }
 
@@ -76,26 +78,27 @@ impl LocalWalk {
     fn is_excluded(&self, path: &Path) -> bool {
         let relative = path.strip_prefix(&self.top).unwrap_or(path);
         let relative = relative.to_string_lossy();
-        let is_file = || std::fs::symlink_metadata(path).is_ok_and(|found| found.is_file());
-        !self.filter.takes(&relative) && (self.filter.prunes(&relative) || is_file())
+        let is_file = || std::fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file());
+        !self.filter.selects(&relative) && (self.filter.prunes(&relative) || is_file())
     }
 
-    /// What stands under a name; a directory is gone into next.
-    fn look(&mut self, path: PathBuf) -> Result<TreeEntry> {
-        let failed = |error: io::Error| local_error("copy", &path, &error);
-        let mut found = std::fs::symlink_metadata(&path).map_err(failed)?;
+    /// Returns the entry at `path`. If it is a directory to descend into, also pushes it onto the
+    /// stack.
+    fn visit(&mut self, path: PathBuf) -> Result<TreeEntry> {
+        let to_error = |error: io::Error| local_error("copy", &path, &error);
+        let mut metadata = std::fs::symlink_metadata(&path).map_err(to_error)?;
         let relative = path.strip_prefix(&self.top).unwrap_or(&path);
         let relative = relative.to_str().ok_or_else(|| not_utf8(&path))?;
-        let follows = found.is_symlink() && self.scope == Scope::All;
+        let follows = metadata.is_symlink() && self.scope == Scope::All;
         if follows {
-            found = std::fs::metadata(&path).map_err(failed)?;
+            metadata = std::fs::metadata(&path).map_err(to_error)?;
         }
-        let mut entry = TreeEntry::local(relative.to_owned(), &found);
+        let mut entry = TreeEntry::from_metadata(relative.to_owned(), &metadata);
         entry.followed_link = follows;
-        if found.is_symlink() {
+        if metadata.is_symlink() {
             entry.target = Some(link_target(&path)?);
         }
-        let refuse = |kind, message: String| {
+        let reject = |kind, message: String| {
             let error = FsError::new(kind, message).during("copy");
             Err(error.at_text(&path.to_string_lossy()))
         };
@@ -106,27 +109,27 @@ impl LocalWalk {
             } else {
                 AtFlags::SYMLINK_NOFOLLOW
             };
-            mount = Some(mount_id(CWD, &path, flags).map_err(failed)?);
+            mount = Some(mount_id(CWD, &path, flags).map_err(to_error)?);
             entry.mount_point = self.open.last().is_some_and(|parent| parent.mount != mount);
         }
         let leaves_scope = entry.mount_point && self.scope == Scope::SameMount;
         match entry.kind {
             TreeKind::File => {}
             TreeKind::Directory if leaves_scope || self.filter.prunes(&entry.path) => {}
-            TreeKind::Stream if !self.filter.takes(&entry.path) => {}
+            TreeKind::Stream if !self.filter.selects(&entry.path) => {}
             TreeKind::Stream => {
                 let message = "it is a pipe, a socket or a device; exclude it from a mirror, or copy it \
                                by itself to read from it";
-                return refuse(ErrorKind::Unsupported, message.to_owned());
+                return reject(ErrorKind::Unsupported, message.to_owned());
             }
             TreeKind::Directory => {
-                let id = Some(id(&found));
-                if let Some(above) = self.open.iter().find(|open| open.id == id) {
-                    let above = above.path.display();
-                    let message = format!("the link leads back to {above}, which it is in");
-                    return refuse(ErrorKind::InvalidArgument, message);
+                let id = Some(id(&metadata));
+                if let Some(ancestor) = self.open.iter().find(|open| open.id == id) {
+                    let ancestor = ancestor.path.display();
+                    let message = format!("the link leads back to {ancestor}, which it is in");
+                    return reject(ErrorKind::InvalidArgument, message);
                 }
-                self.open.push(OpenFolder::new(path, id, mount));
+                self.open.push(OpenDir::new(path, id, mount));
             }
         }
         Ok(entry)
@@ -138,28 +141,28 @@ impl Iterator for LocalWalk {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let held = self.open.iter().map(|open| open.names.len()).sum();
-            let folder = self.open.last_mut()?;
-            if let Some(name) = folder.names.pop() {
-                let path = folder.path.join(&*name);
-                match self.look(path.clone()) {
+            let buffered = self.open.iter().map(|open| open.names.len()).sum();
+            let dir = self.open.last_mut()?;
+            if let Some(name) = dir.names.pop() {
+                let path = dir.path.join(&*name);
+                match self.visit(path.clone()) {
                     Err(_) if self.is_excluded(&path) => continue,
                     entry => return Some(entry),
                 }
             }
-            let read = match &folder.rest {
-                Rest::Nothing => {
+            let read = match &dir.unread {
+                Unread::Nothing => {
                     self.open.pop();
                     continue;
                 }
-                Rest::All => folder.read(None, (self.least)(held)),
-                Rest::Behind(last) => folder.read(Some(last), (self.least)(held)),
+                Unread::All => dir.read(None, (self.new_batch)(buffered)),
+                Unread::After(last) => dir.read(Some(last), (self.new_batch)(buffered)),
             };
             match read {
-                Ok((names, rest)) => (folder.names, folder.rest) = (names, rest),
+                Ok((names, unread)) => (dir.names, dir.unread) = (names, unread),
                 Err(error) => {
-                    let error = local_error("copy", &folder.path, &error);
-                    folder.rest = Rest::Nothing;
+                    let error = local_error("copy", &dir.path, &error);
+                    dir.unread = Unread::Nothing;
                     return Some(Err(error));
                 }
             }
@@ -167,37 +170,38 @@ impl Iterator for LocalWalk {
     }
 }
 
-impl OpenFolder {
+impl OpenDir {
     fn new(path: PathBuf, id: Option<(u64, u64)>, mount: Option<u64>) -> Self {
         Self {
             path,
             id,
             mount,
             names: Vec::new(),
-            rest: Rest::All,
+            unread: Unread::All,
         }
     }
 
-    /// The next names, and what is left then.
+    /// Reads the next batch of names that sort after `after`. Returns them in reverse order, along
+    /// with the part of the directory that remains unread.
     fn read(
         &self,
-        behind: Option<&OsStr>,
-        mut least: SmallestItems<Box<OsStr>>,
-    ) -> io::Result<(Vec<Box<OsStr>>, Rest)> {
+        after: Option<&OsStr>,
+        mut batch: SmallestItems<Box<OsStr>>,
+    ) -> io::Result<(Vec<Box<OsStr>>, Unread)> {
         for entry in read_dir(&self.path)? {
             let name = entry?.file_name();
-            if behind.is_none_or(|behind| *name > *behind) {
-                least.push(name.into());
+            if after.is_none_or(|after| *name > *after) {
+                batch.push(name.into());
             }
         }
-        let (names, all) = least.into_stack();
-        let last = names.first().filter(|_| !all).cloned();
-        Ok((names, last.map_or(Rest::Nothing, Rest::Behind)))
+        let (names, is_complete) = batch.into_stack();
+        let last = names.first().filter(|_| !is_complete).cloned();
+        Ok((names, last.map_or(Unread::Nothing, Unread::After)))
     }
 }
 
-fn id(found: &Metadata) -> (u64, u64) {
-    (found.dev(), found.ino())
+fn id(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
 }
 
 #[cfg(test)]
@@ -206,7 +210,7 @@ mod tests {
 
     use super::*;
 
-    fn make(top: &Path, names: &[&str]) {
+    fn create_files(top: &Path, names: &[&str]) {
         for name in names {
             std::fs::create_dir_all(top.join(name).parent().unwrap()).unwrap();
             std::fs::write(top.join(name), name).unwrap();
@@ -214,18 +218,18 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_names_what_it_cannot_take_and_goes_on() {
-        let folder = tempfile::tempdir().unwrap();
-        let top = folder.path();
-        make(top, &["a/x", "a.b", "a/deep/er/y"]);
+    fn walk_reports_unreadable_entries_and_continues() {
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path();
+        create_files(top, &["a/x", "a.b", "a/deep/er/y"]);
         symlink("nowhere", top.join("dangling")).unwrap();
         symlink("..", top.join("a/up")).unwrap();
         symlink("a.b", top.join("link")).unwrap();
-        let (mut seen, mut failed) = (Vec::new(), Vec::new());
+        let (mut seen, mut errors) = (Vec::new(), Vec::new());
         for entry in LocalWalk::new(top.to_owned(), Scope::All) {
             match entry {
                 Ok(entry) => seen.push((entry.path, entry.kind == TreeKind::Directory)),
-                Err(error) => failed.push((error.kind(), error.to_string())),
+                Err(error) => errors.push((error.kind(), error.to_string())),
             }
         }
         let expected = [
@@ -238,11 +242,11 @@ mod tests {
             ("link", false),
         ];
         assert_eq!(seen, expected.map(|(path, dir)| (path.to_owned(), dir)));
-        assert_eq!(failed.len(), 2, "{failed:?}");
-        assert_eq!(failed[0].0, ErrorKind::InvalidArgument);
-        assert!(failed[0].1.contains("a/up"), "{failed:?}");
-        assert_eq!(failed[1].0, ErrorKind::NotFound);
-        assert!(failed[1].1.contains("dangling"), "{failed:?}");
+        assert_eq!(errors.len(), 2, "{errors:?}");
+        assert_eq!(errors[0].0, ErrorKind::InvalidArgument);
+        assert!(errors[0].1.contains("a/up"), "{errors:?}");
+        assert_eq!(errors[1].0, ErrorKind::NotFound);
+        assert!(errors[1].1.contains("dangling"), "{errors:?}");
         let kept = LocalWalk::new(top.to_owned(), Scope::NoLinks).map(Result::unwrap);
         let links = kept.filter_map(|entry| Some((entry.path, entry.target?)));
         let expected = [("a/up", ".."), ("dangling", "nowhere"), ("link", "a.b")];
@@ -254,20 +258,20 @@ mod tests {
     }
 
     #[test]
-    fn a_wide_directory_is_walked_some_names_at_a_time() {
-        let folder = tempfile::tempdir().unwrap();
+    fn wide_directory_is_walked_in_batches() {
+        let dir = tempfile::tempdir().unwrap();
         let names: Vec<String> = (0..60).map(|n| format!("{}/{n}", n % 7)).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        make(folder.path(), &names);
+        create_files(dir.path(), &names);
         let paths = |walk: LocalWalk| {
             let entries = walk.map(|entry| entry.unwrap().path);
             entries.collect::<Vec<_>>()
         };
-        let whole = paths(LocalWalk::new(folder.path().to_owned(), Scope::All));
-        assert_eq!(whole.len(), 67);
-        assert!(whole.is_sorted());
-        let mut some = LocalWalk::new(folder.path().to_owned(), Scope::All);
-        some.least = |_| SmallestItems::with_capacity(2);
-        assert_eq!(paths(some), whole);
+        let expected_paths = paths(LocalWalk::new(dir.path().to_owned(), Scope::All));
+        assert_eq!(expected_paths.len(), 67);
+        assert!(expected_paths.is_sorted());
+        let mut batched = LocalWalk::new(dir.path().to_owned(), Scope::All);
+        batched.new_batch = |_| SmallestItems::with_capacity(2);
+        assert_eq!(paths(batched), expected_paths);
     }
 }

@@ -1,39 +1,41 @@
-//! A long list of names of a tree, in few bytes.
+//! A compact list of the relative paths in a tree.
 //!
-//! Names come in the order of a walk, so that each has its beginning in common with the one before, and
-//! only its end is kept. The list has a bound: whoever fills it does the rest another time.
+//! Paths are added in walk order, so each shares a prefix with the previous one and only the
+//! remaining suffix is stored (prefix compression). The list has a size limit. Paths beyond it are
+//! only counted, and have to be handled by a later run.
 
 use super::place::{TreeKind, is_below};
 
-/// Bytes of a list; names of usual lengths take 10 to 40.
-const MOST: usize = 64 << 20;
+/// The maximum encoded size of a list, in bytes. A typical path takes 10 to 40 bytes.
+const MAX_LIST_BYTES: usize = 64 << 20;
 
-/// Names in the order of a walk.
+/// A prefix-compressed list of relative paths in walk order, with a size limit.
 #[derive(Debug)]
 pub(super) struct NameList {
-    /// Of each name: the length of what it has in common with the one before, the rest, and a zero.
+    /// The encoded paths. Each is the length of the prefix shared with the previous path
+    /// (little-endian `u16`), the remaining bytes, and a NUL byte.
     bytes: Vec<u8>,
-    most: usize,
-    /// A directory has a slash at its end.
+    max_bytes: usize,
+    /// The most recently added path, with a trailing slash if it is a directory.
     last: Vec<u8>,
     count: u64,
-    left_out: u64,
+    omitted: u64,
 }
 
 impl Default for NameList {
     fn default() -> Self {
         Self {
             bytes: Vec::new(),
-            most: MOST,
+            max_bytes: MAX_LIST_BYTES,
             last: Vec::new(),
             count: 0,
-            left_out: 0,
+            omitted: 0,
         }
     }
 }
 
 impl NameList {
-    /// Adds a name, or counts it where the list is full.
+    /// Appends a path, or counts it as omitted if the list is full.
     pub(super) fn push(&mut self, name: &str, kind: TreeKind) {
         let end: &[u8] = match kind {
             TreeKind::Directory => b"/",
@@ -44,8 +46,8 @@ impl NameList {
         let common = pairs.take_while(|(one, other)| one == other).count();
         let common = u16::try_from(common).unwrap_or(u16::MAX);
         let rest = &name[common.into()..];
-        if self.bytes.len() + rest.len() + 3 > self.most {
-            self.left_out += 1;
+        if self.bytes.len() + rest.len() + 3 > self.max_bytes {
+            self.omitted += 1;
             return;
         }
         self.bytes.extend_from_slice(&common.to_le_bytes());
@@ -55,22 +57,22 @@ impl NameList {
         self.last = name;
     }
 
-    /// Whether a name lies in the directory that was added last.
-    pub(super) fn is_in_last(&self, name: &str) -> bool {
+    /// Returns whether the most recently added entry is a directory that contains `name`.
+    pub(super) fn is_in_last_directory(&self, name: &str) -> bool {
         self.last.ends_with(b"/") && name.as_bytes().starts_with(&self.last)
     }
 
-    /// All names that were to be added.
+    /// Returns the number of paths that were pushed, including omitted ones.
     pub(super) fn count(&self) -> u64 {
-        self.count + self.left_out
+        self.count + self.omitted
     }
 
-    /// Names for which there was no room.
-    pub(super) fn left_out(&self) -> u64 {
-        self.left_out
+    /// Returns the number of paths that were omitted because the list was full.
+    pub(super) fn omitted(&self) -> u64 {
+        self.omitted
     }
 
-    /// The names, in order.
+    /// Returns the stored paths and their kinds, in insertion order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (String, TreeKind)> {
         let (mut bytes, mut name) = (self.bytes.as_slice(), Vec::new());
         std::iter::from_fn(move || {
@@ -87,7 +89,7 @@ impl NameList {
         })
     }
 
-    /// The directories, each behind those that are in it.
+    /// Returns the stored directories in post-order: each comes after its subdirectories.
     pub(super) fn directories(&self) -> impl Iterator<Item = String> {
         let all = self.iter();
         let directories = all.filter(|(_, kind)| *kind == TreeKind::Directory);
@@ -109,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_back_as_they_were_and_take_few_bytes() {
+    fn names_round_trip_and_are_stored_compactly() {
         let names = [
             ("a", TreeKind::Directory),
             ("a/b", TreeKind::Directory),
@@ -125,7 +127,7 @@ mod tests {
         assert_eq!(all, names.map(|(name, kind)| (name.to_owned(), kind)));
         let directories: Vec<_> = list.directories().collect();
         assert_eq!(directories, ["a/b", "a/c", "a", "d"]);
-        assert!(list.is_in_last("d/x") && !list.is_in_last("dx"));
+        assert!(list.is_in_last_directory("d/x") && !list.is_in_last_directory("dx"));
 
         let mut list = NameList::default();
         let name = |n| format!("year=2026/month=12/part-{n:08}.parquet");
@@ -135,15 +137,15 @@ mod tests {
     }
 
     #[test]
-    fn a_full_list_counts_what_it_leaves_out() {
+    fn full_list_counts_omitted_names() {
         let mut list = NameList {
-            most: 20,
+            max_bytes: 20,
             ..NameList::default()
         };
         for name in ["one", "two", "three", "four", "five"] {
             list.push(name, TreeKind::File);
         }
-        assert_eq!((list.count(), list.left_out()), (5, 2));
+        assert_eq!((list.count(), list.omitted()), (5, 2));
         let kept: Vec<_> = list.iter().map(|(name, _)| name).collect();
         assert_eq!(kept, ["one", "two", "three"]);
     }
