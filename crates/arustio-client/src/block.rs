@@ -1,10 +1,11 @@
-//! Block nodes, as readers and writers need them.
+//! The client side of the block node protocol.
 //!
-//! A cached block is immutable and checksummed, and a node owns nothing: whatever goes
-//! wrong here costs time and never a byte. [`BlockClient`] is the seam:
-//! [`FramedBlocks`] reaches nodes over sockets, and [`LocalBlocks`] reads the blocks of a node on
-//! this host without any. [`lease`] is what readers of the same cold bytes and their node say to
-//! one another. Which node is asked, and what it is sent, is decided in `cache`.
+//! Cached blocks are immutable and checksummed, and a block node never holds the only copy, so a
+//! failure here costs time but never data. [`BlockClient`] is the interface. [`FramedBlocks`]
+//! implements it over sockets, and [`LocalBlocks`] reads blocks directly from the file descriptors
+//! of a node on this host. The `lease` module defines the fill lease messages with which readers
+//! coordinate after a cache miss. The `cache` module decides which node to contact and which blocks
+//! to send to it.
 
 pub mod framed;
 pub mod lease;
@@ -23,163 +24,184 @@ use bytes::Bytes;
 
 pub use arustio_types::{BlockExtent, BlockSelector};
 pub use framed::FramedBlocks;
-pub use lease::{Alone, BlockLease, BlockOffer, BlockWant, LeaseWord};
+pub use lease::{
+    BlockLease, CacheBypassReason, LeaseAction, ReadOrLeaseRequest, ReadOrLeaseResponse,
+};
 pub use local::LocalBlocks;
 
-/// Connections to block nodes.
+/// Sends requests to block nodes.
 ///
 /// # Contract
 ///
-/// *Bytes* returned by [`read`](Self::read) that came through a socket have been compared
-/// with their checksum; what did not match is [`NodeError::Corrupt`], never returned.
-/// [`LocalBlocks`] reads what a node on this host has verified, and compares nothing.
+/// *Checksums.* Bytes that [`read`](Self::read) receives over a socket are verified against their
+/// checksum. On a mismatch the call fails with [`NodeError::Corrupt`] and the bytes are never
+/// returned. [`LocalBlocks`] reads data that a node on this host has already verified, and does not
+/// verify it again.
 ///
-/// *Deadlines* are kept: a call returns when its deadline is over. *Dropping a future*
-/// is safe. *Retries* are the caller's business: it has the under file system to go to.
+/// *Timeouts.* Every call returns when its timeout expires. *Cancellation.* Dropping a future is
+/// safe. *Retries* are left to the caller, which can fall back to the store.
 #[async_trait]
 pub trait BlockClient: Send + Sync + fmt::Debug {
-    /// The parts of a block's range that a node has; none is a miss.
+    /// Reads the parts of the requested block range that `node` has cached. An empty result is a
+    /// cache miss.
     async fn read(
         &self,
         node: &NodeInfo,
         request: BlockRead,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Vec<BlockPart>, NodeError>;
 
-    /// The same, and every byte is compared with its checksum, whatever way it comes.
+    /// Reads like [`read`](Self::read), but always verifies the checksums, even if the node is on
+    /// this host.
     async fn read_checked(
         &self,
         node: &NodeInfo,
         request: BlockRead,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<Vec<BlockPart>, NodeError> {
-        self.read(node, request, deadline).await
+        self.read(node, request, timeout).await
     }
 
-    /// As [`read`](Self::read), each part handed to `sink` when it is there: its bytes can be
-    /// used, and let go of, while others are on their way. The number of bytes that were
-    /// handed over. Those that were handed over before an error are as good as any; some may
-    /// come twice.
+    /// Reads like [`read`](Self::read), but passes each part to `sink` as it arrives, so that the
+    /// caller can use and free it while other parts are in flight.
+    ///
+    /// Returns the number of bytes passed to `sink`. Parts delivered before an error are valid. A
+    /// part may be delivered twice.
     async fn read_into(
         &self,
         node: &NodeInfo,
         request: BlockRead,
-        deadline: Duration,
+        timeout: Duration,
         sink: PartSink,
     ) -> Result<u64, NodeError> {
-        let parts = self.read(node, request, deadline).await?;
-        Ok(parts.into_iter().map(|part| hand_over(&sink, part)).sum())
+        let parts = self.read(node, request, timeout).await?;
+        Ok(parts
+            .into_iter()
+            .map(|part| send_to_sink(&sink, part))
+            .sum())
     }
 
-    /// Gives bytes of a block to a node.
+    /// Sends bytes of a block to `node` to be cached.
     async fn write(
         &self,
         node: &NodeInfo,
         request: NodeWrite,
-        deadline: Duration,
-    ) -> Result<BlockStored, NodeError>;
+        timeout: Duration,
+    ) -> Result<BlockWriteResult, NodeError>;
 
-    /// Bytes that a node has of each of these runs of blocks. One of an earlier release can
-    /// only count from the first block on, and has none of the other runs by its word. Where
-    /// something is expected of the blocks the node is told, and heeds it as it can.
-    async fn cached(
+    /// Returns the number of bytes that `node` has cached for each of `extents`, and passes it the
+    /// eviction hint, if any, which it follows on a best-effort basis.
+    ///
+    /// A node of an earlier release can only count from block 0, so an extent that starts at
+    /// another block is reported as 0 bytes.
+    async fn cached_bytes(
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
-        regard: Option<EvictionHint>,
-        deadline: Duration,
+        hint: Option<EvictionHint>,
+        timeout: Duration,
     ) -> Result<Vec<u64>, NodeError>;
 
-    /// Makes a node forget; the number of blocks that went.
+    /// Removes the selected blocks from the cache of `node`. Returns the number of blocks removed.
     async fn remove(
         &self,
         node: &NodeInfo,
         selector: BlockSelector,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<u64, NodeError>;
 
-    /// The parts of a block's range that a node has, and what the caller is to bring of the
-    /// rest. Where others bring all of it the node waits for them, at most as long as the
-    /// request says. A client that knows no leases sends its callers away, as this one does.
+    /// Returns the parts of the requested range that `node` has cached, and fill leases on the
+    /// missing bytes that the caller should fetch from the store.
     ///
-    /// Whoever is given a lease brings its bytes with [`fill`](Self::fill), or ends it. A
-    /// lease that nobody was told of, since the future was dropped, ends by itself.
-    async fn want(
+    /// If other clients are already fetching the whole range, the node waits for their data for up
+    /// to [`ReadOrLeaseRequest::wait`]. The default implementation does not support leases and
+    /// tells the caller to bypass the cache.
+    ///
+    /// A caller that receives a lease must either send its bytes with [`fill`](Self::fill) or end
+    /// the lease. If the future is dropped, any lease that was already granted expires by itself.
+    async fn read_or_lease(
         &self,
         _node: &NodeInfo,
-        _request: BlockWant,
-        _deadline: Duration,
-    ) -> Result<BlockOffer, NodeError> {
-        Ok(BlockOffer::alone(Alone::Unsupported))
+        _request: ReadOrLeaseRequest,
+        _timeout: Duration,
+    ) -> Result<ReadOrLeaseResponse, NodeError> {
+        Ok(ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported))
     }
 
-    /// Gives bytes of a block to a node under a lease; without any where there are none.
+    /// Sends bytes of a block to `node` under a fill lease. The default implementation ignores the
+    /// lease and does a plain write.
     async fn fill(
         &self,
         node: &NodeInfo,
         _lease: u64,
         request: NodeWrite,
-        deadline: Duration,
-    ) -> Result<BlockFilled, NodeError> {
-        let stored = self.write(node, request, deadline).await?;
-        Ok(BlockFilled {
-            stored,
-            awaited: false,
+        timeout: Duration,
+    ) -> Result<BlockFillResult, NodeError> {
+        let stored = self.write(node, request, timeout).await?;
+        Ok(BlockFillResult {
+            write_result: stored,
+            has_waiters: false,
         })
     }
 
-    /// Renews or ends a lease. False: it was lost before.
-    async fn lease(
+    /// Renews or ends a fill lease. Returns `false` if the lease had already been lost.
+    async fn update_lease(
         &self,
         _node: &NodeInfo,
         _lease: u64,
-        _word: LeaseWord,
-        _deadline: Duration,
+        _action: LeaseAction,
+        _timeout: Duration,
     ) -> Result<bool, NodeError> {
         Ok(false)
     }
 
-    /// A whole block as part of a file, from a node on this host; `None` where it has not
-    /// all of it. A client that takes no descriptors refuses, as this one does.
-    async fn borrow(
+    /// Requests a file descriptor for a complete block from a node on this host. Returns `None` if
+    /// the node does not have the complete block.
+    ///
+    /// The default implementation does not support descriptor passing and fails with
+    /// [`NodeError::Rejected`].
+    async fn open_shared_file(
         &self,
         node: &NodeInfo,
         _key: BlockKey,
-        _deadline: Duration,
-    ) -> Result<Option<BlockLoan>, NodeError> {
-        Err(NodeError::Refused {
+        _timeout: Duration,
+    ) -> Result<Option<SharedBlockFile>, NodeError> {
+        Err(NodeError::Rejected {
             address: node.address.clone(),
             cause: "no descriptors are passed this way".to_owned(),
         })
     }
 }
 
-/// Takes parts of a block. It is called by whoever receives them, and must not wait.
+/// A callback that receives the parts of a block as they arrive. It runs on the task that receives
+/// them, so it must not block.
 pub type PartSink = Arc<dyn Fn(BlockPart) + Send + Sync>;
 
-/// Hands over a part; the number of its bytes.
-pub(crate) fn hand_over(sink: &PartSink, part: BlockPart) -> u64 {
+/// Passes `part` to `sink` and returns its length in bytes.
+pub(crate) fn send_to_sink(sink: &PartSink, part: BlockPart) -> u64 {
     let length = part.bytes.len() as u64;
     sink(part);
     length
 }
 
-/// A whole block as part of a file, for reading. The node keeps it until this is dropped;
-/// its bytes stay readable for as long as the file is open.
-pub struct BlockLoan {
-    /// The file. Its cursor is nobody's.
+/// A complete block that a node on this host shares as a range of a read-only file.
+///
+/// The node retains the block until this value is dropped. The bytes stay readable for as long as
+/// the file is open.
+pub struct SharedBlockFile {
+    /// The file that contains the block. Its cursor is shared, so use positional reads.
     pub file: File,
-    /// Where in the file the block begins.
+    /// The byte offset of the block in the file.
     pub offset: u64,
-    /// Bytes in the block.
+    /// The length of the block in bytes.
     pub length: u64,
-    /// CRC32C that the block had when it arrived at the node.
+    /// The CRC32C that the block had when it arrived at the node.
     pub checksum: Checksum,
-    /// Given back when this is dropped.
-    pub(crate) hold: Box<dyn Send + Sync>,
+    /// Releases the block at the node when dropped.
+    pub(crate) release_guard: Box<dyn Send + Sync>,
 }
 
-impl fmt::Debug for BlockLoan {
+impl fmt::Debug for SharedBlockFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("BlockLoan")
             .field("offset", &self.offset)
@@ -188,115 +210,120 @@ impl fmt::Debug for BlockLoan {
     }
 }
 
-/// What to read of a block.
+/// A request to read a byte range of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockRead {
-    /// Which block.
+    /// The block to read.
     pub key: BlockKey,
-    /// Bytes of it, relative to its start.
+    /// The byte range to read, relative to the start of the block.
     pub range: Range<u64>,
-    /// Epoch of the view by which the node was chosen.
+    /// The epoch of the cluster view from which the node was selected.
     pub epoch: u64,
-    /// Reads of one lane are best answered one after the other: who reads in sequence uses
-    /// the first bytes first. `None`: whatever is quickest.
+    /// Groups the reads of one sequential stream. Reads with the same lane should be served in
+    /// order, because the reader consumes the first bytes first. `None` means that order does not
+    /// matter.
     pub lane: Option<u32>,
 }
 
-/// Bytes of a block. A run that was asked for may come as several that adjoin.
+/// A contiguous byte range read from a block. A requested range may arrive as several adjacent
+/// parts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockPart {
-    /// Relative to the block's start.
+    /// The byte offset of the data, relative to the start of the block.
     pub offset: u64,
-    /// The bytes, already compared with their checksum.
+    /// The data, already verified against its checksum.
     pub bytes: Bytes,
 }
 
-/// Bytes for a node to keep.
+/// A request to cache a byte range of a block on a node.
 #[derive(Debug, Clone)]
 pub struct NodeWrite {
-    /// Which block.
+    /// The block that the data belongs to.
     pub key: BlockKey,
-    /// The mount, so that an unmount can forget.
+    /// The mount that the block belongs to, so that unmounting can remove its blocks.
     pub mount: MountId,
-    /// Bytes in this block of its content.
+    /// The total length of the block in bytes. The last block of a file may be shorter than the
+    /// block size.
     pub block_length: u64,
-    /// Where the bytes begin, relative to the block's start.
+    /// The byte offset of the data, relative to the start of the block.
     pub offset: u64,
-    /// The bytes, in order.
+    /// The data, as consecutive buffers.
     pub pieces: Vec<Bytes>,
-    /// Of all pieces together, computed when they arrived from where they are true.
+    /// The checksum of all `pieces` concatenated, computed when they were received from their
+    /// authoritative source.
     pub checksum: Checksum,
-    /// Somebody counts on the block ([`EvictionHint::Wanted`]).
+    /// Whether to send the eviction hint [`EvictionHint::Wanted`], which asks the node to retain
+    /// the block.
     pub wanted: bool,
 }
 
 impl NodeWrite {
-    /// The number of bytes.
+    /// Returns the total length of the data in bytes.
     pub fn len(&self) -> u64 {
         self.pieces.iter().map(|piece| piece.len() as u64).sum()
     }
 
-    /// Whether there are none.
+    /// Returns whether the write contains no data.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-/// What a node did with bytes.
+/// A block node's response to a write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BlockStored {
-    /// It keeps them.
+pub enum BlockWriteResult {
+    /// The node cached the data.
     Stored,
-    /// It had them.
+    /// The node already had the data.
     AlreadyPresent,
-    /// It does not want them now, and why.
+    /// The node declined to cache the data for now, for the given reason.
     Rejected(String),
-    /// They came under a lease that was lost, and were not kept.
-    Late,
+    /// The data was sent under a fill lease that had been lost, and was not cached.
+    LeaseLost,
 }
 
-/// What a node did with bytes under a lease.
+/// A block node's response to a write under a fill lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BlockFilled {
-    /// With the bytes.
-    pub stored: BlockStored,
-    /// Others wait for more of the block.
-    pub awaited: bool,
+pub struct BlockFillResult {
+    /// Whether the node cached the data.
+    pub write_result: BlockWriteResult,
+    /// Whether other readers are waiting for more data of this block.
+    pub has_waiters: bool,
 }
 
-/// A node that could not help.
+/// An error from a request to a block node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
-    /// It cannot be reached.
+    /// The client could not connect to the node, or lost the connection.
     #[error("the block node at {address} cannot be reached: {cause}")]
     Unreachable {
-        /// Where it was expected.
+        /// The address of the node.
         address: String,
-        /// What happened.
+        /// Why the node could not be reached.
         cause: String,
     },
-    /// It did not answer in time.
+    /// The node did not respond before the timeout.
     #[error("the block node at {address} did not answer within {after:?}")]
     Timeout {
-        /// Where.
+        /// The address of the node.
         address: String,
-        /// How long was waited.
+        /// The timeout that expired.
         after: Duration,
     },
-    /// What it sent does not match its checksum.
+    /// The node sent data that does not match its checksum.
     #[error("the block node at {address} sent bytes of {key} that do not match their checksum")]
     Corrupt {
-        /// Where.
+        /// The address of the node.
         address: String,
-        /// Of which block.
+        /// The block whose data is corrupt.
         key: BlockKey,
     },
-    /// It refused, or its answer cannot be used.
+    /// The node rejected the request or sent an invalid response.
     #[error("the block node at {address} refused: {cause}")]
-    Refused {
-        /// Where.
+    Rejected {
+        /// The address of the node.
         address: String,
-        /// What it said.
+        /// The node's error message, or what was wrong with its response.
         cause: String,
     },
 }
@@ -304,7 +331,7 @@ pub enum NodeError {
 impl arustio_types::Classify for NodeError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Unreachable { .. } | Self::Refused { .. } => ErrorKind::Unavailable,
+            Self::Unreachable { .. } | Self::Rejected { .. } => ErrorKind::Unavailable,
             Self::Timeout { .. } => ErrorKind::Timeout,
             Self::Corrupt { .. } => ErrorKind::Corrupt,
         }

@@ -15,8 +15,8 @@ use arustio_ufs::registry::{Environment, UfsRegistry};
 use arustio_ufs::uri::UfsUri;
 use tokio::sync::Semaphore;
 
-use crate::block::framed::hand_in;
-use crate::block::local::running_system;
+use crate::block::framed::fd_passing;
+use crate::block::local::boot_id;
 use crate::block::{BlockClient, FramedBlocks, LocalBlocks};
 use crate::cache::BlockCache;
 use crate::commands::CommandRunner;
@@ -184,7 +184,7 @@ impl Builder {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         };
         let variables = std::env::vars_os().filter_map(to_utf8);
-        self.system_id = running_system();
+        self.system_id = boot_id();
         self.environment(Environment::from_vars(variables))
     }
 
@@ -295,7 +295,7 @@ impl Builder {
             cache: Arc::clone(&cache),
             tasks: tasks.clone(),
             config: config.read.clone(),
-            misses: 0.into(),
+            consecutive_misses: 0.into(),
         };
         let write = WritePath {
             namespace: Arc::clone(&namespace),
@@ -327,15 +327,17 @@ fn default_block_client(
 ) -> Arc<dyn BlockClient> {
     let buffers = BufferPool::default();
     let framed = FramedBlocks::new(cluster)
-        .reporting(epoch)
-        .showing(config.token_file.clone())
-        .receiving_into(buffers.clone());
+        .with_epoch_tracker(epoch)
+        .with_token_file(config.token_file.clone())
+        .with_buffer_pool(buffers.clone());
     let local = config.local.enabled && config.read.verify != Verify::Always;
     match system_id.filter(|_| local) {
         Some(system_id) => {
-            let framed = match hand_in::is_limited() {
+            let framed = match fd_passing::has_cgroup_memory_limit() {
                 true => framed,
-                false => framed.handing_in(system_id.clone(), hand_in::WORTH_IT),
+                false => {
+                    framed.with_fd_passing(system_id.clone(), fd_passing::MIN_FD_PASSING_BYTES)
+                }
             };
             let framed = Box::new(framed);
             Arc::new(LocalBlocks::new(framed, system_id, &config.local, buffers))

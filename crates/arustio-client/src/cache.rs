@@ -1,8 +1,10 @@
-//! The shared cache, as readers and writers use it: which node is asked, and what it is sent.
+//! The client's interface to the shared block cache: which node serves a block, and how blocks get
+//! there.
 //!
-//! [`BlockCache`] holds no bytes. It picks a node for each block ([`selection`]), asks a second one
-//! where the first is late ([`hedge`]), and sends in the background what others will want
-//! ([`fill`]). Whatever fails here costs time and never a byte: the object store has them all (R4).
+//! [`BlockCache`] holds no data itself. It selects a node for each block ([`selection`]), sends a
+//! hedged read if that node is slow ([`hedge`]), and fills the cache in the background for other
+//! readers ([`fill`]). A failure here costs time but never data, because reads can always fall back
+//! to the store (R4).
 
 pub(crate) mod fill;
 pub(crate) mod fill_demand;
@@ -27,23 +29,26 @@ use fill::Filler;
 use hedge::Hedges;
 use selection::NodeSelector;
 
-/// How many times as long as for a read a node is waited for that removes thousands of files.
-const WHOLE_MOUNT: u32 = 10;
+/// The multiple of `read.node_timeout` allowed for removing all blocks of a mount, for which a node
+/// may delete thousands of files.
+const MOUNT_REMOVAL_TIMEOUT_FACTOR: u32 = 10;
 
-/// The block nodes of a cluster together.
+/// The cache formed by all block nodes of a cluster.
 #[derive(Debug)]
 pub(crate) struct BlockCache {
     pub(crate) nodes: Arc<dyn BlockClient>,
     pub(crate) selection: Arc<NodeSelector>,
     pub(crate) hedges: Hedges,
     pub(crate) filler: Filler,
-    /// For everything that the readers of a client read ahead. What is used up is not waited for:
-    /// reading ahead stops, and only the range that a reader needs next is fetched beyond it, so
-    /// that readers that wait for each other never wait for ever.
-    pub(crate) budget: Budget,
+    /// Limits the bytes that all readers of this client may prefetch (read-ahead).
+    ///
+    /// Readers never wait for this budget. When it is exhausted, prefetching stops, and only the
+    /// range that a reader needs next is fetched over the limit. Readers that depend on each other
+    /// therefore cannot deadlock.
+    pub(crate) prefetch_budget: Budget,
     metadata: Arc<dyn MetadataClient>,
     config: ReadConfig,
-    lanes: AtomicU32,
+    next_lane: AtomicU32,
 }
 
 impl BlockCache {
@@ -66,37 +71,43 @@ impl BlockCache {
             selection,
             hedges: Hedges::new(config.hedge),
             filler,
-            budget: Budget::new(config.buffer.get()),
+            prefetch_budget: Budget::new(config.buffer.get()),
             metadata,
             config: config.clone(),
-            lanes: AtomicU32::new(0),
+            next_lane: AtomicU32::new(0),
         }
     }
 
-    /// The block nodes, possibly a few seconds old: correctness never depends on it.
+    /// Returns the cluster view, which lists the block nodes. It may be a few seconds old;
+    /// correctness never depends on it.
     pub(crate) async fn view(&self) -> Result<Arc<ClusterView>> {
         self.metadata.cluster_view().await
     }
 
-    /// The number by which nodes tell the streams of one connection apart: streams take turns.
+    /// Returns a lane number for a new stream. Nodes use it to distinguish the streams that share a
+    /// connection and to serve them in rotation.
     pub(crate) fn next_lane(&self) -> u32 {
-        self.lanes.fetch_add(1, Ordering::Relaxed)
+        self.next_lane.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A file was removed or replaced, so its cached blocks are in the way.
-    pub(crate) fn retire(&self, file: &FileStatus) {
+    /// Hints to the nodes that `file` was removed or replaced, so that they evict its blocks first.
+    pub(crate) fn mark_obsolete(&self, file: &FileStatus) {
         let content = file.content_id();
-        self.filler.retire(
+        self.filler.mark_obsolete(
             content.map(|content| BlockExtent::for_content(content, file.block_size, file.size)),
         );
     }
 
-    /// Makes every node forget; the number of nodes that could not be asked.
+    /// Removes the selected blocks from every node. Returns the number of nodes on which the
+    /// request failed.
     pub(crate) async fn remove(&self, selector: BlockSelector) -> u64 {
-        let deadline = match selector {
-            BlockSelector::Mount(_) => self.config.node_timeout.saturating_mul(WHOLE_MOUNT),
+        let timeout = match selector {
+            BlockSelector::Mount(_) => self
+                .config
+                .node_timeout
+                .saturating_mul(MOUNT_REMOVAL_TIMEOUT_FACTOR),
             _ => self.config.node_timeout,
         };
-        self.filler.remove(selector, deadline).await
+        self.filler.remove(selector, timeout).await
     }
 }

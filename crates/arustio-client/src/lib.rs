@@ -28,6 +28,7 @@
 #![deny(unsafe_code)]
 
 pub mod admin;
+pub mod bandwidth_limiter;
 pub mod block;
 mod budget;
 pub mod builder;
@@ -44,7 +45,6 @@ pub mod mount_table;
 mod mounts;
 mod namespace;
 pub mod net;
-pub mod pace;
 pub mod read;
 mod store_retry;
 mod tasks;

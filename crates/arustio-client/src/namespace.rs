@@ -335,7 +335,9 @@ impl NamespaceOps {
             moved = self.move_once(from, to, &options).await;
         }
         let moved = moved?;
-        replaced.iter().for_each(|file| self.cache.retire(file));
+        replaced
+            .iter()
+            .for_each(|file| self.cache.mark_obsolete(file));
         Ok(moved)
     }
 
@@ -443,7 +445,7 @@ impl NamespaceOps {
             let _ = self.known_now(path, &[], true).await;
         }
         settled.and(named.map_err(FsError::after_change_applied))?;
-        file.iter().for_each(|file| self.cache.retire(file));
+        file.iter().for_each(|file| self.cache.mark_obsolete(file));
         Ok(summary)
     }
 

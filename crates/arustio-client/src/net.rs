@@ -1,11 +1,10 @@
-//! Connections to and between our own servers.
+//! TCP and gRPC connections to and between Arustio servers.
 //!
-//! One thing differs from the library's default: a peer on this machine is spoken to with
-//! the cubic congestion control, from both ends. A machine's default may be BBR, which
-//! paces, and pacing halves the rate of loopback. It is not a setting: where it cannot be
-//! set nothing is lost.
+//! Unlike the library default, both ends of a loopback connection use CUBIC congestion control. The
+//! system default may be BBR, whose pacing halves loopback throughput. This is not configurable,
+//! and a failure to set it is harmless.
 //!
-//! And a server on this machine is shown its [token](crate::token) with every request.
+//! Every request to a server on this machine carries that server's [token](crate::token).
 
 mod corked;
 
@@ -28,7 +27,8 @@ use tower::Service;
 use crate::token::Token;
 use corked::Corked;
 
-/// A connection of gRPC to one of our servers.
+/// A gRPC channel to an Arustio server. If the server is on this machine, each request carries its
+/// access token.
 #[derive(Debug, Clone)]
 pub struct Channel {
     inner: transport::Channel,
@@ -46,8 +46,8 @@ impl Channel {
     }
 }
 
-fn token_of(endpoint: &Endpoint, named: Option<&Path>) -> Option<Arc<Token>> {
-    Token::of(endpoint.uri().authority()?.as_str(), named)
+fn token_for(endpoint: &Endpoint, token_file: Option<&Path>) -> Option<Arc<Token>> {
+    Token::for_address(endpoint.uri().authority()?.as_str(), token_file)
 }
 
 impl Service<Request<Body>> for Channel {
@@ -67,22 +67,23 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-/// A connection that is made when it is first used, and again after it was lost.
+/// Returns a channel that connects on first use and reconnects after the connection is lost.
+/// `token_file` overrides the default location of the server's token.
 pub fn channel(endpoint: &Endpoint, token_file: Option<&Path>) -> Channel {
-    let token = token_of(endpoint, token_file);
+    let token = token_for(endpoint, token_file);
     let connector = token.clone();
     let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
     let inner = endpoint.connect_with_connector_lazy(connector);
     Channel { inner, token }
 }
 
-/// A connection that is made now, within the time that the endpoint gives it.
+/// Connects to `endpoint` immediately, within the endpoint's connect timeout.
 ///
 /// # Errors
 ///
-/// Why it could not be made; nothing was sent.
-pub async fn channel_now(endpoint: &Endpoint) -> Result<Channel, Error> {
-    let token = token_of(endpoint, None);
+/// Fails if the connection cannot be established. No request has been sent in that case.
+pub async fn connect_channel(endpoint: &Endpoint) -> Result<Channel, Error> {
+    let token = token_for(endpoint, None);
     let connector = token.clone();
     let connector = tower::service_fn(move |uri| connect_uri(uri, connector.clone()));
     let inner = endpoint.connect_with_connector(connector).await?;
@@ -106,12 +107,12 @@ pub fn is_connect_error(status: &tonic::Status) -> bool {
     false
 }
 
-/// Speaks to a peer on this machine with the cubic congestion control; other peers are
-/// left with the machine's default.
+/// Enables CUBIC congestion control on `stream` if its peer is a loopback address. Other
+/// connections keep the system default.
 pub fn use_cubic_on_loopback(stream: &TcpStream) {
     let peer = stream.peer_addr();
     if peer.is_ok_and(|peer| peer.ip().to_canonical().is_loopback()) {
-        // Where it is not to be had the machine's default will do.
+        // If CUBIC is unavailable, the system default is good enough.
         let _ = rustix::net::sockopt::set_tcp_congestion(stream, "cubic");
     }
 }
@@ -120,27 +121,29 @@ async fn connect_uri(
     uri: Uri,
     token: Option<Arc<Token>>,
 ) -> io::Result<TokioIo<impl AsyncRead + AsyncWrite>> {
-    let authority = uri.authority().ok_or_else(missing)?;
+    let authority = uri.authority().ok_or_else(missing_address_error)?;
     let stream = connect(authority.as_str()).await?;
-    // Nothing is inspected: the closure goes with the stream, and the token learns of its end.
+    // The closure inspects nothing. It only ties `connected` to the stream's lifetime, so that the
+    // token can detect when the connection closes.
     let connected = token.map(|token| token.connected());
     let stream = InspectReader::new(stream, move |_| _ = &connected);
     Ok(TokioIo::new(Corked::new(stream)))
 }
 
-fn missing() -> io::Error {
+fn missing_address_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "an address is missing")
 }
 
-/// A connection to `host:port` that sends small messages at once.
+/// Opens a TCP connection to `host:port`, with `TCP_NODELAY` set.
 pub(crate) async fn connect(address: &str) -> io::Result<TcpStream> {
-    let (host, port) = address.rsplit_once(':').ok_or_else(missing)?;
+    let (host, port) = address.rsplit_once(':').ok_or_else(missing_address_error)?;
     let host = host.trim_start_matches('[').trim_end_matches(']');
-    let port: u16 = port.parse().map_err(|_| missing())?;
-    // A name that is not found is a host that is not reached: nothing was sent.
-    let found = tokio::net::lookup_host((host, port)).await;
-    let found = found.map_err(|error| io::Error::new(io::ErrorKind::HostUnreachable, error))?;
-    let stream = TcpStream::connect(found.collect::<Vec<_>>().as_slice()).await?;
+    let port: u16 = port.parse().map_err(|_| missing_address_error())?;
+    // Report a DNS failure as an unreachable host, because nothing was sent.
+    let addresses = tokio::net::lookup_host((host, port)).await;
+    let addresses =
+        addresses.map_err(|error| io::Error::new(io::ErrorKind::HostUnreachable, error))?;
+    let stream = TcpStream::connect(addresses.collect::<Vec<_>>().as_slice()).await?;
     stream.set_nodelay(true)?;
     use_cubic_on_loopback(&stream);
     Ok(stream)
@@ -154,22 +157,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_peer_on_this_machine_is_spoken_to_with_cubic() {
+    async fn loopback_connections_use_cubic_congestion_control() {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             let Ok(listener) = TcpListener::bind(address).await else {
-                // A machine without IPv6.
+                // This machine has no IPv6.
                 continue;
             };
             if set_tcp_congestion(&listener, "cubic").is_err() {
-                // Not to be had here: nothing is asked of the machine's default.
+                // CUBIC is unavailable on this machine, so there is nothing to test.
                 return;
             }
-            // Every kernel has this one, and lets everybody use it.
+            // Reno is available in every kernel and to all users.
             set_tcp_congestion(&listener, "reno").unwrap();
             let address = listener.local_addr().unwrap().to_string();
-            let (made, accepted) = tokio::join!(connect(&address), listener.accept());
-            let (made, (accepted, _)) = (made.unwrap(), accepted.unwrap());
-            assert_eq!(tcp_congestion(&made).unwrap(), "cubic");
+            let (client, accepted) = tokio::join!(connect(&address), listener.accept());
+            let (client, (accepted, _)) = (client.unwrap(), accepted.unwrap());
+            assert_eq!(tcp_congestion(&client).unwrap(), "cubic");
             assert_eq!(tcp_congestion(&accepted).unwrap(), "reno");
             use_cubic_on_loopback(&accepted);
             assert_eq!(tcp_congestion(&accepted).unwrap(), "cubic");

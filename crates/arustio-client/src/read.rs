@@ -1,14 +1,20 @@
-//! Reading: plan, cache, store, fill.
+//! The read path: plans ranges, reads from the cache, falls back to the store on a cache miss, and
+//! fills the cache.
 //!
-//! A handle is pinned to one content at one version (`pin`); whatever served a part,
-//! the bytes are of that content or the call fails (R1). `plan` is the arithmetic of
-//! ranges, `fetch` asks nodes and the store for one range, `cold` shares what is cold with
-//! other readers, `stream` keeps several such ranges in flight, `reader` is the handle,
-//! [`sequential`] dresses it as `AsyncRead` and `AsyncSeek`. `load` brings files to the block nodes
-//! for readers that come later.
+//! A handle is pinned to one version of one content (`open_content`). Whichever source serves a
+//! range, the bytes belong to that content or the call fails (R1).
+//!
+//! - `plan`: range arithmetic.
+//! - `fetch`: reads one range from the nodes or the store.
+//! - `fallback`: tries other nodes or the store if a block's owner is slow or misses.
+//! - `cold`: handles a cache miss, sharing one store request among concurrent readers.
+//! - `stream`: prefetches several ranges and delivers them in order.
+//! - `reader`: the file handle.
+//! - [`sequential`]: adapts a handle to `AsyncRead` and `AsyncSeek`.
+//! - `load`: loads files into the cache ahead of their readers.
 
 pub(crate) mod cold;
-mod elsewhere;
+mod fallback;
 pub(crate) mod fetch;
 mod fill_coalescer;
 pub(crate) mod load;
@@ -27,7 +33,7 @@ use crate::mounts::MountTable;
 use crate::namespace::NamespaceOps;
 use crate::tasks::ClientTasks;
 
-/// Opens files, and brings their bytes from block nodes or from their store.
+/// Opens files and reads their data from block nodes or from the store.
 #[derive(Debug)]
 pub(crate) struct ReadPath {
     pub(crate) namespace: Arc<NamespaceOps>,
@@ -35,6 +41,6 @@ pub(crate) struct ReadPath {
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) tasks: ClientTasks,
     pub(crate) config: ReadConfig,
-    /// Blocks that were asked for in vain since a node last had anything.
-    pub(crate) misses: AtomicU64,
+    /// The number of block cache misses since the last cache hit.
+    pub(crate) consecutive_misses: AtomicU64,
 }

@@ -1,11 +1,12 @@
-//! The token that a server on this machine asks its callers for.
+//! Finds the access token that a server on this machine requires from its callers.
 //!
-//! Whoever reaches a port of loopback is not yet somebody who may use it: every user of the machine
-//! does. So a server writes a token into a file that only its user can read, named after its
-//! address, and whoever shows the token may call. Nobody configures that: the file is found here.
+//! Every local user can connect to a loopback port, so a connection alone does not authorize a
+//! caller. A server therefore writes a token to a file that only its user can read, named after its
+//! listen address, and accepts callers that present the token. This module finds that file without
+//! any configuration.
 //!
-//! Each start of a server makes another token, so what a file said is believed for as long as the
-//! connection lasts. A token is shown to this machine only.
+//! A server generates a new token each time it starts, so a token is cached only for the lifetime
+//! of a connection. Tokens are only sent to loopback addresses.
 
 use std::env;
 use std::fs::{self, Metadata};
@@ -18,118 +19,123 @@ use std::sync::{Arc, LazyLock, Weak};
 use http::HeaderValue;
 use parking_lot::Mutex;
 
-/// Where a server that runs as a service keeps its token, for a group.
-pub const SHARED: &str = "/run/arustio";
+/// The directory in which a server that runs as a system service stores its group-readable token.
+pub const SHARED_TOKEN_DIR: &str = "/run/arustio";
 
-/// What a longer file is not: a token.
-const LONGEST: u64 = 1024;
-/// How the header `authorization` begins.
+/// The maximum size of a token file. Larger files are ignored.
+const MAX_TOKEN_FILE_BYTES: u64 = 1024;
+/// The prefix of the `authorization` header's value.
 const BEARER: &[u8] = b"Bearer ";
 
-/// Folders of this user that may hold tokens, the best first.
+/// Returns the current user's directories that may hold token files, in order of preference.
 ///
-/// They are the same whether or not the variables of a session are there: a job of cron finds the
-/// server that was started at a desk.
-pub fn own_folders() -> &'static [PathBuf] {
-    static FOLDERS: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
-        let user = rustix::process::geteuid().as_raw();
-        let session = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-        let session = session.filter(|folder| folder.is_absolute());
-        let usual = PathBuf::from(format!("/run/user/{user}"));
-        let mut folders: Vec<PathBuf> = session.into_iter().chain([usual]).collect();
-        folders.dedup();
-        for folder in &mut folders {
-            folder.push("arustio");
+/// The result does not depend on a login session's environment variables being set, so a cron job
+/// finds a server that was started interactively.
+pub fn user_token_dirs() -> &'static [PathBuf] {
+    static DIRS: LazyLock<Vec<PathBuf>> = LazyLock::new(|| {
+        let uid = rustix::process::geteuid().as_raw();
+        let runtime_dir = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
+        let runtime_dir = runtime_dir.filter(|dir| dir.is_absolute());
+        let default_dir = PathBuf::from(format!("/run/user/{uid}"));
+        let mut dirs: Vec<PathBuf> = runtime_dir.into_iter().chain([default_dir]).collect();
+        dirs.dedup();
+        for dir in &mut dirs {
+            dir.push("arustio");
         }
-        folders.push(format!("/tmp/arustio-{user}").into());
-        folders
+        dirs.push(format!("/tmp/arustio-{uid}").into());
+        dirs
     });
-    &FOLDERS
+    &DIRS
 }
 
-/// Refuses a folder into which another user can lay files. In `/tmp` he may have made it himself.
+/// Checks that no other user can create files in `dir`. Under `/tmp`, another user may have created
+/// the directory.
 ///
 /// # Errors
 ///
-/// It is no folder, or not this user's alone to write.
-pub fn check_folder(folder: &Path) -> io::Result<()> {
-    let found = fs::symlink_metadata(folder)?;
-    let own = found.uid() == rustix::process::geteuid().as_raw();
-    if found.is_dir() && own && found.mode() & 0o022 == 0 {
+/// Fails if `dir` is not a directory, is owned by another user, or is writable by its group or by
+/// others.
+pub fn check_token_dir(dir: &Path) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(dir)?;
+    let is_owner = metadata.uid() == rustix::process::geteuid().as_raw();
+    if metadata.is_dir() && is_owner && metadata.mode() & 0o022 == 0 {
         return Ok(());
     }
     Err(io::Error::other("others can write there"))
 }
 
-/// The file with the token of the server that listens here.
+/// Returns the name of the token file of the server that listens at `address`.
 pub fn file_name(address: SocketAddr) -> String {
     format!("{address}.token")
 }
 
-/// The token of one server.
+/// Locates and caches the access token of one local server.
 #[derive(Debug)]
 pub(crate) struct Token {
-    files: Vec<PathBuf>,
-    /// The file that the user has named instead of those.
-    named: Option<PathBuf>,
-    shown: Mutex<Shown>,
+    candidate_files: Vec<PathBuf>,
+    /// The token file that the user specified, which overrides `candidate_files`.
+    explicit_file: Option<PathBuf>,
+    cached: Mutex<CachedToken>,
 }
 
-/// What a connection is shown, which is with one start of the server.
+/// The token cached for one connection. A connection never outlives a server restart, so the token
+/// stays valid.
 #[derive(Debug, Default)]
-struct Shown {
+struct CachedToken {
     connection: Weak<()>,
     header: Option<HeaderValue>,
 }
 
-/// Tells a file from the one that took its place.
+/// Distinguishes a file from its replacement, and orders files by modification time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Version {
-    changed: (i64, i64),
+struct FileVersion {
+    mtime: (i64, i64),
     inode: u64,
 }
 
 impl Token {
-    /// `None` for a server on another machine.
-    pub(crate) fn of(address: &str, named: Option<&Path>) -> Option<Arc<Self>> {
-        let shared = PathBuf::from(SHARED);
-        let folders = own_folders().iter().chain([&shared]);
-        let found = Self::within(folders, address)?;
-        let named = named.map(Path::to_owned);
-        Some(Arc::new(Self { named, ..found }))
+    /// Returns the token source for the server at `address`, or `None` if that is not a loopback
+    /// address.
+    pub(crate) fn for_address(address: &str, explicit_file: Option<&Path>) -> Option<Arc<Self>> {
+        let shared = PathBuf::from(SHARED_TOKEN_DIR);
+        let dirs = user_token_dirs().iter().chain([&shared]);
+        let token = Self::in_dirs(dirs, address)?;
+        let explicit_file = explicit_file.map(Path::to_owned);
+        Some(Arc::new(Self {
+            explicit_file,
+            ..token
+        }))
     }
 
-    fn within<'a>(
-        folders: impl Iterator<Item = &'a PathBuf> + Clone,
-        address: &str,
-    ) -> Option<Self> {
-        let names: Vec<String> = on_this_machine(address).map(file_name).collect();
-        let files = |name| folders.clone().map(move |folder| folder.join(name));
+    fn in_dirs<'a>(dirs: impl Iterator<Item = &'a PathBuf> + Clone, address: &str) -> Option<Self> {
+        let names: Vec<String> = loopback_addresses(address).map(file_name).collect();
+        let files = |name| dirs.clone().map(move |dir| dir.join(name));
         let files: Vec<PathBuf> = names.iter().flat_map(files).collect();
         (!files.is_empty()).then(|| Self {
-            files,
-            named: None,
-            shown: Mutex::default(),
+            candidate_files: files,
+            explicit_file: None,
+            cached: Mutex::default(),
         })
     }
 
-    /// The header `authorization` to show now; `None` where there is no token for this user, which
-    /// may be as it should be.
+    /// Returns the value for the `authorization` header, or `None` if this user has no token for
+    /// the server, which is not necessarily an error.
     pub(crate) fn header(&self) -> Option<HeaderValue> {
-        let mut shown = self.shown.lock();
-        if shown.connection.strong_count() == 0 {
+        let mut cached = self.cached.lock();
+        if cached.connection.strong_count() == 0 {
             return self.read();
         }
-        if shown.header.is_none() {
-            shown.header = self.read();
+        if cached.header.is_none() {
+            cached.header = self.read();
         }
-        shown.header.clone()
+        cached.header.clone()
     }
 
-    /// There is a new connection, for as long as what is returned is kept.
+    /// Records a new connection. The token is read again, and then cached until the returned guard
+    /// is dropped.
     pub(crate) fn connected(&self) -> Arc<()> {
         let connection = Arc::new(());
-        *self.shown.lock() = Shown {
+        *self.cached.lock() = CachedToken {
             connection: Arc::downgrade(&connection),
             header: None,
         };
@@ -137,9 +143,9 @@ impl Token {
     }
 
     fn read(&self) -> Option<HeaderValue> {
-        let file = self.named.as_ref().or_else(|| self.find())?;
-        let found = fs::metadata(file).ok()?;
-        if !found.is_file() || found.len() > LONGEST {
+        let file = self.explicit_file.as_ref().or_else(|| self.find())?;
+        let metadata = fs::metadata(file).ok()?;
+        if !metadata.is_file() || metadata.len() > MAX_TOKEN_FILE_BYTES {
             return None;
         }
         let text = fs::read(file).ok()?;
@@ -150,37 +156,42 @@ impl Token {
     }
 
     fn find(&self) -> Option<&PathBuf> {
-        let user = rustix::process::geteuid().as_raw();
-        // A server that was killed leaves its file, so the newest counts.
-        let found = self.files.iter().filter_map(|file| {
-            // What a stranger has laid there is his own, or a link to something of ours.
-            let found = fs::symlink_metadata(file).ok()?;
-            let trusted = found.is_file() && (found.uid() == user || file.starts_with(SHARED));
-            trusted.then(|| (Version::of(&found), file))
+        let uid = rustix::process::geteuid().as_raw();
+        // A server that was killed leaves its token file behind, so use the newest file.
+        let candidates = self.candidate_files.iter().filter_map(|file| {
+            // A file planted by another user is either owned by that user or a link to one of this
+            // user's files.
+            let metadata = fs::symlink_metadata(file).ok()?;
+            let trusted =
+                metadata.is_file() && (metadata.uid() == uid || file.starts_with(SHARED_TOKEN_DIR));
+            trusted.then(|| (FileVersion::of(&metadata), file))
         });
-        let (_, file) = found.max()?;
-        (file.starts_with(SHARED) || check_folder(file.parent()?).is_ok()).then_some(file)
+        let (_, file) = candidates.max()?;
+        (file.starts_with(SHARED_TOKEN_DIR) || check_token_dir(file.parent()?).is_ok())
+            .then_some(file)
     }
 }
 
-/// What a server at this address is shown without gRPC; empty where there is no token.
-pub(crate) fn bytes(address: &str, named: Option<&Path>) -> Vec<u8> {
-    let header = Token::of(address, named).and_then(|token| token.header());
+/// Returns the raw token for the server at `address`, for protocols other than gRPC. The result is
+/// empty if there is no token.
+pub(crate) fn bytes(address: &str, explicit_file: Option<&Path>) -> Vec<u8> {
+    let header = Token::for_address(address, explicit_file).and_then(|token| token.header());
     let header = header.as_ref().map_or(&[][..], HeaderValue::as_bytes);
     header.strip_prefix(BEARER).unwrap_or_default().to_vec()
 }
 
-impl Version {
+impl FileVersion {
     fn of(file: &Metadata) -> Self {
         Self {
-            changed: (file.mtime(), file.mtime_nsec()),
+            mtime: (file.mtime(), file.mtime_nsec()),
             inode: file.ino(),
         }
     }
 }
 
-/// Where a server may listen that is reached at `host:port` of this machine.
-fn on_this_machine(address: &str) -> impl Iterator<Item = SocketAddr> {
+/// Returns the loopback socket addresses that `address` (`host:port`) may refer to. The result is
+/// empty for any other host.
+fn loopback_addresses(address: &str) -> impl Iterator<Item = SocketAddr> {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let hosts = match host.parse::<IpAddr>() {
@@ -202,54 +213,63 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_shown_to_this_machine_only() {
-        let found = |address| on_this_machine(address).map(file_name).collect::<Vec<_>>();
+    fn token_is_only_sent_to_loopback_addresses() {
+        let found = |address| {
+            loopback_addresses(address)
+                .map(file_name)
+                .collect::<Vec<_>>()
+        };
         assert_eq!(found("127.0.0.1:7411"), ["127.0.0.1:7411.token"]);
         assert_eq!(found("[::1]:7411"), ["[::1]:7411.token"]);
         assert_eq!(found("[::ffff:127.0.0.1]:1"), ["127.0.0.1:1.token"]);
         assert_eq!(found("LocalHost:1"), ["127.0.0.1:1.token", "[::1]:1.token"]);
         for other in ["10.0.0.1:7411", "node1:7411", "127.0.0.1", "x", ""] {
             assert!(
-                Token::of(other, Some(Path::new("named"))).is_none(),
+                Token::for_address(other, Some(Path::new("named"))).is_none(),
                 "{other}"
             );
         }
     }
 
-    /// Whoever listens at an address is shown what lies there, so it must not be another secret of ours.
+    /// The token file's contents are sent to any process that listens at the address, so the file
+    /// must not be a link to another secret of this user.
     #[test]
-    fn what_a_stranger_could_have_laid_there_is_never_shown() {
+    fn file_that_another_user_could_have_planted_is_never_used() {
         let home = tempfile::tempdir().unwrap();
         let secret = home.path().join("secret");
         fs::write(&secret, "of another program").unwrap();
-        let folder = |name: &str, mode| {
-            let folder = home.path().join(name);
-            fs::create_dir(&folder).unwrap();
-            fs::set_permissions(&folder, fs::Permissions::from_mode(mode)).unwrap();
-            let token = Token::within([&folder].into_iter(), "127.0.0.1:7411").unwrap();
-            (folder.join("127.0.0.1:7411.token"), token)
+        let dir = |name: &str, mode| {
+            let dir = home.path().join(name);
+            fs::create_dir(&dir).unwrap();
+            fs::set_permissions(&dir, fs::Permissions::from_mode(mode)).unwrap();
+            let token = Token::in_dirs([&dir].into_iter(), "127.0.0.1:7411").unwrap();
+            (dir.join("127.0.0.1:7411.token"), token)
         };
-        let (file, token) = folder("own", 0o700);
+        let (file, token) = dir("own", 0o700);
         std::os::unix::fs::symlink(&secret, &file).unwrap();
         assert_eq!(token.read(), None);
-        let (file, token) = folder("open", 0o777);
+        let (file, token) = dir("open", 0o777);
         fs::hard_link(&secret, &file).unwrap();
         assert_eq!(token.read(), None);
     }
 
     #[test]
-    fn the_newest_token_counts_and_each_connection_has_its_own() {
+    fn newest_token_file_is_used_and_cached_per_connection() {
         let home = tempfile::tempdir().unwrap();
-        let folders = ["a", "b"].map(|name| home.path().join(name));
-        for folder in &folders {
-            fs::create_dir(folder).unwrap();
-            fs::set_permissions(folder, fs::Permissions::from_mode(0o700)).unwrap();
+        let dirs = ["a", "b"].map(|name| home.path().join(name));
+        for dir in &dirs {
+            fs::create_dir(dir).unwrap();
+            fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).unwrap();
         }
-        let token = Token::within(folders.iter(), "127.0.0.1:7411").unwrap();
-        let shown = || token.read().map(|shown| shown.as_bytes().to_vec());
-        assert_eq!(shown(), None);
-        let write = |folder: &PathBuf, text: &str, second: u64| {
-            let file = folder.join("127.0.0.1:7411.token");
+        let token = Token::in_dirs(dirs.iter(), "127.0.0.1:7411").unwrap();
+        let current_token = || {
+            token
+                .read()
+                .map(|current_token| current_token.as_bytes().to_vec())
+        };
+        assert_eq!(current_token(), None);
+        let write = |dir: &PathBuf, text: &str, second: u64| {
+            let file = dir.join("127.0.0.1:7411.token");
             fs::write(&file, text).unwrap();
             let when = std::time::UNIX_EPOCH + std::time::Duration::from_secs(second);
             fs::File::options()
@@ -258,22 +278,22 @@ mod tests {
                 .and_then(|file| file.set_modified(when))
                 .unwrap();
         };
-        write(&folders[0], "killed\n", 1);
-        assert_eq!(shown().unwrap(), b"Bearer killed");
-        write(&folders[1], "running\n", 2);
-        assert_eq!(shown().unwrap(), b"Bearer running");
-        write(&folders[0], "started again\n", 3);
-        assert_eq!(shown().unwrap(), b"Bearer started again");
+        write(&dirs[0], "killed\n", 1);
+        assert_eq!(current_token().unwrap(), b"Bearer killed");
+        write(&dirs[1], "running\n", 2);
+        assert_eq!(current_token().unwrap(), b"Bearer running");
+        write(&dirs[0], "started again\n", 3);
+        assert_eq!(current_token().unwrap(), b"Bearer started again");
         let connection = token.connected();
-        let header = || token.header().map(|shown| shown.as_bytes().to_vec());
+        let header = || token.header().map(|header| header.as_bytes().to_vec());
         assert_eq!(header().unwrap(), b"Bearer started again");
-        write(&folders[1], "of the next start\n", 4);
+        write(&dirs[1], "of the next start\n", 4);
         assert_eq!(header().unwrap(), b"Bearer started again");
         drop(connection);
         assert_eq!(header().unwrap(), b"Bearer of the next start");
-        write(&folders[0], &"x".repeat(5000), 5);
-        assert_eq!(shown(), None);
-        write(&folders[0], "no\nheader", 6);
-        assert_eq!(shown(), None);
+        write(&dirs[0], &"x".repeat(5000), 5);
+        assert_eq!(current_token(), None);
+        write(&dirs[0], "no\nheader", 6);
+        assert_eq!(current_token(), None);
     }
 }

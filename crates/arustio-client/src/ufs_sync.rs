@@ -441,7 +441,7 @@ impl UfsSync {
                 report = self.merge(&look, range, entries).await?;
             }
             if let Some(file) = known.filter(|_| report.changed + report.removed > 0) {
-                self.cache.retire(file);
+                self.cache.mark_obsolete(file);
             }
             let was_directory = known.is_some_and(FileStatus::is_dir);
             if was_directory && report.removed > 0 && matches!(found, Found::File(..)) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use arustio_block::{
     BlockStore, Disks, FillCoordinator, MachineResources, MemoryTier, TieredStore,
 };
-use arustio_client::block::local::running_system;
+use arustio_client::block::local::boot_id;
 use arustio_meta::MetadataStore as _;
 use arustio_meta::error::StoreError;
 use arustio_proto::frame::io::BufferPool;
@@ -180,7 +180,7 @@ pub(crate) fn endpoints(
     let socket = unix.and_then(|unix| unix.path().to_str().map(str::to_owned));
     DataEndpoints {
         frames: Some(checked.advertised_frames(listening)),
-        host: socket.as_ref().and_then(|_| running_system()),
+        host: socket.as_ref().and_then(|_| boot_id()),
         socket,
     }
 }

@@ -204,7 +204,7 @@ async fn in_time<T>(
 /// A connection to another server, made now.
 pub(crate) async fn connect(address: &str) -> Result<Channel, Failure> {
     let endpoint = endpoint(address)?;
-    let connected = timeout(TIMEOUT, net::channel_now(&endpoint)).await;
+    let connected = timeout(TIMEOUT, net::connect_channel(&endpoint)).await;
     let unreachable = |why: &str| Failure::new(ErrorKind::Unavailable, why);
     match connected {
         Ok(Ok(channel)) => Ok(channel),

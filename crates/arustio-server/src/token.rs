@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::token::{SHARED, check_folder, file_name, own_folders};
+use arustio_client::token::{SHARED_TOKEN_DIR, check_token_dir, file_name, user_token_dirs};
 use arustio_proto::failure::Failure;
 use arustio_types::ErrorKind;
 use parking_lot::Mutex;
@@ -56,7 +56,7 @@ struct Directory {
 impl Directory {
     fn record_access(&self) {
         if let Ok(found) = fs::symlink_metadata(&self.path)
-            && check_folder(&self.path).is_ok()
+            && check_token_dir(&self.path).is_ok()
         {
             *self.access.lock() = Some((found.gid(), found.permissions()));
         }
@@ -92,12 +92,14 @@ impl std::fmt::Debug for Secret {
 impl Token {
     /// Makes a token for a server that listens at these addresses.
     pub(crate) fn write(addresses: &[SocketAddr]) -> Result<Self, ServerError> {
-        let shared = Path::new(SHARED);
+        let shared = Path::new(SHARED_TOKEN_DIR);
         // It is made for a service, and belongs to its user.
         let user = rustix::process::geteuid().as_raw();
         let ours = fs::metadata(shared).is_ok_and(|folder| folder.uid() == user);
         let shared = ours.then(|| (shared.to_owned(), 0o640));
-        let own = own_folders().iter().map(|folder| (folder.clone(), 0o600));
+        let own = user_token_dirs()
+            .iter()
+            .map(|folder| (folder.clone(), 0o600));
         Self::write_within(shared.into_iter().chain(own), addresses)
     }
 
@@ -130,7 +132,10 @@ impl Token {
         let mut files = self.files.lock();
         self.directories.iter().for_each(Directory::record_access);
         let exists = |file: &PathBuf| {
-            file.is_file() && file.parent().is_some_and(|dir| check_folder(dir).is_ok())
+            file.is_file()
+                && file
+                    .parent()
+                    .is_some_and(|dir| check_token_dir(dir).is_ok())
         };
         if !files.is_empty() && files.iter().all(exists) {
             return Ok(());
@@ -179,7 +184,9 @@ impl Token {
     /// Removes those of `files` that contain this token. Another server may have replaced the rest.
     fn remove_files(&self, files: &[PathBuf]) {
         for file in files {
-            let trusted = file.parent().is_some_and(|dir| check_folder(dir).is_ok());
+            let trusted = file
+                .parent()
+                .is_some_and(|dir| check_token_dir(dir).is_ok());
             if trusted && fs::read_to_string(file).is_ok_and(|text| text.trim() == self.secret.0) {
                 let _ = fs::remove_file(file);
             }
@@ -190,7 +197,7 @@ impl Token {
         let (folder, mode) = (directory.path.as_path(), directory.file_mode);
         let created = directory.create();
         created.map_err(ServerError::io("create the directory", folder))?;
-        check_folder(folder).map_err(ServerError::io("use the folder", folder))?;
+        check_token_dir(folder).map_err(ServerError::io("use the folder", folder))?;
         for path in paths {
             write_whole(path, 0o600, |file| {
                 // A service has a mask that would keep its group out.
@@ -211,7 +218,7 @@ impl Token {
         // from the owner. `maintain_files` logs a failure.
         let _ = self.ensure_files();
         let file = self.files.lock().first().cloned().unwrap_or_default();
-        let how = if file.starts_with(SHARED) {
+        let how = if file.starts_with(SHARED_TOKEN_DIR) {
             "do this as root, or have root let you in with `usermod --append --groups arustio NAME`, \
              from your next login on"
                 .to_owned()
@@ -301,7 +308,7 @@ mod tests {
             token.check(b"wrong").unwrap_err().message
         };
         assert!(refused("/run/user/7/arustio").contains("the user who started it"));
-        assert!(refused(SHARED).contains("--groups arustio"));
+        assert!(refused(SHARED_TOKEN_DIR).contains("--groups arustio"));
     }
 
     #[test]

@@ -40,7 +40,7 @@ async fn start(config: ServerConfig, engine: Engine) -> Result<Server, ServerErr
 async fn channel(server: &Server) -> Channel {
     let address = format!("http://{}", server.addresses().grpc);
     let endpoint = Endpoint::from_shared(address).unwrap();
-    net::channel_now(&endpoint).await.unwrap()
+    net::connect_channel(&endpoint).await.unwrap()
 }
 
 /// Speaks to the metadata service as a client does.

@@ -19,7 +19,7 @@ fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// Options as typed, with `@file` and `env:NAME` replaced by what they name.
+/// Options as typed, with `@file` and `env:MEMFD_NAME` replaced by what they name.
 fn options(typed: &[String]) -> Result<BTreeMap<String, String>, FsError> {
     let mut found = BTreeMap::new();
     let mut in_clear = Vec::new();
@@ -47,7 +47,7 @@ fn options(typed: &[String]) -> Result<BTreeMap<String, String>, FsError> {
     Ok(found)
 }
 
-/// The value that `@file` or `env:NAME` stands for; `None` when it is literal.
+/// The value that `@file` or `env:MEMFD_NAME` stands for; `None` when it is literal.
 fn resolve(key: &str, value: &str) -> Result<Option<String>, FsError> {
     if let Some(file) = value.strip_prefix('@') {
         let path = Path::new(file);

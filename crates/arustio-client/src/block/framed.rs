@@ -1,22 +1,22 @@
-//! Block nodes over the framed protocol.
+//! A block node client that uses the framed protocol.
 //!
-//! The default between our own parts: a warm byte is copied once from the socket, into the
-//! buffer that the caller gets, and compared with the checksum that it had when it arrived
-//! at the node. A few connections per node carry all requests; answers come in any order
-//! and are matched by their id.
+//! This is the default transport between Arustio components. On a cache hit, each byte is copied
+//! once, from the socket into the buffer that the caller receives, and verified against the
+//! checksum that it had when it arrived at the node. Requests are multiplexed over a few
+//! connections per node. Responses arrive in any order and are matched by request id.
 //!
-//! A node that cannot be reached, or that speaks another version, is tried again after a pause
-//! that grows; until then it is as good as down, and its callers go to the store.
+//! A node that is unreachable, or that uses an incompatible protocol version, is retried with
+//! exponential backoff. Until then it is treated as down, and callers fall back to the store.
 //!
-//! - `connection`: one connection, with the requests that wait for answers.
-//! - `hand_in`: blocks that a node on this host gets as files.
-//! - `pool`: the connections of a node, and when not to try.
+//! - `connection`: one connection and its in-flight requests.
+//! - `fd_passing`: sends blocks to a node on this host as file descriptors.
+//! - `pool`: the connection pool of one node, with reconnect backoff.
 //!
-//! A node on this host also passes descriptors, over its UNIX socket; what they are good for
-//! is in [`local`](super::local).
+//! A node on this host also shares descriptors with clients over its UNIX socket. See
+//! [`local`](super::local) for how they are used.
 
 mod connection;
-pub(crate) mod hand_in;
+pub(crate) mod fd_passing;
 mod pool;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -36,146 +36,153 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    Alone, BlockClient, BlockExtent, BlockFilled, BlockLease, BlockLoan, BlockOffer, BlockPart,
-    BlockRead, BlockSelector, BlockStored, BlockWant, LeaseWord, NodeError, NodeWrite, PartSink,
+    BlockClient, BlockExtent, BlockFillResult, BlockLease, BlockPart, BlockRead, BlockSelector,
+    BlockWriteResult, CacheBypassReason, LeaseAction, NodeError, NodeWrite, PartSink,
+    ReadOrLeaseRequest, ReadOrLeaseResponse, SharedBlockFile,
 };
 use crate::metadata::ClusterIdentity;
 use crate::metadata::epoch::Epoch;
-use connection::{Answer, Place, Question};
-use hand_in::Files;
+use connection::{FrameRequest, FrameResponse, NodeEndpoint};
+use fd_passing::FdPassingConfig;
 use pool::Pool;
 
-/// Nodes whose connections are kept.
-const MOST_NODES: usize = 256;
+/// The maximum number of connection pools, one per node endpoint. At this limit, all pools are
+/// dropped.
+const MAX_POOLS: usize = 256;
 
-/// Connections to block nodes, made when they are first used. Dropping it closes them.
+/// A [`BlockClient`] that connects to block nodes on first use and sends requests as frames.
+/// Dropping it closes its connections.
 #[derive(Debug)]
 pub struct FramedBlocks {
     epoch: Arc<Epoch>,
     cluster: ClusterIdentity,
     buffers: BufferPool,
     token_file: Option<PathBuf>,
-    /// Nodes on this host are handed files.
-    files: Option<Files>,
-    pools: Mutex<HashMap<Place, Arc<Pool>>>,
+    /// If set, complete blocks are passed to nodes on this host as file descriptors.
+    fd_passing: Option<FdPassingConfig>,
+    pools: Mutex<HashMap<NodeEndpoint, Arc<Pool>>>,
 }
 
 impl FramedBlocks {
-    /// Speaks to nodes of this cluster only; a default identity stands for any.
+    /// Creates a client that only accepts nodes of `cluster`. The default identity matches any
+    /// cluster.
     pub fn new(cluster: ClusterIdentity) -> Self {
         Self {
             epoch: Arc::default(),
             cluster,
             buffers: BufferPool::default(),
             token_file: None,
-            files: None,
+            fd_passing: None,
             pools: Mutex::default(),
         }
     }
 
-    /// Records here the newest epoch of the cluster's view that a node names.
+    /// Sets the tracker that records the newest cluster view epoch reported in a node's response.
     #[must_use]
-    pub fn reporting(mut self, epoch: Arc<Epoch>) -> Self {
+    pub fn with_epoch_tracker(mut self, epoch: Arc<Epoch>) -> Self {
         self.epoch = epoch;
         self
     }
 
-    /// Receives into these buffers.
+    /// Sets the pool from which receive buffers are allocated.
     #[must_use]
-    pub fn receiving_into(mut self, buffers: BufferPool) -> Self {
+    pub fn with_buffer_pool(mut self, buffers: BufferPool) -> Self {
         self.buffers = buffers;
         self
     }
 
-    /// Shows nodes on this machine the token in this file, instead of the one that is found.
+    /// Sets the file that holds the access token for nodes on this machine. With `None`, the token
+    /// is looked up in the default directories.
     #[must_use]
-    pub fn showing(mut self, token_file: Option<PathBuf>) -> Self {
+    pub fn with_token_file(mut self, token_file: Option<PathBuf>) -> Self {
         self.token_file = token_file;
         self
     }
 
-    fn pool(&self, place: Place) -> Arc<Pool> {
+    fn pool(&self, endpoint: NodeEndpoint) -> Arc<Pool> {
         let mut pools = self.pools.lock();
-        if let Some(pool) = pools.get(&place) {
+        if let Some(pool) = pools.get(&endpoint) {
             return Arc::clone(pool);
         }
-        if pools.len() >= MOST_NODES {
+        if pools.len() >= MAX_POOLS {
             pools.clear();
         }
         let pool = Arc::new(Pool::new(
-            place.clone(),
+            endpoint.clone(),
             self.cluster,
             self.buffers.clone(),
             self.token_file.clone(),
         ));
-        pools.insert(place, Arc::clone(&pool));
+        pools.insert(endpoint, Arc::clone(&pool));
         pool
     }
 
-    /// The answer of a node; `None` if it does not know what is asked.
-    async fn ask(
+    /// Sends a request to `node` over TCP. Returns `None` if the node lacks a protocol feature that
+    /// the request needs.
+    async fn request(
         &self,
         node: &NodeInfo,
-        question: Question,
-        deadline: Duration,
-    ) -> Result<Option<Answer>, NodeError> {
+        request: FrameRequest,
+        timeout: Duration,
+    ) -> Result<Option<FrameResponse>, NodeError> {
         let Some(address) = node.data.frames.clone() else {
             return Err(unreachable(
                 node,
                 "it says no address for the bytes of blocks",
             ));
         };
-        let place = Place::Tcp(address);
-        self.ask_at(place, node, question, deadline).await
+        let endpoint = NodeEndpoint::Tcp(address);
+        self.request_at(endpoint, node, request, timeout).await
     }
 
-    /// Asks once, and once more where a connection turned out to be gone: nothing that is
-    /// asked for does harm when it is done twice.
-    async fn ask_at(
+    /// Sends a request to `endpoint`, and retries once if the connection is lost. The retry is safe
+    /// because all requests are idempotent. Returns `None` if the node lacks a protocol feature
+    /// that the request needs.
+    async fn request_at(
         &self,
-        place: Place,
+        endpoint: NodeEndpoint,
         node: &NodeInfo,
-        question: Question,
-        deadline: Duration,
-    ) -> Result<Option<Answer>, NodeError> {
-        let began = Instant::now();
-        let until = began + deadline;
-        let address = place.to_string();
-        let pool = self.pool(place);
-        let mut lost = None;
+        request: FrameRequest,
+        timeout: Duration,
+    ) -> Result<Option<FrameResponse>, NodeError> {
+        let started = Instant::now();
+        let deadline = started + timeout;
+        let address = endpoint.to_string();
+        let pool = self.pool(endpoint);
+        let mut last_error = None;
         for _ in 0..2 {
-            let connection = pool.connection(node.id, question.lane, until).await;
+            let connection = pool.connection(node.id, request.lane, deadline).await;
             let connection = connection.map_err(|cause| NodeError::Unreachable {
                 address: address.clone(),
                 cause,
             })?;
-            if !connection.knows(question.needs) {
+            if !connection.supports(request.required_features) {
                 return Ok(None);
             }
-            match tokio::time::timeout_at(until, connection.ask(&question, until)).await {
-                Ok(Ok(answer)) => {
-                    self.epoch.heard(answer.header.epoch);
-                    return Ok(Some(answer));
+            match tokio::time::timeout_at(deadline, connection.request(&request, deadline)).await {
+                Ok(Ok(response)) => {
+                    self.epoch.heard(response.header.epoch);
+                    return Ok(Some(response));
                 }
-                Ok(Err(gone)) => lost = Some(gone),
+                Ok(Err(error)) => last_error = Some(error),
                 Err(_) => {
-                    connection.missed(began);
+                    connection.on_timeout(started);
                     return Err(NodeError::Timeout {
                         address,
-                        after: deadline,
+                        after: timeout,
                     });
                 }
             }
         }
         Err(NodeError::Unreachable {
             address,
-            cause: lost.unwrap_or_default(),
+            cause: last_error.unwrap_or_default(),
         })
     }
 }
 
-fn left(until: Instant) -> Duration {
-    until.saturating_duration_since(Instant::now())
+fn time_left(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(Instant::now())
 }
 
 fn address(node: &NodeInfo) -> String {
@@ -190,44 +197,50 @@ fn unreachable(node: &NodeInfo, cause: &str) -> NodeError {
     }
 }
 
-fn refused(node: &NodeInfo, cause: impl Into<String>) -> NodeError {
-    NodeError::Refused {
+fn rejected(node: &NodeInfo, cause: impl Into<String>) -> NodeError {
+    NodeError::Rejected {
         address: address(node),
         cause: cause.into(),
     }
 }
 
-fn unknown(node: &NodeInfo) -> NodeError {
-    refused(node, "it does not know what is asked")
+fn unsupported_request(node: &NodeInfo) -> NodeError {
+    rejected(node, "it does not know what is asked")
 }
 
-/// A read as a question.
-fn reading(asked: &BlockRead) -> Question {
-    let mut header = Header::request(FrameOperation::Read, 0).with_key(&asked.key);
-    header.epoch = asked.epoch;
-    header.offset = asked.range.start;
-    header.length = asked.range.end.saturating_sub(asked.range.start);
-    Question {
-        wanted: asked.range.clone(),
-        lane: asked.lane,
-        ..Question::new(header)
+/// Builds the wire request for a block read.
+fn read_request(request: &BlockRead) -> FrameRequest {
+    let mut header = Header::request(FrameOperation::Read, 0).with_key(&request.key);
+    header.epoch = request.epoch;
+    header.offset = request.range.start;
+    header.length = request.range.end.saturating_sub(request.range.start);
+    FrameRequest {
+        expected_range: request.range.clone(),
+        lane: request.lane,
+        ..FrameRequest::new(header)
     }
 }
 
-/// The answer to a read, if it is one: a miss has no parts.
-fn read(node: &NodeInfo, asked: &BlockRead, answer: Answer) -> Result<Answer, NodeError> {
-    match answer.header.status {
-        Status::Ok if answer.damaged => Err(NodeError::Corrupt {
+/// Returns `response` if it is a valid response to a read, or an error otherwise. A cache miss is a
+/// valid response with no parts.
+fn check_read_response(
+    node: &NodeInfo,
+    request: &BlockRead,
+    response: FrameResponse,
+) -> Result<FrameResponse, NodeError> {
+    match response.header.status {
+        Status::Ok if response.corrupt => Err(NodeError::Corrupt {
             address: address(node),
-            key: asked.key,
+            key: request.key,
         }),
-        Status::Ok | Status::Miss | Status::YouFill => Ok(answer),
-        _ => Err(unwanted(node, &answer)),
+        Status::Ok | Status::Miss | Status::YouFill => Ok(response),
+        _ => Err(response_error(node, &response)),
     }
 }
 
-/// A write as a question; `None` if it is larger than any block.
-fn writing(operation: FrameOperation, write: &NodeWrite) -> Option<Question> {
+/// Builds the wire request for a write or fill. Returns `None` if the data is larger than any block
+/// can be.
+fn write_request(operation: FrameOperation, write: &NodeWrite) -> Option<FrameRequest> {
     let mut header = Header::request(operation, 0).with_key(&write.key);
     header.mount = write.mount;
     header.offset = write.offset;
@@ -238,100 +251,113 @@ fn writing(operation: FrameOperation, write: &NodeWrite) -> Option<Question> {
     if write.wanted {
         header.flags = Flags::WANTED;
     }
-    Some(Question {
+    Some(FrameRequest {
         payload: write.pieces.clone(),
-        ..Question::new(header)
+        ..FrameRequest::new(header)
     })
 }
 
-/// What became of a write.
-fn stored(node: &NodeInfo, answer: &Answer) -> Result<BlockStored, NodeError> {
-    match answer.header.status {
-        Status::Ok => Ok(BlockStored::Stored),
-        Status::AlreadyPresent => Ok(BlockStored::AlreadyPresent),
-        Status::Miss => Ok(BlockStored::Late),
-        Status::Rejected => Ok(BlockStored::Rejected(body::decode_text(&answer.payload))),
-        Status::Busy => Ok(BlockStored::Rejected("too much is under way".to_owned())),
-        _ => Err(unwanted(node, answer)),
+/// Converts the response to a write or fill into its result.
+fn parse_write_response(
+    node: &NodeInfo,
+    response: &FrameResponse,
+) -> Result<BlockWriteResult, NodeError> {
+    match response.header.status {
+        Status::Ok => Ok(BlockWriteResult::Stored),
+        Status::AlreadyPresent => Ok(BlockWriteResult::AlreadyPresent),
+        Status::Miss => Ok(BlockWriteResult::LeaseLost),
+        Status::Rejected => Ok(BlockWriteResult::Rejected(body::decode_text(
+            &response.payload,
+        ))),
+        Status::Busy => Ok(BlockWriteResult::Rejected(
+            "too much is under way".to_owned(),
+        )),
+        _ => Err(response_error(node, response)),
     }
 }
 
-/// Nobody is known to wait for more.
-fn filled(stored: BlockStored) -> BlockFilled {
-    BlockFilled {
-        stored,
-        awaited: false,
+/// Wraps a write result as a fill result with no known waiting readers.
+fn without_waiters(stored: BlockWriteResult) -> BlockFillResult {
+    BlockFillResult {
+        write_result: stored,
+        has_waiters: false,
     }
 }
 
-/// A want as a question; `None` if it is about no block that there can be.
-fn wanting(wanted: &BlockWant) -> Option<Question> {
-    let mut header = Header::request(FrameOperation::Read, 0).with_key(&wanted.key);
+/// Builds the wire request for a read that also asks for fill leases. Returns `None` if the block
+/// length is larger than any block can be.
+fn read_or_lease_request(request: &ReadOrLeaseRequest) -> Option<FrameRequest> {
+    let mut header = Header::request(FrameOperation::Read, 0).with_key(&request.key);
     header.flags = Flags::WANT_FILL;
-    header.epoch = wanted.epoch;
-    header.offset = wanted.range.start;
-    header.length = wanted.range.end.saturating_sub(wanted.range.start);
-    header.block_length = u32::try_from(wanted.block_length).ok()?;
-    let millis = u32::try_from(wanted.wait.as_millis());
+    header.epoch = request.epoch;
+    header.offset = request.range.start;
+    header.length = request.range.end.saturating_sub(request.range.start);
+    header.block_length = u32::try_from(request.block_length).ok()?;
+    let millis = u32::try_from(request.wait.as_millis());
     header.millis = millis.unwrap_or(u32::MAX).max(1);
-    Some(Question {
-        wanted: wanted.range.clone(),
-        needs: body::LEASES,
-        ..Question::new(header)
+    Some(FrameRequest {
+        expected_range: request.range.clone(),
+        required_features: body::LEASES,
+        ..FrameRequest::new(header)
     })
 }
 
-/// What a want was answered with.
-fn offer(node: &NodeInfo, wanted: &BlockWant, answer: Answer) -> Result<BlockOffer, NodeError> {
-    if answer.damaged {
+/// Converts the response to a read-or-lease request, and checks that its leases are within the
+/// requested range.
+fn parse_lease_response(
+    node: &NodeInfo,
+    request: &ReadOrLeaseRequest,
+    response: FrameResponse,
+) -> Result<ReadOrLeaseResponse, NodeError> {
+    if response.corrupt {
         return Err(NodeError::Corrupt {
             address: address(node),
-            key: wanted.key,
+            key: request.key,
         });
     }
-    let mut offer = BlockOffer::default();
-    match answer.header.status {
+    let mut result = ReadOrLeaseResponse::default();
+    match response.header.status {
         Status::Ok | Status::Miss => {}
-        Status::YouFill => offer.leases = leases(node, &answer)?,
-        Status::Busy => offer.alone = Some(Alone::Busy),
-        Status::Stale => offer.alone = Some(Alone::Stale),
-        Status::Rejected => offer.alone = Some(Alone::Uncacheable),
-        Status::Unsupported => offer.alone = Some(Alone::Unsupported),
-        _ => return Err(unwanted(node, &answer)),
+        Status::YouFill => result.leases = parse_leases(node, &response)?,
+        Status::Busy => result.bypass = Some(CacheBypassReason::Busy),
+        Status::Stale => result.bypass = Some(CacheBypassReason::Stale),
+        Status::Rejected => result.bypass = Some(CacheBypassReason::Uncacheable),
+        Status::Unsupported => result.bypass = Some(CacheBypassReason::Unsupported),
+        _ => return Err(response_error(node, &response)),
     }
-    offer.parts = answer.parts;
-    match offer.fits(&wanted.range) {
-        true => Ok(offer),
-        false => Err(refused(node, "it gave leases that were not asked for")),
+    result.parts = response.parts;
+    match result.has_valid_leases(&request.range) {
+        true => Ok(result),
+        false => Err(rejected(node, "it gave leases that were not asked for")),
     }
 }
 
-fn leases(node: &NodeInfo, answer: &Answer) -> Result<Vec<BlockLease>, NodeError> {
-    let grants = body::decode_grants(&answer.payload);
-    let grants = grants.map_err(|error| refused(node, error.to_string()))?;
-    let lasts = Duration::from_millis(answer.header.millis.into());
+fn parse_leases(node: &NodeInfo, response: &FrameResponse) -> Result<Vec<BlockLease>, NodeError> {
+    let grants = body::decode_grants(&response.payload);
+    let grants = grants.map_err(|error| rejected(node, error.to_string()))?;
+    let ttl = Duration::from_millis(response.header.millis.into());
     let lease = |grant: body::LeaseGrant| BlockLease {
-        lease: grant.lease,
+        id: grant.lease,
         range: grant.offset..grant.offset + grant.length,
-        lasts,
+        ttl,
     };
     Ok(grants.into_iter().map(lease).collect())
 }
 
-/// What an answer means that has not what was asked for.
-fn unwanted(node: &NodeInfo, answer: &Answer) -> NodeError {
-    let said = body::decode_text(&answer.payload);
-    let cause = match answer.header.status {
-        Status::Busy => format!("it is busy for {} ms", answer.header.millis),
+/// Converts a response with an error status or an unexpected status into an error.
+fn response_error(node: &NodeInfo, response: &FrameResponse) -> NodeError {
+    let message = body::decode_text(&response.payload);
+    let cause = match response.header.status {
+        Status::Busy => format!("it is busy for {} ms", response.header.millis),
         Status::Failed(ErrorKind::Timeout) => "it was too slow".to_owned(),
-        Status::Failed(kind) => format!("{kind}: {said}"),
+        Status::Failed(kind) => format!("{kind}: {message}"),
         Status::Stale => "the content is gone".to_owned(),
-        Status::Unsupported | Status::UnknownVersion | Status::UnknownOperation => said,
+        Status::Unsupported | Status::UnknownVersion | Status::UnknownOperation => message,
         Status::Ok | Status::Miss | Status::YouFill | Status::Rejected | Status::AlreadyPresent => {
-            format!("its answer {:?} cannot be used", answer.header.status)
+            format!("its answer {:?} cannot be used", response.header.status)
         }
     };
-    refused(node, cause)
+    rejected(node, cause)
 }
 
 #[async_trait]
@@ -339,55 +365,55 @@ impl BlockClient for FramedBlocks {
     async fn read(
         &self,
         node: &NodeInfo,
-        asked: BlockRead,
-        deadline: Duration,
+        request: BlockRead,
+        timeout: Duration,
     ) -> Result<Vec<BlockPart>, NodeError> {
-        let answer = self.ask(node, reading(&asked), deadline).await?;
-        let answer = answer.ok_or_else(|| unknown(node))?;
-        Ok(read(node, &asked, answer)?.parts)
+        let response = self.request(node, read_request(&request), timeout).await?;
+        let response = response.ok_or_else(|| unsupported_request(node))?;
+        Ok(check_read_response(node, &request, response)?.parts)
     }
 
     async fn read_into(
         &self,
         node: &NodeInfo,
-        asked: BlockRead,
-        deadline: Duration,
+        request: BlockRead,
+        timeout: Duration,
         sink: PartSink,
     ) -> Result<u64, NodeError> {
-        let question = Question {
+        let frame = FrameRequest {
             sink: Some(sink),
-            ..reading(&asked)
+            ..read_request(&request)
         };
-        let answer = self.ask(node, question, deadline).await?;
-        let answer = answer.ok_or_else(|| unknown(node))?;
-        Ok(read(node, &asked, answer)?.handed_over)
+        let response = self.request(node, frame, timeout).await?;
+        let response = response.ok_or_else(|| unsupported_request(node))?;
+        Ok(check_read_response(node, &request, response)?.streamed_bytes)
     }
 
     async fn write(
         &self,
         node: &NodeInfo,
         write: NodeWrite,
-        deadline: Duration,
-    ) -> Result<BlockStored, NodeError> {
-        let Some(question) = writing(FrameOperation::Write, &write) else {
-            return Ok(BlockStored::Rejected("larger than a block".to_owned()));
+        timeout: Duration,
+    ) -> Result<BlockWriteResult, NodeError> {
+        let Some(request) = write_request(FrameOperation::Write, &write) else {
+            return Ok(BlockWriteResult::Rejected("larger than a block".to_owned()));
         };
-        let answer = self.give(node, &write, question, deadline).await?;
-        stored(node, &answer.ok_or_else(|| unknown(node))?)
+        let response = self.send_write(node, &write, request, timeout).await?;
+        parse_write_response(node, &response.ok_or_else(|| unsupported_request(node))?)
     }
 
-    async fn want(
+    async fn read_or_lease(
         &self,
         node: &NodeInfo,
-        wanted: BlockWant,
-        deadline: Duration,
-    ) -> Result<BlockOffer, NodeError> {
-        let Some(question) = wanting(&wanted) else {
-            return Ok(BlockOffer::alone(Alone::Unsupported));
+        request: ReadOrLeaseRequest,
+        timeout: Duration,
+    ) -> Result<ReadOrLeaseResponse, NodeError> {
+        let Some(frame) = read_or_lease_request(&request) else {
+            return Ok(ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported));
         };
-        match self.ask(node, question, deadline).await? {
-            Some(answer) => offer(node, &wanted, answer),
-            None => Ok(BlockOffer::alone(Alone::Unsupported)),
+        match self.request(node, frame, timeout).await? {
+            Some(response) => parse_lease_response(node, &request, response),
+            None => Ok(ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported)),
         }
     }
 
@@ -396,63 +422,66 @@ impl BlockClient for FramedBlocks {
         node: &NodeInfo,
         lease: u64,
         write: NodeWrite,
-        deadline: Duration,
-    ) -> Result<BlockFilled, NodeError> {
-        let Some(mut question) = writing(FrameOperation::Fill, &write) else {
-            let stored = BlockStored::Rejected("larger than a block".to_owned());
-            return Ok(filled(stored));
+        timeout: Duration,
+    ) -> Result<BlockFillResult, NodeError> {
+        let Some(mut request) = write_request(FrameOperation::Fill, &write) else {
+            let stored = BlockWriteResult::Rejected("larger than a block".to_owned());
+            return Ok(without_waiters(stored));
         };
-        question.header.epoch = lease;
-        question.needs = body::LEASES;
-        let Some(answer) = self.give(node, &write, question, deadline).await? else {
-            return Ok(filled(BlockStored::Late));
+        request.header.epoch = lease;
+        request.required_features = body::LEASES;
+        let Some(response) = self.send_write(node, &write, request, timeout).await? else {
+            return Ok(without_waiters(BlockWriteResult::LeaseLost));
         };
-        Ok(BlockFilled {
-            stored: stored(node, &answer)?,
-            awaited: answer.header.flags.has(Flags::AWAITED),
+        Ok(BlockFillResult {
+            write_result: parse_write_response(node, &response)?,
+            has_waiters: response.header.flags.has(Flags::AWAITED),
         })
     }
 
-    async fn lease(
+    async fn update_lease(
         &self,
         node: &NodeInfo,
         lease: u64,
-        word: LeaseWord,
-        deadline: Duration,
+        action: LeaseAction,
+        timeout: Duration,
     ) -> Result<bool, NodeError> {
         let mut header = Header::request(FrameOperation::Fill, 0);
         header.epoch = lease;
-        header.status = match word {
-            LeaseWord::Renew => Status::Ok,
-            LeaseWord::GiveUp => Status::Miss,
-            LeaseWord::Stale => Status::Stale,
-            LeaseWord::Uncacheable => Status::Rejected,
+        header.status = match action {
+            LeaseAction::Renew => Status::Ok,
+            LeaseAction::Release => Status::Miss,
+            LeaseAction::Stale => Status::Stale,
+            LeaseAction::Uncacheable => Status::Rejected,
         };
-        let question = Question {
-            needs: body::LEASES,
-            ..Question::new(header)
+        let request = FrameRequest {
+            required_features: body::LEASES,
+            ..FrameRequest::new(header)
         };
-        let Some(answer) = self.ask(node, question, deadline).await? else {
+        let Some(response) = self.request(node, request, timeout).await? else {
             return Ok(false);
         };
-        match answer.header.status {
+        match response.header.status {
             Status::Ok => Ok(true),
             Status::Miss => Ok(false),
-            _ => Err(unwanted(node, &answer)),
+            _ => Err(response_error(node, &response)),
         }
     }
 
-    async fn cached(
+    async fn cached_bytes(
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
-        regard: Option<EvictionHint>,
-        deadline: Duration,
+        hint: Option<EvictionHint>,
+        timeout: Duration,
     ) -> Result<Vec<u64>, NodeError> {
-        let until = Instant::now() + deadline;
+        let deadline = Instant::now() + timeout;
         let mut counts = Vec::with_capacity(extents.len());
-        for some in extents.chunks(MAX_EXTENTS) {
-            counts.extend(self.count(node, some, regard, left(until)).await?);
+        for batch in extents.chunks(MAX_EXTENTS) {
+            counts.extend(
+                self.count_cached_bytes(node, batch, hint, time_left(deadline))
+                    .await?,
+            );
         }
         Ok(counts)
     }
@@ -461,7 +490,7 @@ impl BlockClient for FramedBlocks {
         &self,
         node: &NodeInfo,
         selector: BlockSelector,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<u64, NodeError> {
         let mut header = Header::request(FrameOperation::Remove, 0);
         match selector {
@@ -475,106 +504,115 @@ impl BlockClient for FramedBlocks {
                 header.flags = Flags::OF_MOUNT;
             }
         }
-        let answer = self.ask(node, Question::new(header), deadline).await?;
-        let answer = answer.ok_or_else(|| unknown(node))?;
-        match answer.header.status {
-            Status::Ok => Ok(answer.header.length),
-            _ => Err(unwanted(node, &answer)),
+        let response = self
+            .request(node, FrameRequest::new(header), timeout)
+            .await?;
+        let response = response.ok_or_else(|| unsupported_request(node))?;
+        match response.header.status {
+            Status::Ok => Ok(response.header.length),
+            _ => Err(response_error(node, &response)),
         }
     }
 
-    async fn borrow(
+    async fn open_shared_file(
         &self,
         node: &NodeInfo,
         key: BlockKey,
-        deadline: Duration,
-    ) -> Result<Option<BlockLoan>, NodeError> {
+        timeout: Duration,
+    ) -> Result<Option<SharedBlockFile>, NodeError> {
         let Some(path) = node.data.socket.clone() else {
-            return Err(refused(node, "it has no UNIX socket"));
+            return Err(rejected(node, "it has no UNIX socket"));
         };
-        let place = Place::Unix(path);
-        let question = Question::new(Header::request(FrameOperation::Pass, 0).with_key(&key));
-        let answer = self.ask_at(place, node, question, deadline).await?;
-        let answer = answer.ok_or_else(|| unknown(node))?;
-        match answer.header.status {
-            Status::Ok => loan(node, &key, answer).map(Some),
+        let endpoint = NodeEndpoint::Unix(path);
+        let request = FrameRequest::new(Header::request(FrameOperation::Pass, 0).with_key(&key));
+        let response = self.request_at(endpoint, node, request, timeout).await?;
+        let response = response.ok_or_else(|| unsupported_request(node))?;
+        match response.header.status {
+            Status::Ok => parse_shared_file(node, &key, response).map(Some),
             Status::Miss => Ok(None),
-            _ => Err(unwanted(node, &answer)),
+            _ => Err(response_error(node, &response)),
         }
     }
 }
 
-/// What a node passed, once it is sure that it can be what was asked for.
-fn loan(node: &NodeInfo, key: &BlockKey, answer: Answer) -> Result<BlockLoan, NodeError> {
-    let Answer {
+/// Returns the file that a node shared, after checking that its key, type and length are consistent
+/// with the requested block.
+fn parse_shared_file(
+    node: &NodeInfo,
+    key: &BlockKey,
+    response: FrameResponse,
+) -> Result<SharedBlockFile, NodeError> {
+    let FrameResponse {
         header,
         payload,
-        passed,
+        received_file: received,
         ..
-    } = answer;
-    let passed = passed.ok_or_else(|| refused(node, "it passed no descriptor"))?;
+    } = response;
+    let received = received.ok_or_else(|| rejected(node, "it passed no descriptor"))?;
     let checksum = body::decode_pass_checksum(&payload);
-    let checksum = checksum.map_err(|error| refused(node, error.to_string()))?;
+    let checksum = checksum.map_err(|error| rejected(node, error.to_string()))?;
     let end = header.offset.checked_add(header.length);
-    let lies = passed.file.metadata().is_ok_and(|file| {
+    let fits_in_file = received.file.metadata().is_ok_and(|file| {
         file.is_file() && end.is_some_and(|end| end <= file.len()) && header.length > 0
     });
-    let sound = header.key() == Some(*key) && header.length <= key.size.bytes();
-    if !(lies && sound) {
-        return Err(refused(node, "it passed what is not the block"));
+    let matches_key = header.key() == Some(*key) && header.length <= key.size.bytes();
+    if !(fits_in_file && matches_key) {
+        return Err(rejected(node, "it passed what is not the block"));
     }
-    Ok(BlockLoan {
-        file: passed.file,
+    Ok(SharedBlockFile {
+        file: received.file,
         offset: header.offset,
         length: header.length,
         checksum,
-        hold: Box::new(passed.hold),
+        release_guard: Box::new(received.release_guard),
     })
 }
 
 impl FramedBlocks {
-    async fn count(
+    async fn count_cached_bytes(
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
-        regard: Option<EvictionHint>,
-        deadline: Duration,
+        hint: Option<EvictionHint>,
+        timeout: Duration,
     ) -> Result<Vec<u64>, NodeError> {
         let payload = body::encode_extents(extents);
         let mut header = Header::request(FrameOperation::Stat, 0).with_payload(&payload);
-        header.flags = match regard {
+        header.flags = match hint {
             None => Flags::NONE,
             Some(EvictionHint::Wanted) => Flags::WANTED,
             Some(EvictionHint::Unwanted) => Flags::UNWANTED,
         };
-        let runs = extents.iter().any(|extent| extent.first > 0);
-        let question = Question {
+        let has_nonzero_start = extents.iter().any(|extent| extent.first > 0);
+        let request = FrameRequest {
             payload: vec![Bytes::from(payload)],
-            needs: if runs { body::RUNS } else { 0 },
-            ..Question::new(header)
+            required_features: if has_nonzero_start { body::RUNS } else { 0 },
+            ..FrameRequest::new(header)
         };
-        let answer = match self.ask(node, question, deadline).await? {
-            Some(answer) => answer,
-            None if runs => {
-                // It counts from the first block on: none of a run that begins elsewhere.
-                let head = |extent: &BlockExtent| BlockExtent {
+        let response = match self.request(node, request, timeout).await? {
+            Some(response) => response,
+            None if has_nonzero_start => {
+                // An older node can only count from block 0. Retry with every extent that starts
+                // elsewhere made empty, so that it is reported as not cached.
+                let from_block_zero = |extent: &BlockExtent| BlockExtent {
                     first: 0,
                     blocks: if extent.first > 0 { 0 } else { extent.blocks },
                     ..*extent
                 };
-                let heads: Vec<_> = extents.iter().map(head).collect();
-                return Box::pin(self.count(node, &heads, regard, deadline)).await;
+                let supported_extents: Vec<_> = extents.iter().map(from_block_zero).collect();
+                return Box::pin(self.count_cached_bytes(node, &supported_extents, hint, timeout))
+                    .await;
             }
-            None => return Err(unknown(node)),
+            None => return Err(unsupported_request(node)),
         };
-        if answer.header.status != Status::Ok {
-            return Err(unwanted(node, &answer));
+        if response.header.status != Status::Ok {
+            return Err(response_error(node, &response));
         }
-        let counts = body::decode_counts(&answer.payload);
-        let counts = counts.map_err(|error| refused(node, error.to_string()))?;
+        let counts = body::decode_counts(&response.payload);
+        let counts = counts.map_err(|error| rejected(node, error.to_string()))?;
         if counts.len() != extents.len() {
             let cause = "it answered for other contents than asked for";
-            return Err(refused(node, cause));
+            return Err(rejected(node, cause));
         }
         Ok(counts)
     }

@@ -1,8 +1,9 @@
-//! Leases, as readers see them: who brings the bytes that a node does not have.
+//! Fill lease messages, which decide which reader fetches the bytes that a node does not have.
 //!
-//! A reader that missed says that it would bring what is missing. For each part of its
-//! range it gets the bytes, or a lease, or the node waits with it for somebody else's. No
-//! answer of a node is more than advice: whatever it says, the store below can be asked.
+//! After a cache miss, a reader offers to fetch the missing bytes from the store. For each part of
+//! its range, the node returns the data, grants a lease, or waits for the reader that already holds
+//! the lease (single-flight). The node's response is only advisory: a reader can always fall back
+//! to the store.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -11,88 +12,91 @@ use arustio_types::BlockKey;
 
 use super::BlockPart;
 
-/// What a reader wants of a block, and would bring.
+/// A request to read a block range and to get fill leases on the bytes that are not cached.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BlockWant {
-    /// Which block.
+pub struct ReadOrLeaseRequest {
+    /// The block to read.
     pub key: BlockKey,
-    /// Bytes of it, relative to its start: from a chunk's beginning (32 KiB) to a chunk's
-    /// end, or the block's.
+    /// The byte range, relative to the start of the block. It must start at a chunk boundary (32
+    /// KiB) and end at a chunk boundary or at the end of the block.
     pub range: Range<u64>,
-    /// Bytes in this block of its content.
+    /// The total length of the block in bytes. The last block of a file may be shorter than the
+    /// block size.
     pub block_length: u64,
-    /// Epoch of the view by which the node was chosen.
+    /// The epoch of the cluster view from which the node was selected.
     pub epoch: u64,
-    /// How long the node may wait for what others bring.
+    /// The maximum time that the node may wait for data that other readers are fetching.
     pub wait: Duration,
 }
 
-/// The duty to bring bytes of a block.
+/// A fill lease: the obligation to fetch a byte range of a block from the store and send it to the
+/// node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockLease {
-    /// Its name at the node that gave it.
-    pub lease: u64,
-    /// Which bytes, relative to the block's start.
+    /// The id of the lease at the node that granted it.
+    pub id: u64,
+    /// The leased byte range, relative to the start of the block.
     pub range: Range<u64>,
-    /// How long it lasts without a byte or a renewal.
-    pub lasts: Duration,
+    /// How long the lease stays valid without new data or a renewal.
+    pub ttl: Duration,
 }
 
-/// What a node answers. With neither parts nor leases nor a reason to do without it, it was
-/// waited in vain for what others bring.
+/// A node's response to a [`ReadOrLeaseRequest`]. If it has no parts, no leases and no bypass
+/// reason, the wait for other readers' data timed out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BlockOffer {
-    /// The bytes that are there, already compared with their checksums.
+pub struct ReadOrLeaseResponse {
+    /// The cached parts of the range, already verified against their checksums.
     pub parts: Vec<BlockPart>,
-    /// What the reader has to bring: ascending, disjoint, inside what was wanted.
+    /// The ranges that the reader must fetch. They are ascending, disjoint and within the requested
+    /// range.
     pub leases: Vec<BlockLease>,
-    /// Why the reader has to do without the node for the rest.
-    pub alone: Option<Alone>,
+    /// If set, the reader must bypass the node for the rest of the range, for this reason.
+    pub bypass: Option<CacheBypassReason>,
 }
 
-impl BlockOffer {
-    /// Nothing, for this reason.
-    pub fn alone(why: Alone) -> Self {
+impl ReadOrLeaseResponse {
+    /// Creates a response with no parts and no leases that tells the reader to bypass the cache.
+    pub fn bypass(reason: CacheBypassReason) -> Self {
         Self {
-            alone: Some(why),
+            bypass: Some(reason),
             ..Self::default()
         }
     }
 
-    /// Whether all leases lie in what was wanted, ascend, and do not overlap.
-    pub(crate) fn fits(&self, wanted: &Range<u64>) -> bool {
-        let mut at = wanted.start;
+    /// Returns whether all leases are non-empty, ascending, disjoint and within `requested`.
+    pub(crate) fn has_valid_leases(&self, requested: &Range<u64>) -> bool {
+        let mut previous_end = requested.start;
         self.leases.iter().all(|lease| {
-            let fits = lease.range.start >= at && lease.range.start < lease.range.end;
-            at = lease.range.end;
-            fits && at <= wanted.end
+            let is_valid = lease.range.start >= previous_end && lease.range.start < lease.range.end;
+            previous_end = lease.range.end;
+            is_valid && previous_end <= requested.end
         })
     }
 }
 
-/// Why a reader has to go to the store below without a lease.
+/// The reason why a reader must fall back to the store without a fill lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Alone {
-    /// The node knows no leases.
+pub enum CacheBypassReason {
+    /// The node does not support fill leases.
     Unsupported,
-    /// It has no room.
+    /// The node has no capacity for another fill.
     Busy,
-    /// Somebody who had a lease found the version gone.
+    /// A lease holder found that this version of the object no longer exists in the store.
     Stale,
-    /// Somebody who had a lease found that the bytes must not be cached.
+    /// A lease holder found that the data must not be cached.
     Uncacheable,
 }
 
-/// What a holder says about its lease.
+/// An update that the holder of a fill lease sends to the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaseWord {
-    /// It goes on.
+pub enum LeaseAction {
+    /// Extends the lease.
     Renew,
-    /// Somebody else may try.
-    GiveUp,
-    /// The version is gone from the store below.
+    /// Ends the lease, so that another reader can fetch the range.
+    Release,
+    /// Ends the lease, because this version of the object no longer exists in the store.
     Stale,
-    /// The bytes must not be cached.
+    /// Ends the lease, because the data must not be cached.
     Uncacheable,
 }
 
@@ -101,24 +105,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn r4_leases_that_were_not_asked_for_are_told_apart() {
-        let fits = |ranges: &[(u64, u64)]| {
+    fn r4_leases_outside_the_requested_range_are_invalid() {
+        let is_valid = |ranges: &[(u64, u64)]| {
             let lease = |&(start, end): &(u64, u64)| BlockLease {
-                lease: 1,
+                id: 1,
                 range: start..end,
-                lasts: Duration::ZERO,
+                ttl: Duration::ZERO,
             };
             let leases = ranges.iter().map(lease).collect();
-            let offer = BlockOffer {
+            let response = ReadOrLeaseResponse {
                 leases,
-                ..BlockOffer::default()
+                ..ReadOrLeaseResponse::default()
             };
-            offer.fits(&(10..20))
+            response.has_valid_leases(&(10..20))
         };
-        assert!(fits(&[]) && fits(&[(10, 12), (12, 13), (19, 20)]));
-        let twice = [(12, 14), (13, 15)];
-        for odd in [&[(9, 12)][..], &[(19, 21)], &twice, &[(13, 13)]] {
-            assert!(!fits(odd), "{odd:?}");
+        assert!(is_valid(&[]) && is_valid(&[(10, 12), (12, 13), (19, 20)]));
+        let overlapping = [(12, 14), (13, 15)];
+        for invalid in [&[(9, 12)][..], &[(19, 21)], &overlapping, &[(13, 13)]] {
+            assert!(!is_valid(invalid), "{invalid:?}");
         }
     }
 }

@@ -1,24 +1,22 @@
-//! Blocks of a node on this host, read without a socket.
+//! Short-circuit reads: reads blocks of a node on this host directly from their file descriptors.
 //!
-//! A cached block is a file descriptor of its own. A node on the same running system passes
-//! it, read-only, and from then on a read is a copy out of the page cache, or no copy at
-//! all: what lies in sealed memory is mapped, since nobody can change it any more, and what
-//! lies on a disk is read with `pread`, since a file can.
+//! Each cached block is a separate file. A node with the same boot id shares a read-only descriptor
+//! for it, after which reads no longer use the socket. A sealed memfd cannot change, so it is
+//! mapped and read without a copy. A file on disk can change, so it is read with `pread`.
 //!
-//! Whatever stands in the way (no socket, a refusal, too many descriptors, a block that is
-//! not complete) is silent: the client beneath is asked, over frames or gRPC. Descriptors
-//! and mappings are kept by least recent use, a bounded number of each and a bounded number
-//! of bytes of address space. One that is here stays good for ever: the bytes of a block never change, even if
-//! its node evicts it or is replaced.
+//! If no descriptor is available (no socket, a rejected request, too many descriptors, an
+//! incomplete block), reads silently fall back to the inner client. Descriptors and mappings are
+//! kept in an LRU cache that limits the number of each and their total size. Entries never become
+//! stale, because the bytes of a block never change, even if its node evicts it or is replaced.
 //!
-//! - `map`: the one place that maps memory.
-//! - `shelf`: what is kept, and when not to ask; no I/O.
+//! - `map`: the only code that maps memory.
+//! - `fd_cache`: the LRU cache and the backoff state, without I/O.
 //!
-//! Nothing is compared with checksums here: a node passes what it has verified. With
-//! [`Verify::Always`](crate::config::Verify::Always) this client is not used at all.
+//! Checksums are not verified here, because a node only shares blocks that it has verified. With
+//! [`Verify::Always`](crate::config::Verify::Always), this client is not used.
 
+mod fd_cache;
 mod map;
-mod shelf;
 #[cfg(test)]
 mod tests;
 
@@ -39,40 +37,43 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{
-    BlockClient, BlockExtent, BlockFilled, BlockLoan, BlockOffer, BlockPart, BlockRead,
-    BlockSelector, BlockStored, BlockWant, LeaseWord, NodeError, NodeWrite, PartSink, hand_over,
+    BlockClient, BlockExtent, BlockFillResult, BlockPart, BlockRead, BlockSelector,
+    BlockWriteResult, LeaseAction, NodeError, NodeWrite, PartSink, ReadOrLeaseRequest,
+    ReadOrLeaseResponse, SharedBlockFile, send_to_sink,
 };
 use crate::config::LocalConfig;
+use fd_cache::{FdCache, Lookup};
 use map::Mapping;
-use shelf::{FdCache, Lookup};
 
-/// Blocks that are asked for at a time before anybody needs them.
-const MOST_AHEAD: usize = 8;
-/// Up to this a worker copies by itself what is in the page cache; more would hold up its
-/// other tasks for longer than handing it to a thread costs.
-const AT_ONCE: usize = 1 << 20;
+/// The maximum number of descriptor prefetch requests in flight.
+const MAX_CONCURRENT_PREFETCHES: usize = 8;
+/// Reads of up to this many bytes are copied from the page cache on the async worker thread. A
+/// larger copy would delay the worker's other tasks for longer than it takes to switch to a
+/// blocking thread.
+const MAX_INLINE_READ_BYTES: usize = 1 << 20;
 
-/// A client that reads local blocks by their descriptors, over one that does the rest.
+/// A [`BlockClient`] that reads blocks on this host through shared file descriptors, and delegates
+/// everything else to an inner client.
 pub struct LocalBlocks {
     shared: Arc<Shared>,
-    /// Descriptors that are asked for before anybody needs them.
-    ahead: Mutex<JoinSet<()>>,
+    /// The tasks that prefetch descriptors for sequential reads.
+    prefetches: Mutex<JoinSet<()>>,
 }
 
 struct Shared {
     inner: Box<dyn BlockClient>,
     host: String,
-    shelf: Mutex<FdCache>,
+    fd_cache: Mutex<FdCache>,
     buffers: BufferPool,
 }
 
-/// A block that is at hand. Clones share it.
+/// A block in the descriptor cache. Clones share the same mapping or file.
 #[derive(Debug, Clone)]
-enum Kept {
-    /// The whole block, mapped.
+enum CachedBlock {
+    /// The whole block, mapped into memory.
     Mapped(Bytes),
-    /// To be read.
-    File(Arc<BlockLoan>),
+    /// An open file that is read with `pread`.
+    File(Arc<SharedBlockFile>),
 }
 
 impl fmt::Debug for LocalBlocks {
@@ -83,17 +84,17 @@ impl fmt::Debug for LocalBlocks {
     }
 }
 
-/// The name of the running system, by which a node says that it is on this host; `None`
-/// where there is no such name.
-pub fn running_system() -> Option<String> {
-    let name = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    let name = name.trim();
-    (!name.is_empty() && name.len() <= 64).then(|| name.to_owned())
+/// Returns the kernel's boot id, which identifies the nodes that run on this host, or `None` if it
+/// is unavailable.
+pub fn boot_id() -> Option<String> {
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let id = id.trim();
+    (!id.is_empty() && id.len() <= 64).then(|| id.to_owned())
 }
 
 impl LocalBlocks {
-    /// Over `inner`, on the running system `host` ([`running_system`]). What lies on a disk is
-    /// read into `buffers`.
+    /// Wraps `inner`. `host` is this host's [`boot_id`]. Blocks on disk are read into buffers from
+    /// `buffers`.
     pub fn new(
         inner: Box<dyn BlockClient>,
         host: String,
@@ -104,80 +105,90 @@ impl LocalBlocks {
             shared: Arc::new(Shared {
                 inner,
                 host,
-                shelf: Mutex::new(FdCache::new(config.descriptors, config.bytes.get())),
+                fd_cache: Mutex::new(FdCache::new(config.descriptors, config.bytes.get())),
                 buffers,
             }),
-            ahead: Mutex::default(),
+            prefetches: Mutex::default(),
         }
     }
 
-    /// Blocks at hand.
-    pub fn kept(&self) -> usize {
-        self.shared.shelf.lock().len()
+    /// Returns the number of blocks in the descriptor cache.
+    pub fn cached_block_count(&self) -> usize {
+        self.shared.fd_cache.lock().len()
     }
 
-    /// The bytes of a range, if they are to be had without a socket.
-    async fn at_hand(
+    /// Reads the requested range through a shared descriptor. Returns `None` if the caller must
+    /// fall back to the socket.
+    async fn read_local(
         &self,
         node: &NodeInfo,
-        asked: &BlockRead,
-        deadline: Duration,
+        request: &BlockRead,
+        timeout: Duration,
     ) -> Option<Vec<BlockPart>> {
-        let parts = self.shared.at_hand(node, asked, deadline).await?;
-        if asked.range.start == 0 {
-            self.look_ahead(node, asked.key, patience(deadline));
+        let parts = self.shared.read_local(node, request, timeout).await?;
+        if request.range.start == 0 {
+            self.prefetch_next_block(node, request.key, fd_request_timeout(timeout));
         }
         Some(parts)
     }
 
-    /// Asks for the block after this one, if the one before it is at hand, too: then they
-    /// are read in order. It may belong to another node; then it is asked for in its turn.
-    fn look_ahead(&self, node: &NodeInfo, key: BlockKey, patience: Duration) {
-        let beside = |index: Option<u64>| index.map(|index| BlockKey { index, ..key });
-        let (before, next) = (key.index.checked_sub(1), key.index.checked_add(1));
-        let (Some(before), Some(next)) = (beside(before), beside(next)) else {
+    /// Prefetches the descriptor of the block after `key` if the block before `key` is cached,
+    /// which indicates a sequential read. If the next block belongs to another node, it is
+    /// requested when it is read.
+    fn prefetch_next_block(&self, node: &NodeInfo, key: BlockKey, timeout: Duration) {
+        let key_at = |index: Option<u64>| index.map(|index| BlockKey { index, ..key });
+        let (previous, next) = (key.index.checked_sub(1), key.index.checked_add(1));
+        let (Some(previous), Some(next)) = (key_at(previous), key_at(next)) else {
             return;
         };
-        let mut ahead = self.ahead.lock();
-        while ahead.try_join_next().is_some() {}
-        let may_ask = ahead.len() < MOST_AHEAD && self.shared.is_local(node);
-        let turn = {
-            let mut shelf = self.shared.shelf.lock();
-            let in_order = may_ask && shelf.has(&before) && !shelf.has(&next);
-            in_order.then(|| shelf.turn(next, node.id, true, Instant::now()))
+        let mut prefetches = self.prefetches.lock();
+        while prefetches.try_join_next().is_some() {}
+        let may_request =
+            prefetches.len() < MAX_CONCURRENT_PREFETCHES && self.shared.is_local(node);
+        let lookup = {
+            let mut fd_cache = self.shared.fd_cache.lock();
+            let is_sequential =
+                may_request && fd_cache.contains(&previous) && !fd_cache.contains(&next);
+            is_sequential.then(|| fd_cache.lookup(next, node.id, true, Instant::now()))
         };
-        if let Some(Lookup::Ask) = turn {
-            let (asking, node) = (Asking(Arc::clone(&self.shared), next), node.clone());
-            // What does not come is asked for when it is needed.
-            ahead.spawn(async move { drop(asking.ask(&node, patience).await) });
+        if let Some(Lookup::Request) = lookup {
+            let (guard, node) = (FdRequestGuard(Arc::clone(&self.shared), next), node.clone());
+            // If the prefetch fails, the descriptor is requested again when the block is read.
+            prefetches.spawn(async move { drop(guard.request_fd(&node, timeout).await) });
         }
     }
 }
 
 impl Shared {
-    async fn at_hand(
+    async fn read_local(
         self: &Arc<Self>,
         node: &NodeInfo,
-        asked: &BlockRead,
-        deadline: Duration,
+        request: &BlockRead,
+        timeout: Duration,
     ) -> Option<Vec<BlockPart>> {
-        let may_ask = self.is_local(node);
+        let may_request = self.is_local(node);
         let now = Instant::now();
-        let turn = self.shelf.lock().turn(asked.key, node.id, may_ask, now);
-        let kept = match turn {
-            Lookup::Here(kept) => kept,
-            Lookup::Ask => {
-                let asking = Asking(Arc::clone(self), asked.key);
-                asking.or_note(node, deadline).await?
+        let lookup = self
+            .fd_cache
+            .lock()
+            .lookup(request.key, node.id, may_request, now);
+        let cached = match lookup {
+            Lookup::Hit(cached) => cached,
+            Lookup::Request => {
+                let guard = FdRequestGuard(Arc::clone(self), request.key);
+                guard.request_fd_or_back_off(node, timeout).await?
             }
-            Lookup::NotNow => return None,
+            Lookup::Skip => return None,
         };
-        match kept.read(asked.range.clone(), &self.buffers).await {
+        match cached.read(request.range.clone(), &self.buffers).await {
             Ok(parts) => Some(parts),
             Err(error) => {
-                tracing::debug!(%error, block = %asked.key, "a passed block cannot be read");
-                let gone = self.shelf.lock().forget(|key| *key == asked.key);
-                drop(gone);
+                tracing::debug!(%error, block = %request.key, "a passed block cannot be read");
+                let evicted = self
+                    .fd_cache
+                    .lock()
+                    .remove_matching(|key| *key == request.key);
+                drop(evicted);
                 None
             }
         }
@@ -188,39 +199,54 @@ impl Shared {
     }
 }
 
-/// How long a node may take to pass a descriptor before it is asked for the bytes instead.
-fn patience(deadline: Duration) -> Duration {
-    deadline / 4
+/// Returns the share of a read's timeout to wait for a descriptor before the read falls back to the
+/// socket.
+fn fd_request_timeout(timeout: Duration) -> Duration {
+    timeout / 4
 }
 
-/// One caller at a time asks for a block; this is its turn.
-struct Asking(Arc<Shared>, BlockKey);
+/// Marks a descriptor request for a block as in flight until dropped, so that only one caller sends
+/// it (single-flight).
+struct FdRequestGuard(Arc<Shared>, BlockKey);
 
-impl Asking {
-    /// Asks a node for the block, and keeps it.
-    async fn ask(&self, node: &NodeInfo, patience: Duration) -> Result<Option<Kept>, NodeError> {
+impl FdRequestGuard {
+    /// Requests the block's descriptor from `node` and caches it. Returns `None` if the node does
+    /// not have the complete block.
+    async fn request_fd(
+        &self,
+        node: &NodeInfo,
+        timeout: Duration,
+    ) -> Result<Option<CachedBlock>, NodeError> {
         let Self(shared, key) = self;
-        let Some(loan) = shared.inner.borrow(node, *key, patience).await? else {
+        let Some(shared_file) = shared.inner.open_shared_file(node, *key, timeout).await? else {
             return Ok(None);
         };
-        let kept = Kept::of(loan);
-        let mut shelf = shared.shelf.lock();
-        let gone = shelf.keep(*key, kept.clone(), kept.length());
-        // Giving back is sending: not under the lock.
-        drop(shelf);
-        drop(gone);
-        Ok(Some(kept))
+        let cached = CachedBlock::from_shared_file(shared_file);
+        let mut fd_cache = shared.fd_cache.lock();
+        let evicted = fd_cache.insert(*key, cached.clone(), cached.length());
+        // Dropping an evicted block sends a `Release` frame, so unlock first.
+        drop(fd_cache);
+        drop(evicted);
+        Ok(Some(cached))
     }
 
-    /// The same, and remembers for a while who had nothing to pass.
-    async fn or_note(self, node: &NodeInfo, deadline: Duration) -> Option<Kept> {
-        let answer = self.ask(node, patience(deadline)).await;
+    /// Requests and caches the block's descriptor. On a cache miss or an error, returns `None` and
+    /// starts a backoff for the block or the node, respectively.
+    async fn request_fd_or_back_off(
+        self,
+        node: &NodeInfo,
+        timeout: Duration,
+    ) -> Option<CachedBlock> {
+        let response = self.request_fd(node, fd_request_timeout(timeout)).await;
         let Self(shared, key) = &self;
-        match answer {
-            Ok(Some(kept)) => return Some(kept),
-            Ok(None) => shared.shelf.lock().absent(*key, Instant::now()),
+        match response {
+            Ok(Some(cached)) => return Some(cached),
+            Ok(None) => shared.fd_cache.lock().record_miss(*key, Instant::now()),
             Err(error) => {
-                shared.shelf.lock().pause(node.id, Instant::now());
+                shared
+                    .fd_cache
+                    .lock()
+                    .record_node_error(node.id, Instant::now());
                 tracing::debug!(%error, "no descriptor from the block node on this host");
             }
         }
@@ -228,28 +254,28 @@ impl Asking {
     }
 }
 
-impl Drop for Asking {
+impl Drop for FdRequestGuard {
     fn drop(&mut self) {
-        self.0.shelf.lock().asked(self.1);
+        self.0.fd_cache.lock().finish_request(self.1);
     }
 }
 
-impl Kept {
-    fn of(loan: BlockLoan) -> Self {
-        match Mapping::of_sealed(&loan) {
-            // The mapping needs no descriptor any more, of which a process has few.
-            Some(mapping) => Self::Mapped(Bytes::from_owner(Whole {
+impl CachedBlock {
+    fn from_shared_file(shared_file: SharedBlockFile) -> Self {
+        match Mapping::map_if_sealed(&shared_file) {
+            // Close the descriptor: the mapping does not need it, and descriptors are scarce.
+            Some(mapping) => Self::Mapped(Bytes::from_owner(MappedBlock {
                 mapping,
-                _hold: loan.hold,
+                _release_guard: shared_file.release_guard,
             })),
-            None => Self::File(Arc::new(loan)),
+            None => Self::File(Arc::new(shared_file)),
         }
     }
 
     fn length(&self) -> u64 {
         match self {
             Self::Mapped(bytes) => bytes.len() as u64,
-            Self::File(loan) => loan.length,
+            Self::File(shared_file) => shared_file.length,
         }
     }
 
@@ -260,9 +286,9 @@ impl Kept {
             return Ok(Vec::new());
         }
         let bytes = match self {
-            // Offsets in a mapping fit.
+            // Offsets within a mapping fit in `usize`.
             Self::Mapped(bytes) => bytes.slice(range.start as usize..range.end as usize),
-            Self::File(loan) => read(loan, &range, buffers).await?,
+            Self::File(shared_file) => read_from_file(shared_file, &range, buffers).await?,
         };
         Ok(vec![BlockPart {
             offset: range.start,
@@ -271,46 +297,51 @@ impl Kept {
     }
 }
 
-/// A mapping that gives its block back with the last of its bytes.
-struct Whole {
+/// Owns a block's mapping, and releases the block at the node when the last `Bytes` that refers to
+/// it is dropped.
+struct MappedBlock {
     mapping: Mapping,
-    _hold: Box<dyn Send + Sync>,
+    _release_guard: Box<dyn Send + Sync>,
 }
 
-impl AsRef<[u8]> for Whole {
+impl AsRef<[u8]> for MappedBlock {
     fn as_ref(&self) -> &[u8] {
         self.mapping.bytes()
     }
 }
 
-/// Reads from a file on a disk: at once what little is in the page cache, else on a thread
-/// that may wait.
-async fn read(
-    loan: &Arc<BlockLoan>,
+/// Reads `range` of a block from its file. A small read that the page cache can serve completes
+/// inline; any other read runs on a blocking thread.
+async fn read_from_file(
+    shared_file: &Arc<SharedBlockFile>,
     range: &Range<u64>,
     buffers: &BufferPool,
 ) -> io::Result<Bytes> {
-    // A block has at most 256 MiB.
+    // The cast is safe because a block is at most 256 MiB.
     let mut buffer = buffers.take((range.end - range.start) as usize);
-    let offset = loan.offset + range.start;
-    if buffer.length() <= AT_ONCE {
+    let offset = shared_file.offset + range.start;
+    if buffer.length() <= MAX_INLINE_READ_BYTES {
         let slices = &mut [IoSliceMut::new(buffer.unfilled_mut(usize::MAX))];
-        let read = rustix::io::preadv2(&loan.file, slices, offset, ReadWriteFlags::NOWAIT);
+        let read = rustix::io::preadv2(&shared_file.file, slices, offset, ReadWriteFlags::NOWAIT);
         buffer.advance(read.unwrap_or(0));
         if buffer.filled().len() == buffer.length() {
             return Ok(buffer.freeze());
         }
     }
-    let loan = Arc::clone(loan);
-    let read = tokio::task::spawn_blocking(move || read_on(&loan, offset, buffer));
+    let shared_file = Arc::clone(shared_file);
+    let read = tokio::task::spawn_blocking(move || read_remaining(&shared_file, offset, buffer));
     read.await.map_err(io::Error::other)?
 }
 
-/// Reads what is missing in the buffer, which begins at `offset` of the file.
-fn read_on(loan: &BlockLoan, offset: u64, mut buffer: Buffer) -> io::Result<Bytes> {
+/// Fills the rest of `buffer`, whose first byte corresponds to `offset` in the file.
+fn read_remaining(
+    shared_file: &SharedBlockFile,
+    offset: u64,
+    mut buffer: Buffer,
+) -> io::Result<Bytes> {
     while buffer.filled().len() < buffer.length() {
         let at = offset + buffer.filled().len() as u64;
-        match rustix::io::pread(&loan.file, buffer.unfilled_mut(usize::MAX), at) {
+        match rustix::io::pread(&shared_file.file, buffer.unfilled_mut(usize::MAX), at) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
             Ok(read) => buffer.advance(read),
             Err(rustix::io::Errno::INTR) => {}
@@ -325,63 +356,72 @@ impl BlockClient for LocalBlocks {
     async fn read(
         &self,
         node: &NodeInfo,
-        asked: BlockRead,
-        deadline: Duration,
+        request: BlockRead,
+        timeout: Duration,
     ) -> Result<Vec<BlockPart>, NodeError> {
-        let until = Instant::now() + deadline;
-        if let Some(parts) = self.at_hand(node, &asked, deadline).await {
+        let deadline = Instant::now() + timeout;
+        if let Some(parts) = self.read_local(node, &request, timeout).await {
             return Ok(parts);
         }
-        let left = until.saturating_duration_since(Instant::now());
-        self.shared.inner.read(node, asked, left).await
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        self.shared.inner.read(node, request, time_left).await
     }
 
-    /// Through a socket, where everything is compared.
+    /// Always reads through the inner client, which verifies checksums.
     async fn read_checked(
         &self,
         node: &NodeInfo,
-        asked: BlockRead,
-        deadline: Duration,
+        request: BlockRead,
+        timeout: Duration,
     ) -> Result<Vec<BlockPart>, NodeError> {
-        self.shared.inner.read_checked(node, asked, deadline).await
+        self.shared.inner.read_checked(node, request, timeout).await
     }
 
     async fn read_into(
         &self,
         node: &NodeInfo,
-        asked: BlockRead,
-        deadline: Duration,
+        request: BlockRead,
+        timeout: Duration,
         sink: PartSink,
     ) -> Result<u64, NodeError> {
-        let until = Instant::now() + deadline;
-        if let Some(parts) = self.at_hand(node, &asked, deadline).await {
-            return Ok(parts.into_iter().map(|part| hand_over(&sink, part)).sum());
+        let deadline = Instant::now() + timeout;
+        if let Some(parts) = self.read_local(node, &request, timeout).await {
+            return Ok(parts
+                .into_iter()
+                .map(|part| send_to_sink(&sink, part))
+                .sum());
         }
-        let left = until.saturating_duration_since(Instant::now());
-        self.shared.inner.read_into(node, asked, left, sink).await
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        self.shared
+            .inner
+            .read_into(node, request, time_left, sink)
+            .await
     }
 
     async fn write(
         &self,
         node: &NodeInfo,
         write: NodeWrite,
-        deadline: Duration,
-    ) -> Result<BlockStored, NodeError> {
+        timeout: Duration,
+    ) -> Result<BlockWriteResult, NodeError> {
         let key = write.key;
-        let stored = self.shared.inner.write(node, write, deadline).await?;
-        if stored == BlockStored::Stored {
-            self.shared.shelf.lock().may_be_there(key);
+        let stored = self.shared.inner.write(node, write, timeout).await?;
+        if stored == BlockWriteResult::Stored {
+            self.shared.fd_cache.lock().clear_miss(key);
         }
         Ok(stored)
     }
 
-    async fn want(
+    async fn read_or_lease(
         &self,
         node: &NodeInfo,
-        wanted: BlockWant,
-        deadline: Duration,
-    ) -> Result<BlockOffer, NodeError> {
-        self.shared.inner.want(node, wanted, deadline).await
+        request: ReadOrLeaseRequest,
+        timeout: Duration,
+    ) -> Result<ReadOrLeaseResponse, NodeError> {
+        self.shared
+            .inner
+            .read_or_lease(node, request, timeout)
+            .await
     }
 
     async fn fill(
@@ -389,62 +429,69 @@ impl BlockClient for LocalBlocks {
         node: &NodeInfo,
         lease: u64,
         write: NodeWrite,
-        deadline: Duration,
-    ) -> Result<BlockFilled, NodeError> {
+        timeout: Duration,
+    ) -> Result<BlockFillResult, NodeError> {
         let key = write.key;
-        let filled = self.shared.inner.fill(node, lease, write, deadline).await?;
-        if filled.stored == BlockStored::Stored {
-            self.shared.shelf.lock().may_be_there(key);
+        let filled = self.shared.inner.fill(node, lease, write, timeout).await?;
+        if filled.write_result == BlockWriteResult::Stored {
+            self.shared.fd_cache.lock().clear_miss(key);
         }
         Ok(filled)
     }
 
-    async fn lease(
+    async fn update_lease(
         &self,
         node: &NodeInfo,
         lease: u64,
-        word: LeaseWord,
-        deadline: Duration,
+        action: LeaseAction,
+        timeout: Duration,
     ) -> Result<bool, NodeError> {
-        self.shared.inner.lease(node, lease, word, deadline).await
-    }
-
-    async fn cached(
-        &self,
-        node: &NodeInfo,
-        extents: &[BlockExtent],
-        regard: Option<EvictionHint>,
-        deadline: Duration,
-    ) -> Result<Vec<u64>, NodeError> {
         self.shared
             .inner
-            .cached(node, extents, regard, deadline)
+            .update_lease(node, lease, action, timeout)
             .await
     }
 
-    /// What is forgotten there is forgotten here, too. Of a mount nothing is known here, so
-    /// everything goes.
+    async fn cached_bytes(
+        &self,
+        node: &NodeInfo,
+        extents: &[BlockExtent],
+        hint: Option<EvictionHint>,
+        timeout: Duration,
+    ) -> Result<Vec<u64>, NodeError> {
+        self.shared
+            .inner
+            .cached_bytes(node, extents, hint, timeout)
+            .await
+    }
+
+    /// Removes the selected blocks from both the descriptor cache and the node. The descriptor
+    /// cache does not track mounts, so a mount selector clears it entirely.
     async fn remove(
         &self,
         node: &NodeInfo,
         selector: BlockSelector,
-        deadline: Duration,
+        timeout: Duration,
     ) -> Result<u64, NodeError> {
-        let gone = self.shared.shelf.lock().forget(|key| match selector {
-            BlockSelector::Block(block) => *key == block,
-            BlockSelector::Content(content) => key.content == content,
-            BlockSelector::Mount(_) => true,
-        });
-        drop(gone);
-        self.shared.inner.remove(node, selector, deadline).await
+        let evicted = self
+            .shared
+            .fd_cache
+            .lock()
+            .remove_matching(|key| match selector {
+                BlockSelector::Block(block) => *key == block,
+                BlockSelector::Content(content) => key.content == content,
+                BlockSelector::Mount(_) => true,
+            });
+        drop(evicted);
+        self.shared.inner.remove(node, selector, timeout).await
     }
 
-    async fn borrow(
+    async fn open_shared_file(
         &self,
         node: &NodeInfo,
         key: BlockKey,
-        deadline: Duration,
-    ) -> Result<Option<BlockLoan>, NodeError> {
-        self.shared.inner.borrow(node, key, deadline).await
+        timeout: Duration,
+    ) -> Result<Option<SharedBlockFile>, NodeError> {
+        self.shared.inner.open_shared_file(node, key, timeout).await
     }
 }

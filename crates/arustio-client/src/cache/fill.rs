@@ -1,14 +1,15 @@
-//! Sending blocks to nodes in the background.
+//! Fills the cache by sending blocks to nodes in the background.
 //!
-//! Bounded by bytes, and never in anybody's way: a block that does not fit is dropped
-//! and counted. A reader is as fast as it would be without a cache (R4), a writer's
-//! object is in the store whatever becomes of its blocks.
+//! The bytes in flight are bounded. A plain fill never applies backpressure: a block that does not
+//! fit in the buffer is dropped and counted. A reader is therefore as fast as it would be without a
+//! cache (R4), and a writer's object reaches the store regardless of what happens to its blocks.
 //!
-//! A reader that has a lease sends its bytes the same way. Others may wait for them
-//! ([`FillDemand`]): then it waits for room itself, and what cannot be sent even so ends the
-//! lease, so that they wait no longer.
+//! A reader that holds a fill lease uses the same buffer. If other readers may be waiting for its
+//! bytes ([`FillDemand`]), a full buffer applies backpressure to it for a limited time. If the
+//! bytes still cannot be sent, the lease is released so that the others stop waiting.
 //!
-//! Nodes are also told which blocks nobody will read again ([`Filler::retire`]).
+//! This module also sends eviction hints for blocks that will not be read again
+//! ([`Filler::mark_obsolete`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 use super::fill_demand::FillDemand;
 use super::selection::NodeSelector;
 use crate::block::{
-    BlockClient, BlockExtent, BlockLease, BlockSelector, BlockStored, LeaseWord, NodeError,
+    BlockClient, BlockExtent, BlockLease, BlockSelector, BlockWriteResult, LeaseAction, NodeError,
     NodeWrite,
 };
 use crate::budget::Budget;
@@ -33,113 +34,125 @@ use crate::config::ReadConfig;
 use crate::metadata::MetadataClient;
 use crate::tasks::ClientTasks;
 
-/// Blocks that wait to be told of at most; a node refuses to look at more of them at once.
-const MOST_RETIRED: u64 = 1_000_000;
-/// How long one block may take at least; more than a read, since nobody waits.
-const FILL_DEADLINE: Duration = Duration::from_secs(10);
+/// The maximum number of blocks queued for an eviction hint. A node rejects a request that covers
+/// more.
+const MAX_PENDING_OBSOLETE_BLOCKS: u64 = 1_000_000;
+/// The minimum timeout for sending one block. It is longer than the read timeout because no caller
+/// waits for a fill.
+const MIN_FILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A lease of this client, at the node that gave it.
+/// A fill lease that this client holds at a block node.
 #[derive(Debug)]
 pub(crate) struct Lease {
     filler: Filler,
     node: NodeInfo,
     pub(crate) id: u64,
-    /// How long it lasts without a byte or a renewal.
-    pub(crate) lasts: Duration,
-    /// The node has ended it, or was told to.
-    over: AtomicBool,
+    /// How long the lease stays valid without new data or a renewal.
+    pub(crate) ttl: Duration,
+    /// Whether the node has ended the lease, or this client has asked it to.
+    ended: AtomicBool,
 }
 
 impl Lease {
-    /// Sends bytes under it when there is room for them. False: they were dropped, and the lease
-    /// is over, since nobody will bring them.
-    pub(crate) async fn fill(self: &Arc<Self>, write: NodeWrite, crowd: &Arc<FillDemand>) -> bool {
-        if self.over.load(Ordering::Relaxed) {
+    /// Sends `write` under this lease in the background. If the fill buffer is full, waits for as
+    /// long as `demand` allows (backpressure).
+    ///
+    /// Returns `false` if the data was dropped. The lease has then ended, because its range can no
+    /// longer be completed.
+    pub(crate) async fn fill(self: &Arc<Self>, write: NodeWrite, demand: &Arc<FillDemand>) -> bool {
+        if self.ended.load(Ordering::Relaxed) {
             return false;
         }
-        let (room, patience) = (&self.filler.room, crowd.patience(self.lasts));
-        let Some(permit) = room.take_within(write.len(), patience).await else {
-            self.say(LeaseWord::GiveUp);
+        let (buffer_budget, max_wait) =
+            (&self.filler.buffer_budget, demand.max_buffer_wait(self.ttl));
+        let Some(permit) = buffer_budget.take_within(write.len(), max_wait).await else {
+            self.update(LeaseAction::Release);
             return false;
         };
-        let (lease, crowd) = (Arc::clone(self), Arc::clone(crowd));
+        let (lease, demand) = (Arc::clone(self), Arc::clone(demand));
         self.filler.tasks.lingering(async move {
-            lease.bring(write, &crowd).await;
+            lease.send_fill(write, &demand).await;
             drop(permit);
         });
         true
     }
 
-    /// Says something about it in the background; if that ends it, at most once.
-    pub(crate) fn say(self: &Arc<Self>, word: LeaseWord) {
-        let over = if word == LeaseWord::Renew {
-            self.over.load(Ordering::Relaxed)
+    /// Sends a lease update to the node in the background. Does nothing if the lease has already
+    /// ended.
+    pub(crate) fn update(self: &Arc<Self>, action: LeaseAction) {
+        let ended = if action == LeaseAction::Renew {
+            self.ended.load(Ordering::Relaxed)
         } else {
-            self.end()
+            self.mark_ended()
         };
-        // Without a runtime nobody can be told: the node finds out by itself.
-        if over || tokio::runtime::Handle::try_current().is_err() {
+        // Without a runtime the update cannot be sent, and the lease expires at the node.
+        if ended || tokio::runtime::Handle::try_current().is_err() {
             return;
         }
         let lease = Arc::clone(self);
         self.filler.tasks.lingering(async move {
             let Filler {
-                blocks, deadline, ..
+                blocks, timeout, ..
             } = &lease.filler;
-            match blocks.lease(&lease.node, lease.id, word, *deadline).await {
+            match blocks
+                .update_lease(&lease.node, lease.id, action, *timeout)
+                .await
+            {
                 Ok(true) => {}
-                Ok(false) => drop(lease.end()),
+                Ok(false) => drop(lease.mark_ended()),
                 Err(error) => tracing::debug!(%error, "a lease ends by itself"),
             }
         });
     }
 
-    /// Whether it was over before.
-    fn end(&self) -> bool {
-        self.over.swap(true, Ordering::Relaxed)
+    /// Marks the lease as ended. Returns `true` if it had already ended.
+    fn mark_ended(&self) -> bool {
+        self.ended.swap(true, Ordering::Relaxed)
     }
 
-    async fn bring(self: &Arc<Self>, write: NodeWrite, crowd: &FillDemand) {
+    async fn send_fill(self: &Arc<Self>, write: NodeWrite, demand: &FillDemand) {
         let (filler, node) = (&self.filler, &self.node);
-        let copy = (filler.replicas > 1).then(|| write.clone());
-        let filled = filler.blocks.fill(node, self.id, write, filler.deadline);
+        let replica_write = (filler.replicas > 1).then(|| write.clone());
+        let filled = filler.blocks.fill(node, self.id, write, filler.timeout);
         let filled = filled.await;
         if let Ok(filled) = &filled {
-            crowd.heard(filled.awaited);
+            demand.record_response(filled.has_waiters);
         }
-        match filler.answered(node, filled.map(|filled| filled.stored)) {
-            Some(BlockStored::Stored | BlockStored::AlreadyPresent) => {}
-            // The node has ended it.
-            Some(BlockStored::Rejected(_) | BlockStored::Late) => drop(self.end()),
-            None => self.say(LeaseWord::GiveUp),
+        match filler.record_result(node, filled.map(|filled| filled.write_result)) {
+            Some(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => {}
+            // The node has ended the lease.
+            Some(BlockWriteResult::Rejected(_) | BlockWriteResult::LeaseLost) => {
+                drop(self.mark_ended())
+            }
+            None => self.update(LeaseAction::Release),
         }
-        if let Some(copy) = copy {
-            filler.give_all(copy, Some(node.id)).await;
+        if let Some(replica_write) = replica_write {
+            filler.write_to_owners(replica_write, Some(node.id)).await;
         }
     }
 }
 
-/// Blocks that nobody is expected to read again, and of which nodes were not told yet.
+/// The blocks of removed or replaced files for which no eviction hint has been sent yet.
 #[derive(Debug, Default)]
-struct Retired {
-    waiting: Vec<BlockExtent>,
+struct ObsoleteBlocks {
+    pending: Vec<BlockExtent>,
     blocks: u64,
-    /// A task tells of them.
-    telling: bool,
+    /// Whether a background task is sending the hints.
+    task_running: bool,
 }
 
-/// Sends blocks, at most so many bytes at once.
+/// Sends blocks to nodes in the background, with at most `read.fill_buffer` bytes in flight.
 #[derive(Debug, Clone)]
 pub(crate) struct Filler {
     metadata: Arc<dyn MetadataClient>,
     blocks: Arc<dyn BlockClient>,
-    owners: Arc<NodeSelector>,
-    /// For bytes on their way.
-    room: Budget,
-    retired: Arc<Mutex<Retired>>,
+    selector: Arc<NodeSelector>,
+    /// Limits the bytes in flight to nodes.
+    buffer_budget: Budget,
+    obsolete: Arc<Mutex<ObsoleteBlocks>>,
     tasks: ClientTasks,
     replicas: usize,
-    deadline: Duration,
+    timeout: Duration,
     enabled: bool,
 }
 
@@ -147,65 +160,68 @@ impl Filler {
     pub(crate) fn new(
         metadata: Arc<dyn MetadataClient>,
         blocks: Arc<dyn BlockClient>,
-        owners: Arc<NodeSelector>,
+        selector: Arc<NodeSelector>,
         tasks: ClientTasks,
         read: &ReadConfig,
     ) -> Self {
         Self {
             metadata,
             blocks,
-            owners,
-            room: Budget::new(read.fill_buffer.get()),
-            retired: Arc::default(),
+            selector,
+            buffer_budget: Budget::new(read.fill_buffer.get()),
+            obsolete: Arc::default(),
             tasks,
             replicas: read.replicas,
-            deadline: FILL_DEADLINE.max(read.node_timeout),
+            timeout: MIN_FILL_TIMEOUT.max(read.node_timeout),
             enabled: read.cache,
         }
     }
 
-    /// Whether blocks are sent at all.
+    /// Returns whether this client fills the cache (`read.cache`).
     pub(crate) fn enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Offers bytes of a block. `None`: dropped. Otherwise the answer says later whether
-    /// a node took them.
-    pub(crate) fn offer(&self, write: NodeWrite) -> Option<oneshot::Receiver<bool>> {
+    /// Sends `write` to the block's owners in the background, without waiting for buffer space.
+    ///
+    /// Returns `None` if the write was dropped. Otherwise the receiver later reports whether any
+    /// node accepted it.
+    pub(crate) fn try_fill(&self, write: NodeWrite) -> Option<oneshot::Receiver<bool>> {
         if !self.enabled || write.is_empty() {
             return None;
         }
-        let permit = self.room.take(write.len())?;
-        let (answer, answered) = oneshot::channel();
+        let permit = self.buffer_budget.take(write.len())?;
+        let (result_tx, result_rx) = oneshot::channel();
         let filler = self.clone();
         self.tasks.lingering(async move {
-            let taken = filler.give_all(write, None).await;
+            let accepted = filler.write_to_owners(write, None).await;
             drop(permit);
-            // The reader or writer may have gone on.
-            let _ = answer.send(taken);
+            // The caller may have dropped the receiver.
+            let _ = result_tx.send(accepted);
         });
-        Some(answered)
+        Some(result_rx)
     }
 
-    /// Takes a lease that a node has given.
-    pub(crate) fn lease(&self, node: &NodeInfo, given: &BlockLease) -> Arc<Lease> {
+    /// Returns a handle for filling, renewing and ending a lease that `node` has granted.
+    pub(crate) fn track_lease(&self, node: &NodeInfo, granted: &BlockLease) -> Arc<Lease> {
         Arc::new(Lease {
             filler: self.clone(),
             node: node.clone(),
-            id: given.lease,
-            lasts: given.lasts,
-            over: AtomicBool::new(false),
+            id: granted.id,
+            ttl: granted.ttl,
+            ended: AtomicBool::new(false),
         })
     }
 
-    /// Makes every node forget; the number of nodes that could not be asked.
-    pub(crate) async fn remove(&self, selector: BlockSelector, deadline: Duration) -> u64 {
+    /// Removes the selected blocks from every node. Returns the number of nodes on which the
+    /// request failed.
+    pub(crate) async fn remove(&self, selector: BlockSelector, timeout: Duration) -> u64 {
         let Ok(view) = self.metadata.cluster_view().await else {
             return 0;
         };
         let mut unreachable = 0;
         for node in &view.nodes {
-            if let Err(error) = self.blocks.remove(node, selector, deadline).await {
+            if let Err(error) = self.blocks.remove(node, selector, timeout).await {
                 tracing::debug!(%error, "blocks stay until they are evicted");
                 unreachable += 1;
             }
@@ -213,109 +229,116 @@ impl Filler {
         unreachable
     }
 
-    /// Makes every node forget, in the background, once there are answers to what was offered
-    /// before.
-    pub(crate) fn forget(
+    /// Removes the selected blocks from every node in the background, after `pending_writes` have
+    /// completed.
+    pub(crate) fn remove_in_background(
         &self,
         selector: BlockSelector,
-        before: impl IntoIterator<Item = oneshot::Receiver<bool>>,
+        pending_writes: impl IntoIterator<Item = oneshot::Receiver<bool>>,
     ) {
         if !self.enabled {
             return;
         }
-        let (filler, before) = (self.clone(), join_all(before));
+        let (filler, pending_writes) = (self.clone(), join_all(pending_writes));
         self.tasks.lingering(async move {
-            before.await;
-            filler.remove(selector, filler.deadline).await;
+            pending_writes.await;
+            filler.remove(selector, filler.timeout).await;
         });
     }
 
-    /// Tells nodes in the background that the file of these blocks was removed or replaced. It is
-    /// advice: where it cannot be told, or there is too much of it, blocks go in their turn.
-    pub(crate) fn retire(&self, files: impl IntoIterator<Item = BlockExtent>) {
+    /// Hints to the nodes, in the background, that these blocks belong to removed or replaced files
+    /// and should be evicted first.
+    ///
+    /// This is best effort. If the hint cannot be sent or the queue is full, the blocks are evicted
+    /// in the normal order.
+    pub(crate) fn mark_obsolete(&self, files: impl IntoIterator<Item = BlockExtent>) {
         if !self.enabled {
             return;
         }
-        let mut retired = self.retired.lock();
+        let mut obsolete = self.obsolete.lock();
         for file in files {
-            if file.blocks > 0 && retired.blocks.saturating_add(file.blocks) <= MOST_RETIRED {
-                retired.blocks += file.blocks;
-                retired.waiting.push(file);
+            if file.blocks > 0
+                && obsolete.blocks.saturating_add(file.blocks) <= MAX_PENDING_OBSOLETE_BLOCKS
+            {
+                obsolete.blocks += file.blocks;
+                obsolete.pending.push(file);
             }
         }
-        if retired.waiting.is_empty() || std::mem::replace(&mut retired.telling, true) {
+        if obsolete.pending.is_empty() || std::mem::replace(&mut obsolete.task_running, true) {
             return;
         }
-        drop(retired);
+        drop(obsolete);
         let filler = self.clone();
         self.tasks
-            .lingering(async move { while filler.tell_retired().await {} });
+            .lingering(async move { while filler.send_eviction_hints().await {} });
     }
 
-    /// What has gathered meanwhile is told together. False: nothing has.
-    async fn tell_retired(&self) -> bool {
+    /// Sends all queued eviction hints as one batch. Returns `false` if the queue was empty.
+    async fn send_eviction_hints(&self) -> bool {
         let files = {
-            let mut retired = self.retired.lock();
-            retired.blocks = 0;
-            retired.telling = !retired.waiting.is_empty();
-            std::mem::take(&mut retired.waiting)
+            let mut obsolete = self.obsolete.lock();
+            obsolete.blocks = 0;
+            obsolete.task_running = !obsolete.pending.is_empty();
+            std::mem::take(&mut obsolete.pending)
         };
         if files.is_empty() {
             return false;
         }
         if let Ok(view) = self.metadata.cluster_view().await {
             let unwanted = Some(EvictionHint::Unwanted);
-            let told = view
-                .nodes
-                .iter()
-                .map(|node| self.blocks.cached(node, &files, unwanted, self.deadline));
-            for error in join_all(told).await.into_iter().filter_map(Result::err) {
+            let requests = view.nodes.iter().map(|node| {
+                self.blocks
+                    .cached_bytes(node, &files, unwanted, self.timeout)
+            });
+            for error in join_all(requests).await.into_iter().filter_map(Result::err) {
                 tracing::debug!(%error, "blocks that nobody will read go in their turn");
             }
         }
         true
     }
 
-    /// Gives bytes to all nodes that own their block but one. True: some node took them.
-    async fn give_all(&self, write: NodeWrite, but: Option<NodeId>) -> bool {
+    /// Sends `write` to all owners of its block other than `except`. Returns `true` if any of them
+    /// accepted it.
+    async fn write_to_owners(&self, write: NodeWrite, except: Option<NodeId>) -> bool {
         let Ok(view) = self.metadata.cluster_view().await else {
             return false;
         };
         let owners = self
-            .owners
-            .takers(&view, &write.key, self.replicas, Instant::now());
-        let others = owners.into_iter().filter(|node| Some(node.id) != but);
-        let sent = others.map(|node| self.give(node, write.clone()));
+            .selector
+            .write_targets(&view, &write.key, self.replicas, Instant::now());
+        let others = owners.into_iter().filter(|node| Some(node.id) != except);
+        let sent = others.map(|node| self.write_to_node(node, write.clone()));
         join_all(sent).await.contains(&true)
     }
 
-    async fn give(&self, node: &NodeInfo, write: NodeWrite) -> bool {
-        let stored = self.blocks.write(node, write, self.deadline).await;
-        let stored = self.answered(node, stored);
-        stored.is_some_and(|stored| !matches!(stored, BlockStored::Rejected(_)))
+    async fn write_to_node(&self, node: &NodeInfo, write: NodeWrite) -> bool {
+        let stored = self.blocks.write(node, write, self.timeout).await;
+        let stored = self.record_result(node, stored);
+        stored.is_some_and(|stored| !matches!(stored, BlockWriteResult::Rejected(_)))
     }
 
-    /// What a node did, if it did answer.
-    fn answered(
+    /// Updates the node's health from the result of a write. Returns the node's response, or `None`
+    /// if the request failed.
+    fn record_result(
         &self,
         node: &NodeInfo,
-        stored: Result<BlockStored, NodeError>,
-    ) -> Option<BlockStored> {
+        stored: Result<BlockWriteResult, NodeError>,
+    ) -> Option<BlockWriteResult> {
         match stored {
             Ok(stored) => {
-                self.owners.succeeded(node.id);
+                self.selector.record_success(node.id);
                 Some(stored)
             }
             Err(error) => {
                 tracing::debug!(%error, "a block was not cached");
-                self.owners.failed(node.id, Instant::now());
+                self.selector.record_failure(node.id, Instant::now());
                 None
             }
         }
     }
 }
 
-/// The checksum of pieces, in order.
+/// Returns the CRC32C of the concatenation of `pieces`.
 pub(crate) fn checksum(pieces: &[Bytes]) -> Checksum {
     let crc = pieces
         .iter()

@@ -1,71 +1,78 @@
-//! Whether others wait for what this reader brings, as the node that they wait at tells it.
+//! Decides whether cache fills apply backpressure to a reader, based on whether nodes report other
+//! readers waiting for its data.
 //!
-//! A reader that is alone is never held up by filling the cache: what there is no room for is
-//! dropped (R4). When others wait for its bytes, each of them that is dropped is read from
-//! the store once more (R5), so that it waits for room instead, for a while.
+//! A sole reader is never slowed down by filling the cache: data that does not fit in the fill
+//! buffer is dropped (R4). If other readers are waiting, every dropped byte has to be read from the
+//! store again (R5), so the reader waits a limited time for buffer space instead.
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Shares of what a reader waits for others: who is set to wait longer lives among slower ones.
+/// Divides `read.fill_wait` to give the time to wait for buffer space while it is unknown whether
+/// other readers will arrive: 100 ms for the default of 5 s.
 ///
-/// How long to wait for room as long as it is not known whether others will come: 100 ms of the
-/// 5 seconds that are usual.
-const UNKNOWN: u32 = 50;
-/// Those who begin together have all come so long after a node's first answer: 300 ms.
-const GATHERING: u32 = 3;
+/// The wait scales with the setting because a longer `read.fill_wait` implies slower peers.
+const INITIAL_WAIT_DIVISOR: u32 = 50;
+/// Readers that start together are assumed to have all arrived within this multiple of the initial
+/// wait after a node's first response: 300 ms by default.
+const ARRIVAL_WINDOW_FACTOR: u32 = 3;
 
-/// Those who wait for bytes of one content, as far as its reader knows.
+/// Tracks whether other readers are waiting for the data that this reader fetches of one content.
 #[derive(Debug)]
 pub(crate) struct FillDemand {
-    unknown: Duration,
-    known: Mutex<Known>,
+    initial_wait: Duration,
+    state: Mutex<DemandState>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    first: Option<Instant>,
-    awaited: Option<Instant>,
+struct DemandState {
+    first_response: Option<Instant>,
+    last_awaited: Option<Instant>,
 }
 
 impl FillDemand {
-    /// Of a reader that waits so long for what others bring.
+    /// Creates a tracker for a reader whose `read.fill_wait` setting is `fill_wait`.
     pub(crate) fn new(fill_wait: Duration) -> Self {
         Self {
-            unknown: fill_wait / UNKNOWN,
-            known: Mutex::default(),
+            initial_wait: fill_wait / INITIAL_WAIT_DIVISOR,
+            state: Mutex::default(),
         }
     }
 
-    /// A node took bytes, and said whether others wait for more.
-    pub(crate) fn heard(&self, awaited: bool) {
-        let mut known = self.known.lock();
+    /// Records a node's response to a fill, which reports whether other readers are waiting for
+    /// more data.
+    pub(crate) fn record_response(&self, has_waiters: bool) {
+        let mut state = self.state.lock();
         let now = Instant::now();
-        known.first.get_or_insert(now);
-        if awaited {
-            known.awaited = Some(now);
+        state.first_response.get_or_insert(now);
+        if has_waiters {
+            state.last_awaited = Some(now);
         }
     }
 
-    /// How long a reader may wait for room now, whose lease lasts so long without a byte.
-    /// Others are believed to wait for as long after a node said so.
-    pub(crate) fn patience(&self, lasts: Duration) -> Duration {
-        let known = self.known.lock();
-        let lately = known.awaited.is_some_and(|at| at.elapsed() < lasts);
-        let gathering = self.unknown * GATHERING;
-        let gathered = known.first.is_some_and(|at| at.elapsed() >= gathering);
-        match (lately, gathered) {
-            (true, _) => lasts / 2,
-            (false, false) => self.unknown,
+    /// Returns how long the reader may currently wait for fill buffer space. A node's report of
+    /// waiting readers is assumed to hold for `lease_ttl`.
+    pub(crate) fn max_buffer_wait(&self, lease_ttl: Duration) -> Duration {
+        let state = self.state.lock();
+        let has_recent_waiters = state
+            .last_awaited
+            .is_some_and(|at| at.elapsed() < lease_ttl);
+        let arrival_window = self.initial_wait * ARRIVAL_WINDOW_FACTOR;
+        let window_elapsed = state
+            .first_response
+            .is_some_and(|at| at.elapsed() >= arrival_window);
+        match (has_recent_waiters, window_elapsed) {
+            (true, _) => lease_ttl / 2,
+            (false, false) => self.initial_wait,
             (false, true) => Duration::ZERO,
         }
     }
 
-    /// Whether nobody waits for more, as far as is known of others by now.
-    pub(crate) fn is_alone(&self, lasts: Duration) -> bool {
-        self.patience(lasts).is_zero()
+    /// Returns `true` if other readers have had time to arrive and none is known to be waiting.
+    pub(crate) fn has_no_waiters(&self, lease_ttl: Duration) -> bool {
+        self.max_buffer_wait(lease_ttl).is_zero()
     }
 }
 
@@ -74,21 +81,21 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn r4_who_is_alone_waits_for_nothing_and_who_is_not_for_a_while() {
-        const LASTS: Duration = Duration::from_secs(3);
-        let crowd = FillDemand::new(Duration::from_secs(5));
-        let unknown = Duration::from_millis(100);
-        assert_eq!(crowd.patience(LASTS), unknown);
-        crowd.heard(false);
-        assert_eq!(crowd.patience(LASTS), unknown);
+    async fn r4_fill_backpressure_applies_only_while_other_readers_may_be_waiting() {
+        const LEASE_TTL: Duration = Duration::from_secs(3);
+        let demand = FillDemand::new(Duration::from_secs(5));
+        let initial_wait = Duration::from_millis(100);
+        assert_eq!(demand.max_buffer_wait(LEASE_TTL), initial_wait);
+        demand.record_response(false);
+        assert_eq!(demand.max_buffer_wait(LEASE_TTL), initial_wait);
         tokio::time::advance(Duration::from_millis(300)).await;
-        assert_eq!(crowd.patience(LASTS), Duration::ZERO);
-        assert!(crowd.is_alone(LASTS));
-        crowd.heard(true);
-        assert!(!crowd.is_alone(LASTS));
-        crowd.heard(false);
-        assert_eq!(crowd.patience(LASTS), LASTS / 2);
-        tokio::time::advance(LASTS).await;
-        assert_eq!(crowd.patience(LASTS), Duration::ZERO);
+        assert_eq!(demand.max_buffer_wait(LEASE_TTL), Duration::ZERO);
+        assert!(demand.has_no_waiters(LEASE_TTL));
+        demand.record_response(true);
+        assert!(!demand.has_no_waiters(LEASE_TTL));
+        demand.record_response(false);
+        assert_eq!(demand.max_buffer_wait(LEASE_TTL), LEASE_TTL / 2);
+        tokio::time::advance(LEASE_TTL).await;
+        assert_eq!(demand.max_buffer_wait(LEASE_TTL), Duration::ZERO);
     }
 }

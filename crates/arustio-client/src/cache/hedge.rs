@@ -1,14 +1,13 @@
-//! Hedged reads: who waits for a slow node asks elsewhere, too, and takes what comes first.
+//! Hedged reads: if a node is slow, a backup request is sent and the first result is used.
 //!
-//! Dean and Barroso (The Tail at Scale, 2013): when a node has not answered within the 99th
-//! percentile of its recent answers, a second request goes to a replica or to the under file
-//! system. A budget keeps that from making things worse when everything is slow: extra
-//! requests are at most 2 of 100, at any moment since the client began. The loser is dropped,
-//! which cancels it.
+//! This follows Dean and Barroso, "The Tail at Scale" (2013). If a node has not responded within
+//! the p99 of its recent latencies, a second request goes to a replica or to the store. A budget
+//! prevents this from adding load when everything is slow: at any time, hedges are at most 2% of
+//! all requests since the client started. The losing request is dropped, which cancels it.
 //!
-//! What a node usually takes is kept as a histogram of logarithmic buckets, 280 bytes a node,
-//! whose counts are halved now and then so that what is old fades. A request that was given
-//! up counts as one that took as long as was waited.
+//! Each node's latency is tracked in a histogram with logarithmic buckets (280 bytes per node). The
+//! counts are halved periodically so that old samples decay. A canceled request is recorded with
+//! the time that it was waited for.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -17,49 +16,53 @@ use arustio_types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Extra requests that each request pays for, in hundredths: at most so many of 100.
-const PAID: u32 = 2;
-/// What an extra request costs in the same unit.
-const PRICE: u32 = 100;
-/// Extra requests that may be saved up for a bad moment.
-const SAVED: u32 = 10 * PRICE;
+/// The hedge credits that each request earns. With a cost of 100 per hedge, this is the maximum
+/// percentage of hedged requests.
+const CREDITS_PER_REQUEST: u32 = 2;
+/// The credits that one backup request costs.
+const CREDITS_PER_HEDGE: u32 = 100;
+/// The maximum credit balance, which allows a burst of 10 backup requests.
+const MAX_CREDITS: u32 = 10 * CREDITS_PER_HEDGE;
 
-/// Nobody is hedged earlier: below it a second request costs more than it can win.
-const LEAST: Duration = Duration::from_millis(10);
-/// A node is waited for no longer, whatever it usually takes.
-const MOST: Duration = Duration::from_secs(1);
-/// Answers after which what a node usually takes is taken to be known.
-const KNOWN: u32 = 32;
-/// Answers after which all counts are halved.
-const FADE: u32 = 2048;
-/// Nodes that are remembered.
-const MOST_NODES: usize = 10_000;
+/// The minimum delay before a backup request. Any earlier, the extra request costs more than it can
+/// save.
+const MIN_HEDGE_DELAY: Duration = Duration::from_millis(10);
+/// The maximum delay before a backup request, regardless of the node's usual latency.
+const MAX_HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// The number of latency samples needed before a node's p99 is used.
+const MIN_SAMPLES: u32 = 32;
+/// When a histogram holds this many samples, all its counts are halved.
+const DECAY_THRESHOLD: u32 = 2048;
+/// The maximum number of nodes with a latency histogram. At this limit, all histograms are dropped.
+const MAX_TRACKED_NODES: usize = 10_000;
 
-/// Buckets of a histogram: four for each doubling, from 64 microseconds to 4 seconds.
+/// The number of histogram buckets: four per power of two, from 64 microseconds to 4 seconds.
 const BUCKETS: usize = 4 * 16;
 const FIRST_BIT: u32 = 6;
 
-/// What came of a request and, where there was one, of the extra one.
+/// The results of a primary request and of its backup request, if one was sent.
 #[derive(Debug)]
 pub(crate) struct HedgedResult<T, E> {
-    /// What the node answered; `None`: it was given up, since the other one was first.
-    pub(crate) asked: Option<Result<T, E>>,
-    /// What was got elsewhere; then this is what counts.
+    /// The result of the primary request, or `None` if it was canceled because the backup finished
+    /// first.
+    pub(crate) primary: Option<Result<T, E>>,
+    /// The result of the backup request. If present, it takes precedence over `primary`.
     pub(crate) backup: Option<T>,
 }
 
-/// What all readers of a client have asked for so far.
+/// Cumulative hedged read counters for all readers of a client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct HedgeStats {
-    /// Requests to nodes.
+    /// The number of primary read requests sent to block nodes.
     pub requests: u64,
-    /// Extra requests; at most 2 of 100 requests.
+    /// The number of backup requests, which is at most 2% of `requests`.
     pub hedges: u64,
-    /// Extra requests that were answered first.
+    /// The number of backup requests whose result was used.
     pub won: u64,
 }
 
-/// What nodes usually take, and the budget. One short lock, never held across an await.
+/// The per-node latency histograms and the hedge budget. The lock is held briefly and never across
+/// an await.
 #[derive(Debug)]
 pub(crate) struct Hedges {
     enabled: bool,
@@ -69,12 +72,12 @@ pub(crate) struct Hedges {
 #[derive(Debug, Default)]
 struct Inner {
     nodes: HashMap<NodeId, Histogram>,
-    saved: u32,
+    credits: u32,
     stats: HedgeStats,
 }
 
 impl Hedges {
-    /// Without `enabled` nobody is asked twice.
+    /// Creates the hedging state. If `enabled` is `false`, no backup requests are sent.
     pub(crate) fn new(enabled: bool) -> Self {
         Self {
             enabled,
@@ -82,99 +85,101 @@ impl Hedges {
         }
     }
 
-    /// What was asked for so far.
+    /// Returns the cumulative request and hedge counters.
     pub(crate) fn stats(&self) -> HedgeStats {
         self.inner.lock().stats
     }
 
-    /// Waits for a node, and when it is late asks elsewhere as well. An answer of which
-    /// `enough` says no is no reason to stop waiting for the other one. `backup` is called
-    /// at most once, and only when the budget has room for it.
+    /// Awaits `primary`, a request to `node`, and races it against `backup` if it is slow.
     ///
-    /// `floor` is how long is waited in any case: what the other way costs at best.
-    /// Dropping the future drops both requests.
+    /// `backup` is called at most once, and only if the budget allows. It is never called before
+    /// `min_delay`, which should be the backup's best-case latency. If `primary` then fails, or its
+    /// result does not satisfy `is_sufficient`, the backup is still awaited. Dropping the future
+    /// drops both requests.
     pub(crate) async fn race<T, E, B>(
         &self,
         node: NodeId,
-        floor: Duration,
-        asked: impl Future<Output = Result<T, E>>,
-        enough: impl Fn(&T) -> bool,
+        min_delay: Duration,
+        primary: impl Future<Output = Result<T, E>>,
+        is_sufficient: impl Fn(&T) -> bool,
         backup: impl FnOnce() -> B,
     ) -> HedgedResult<T, E>
     where
         B: Future<Output = Option<T>>,
     {
-        let began = Instant::now();
-        let patience = self.begin(node).max(floor);
-        let mut asked = std::pin::pin!(asked);
-        let answer = tokio::select! {
+        let started = Instant::now();
+        let delay = self.start_request(node).max(min_delay);
+        let mut primary = std::pin::pin!(primary);
+        let result = tokio::select! {
             biased;
-            answer = &mut asked => Some(answer),
-            () = tokio::time::sleep(patience) => None,
+            result = &mut primary => Some(result),
+            () = tokio::time::sleep(delay) => None,
         };
-        if answer.is_some() || !self.afford() {
-            let answer = match answer {
-                Some(answer) => answer,
-                None => asked.await,
+        if result.is_some() || !self.try_spend_credits() {
+            let result = match result {
+                Some(result) => result,
+                None => primary.await,
             };
-            self.took(node, began);
+            self.record_latency(node, started);
             return HedgedResult {
-                asked: Some(answer),
+                primary: Some(result),
                 backup: None,
             };
         }
         let mut backup = std::pin::pin!(backup());
-        let (asked, backup) = tokio::select! {
+        let (primary, backup) = tokio::select! {
             biased;
-            answer = &mut asked => {
-                let backup = match &answer {
-                    Ok(answer) if enough(answer) => None,
+            result = &mut primary => {
+                let backup = match &result {
+                    Ok(result) if is_sufficient(result) => None,
                     Ok(_) | Err(_) => backup.await,
                 };
-                (Some(answer), backup)
+                (Some(result), backup)
             }
-            got = &mut backup => match got {
-                Some(got) => (None, Some(got)),
-                None => (Some(asked.await), None),
+            value = &mut backup => match value {
+                Some(value) => (None, Some(value)),
+                None => (Some(primary.await), None),
             },
         };
-        self.took(node, began);
+        self.record_latency(node, started);
         if backup.is_some() {
             self.inner.lock().stats.won += 1;
         }
-        HedgedResult { asked, backup }
+        HedgedResult { primary, backup }
     }
 
-    /// Counts a request; the result is how long it is waited for before anybody else is asked.
-    fn begin(&self, node: NodeId) -> Duration {
+    /// Counts a request and adds its credits to the budget. Returns how long to wait for `node`
+    /// before hedging.
+    fn start_request(&self, node: NodeId) -> Duration {
         let mut inner = self.inner.lock();
         inner.stats.requests += 1;
-        inner.saved = (inner.saved + PAID).min(SAVED);
-        let known = inner.nodes.get(&node).and_then(Histogram::p99);
-        known.unwrap_or(MOST).clamp(LEAST, MOST)
+        inner.credits = (inner.credits + CREDITS_PER_REQUEST).min(MAX_CREDITS);
+        let p99 = inner.nodes.get(&node).and_then(Histogram::p99);
+        p99.unwrap_or(MAX_HEDGE_DELAY)
+            .clamp(MIN_HEDGE_DELAY, MAX_HEDGE_DELAY)
     }
 
-    fn afford(&self) -> bool {
+    fn try_spend_credits(&self) -> bool {
         let mut inner = self.inner.lock();
-        if !self.enabled || inner.saved < PRICE {
+        if !self.enabled || inner.credits < CREDITS_PER_HEDGE {
             return false;
         }
-        inner.saved -= PRICE;
+        inner.credits -= CREDITS_PER_HEDGE;
         inner.stats.hedges += 1;
         true
     }
 
-    fn took(&self, node: NodeId, began: Instant) {
-        let took = began.elapsed();
+    fn record_latency(&self, node: NodeId, started: Instant) {
+        let latency = started.elapsed();
         let mut inner = self.inner.lock();
-        if inner.nodes.len() >= MOST_NODES && !inner.nodes.contains_key(&node) {
+        if inner.nodes.len() >= MAX_TRACKED_NODES && !inner.nodes.contains_key(&node) {
             inner.nodes.clear();
         }
-        inner.nodes.entry(node).or_default().add(took);
+        inner.nodes.entry(node).or_default().add(latency);
     }
 }
 
-/// How long answers took, by buckets of which each is a quarter of a doubling.
+/// A latency histogram with four buckets per power of two.
 #[derive(Debug)]
 struct Histogram {
     counts: [u16; BUCKETS],
@@ -193,11 +198,11 @@ impl Default for Histogram {
 }
 
 impl Histogram {
-    fn add(&mut self, took: Duration) {
-        self.counts[bucket(took)] += 1;
+    fn add(&mut self, latency: Duration) {
+        self.counts[bucket(latency)] += 1;
         self.total += 1;
         self.seen = self.seen.saturating_add(1);
-        if self.total >= FADE {
+        if self.total >= DECAY_THRESHOLD {
             for count in &mut self.counts {
                 *count /= 2;
             }
@@ -205,37 +210,37 @@ impl Histogram {
         }
     }
 
-    /// The upper end of the bucket in which 99 of 100 answers had come; `None` before there
-    /// were enough of them.
+    /// Returns the upper bound of the bucket that contains the 99th percentile, or `None` if there
+    /// are too few samples.
     fn p99(&self) -> Option<Duration> {
-        if self.seen < KNOWN {
+        if self.seen < MIN_SAMPLES {
             return None;
         }
-        let later = self.total / 100;
-        let mut after = 0;
-        for (at, count) in self.counts.iter().enumerate().rev() {
-            after += u32::from(*count);
-            if after > later {
-                return Some(end_of(at));
+        let tail_size = self.total / 100;
+        let mut tail_count = 0;
+        for (index, count) in self.counts.iter().enumerate().rev() {
+            tail_count += u32::from(*count);
+            if tail_count > tail_size {
+                return Some(bucket_upper_bound(index));
             }
         }
         None
     }
 }
 
-fn bucket(took: Duration) -> usize {
-    let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+fn bucket(latency: Duration) -> usize {
+    let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
     let Some(bit) = micros.checked_ilog2().filter(|bit| *bit >= FIRST_BIT) else {
         return 0;
     };
-    // The two bits below the highest one.
+    // The two bits below the most significant bit select the bucket within the power of two.
     let quarter = (micros >> (bit - 2)) & 3;
-    let at = 4 * (bit - FIRST_BIT) as usize + quarter as usize;
-    at.min(BUCKETS - 1)
+    let index = 4 * (bit - FIRST_BIT) as usize + quarter as usize;
+    index.min(BUCKETS - 1)
 }
 
-/// Answers of a bucket took less than this.
-fn end_of(bucket: usize) -> Duration {
+/// Returns the exclusive upper bound of the latencies in `bucket`.
+fn bucket_upper_bound(bucket: usize) -> Duration {
     let (octave, quarter) = (bucket / 4, bucket % 4);
     let base = 1u64 << (FIRST_BIT as usize + octave);
     Duration::from_micros(base + base / 4 * (quarter as u64 + 1))

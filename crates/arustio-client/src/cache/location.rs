@@ -1,4 +1,4 @@
-//! Asking the nodes where a file is.
+//! Queries the block nodes for how much of a file each one has cached.
 
 use arustio_types::ErrorKind;
 use arustio_types::cluster::NodeInfo;
@@ -17,12 +17,12 @@ impl BlockCache {
         };
         let view = self.view().await?;
         let extents: Vec<_> = usage::extent(&status).into_iter().collect();
-        let deadline = self.config.node_timeout;
+        let timeout = self.config.node_timeout;
         let share = |node: &NodeInfo| {
             let (node, extents) = (node.clone(), &extents);
             async move {
-                let asked = self.nodes.cached(&node, extents, None, deadline).await;
-                let cached = asked.ok().and_then(|present| present.first().copied());
+                let result = self.nodes.cached_bytes(&node, extents, None, timeout).await;
+                let cached = result.ok().and_then(|counts| counts.first().copied());
                 NodeShare {
                     node,
                     owned_blocks: 0,

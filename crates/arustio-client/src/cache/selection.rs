@@ -1,11 +1,12 @@
-//! Which node to ask for a block.
+//! Selects the node for a block, with a circuit breaker per node.
 //!
-//! The owner by rendezvous hashing, unless it failed lately: then the next one. A node
-//! that fails is avoided for an interval that doubles with each failure, and asked
-//! again by one request when it is over, so that nobody waits twice for the same dead
-//! node (R4). An answer ends that. Requests that were under way together when a node died
-//! are one failure. A node that again and again answers later than whoever was asked instead
-//! counts as one that fails.
+//! A block's owner is chosen by rendezvous hashing. If the owner failed recently, requests fall
+//! back to the next node in the ranking. A failing node is avoided with exponential backoff and
+//! then probed with a single request, so that readers do not wait repeatedly for the same dead node
+//! (R4). Any successful response resets the backoff.
+//!
+//! Requests that were in flight together when a node died count as one failure. A node that
+//! repeatedly loses to hedged requests is treated as failing.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -16,17 +17,18 @@ use arustio_types::{Backoff, BlockKey, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-const AVOIDANCE: Backoff = Backoff {
+const NODE_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(500),
     max: Duration::from_secs(30),
 };
-/// How long a probe is waited for before another one is sent: more than a read may take. One
-/// that was dropped keeps the others away for no longer.
-const PROBE: Duration = Duration::from_secs(3);
-/// Races that a node loses one after the other before it is avoided.
-const LOST: u32 = 3;
+/// How long to wait for a probe before allowing another one. It is longer than a read may take, and
+/// bounds how long a canceled probe blocks other requests.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of consecutive losses to hedged requests after which a node is avoided.
+const MAX_LOST_HEDGES: u32 = 3;
 
-/// What is known of the nodes' health. One short lock, never held across an await.
+/// Tracks node health and selects the nodes for a block. The lock is held briefly and never across
+/// an await.
 #[derive(Debug, Default)]
 pub(crate) struct NodeSelector {
     nodes: Mutex<HashMap<NodeId, Health>>,
@@ -34,19 +36,22 @@ pub(crate) struct NodeSelector {
 
 #[derive(Debug, Clone, Copy)]
 struct Health {
-    /// Failures one after the other.
+    /// The number of consecutive failures.
     failures: u32,
-    /// Races lost one after the other since the last failure.
-    lost: u32,
-    /// Avoided until then.
-    until: Instant,
-    /// One request is on its way to see whether it works again.
-    probed: bool,
+    /// The number of consecutive losses to hedged requests since the last failure.
+    lost_hedges: u32,
+    /// The node gets no requests until this time.
+    avoid_until: Instant,
+    /// Whether a probe request is in flight to check if the node has recovered.
+    probe_in_flight: bool,
 }
 
 impl NodeSelector {
-    /// The best node of `view` that is not avoided at `now`; `None`: do without. It is about
-    /// to be asked: where it was avoided until now, this is the probe.
+    /// Returns the highest-ranked node for `key` that is not avoided at `now`, or `None` if there
+    /// is no such node.
+    ///
+    /// The caller is expected to send a request: if the node's backoff has just expired, that
+    /// request is its probe.
     pub(crate) fn choose<'a>(
         &self,
         view: &'a ClusterView,
@@ -54,12 +59,13 @@ impl NodeSelector {
         now: Instant,
     ) -> Option<&'a NodeInfo> {
         let mut ranked = placement::ranked(view, key).into_iter();
-        ranked.find(|node| self.asking(node.id, now))
+        ranked.find(|node| self.admit_request(node.id, now))
     }
 
-    /// The nodes that a block goes to at `now`: the best so many that are not avoided, each
-    /// of them about to be asked.
-    pub(crate) fn takers<'a>(
+    /// Returns the nodes that a block should be written to: the `replicas` highest-ranked nodes
+    /// that are not avoided at `now`. The caller is expected to send a request to each, which may
+    /// be its probe.
+    pub(crate) fn write_targets<'a>(
         &self,
         view: &'a ClusterView,
         key: &BlockKey,
@@ -67,86 +73,88 @@ impl NodeSelector {
         now: Instant,
     ) -> Vec<&'a NodeInfo> {
         let ranked = placement::ranked(view, key).into_iter();
-        let usable = ranked.filter(|node| self.asking(node.id, now));
+        let usable = ranked.filter(|node| self.admit_request(node.id, now));
         usable.take(replicas).collect()
     }
 
-    /// Who else may have the block when `first` has not: other replicas, best first, then
-    /// nodes that drain and owned it. Say [`asking`](Self::asking) before one is asked.
-    pub(crate) fn others<'a>(
+    /// Returns the nodes to fall back to after a cache miss on `first`: the other replicas in rank
+    /// order, then draining nodes that used to own the block. Call
+    /// [`admit_request`](Self::admit_request) before contacting one.
+    pub(crate) fn fallback_nodes<'a>(
         &self,
         view: &'a ClusterView,
         key: &BlockKey,
         first: Option<NodeId>,
         replicas: usize,
     ) -> Vec<&'a NodeInfo> {
-        let copies = match replicas {
-            // Looked at for every block that is missing: what is not needed is not ranked.
+        let replica_nodes = match replicas {
+            // This runs on every cache miss, so skip the ranking if there are no other replicas.
             0 | 1 if first.is_some() => Vec::new(),
             _ => placement::ranked(view, key),
         };
-        let copies = copies.into_iter().take(replicas);
-        let copies = copies.filter(|node| Some(node.id) != first);
-        copies
+        let replica_nodes = replica_nodes.into_iter().take(replicas);
+        let replica_nodes = replica_nodes.filter(|node| Some(node.id) != first);
+        replica_nodes
             .chain(placement::draining_owners(view, key, replicas))
             .collect()
     }
 
-    /// Whether a node may be asked at `now`; where it was avoided until now, by one request.
-    pub(crate) fn asking(&self, node: NodeId, now: Instant) -> bool {
+    /// Returns whether a request may be sent to `node` at `now`. After a backoff expires, admits
+    /// only one request, as the probe.
+    pub(crate) fn admit_request(&self, node: NodeId, now: Instant) -> bool {
         let mut nodes = self.nodes.lock();
         match nodes.get_mut(&node) {
-            Some(health) if health.until > now => false,
+            Some(health) if health.avoid_until > now => false,
             Some(health) if health.failures > 0 => {
-                health.probed = true;
-                health.until = now + PROBE;
+                health.probe_in_flight = true;
+                health.avoid_until = now + PROBE_TIMEOUT;
                 true
             }
             Some(_) | None => true,
         }
     }
 
-    /// The node answered.
-    pub(crate) fn succeeded(&self, node: NodeId) {
+    /// Records a successful response from `node`, which resets its backoff.
+    pub(crate) fn record_success(&self, node: NodeId) {
         self.nodes.lock().remove(&node);
     }
 
-    /// The node did not answer, or badly.
-    pub(crate) fn failed(&self, node: NodeId, now: Instant) {
-        self.with(node, now, |health| health.fail(now));
+    /// Records that a request to `node` failed or timed out.
+    pub(crate) fn record_failure(&self, node: NodeId, now: Instant) {
+        self.update_health(node, now, |health| health.fail(now));
     }
 
-    /// The node was given up, since whoever was asked instead was first.
-    pub(crate) fn lost(&self, node: NodeId, now: Instant) {
-        self.with(node, now, |health| {
-            health.lost += 1;
-            // A probe that is late has shown what it was sent for.
-            if health.lost >= LOST || health.probed {
+    /// Records that a request to `node` was canceled because its hedged request finished first.
+    pub(crate) fn record_lost_hedge(&self, node: NodeId, now: Instant) {
+        self.update_health(node, now, |health| {
+            health.lost_hedges += 1;
+            // A slow probe is enough to show that the node has not recovered.
+            if health.lost_hedges >= MAX_LOST_HEDGES || health.probe_in_flight {
                 health.fail(now);
             }
         });
     }
 
-    fn with(&self, node: NodeId, now: Instant, change: impl FnOnce(&mut Health)) {
+    fn update_health(&self, node: NodeId, now: Instant, change: impl FnOnce(&mut Health)) {
         let mut nodes = self.nodes.lock();
         change(nodes.entry(node).or_insert(Health {
             failures: 0,
-            lost: 0,
-            until: now,
-            probed: false,
+            lost_hedges: 0,
+            avoid_until: now,
+            probe_in_flight: false,
         }));
     }
 }
 
 impl Health {
     fn fail(&mut self, now: Instant) {
-        if self.until > now && !self.probed {
+        if self.avoid_until > now && !self.probe_in_flight {
             return;
         }
-        self.until = now + AVOIDANCE.delay(self.failures);
+        self.avoid_until = now + NODE_BACKOFF.delay(self.failures);
         self.failures = self.failures.saturating_add(1);
-        self.lost = 0;
-        self.probed = false;
+        self.lost_hedges = 0;
+        self.probe_in_flight = false;
     }
 }
 

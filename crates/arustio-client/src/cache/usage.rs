@@ -1,4 +1,4 @@
-//! How much of a file the block nodes hold.
+//! Counts how many bytes of each file the block nodes have cached.
 
 use arustio_types::meta::FileStatus;
 use futures::future::join_all;
@@ -6,66 +6,66 @@ use futures::future::join_all;
 use super::BlockCache;
 use crate::block::BlockExtent;
 
-/// Blocks that one request asks about.
-const MOST_BLOCKS: u64 = 100_000;
+/// The maximum number of blocks that one request to a node covers.
+const MAX_BLOCKS_PER_REQUEST: u64 = 100_000;
 
 impl BlockCache {
-    /// Bytes of each file that nodes hold, at most its size. `None` for a directory, for
-    /// a file too large to be counted, and where a node does not answer.
+    /// Returns the number of cached bytes of each file, capped at its size. An entry is `None` for
+    /// a directory, for a file that is too large to count, or if any node does not respond.
     pub(crate) async fn cached_bytes(&self, files: &[FileStatus]) -> Vec<Option<u64>> {
         let mut counted = Vec::with_capacity(files.len());
         let mut rest = files;
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(some(rest));
-            counted.extend(self.count(now).await);
-            rest = later;
+            let (batch, remaining) = rest.split_at(batch_len(rest));
+            counted.extend(self.count_batch(batch).await);
+            rest = remaining;
         }
         counted
     }
 
-    async fn count(&self, files: &[FileStatus]) -> Vec<Option<u64>> {
+    async fn count_batch(&self, files: &[FileStatus]) -> Vec<Option<u64>> {
         let unknown = || vec![None; files.len()];
         let extents: Vec<BlockExtent> = files.iter().filter_map(extent).collect();
         let Ok(view) = self.view().await else {
             return unknown();
         };
-        let deadline = self.config.node_timeout;
-        let asked = view
+        let timeout = self.config.node_timeout;
+        let requests = view
             .nodes
             .iter()
-            .map(|node| self.nodes.cached(node, &extents, None, deadline));
-        let mut sums = vec![0u64; extents.len()];
-        for answer in join_all(asked).await {
-            let Ok(present) = answer else {
+            .map(|node| self.nodes.cached_bytes(node, &extents, None, timeout));
+        let mut totals = vec![0u64; extents.len()];
+        for response in join_all(requests).await {
+            let Ok(present) = response else {
                 return unknown();
             };
-            for (sum, present) in sums.iter_mut().zip(present) {
-                *sum = sum.saturating_add(present);
+            for (total, present) in totals.iter_mut().zip(present) {
+                *total = total.saturating_add(present);
             }
         }
-        let mut sums = sums.into_iter();
+        let mut totals = totals.into_iter();
         files
             .iter()
             .map(|file| {
                 extent(file)?;
-                // Blocks of two nodes may overlap while a node joins.
-                sums.next().map(|sum| sum.min(file.size))
+                // Two nodes may hold the same block while a node joins, so cap the total.
+                totals.next().map(|total| total.min(file.size))
             })
             .collect()
     }
 }
 
-/// How many files fit into one request; at least one.
-fn some(files: &[FileStatus]) -> usize {
+/// Returns how many of the leading `files` fit in one request, which is at least one.
+fn batch_len(files: &[FileStatus]) -> usize {
     let mut blocks = 0;
     let fits = |file: &&FileStatus| {
         blocks += extent(file).map_or(0, |extent| extent.blocks);
-        blocks <= MOST_BLOCKS
+        blocks <= MAX_BLOCKS_PER_REQUEST
     };
     files.iter().take_while(fits).count().max(1)
 }
 
 pub(super) fn extent(file: &FileStatus) -> Option<BlockExtent> {
     let extent = BlockExtent::for_content(file.content_id()?, file.block_size, file.size);
-    (extent.blocks <= MOST_BLOCKS).then_some(extent)
+    (extent.blocks <= MAX_BLOCKS_PER_REQUEST).then_some(extent)
 }

@@ -576,7 +576,7 @@ impl Settler {
             for some in deepest_first(stored, |source| depth_of_directory(&source.key)) {
                 self.remove_all_with_retry(&some, &mut refused).await?;
             }
-            self.runner.cache.filler.retire(cached);
+            self.runner.cache.filler.mark_obsolete(cached);
             self.remove_empty(folders).await?;
             if last_page {
                 // Nobody will go on behind these names, and the service frees them in its own time.

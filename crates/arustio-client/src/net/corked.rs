@@ -1,8 +1,9 @@
-//! A connection on which the head of a request waits for its body.
+//! A stream wrapper that coalesces a request's HTTP/2 headers and body into one packet.
 //!
-//! The HTTP/2 library lets a body follow only when it has taken the head, and by then it is writing. So a
-//! question of forty bytes would be two packets, and wake the server twice. Here a short write lets the
-//! other tasks run first; the library then comes back with all that there is. No time is waited for.
+//! The HTTP/2 library accepts a body only after it has taken the headers, and by then it is already
+//! writing them. A 40-byte request would therefore be sent as two packets and wake the server
+//! twice. This wrapper makes a short write yield to other tasks once, after which the library
+//! retries with everything that it has buffered. No timer is involved.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -13,8 +14,9 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::yield_now;
 
-/// Longer writes are worth their packet.
-const SHORT: usize = 512;
+/// Writes shorter than this yield once before they are sent. Longer writes are worth a packet of
+/// their own.
+const SHORT_WRITE_BYTES: usize = 512;
 
 pub(super) struct Corked<S> {
     stream: S,
@@ -22,17 +24,17 @@ pub(super) struct Corked<S> {
 }
 
 enum Cork {
-    In,
+    Corked,
     Yielding(BoxFuture<'static, ()>),
-    /// Until something has been written.
-    Out,
+    /// The write has already yielded. Writes pass through until one completes.
+    Uncorked,
 }
 
 impl<S> Corked<S> {
     pub(super) fn new(stream: S) -> Self {
         Self {
             stream,
-            cork: Cork::In,
+            cork: Cork::Corked,
         }
     }
 }
@@ -44,15 +46,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let length: usize = slices.iter().map(|slice| slice.len()).sum();
-        if matches!(self.cork, Cork::In) && length < SHORT {
+        if matches!(self.cork, Cork::Corked) && length < SHORT_WRITE_BYTES {
             self.cork = Cork::Yielding(yield_now().boxed());
         }
-        if let Cork::Yielding(others) = &mut self.cork {
-            ready!(others.poll_unpin(cx));
-            self.cork = Cork::Out;
+        if let Cork::Yielding(yield_future) = &mut self.cork {
+            ready!(yield_future.poll_unpin(cx));
+            self.cork = Cork::Uncorked;
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices));
-        self.cork = Cork::In;
+        self.cork = Cork::Corked;
         Poll::Ready(written)
     }
 
@@ -94,13 +96,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_short_write_is_put_off_once_and_a_long_one_never() {
+    async fn short_write_yields_once_and_long_write_does_not_yield() {
         let mut corked = Corked::new(Vec::new());
         for _ in 0..2 {
             assert!(corked.write(b"head").now_or_never().is_none());
             assert!(corked.write(b"head,body;").now_or_never().is_some());
         }
         assert_eq!(corked.stream, b"head,body;head,body;");
-        assert!(corked.write(&[0; SHORT]).now_or_never().is_some());
+        assert!(
+            corked
+                .write(&[0; SHORT_WRITE_BYTES])
+                .now_or_never()
+                .is_some()
+        );
     }
 }

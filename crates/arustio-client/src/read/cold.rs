@@ -1,17 +1,18 @@
-//! A range that is cold, shared with everybody else who reads it (R5).
+//! Handles a cache miss, so that concurrent readers of a range share one store request
+//! (single-flight, R5).
 //!
-//! The node that owns a block says what of it is there, what this reader is to bring, and
-//! what others bring. What is this reader's is one request to the store for each run; its
-//! bytes go to the reader, and in pieces to the node. For what is others' it asks again:
-//! the node answers as soon as something has come.
+//! The node that owns a block returns the cached parts and grants fill leases on the missing ranges
+//! that no other reader is fetching. Each contiguous run of leases becomes one store request, whose
+//! bytes go to the reader and, in pieces, to the node. For ranges leased to other readers, this
+//! reader long-polls the node, which responds as soon as data arrives.
 //!
-//! The first block of a range decides: only who was given its end asks for the next ones
-//! before their turn. So one of many who begin together gets all of them, and a small
-//! object stays one request (R6).
+//! Only the reader that gets the lease on the end of a range's first block requests leases on the
+//! following blocks in advance. If many readers start together, one of them therefore gets all the
+//! leases, and a small object still takes one store request (R6).
 //!
-//! Nothing here is needed for the bytes: a node that fails, has no room or knows no leases,
-//! and others who bring nothing for `read.fill_wait`, leave this reader with the store, as
-//! if there were no cache (R4).
+//! None of this is needed for correctness. Readers fall back to the store, as if there were no
+//! cache, if a node fails, is busy or does not support leases, or if other readers deliver nothing
+//! for `read.fill_wait` (R4).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -29,67 +30,74 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::fetch::{BlockPiece, BlockSplitter, Fetcher, Piece, Source};
-use super::fill_coalescer::{FillCoalescer, GATHER, GATHER_ALONE};
+use super::fetch::{BlockPiece, BlockSplitter, Fetcher, Piece, StoreRangeReader};
+use super::fill_coalescer::{COALESCE_DELAY, COALESCE_DELAY_WITHOUT_WAITERS, FillCoalescer};
 use super::plan;
-use crate::block::{Alone, BlockOffer, BlockWant, LeaseWord, NodeError};
+use crate::block::{
+    CacheBypassReason, LeaseAction, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
+};
 use crate::cache::fill::Lease;
 use crate::error::{FsError, Result};
 
-/// The grid of what is sent to a node.
-pub(super) const FEED: u64 = 256 << 10;
-/// How long a node waits for others before it says that it is still there.
-pub(super) const POLL: Duration = Duration::from_secs(1);
-/// Time to wait for others where there is something else to do.
+/// Data from the store is split at multiples of this many bytes before it is sent to a node.
+pub(super) const FILL_ALIGNMENT: u64 = 256 << 10;
+/// How long a node may wait for other readers' data before it sends an empty response (long
+/// polling).
+pub(super) const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The wait time for a lease request when the reader has other ranges to fetch.
 const NO_WAIT: Duration = Duration::ZERO;
-/// Blocks that are asked for together, once the ones before them are this reader's.
-pub(super) const AHEAD: usize = 8;
-/// Nodes that may fail before the store is asked.
-const MOST_FAILURES: u32 = 3;
+/// The number of blocks on which leases are requested concurrently, once this reader holds the
+/// leases on the blocks before them.
+pub(super) const LEASE_BATCH_BLOCKS: usize = 8;
+/// The number of node failures after which readers fall back to the store.
+const MAX_NODE_FAILURES: u32 = 3;
 
 impl Fetcher {
-    /// The bytes of a range that the nodes did not have, in order.
-    pub(super) async fn cold(
+    /// Reads `range` after a cache miss and returns its bytes in order. Shares the store request
+    /// with concurrent readers through fill leases if possible, and otherwise reads the store
+    /// directly.
+    pub(super) async fn read_after_cache_miss(
         &self,
         range: Range<u64>,
     ) -> Result<BoxStream<'static, Result<Piece>>> {
-        if !self.shares(&range) {
-            return Ok(self.ask_ufs(range).await?.boxed());
+        if !self.can_use_fill_leases(&range) {
+            return Ok(self.read_from_store(range).await?.boxed());
         }
-        let cold = ColdRangeReader::new(self.clone(), range);
-        let pieces = try_unfold(cold, |mut cold| async move {
-            let piece = cold.next().await?;
-            Ok(piece.map(|piece| (piece, cold)))
+        let reader = ColdRangeReader::new(self.clone(), range);
+        let pieces = try_unfold(reader, |mut reader| async move {
+            let piece = reader.next().await?;
+            Ok(piece.map(|piece| (piece, reader)))
         });
         Ok(pieces.boxed())
     }
 
-    pub(super) fn shares(&self, range: &Range<u64>) -> bool {
+    pub(super) fn can_use_fill_leases(&self, range: &Range<u64>) -> bool {
         let config = &self.read_path.config;
-        let end = range.end.is_multiple_of(CHUNK) || range.end == self.pin.length();
-        let chunks = range.start.is_multiple_of(CHUNK) && end;
-        chunks
+        let is_end_aligned = range.end.is_multiple_of(CHUNK) || range.end == self.content.length();
+        let is_chunk_aligned = range.start.is_multiple_of(CHUNK) && is_end_aligned;
+        is_chunk_aligned
             && config.cache
             && !config.fill_wait.is_zero()
             && self.read_path.cache.filler.enabled()
     }
 }
 
-/// What is at hand, or on its way.
-enum Ready {
+/// Data that has been received, or is being read from the store, but has not been returned yet.
+enum PendingData {
     Bytes(Bytes),
-    Run(Run),
+    StoreRead(StoreRead),
 }
 
-/// Bytes that this reader gets from the store. The channel holds at most those of its range.
-struct Run {
+/// A store read in progress. Its channel is bounded in practice by the size of its range.
+struct StoreRead {
     pieces: mpsc::UnboundedReceiver<Result<Piece>>,
-    /// Nobody but this reader needs what it does.
+    /// Aborts the read when dropped. Only set for a read without a lease, on which no other reader
+    /// depends.
     _task: Option<AbortOnDropHandle<()>>,
 }
 
-/// A lease, and which bytes of the content it is on. Unless all of them were sent it is
-/// given up when it is dropped.
+/// A fill lease and its byte range within the content. Dropping it releases the lease unless all
+/// its bytes were sent.
 struct FillLeaseGuard {
     lease: Arc<Lease>,
     range: Range<u64>,
@@ -99,7 +107,7 @@ struct FillLeaseGuard {
 impl Drop for FillLeaseGuard {
     fn drop(&mut self) {
         if !self.sent {
-            self.lease.say(LeaseWord::GiveUp);
+            self.lease.update(LeaseAction::Release);
         }
     }
 }
@@ -107,50 +115,54 @@ impl Drop for FillLeaseGuard {
 struct ColdRangeReader {
     fetcher: Fetcher,
     range: Range<u64>,
-    /// Up to here everything was handed on.
-    at: u64,
-    ready: BTreeMap<u64, Ready>,
-    /// Nodes that failed.
-    failures: u32,
-    /// When this reader has waited long enough for others.
-    patience: Instant,
+    /// The content offset up to which all bytes have been returned.
+    position: u64,
+    pending: BTreeMap<u64, PendingData>,
+    /// The number of failed node requests for this range.
+    node_failures: u32,
+    /// When to stop waiting for other readers and fall back to the store.
+    wait_deadline: Instant,
 }
 
 impl ColdRangeReader {
     fn new(fetcher: Fetcher, range: Range<u64>) -> Self {
-        let mut cold = Self {
+        let mut reader = Self {
             fetcher,
-            at: range.start,
+            position: range.start,
             range,
-            ready: BTreeMap::new(),
-            failures: 0,
-            patience: Instant::now(),
+            pending: BTreeMap::new(),
+            node_failures: 0,
+            wait_deadline: Instant::now(),
         };
-        cold.extend_deadline();
-        cold
+        reader.extend_deadline();
+        reader
     }
 
     async fn next(&mut self) -> Result<Option<Piece>> {
-        while self.at < self.range.end {
-            let Some(mut first) = self.ready.first_entry().filter(|e| *e.key() <= self.at) else {
-                self.look().await;
+        while self.position < self.range.end {
+            let Some(mut first) = self
+                .pending
+                .first_entry()
+                .filter(|e| *e.key() <= self.position)
+            else {
+                self.schedule_next_range().await;
                 continue;
             };
             let start = *first.key();
             let piece = match first.get_mut() {
-                Ready::Bytes(bytes) => Some(Ok(Piece {
-                    at: start,
+                PendingData::Bytes(bytes) => Some(Ok(Piece {
+                    offset: start,
                     bytes: std::mem::take(bytes),
                 })),
-                Ready::Run(run) => run.pieces.recv().await,
+                PendingData::StoreRead(run) => run.pieces.recv().await,
             };
-            // Bytes are here once, a run until it has no more.
-            if matches!(first.get(), Ready::Bytes(_)) || piece.is_none() {
+            // A `Bytes` entry is consumed in one step. A store read stays until its channel closes.
+            if matches!(first.get(), PendingData::Bytes(_)) || piece.is_none() {
                 first.remove();
             }
-            let rest = self.at..self.range.end;
+            let rest = self.position..self.range.end;
             if let Some(piece) = piece.transpose()?.and_then(|piece| piece.within(&rest)) {
-                self.at = piece.range().end;
+                self.position = piece.range().end;
                 self.extend_deadline();
                 return Ok(Some(piece));
             }
@@ -159,226 +171,241 @@ impl ColdRangeReader {
     }
 
     fn extend_deadline(&mut self) {
-        self.patience = Instant::now() + self.fetcher.read_path.config.fill_wait;
+        self.wait_deadline = Instant::now() + self.fetcher.read_path.config.fill_wait;
     }
 
-    /// Where the next bytes are that are at hand or on their way.
+    /// Returns the range from the current position to the next pending data, or to the end of the
+    /// range.
     fn gap(&self) -> Range<u64> {
-        let next = self.ready.first_key_value().map(|(start, _)| *start);
-        self.at..next.unwrap_or(self.range.end)
+        let next = self.pending.first_key_value().map(|(start, _)| *start);
+        self.position..next.unwrap_or(self.range.end)
     }
 
-    /// Sees to the bytes that come next: they are at hand or on their way then, or there is
-    /// reason to look again.
-    async fn look(&mut self) {
+    /// Decides how to get the next missing bytes: from the node, under a fill lease, or by falling
+    /// back to the store. If it returns without adding pending data, the caller calls it again.
+    async fn schedule_next_range(&mut self) {
         let gap = self.gap();
-        let left = self.patience.saturating_duration_since(Instant::now());
-        if self.failures >= MOST_FAILURES || left.is_zero() {
-            return self.alone(gap);
+        let time_left = self.wait_deadline.saturating_duration_since(Instant::now());
+        if self.node_failures >= MAX_NODE_FAILURES || time_left.is_zero() {
+            return self.fall_back_to_store(gap);
         }
         let mut blocks = self.blocks(&gap);
         let Some((key, slice)) = blocks.pop_front() else {
-            return self.alone(gap);
+            return self.fall_back_to_store(gap);
         };
-        let mut held = Vec::new();
-        let (asked, wait) = (Instant::now(), POLL.min(left));
-        let offered = self.fetcher.want(key, slice.clone(), wait).await;
-        let Some(offered) = offered else {
-            self.failures += 1;
+        let mut leases = Vec::new();
+        let (sent_at, wait) = (Instant::now(), LEASE_POLL_INTERVAL.min(time_left));
+        let response = self.fetcher.read_or_lease(key, slice.clone(), wait).await;
+        let Some(response) = response else {
+            self.node_failures += 1;
             return;
         };
-        if offered.is_empty() {
-            match offered.alone {
-                Some(_) => self.alone(gap),
-                // It has not waited: asking it on and on is no waiting either.
-                None if asked.elapsed() < wait / 2 => self.failures += 1,
+        if response.is_empty() {
+            match response.bypass {
+                Some(_) => self.fall_back_to_store(gap),
+                // The node returned early without data. Count that as a failure to avoid a busy
+                // loop.
+                None if sent_at.elapsed() < wait / 2 => self.node_failures += 1,
                 None => {}
             }
             return;
         }
-        let mut whole = self.take(offered, &slice, &mut held);
-        while whole && !blocks.is_empty() {
-            let some: Vec<_> = blocks.drain(..blocks.len().min(AHEAD)).collect();
-            whole = self.look_ahead(some, &mut held).await;
+        let mut owns_end = self.accept_response(response, &slice, &mut leases);
+        while owns_end && !blocks.is_empty() {
+            let batch: Vec<_> = blocks
+                .drain(..blocks.len().min(LEASE_BATCH_BLOCKS))
+                .collect();
+            owns_end = self.lease_next_blocks(batch, &mut leases).await;
         }
-        self.bring(held);
+        self.fetch_leased_ranges(leases);
     }
 
-    /// The blocks of a range, with what is wanted of each.
+    /// Splits `gap` into blocks, each with the needed range relative to the block's start.
     fn blocks(&self, gap: &Range<u64>) -> VecDeque<(BlockKey, Range<u64>)> {
-        let pin = &self.fetcher.pin;
-        let slices = slices(pin.block_size, gap.clone(), pin.length());
+        let content = &self.fetcher.content;
+        let slices = slices(content.block_size, gap.clone(), content.length());
         let wanted = |slice: BlockSlice| (self.fetcher.key(slice.index), slice.range);
         slices.map(wanted).collect()
     }
 
-    /// Asks for further blocks without waiting. True: all of them are this reader's.
-    async fn look_ahead(
+    /// Requests data or leases for `blocks` concurrently, without waiting for other readers.
+    /// Returns `true` if this reader got the lease on the end of every block's range.
+    async fn lease_next_blocks(
         &mut self,
         blocks: Vec<(BlockKey, Range<u64>)>,
-        held: &mut Vec<FillLeaseGuard>,
+        leases: &mut Vec<FillLeaseGuard>,
     ) -> bool {
         let fetcher = &self.fetcher;
-        let offers = blocks
+        let futures = blocks
             .iter()
-            .map(|(key, slice)| fetcher.want(*key, slice.clone(), NO_WAIT));
-        let offers = join_all(offers).await;
-        let mut whole = true;
-        for (offer, (_, slice)) in offers.into_iter().zip(&blocks) {
-            let offer = offer.unwrap_or_default();
-            whole &= self.take(offer, slice, held);
+            .map(|(key, slice)| fetcher.read_or_lease(*key, slice.clone(), NO_WAIT));
+        let responses = join_all(futures).await;
+        let mut owns_end = true;
+        for (response, (_, slice)) in responses.into_iter().zip(&blocks) {
+            let response = response.unwrap_or_default();
+            owns_end &= self.accept_response(response, slice, leases);
         }
-        whole
+        owns_end
     }
 
-    /// Takes what a node offers of a slice of a block. True: the end of it is this reader's.
-    fn take(
+    /// Queues the data in a node's response and appends its leases to `leases`. Returns `true` if
+    /// this reader got the lease on the end of `slice`.
+    fn accept_response(
         &mut self,
-        offered: Offered,
+        response: LeaseResult,
         slice: &Range<u64>,
-        held: &mut Vec<FillLeaseGuard>,
+        leases: &mut Vec<FillLeaseGuard>,
     ) -> bool {
-        for piece in offered.pieces {
-            self.ready.insert(piece.at, Ready::Bytes(piece.bytes));
+        for piece in response.pieces {
+            self.pending
+                .insert(piece.offset, PendingData::Bytes(piece.bytes));
         }
-        let last = offered.held.last().map(|last| last.range.end);
-        let first = offered.start;
-        held.extend(offered.held);
-        last == Some(first + slice.end)
+        let last = response.leases.last().map(|last| last.range.end);
+        let block_start = response.start;
+        leases.extend(response.leases);
+        last == Some(block_start + slice.end)
     }
 
-    /// Begins to bring what this reader has leases on: one request for each run.
-    fn bring(&mut self, held: Vec<FillLeaseGuard>) {
-        let adjoins = |run: &[FillLeaseGuard], next: &FillLeaseGuard| {
+    /// Starts fetching the leased ranges, with one store request for each contiguous run.
+    fn fetch_leased_ranges(&mut self, leases: Vec<FillLeaseGuard>) {
+        let is_adjacent = |run: &[FillLeaseGuard], next: &FillLeaseGuard| {
             run.last().map(|last| last.range.end) == Some(next.range.start)
         };
-        for run in plan::group(held, adjoins) {
-            self.begin(run);
+        for run in plan::group(leases, is_adjacent) {
+            self.spawn_leased_fetch(run);
         }
     }
 
-    fn begin(&mut self, run: Vec<FillLeaseGuard>) {
+    fn spawn_leased_fetch(&mut self, run: Vec<FillLeaseGuard>) {
         let Some(first) = run.first() else {
             return;
         };
         let start = first.range.start;
         let (sender, pieces) = mpsc::unbounded_channel();
         let fetcher = self.fetcher.clone();
-        // It may have to go on when this reader has all of its bytes: others wait for them.
+        // The task may need to outlive this reader, because other readers wait for its data.
         let tasks = &self.fetcher.read_path.tasks;
-        tasks.lingering(bring(fetcher, run, sender));
-        let run = Run {
+        tasks.lingering(run_leased_fetch(fetcher, run, sender));
+        let run = StoreRead {
             pieces,
             _task: None,
         };
-        self.ready.insert(start, Ready::Run(run));
+        self.pending.insert(start, PendingData::StoreRead(run));
     }
 
-    /// Reads a range from the store, without a lease.
-    fn alone(&mut self, gap: Range<u64>) {
+    /// Falls back to the store: starts reading `gap` without a lease.
+    fn fall_back_to_store(&mut self, gap: Range<u64>) {
         let (sender, pieces) = mpsc::unbounded_channel();
         let start = gap.start;
-        let task = tokio::spawn(read_alone(self.fetcher.clone(), gap, sender));
-        let run = Run {
+        let task = tokio::spawn(fetch_without_lease(self.fetcher.clone(), gap, sender));
+        let run = StoreRead {
             pieces,
             _task: Some(AbortOnDropHandle::new(task)),
         };
-        self.ready.insert(start, Ready::Run(run));
+        self.pending.insert(start, PendingData::StoreRead(run));
     }
 }
 
-/// What a node offered, in bytes of the content.
+/// A node's response to a read-or-lease request, with offsets converted from block offsets to
+/// content offsets.
 #[derive(Default)]
-struct Offered {
-    /// Where the block begins.
+struct LeaseResult {
+    /// The content offset at which the block starts.
     start: u64,
     pieces: Vec<Piece>,
-    held: Vec<FillLeaseGuard>,
-    alone: Option<Alone>,
+    leases: Vec<FillLeaseGuard>,
+    bypass: Option<CacheBypassReason>,
 }
 
-impl Offered {
+impl LeaseResult {
     fn is_empty(&self) -> bool {
-        self.pieces.is_empty() && self.held.is_empty()
+        self.pieces.is_empty() && self.leases.is_empty()
     }
 }
 
 impl Fetcher {
-    /// Asks the owner of a block; `None` if it cannot be asked.
-    async fn want(&self, key: BlockKey, range: Range<u64>, wait: Duration) -> Option<Offered> {
+    /// Requests a block range, or fill leases on it, from the block's owner. Returns `None` if the
+    /// request fails.
+    async fn read_or_lease(
+        &self,
+        key: BlockKey,
+        range: Range<u64>,
+        wait: Duration,
+    ) -> Option<LeaseResult> {
         let read_path = &self.read_path;
         let Ok(view) = read_path.cache.view().await else {
             return None;
         };
-        let nobody = || Offered {
-            alone: Some(Alone::Unsupported),
-            ..Offered::default()
+        let no_node = || LeaseResult {
+            bypass: Some(CacheBypassReason::Unsupported),
+            ..LeaseResult::default()
         };
         let Some(node) = read_path
             .cache
             .selection
             .choose(&view, &key, Instant::now())
         else {
-            return Some(nobody());
+            return Some(no_node());
         };
-        let request = BlockWant {
+        let request = ReadOrLeaseRequest {
             key,
             range,
-            block_length: key.len_in(self.pin.length()),
+            block_length: key.len_in(self.content.length()),
             epoch: view.epoch,
             wait,
         };
-        let deadline = wait + read_path.config.node_timeout;
-        let BlockOffer {
+        let timeout = wait + read_path.config.node_timeout;
+        let ReadOrLeaseResponse {
             parts,
             leases,
-            alone,
-        } = self.ask_for_leases(node, request, deadline).await.ok()?;
+            bypass,
+        } = self.read_or_lease_from(node, request, timeout).await.ok()?;
         let start = key.start();
         let pieces = parts.into_iter().map(|part| Piece {
-            at: start + part.offset,
+            offset: start + part.offset,
             bytes: part.bytes,
         });
-        let held = leases.into_iter().map(|lease| FillLeaseGuard {
-            lease: read_path.cache.filler.lease(node, &lease),
+        let guards = leases.into_iter().map(|lease| FillLeaseGuard {
+            lease: read_path.cache.filler.track_lease(node, &lease),
             range: start + lease.range.start..start + lease.range.end,
             sent: false,
         });
-        Some(Offered {
+        Some(LeaseResult {
             start,
             pieces: pieces.collect(),
-            held: held.collect(),
-            alone,
+            leases: guards.collect(),
+            bypass,
         })
     }
 
-    /// Asks a node for bytes that this client would bring where nobody has them.
-    pub(super) async fn ask_for_leases(
+    /// Requests a block range, or fill leases on it, from `node`, and updates the node's health and
+    /// the read counters.
+    pub(super) async fn read_or_lease_from(
         &self,
         node: &NodeInfo,
-        request: BlockWant,
-        deadline: Duration,
-    ) -> Result<BlockOffer, NodeError> {
+        request: ReadOrLeaseRequest,
+        timeout: Duration,
+    ) -> Result<ReadOrLeaseResponse, NodeError> {
         let (cache, key) = (&self.read_path.cache, request.key);
-        let offer = cache.nodes.want(node, request, deadline).await;
-        match &offer {
-            Ok(offer) => {
-                cache.selection.succeeded(node.id);
-                self.count_cached(&offer.parts);
+        let result = cache.nodes.read_or_lease(node, request, timeout).await;
+        match &result {
+            Ok(result) => {
+                cache.selection.record_success(node.id);
+                self.record_cached_parts(&result.parts);
             }
-            Err(error) => self.failed_at(node, key, error).await,
+            Err(error) => self.handle_node_error(node, key, error).await,
         }
-        offer
+        result
     }
 }
 
 type Sender = mpsc::UnboundedSender<Result<Piece>>;
 
-async fn read_alone(fetcher: Fetcher, range: Range<u64>, sender: Sender) {
-    let pieces = match fetcher.ask_ufs(range).await {
+async fn fetch_without_lease(fetcher: Fetcher, range: Range<u64>, sender: Sender) {
+    let pieces = match fetcher.read_from_store(range).await {
         Ok(pieces) => pieces,
         Err(error) => {
-            // Whoever took the bytes may be gone.
+            // The reader may have dropped the receiver.
             let _ = sender.send(Err(error));
             return;
         }
@@ -389,85 +416,88 @@ async fn read_alone(fetcher: Fetcher, range: Range<u64>, sender: Sender) {
     }
 }
 
-async fn bring(fetcher: Fetcher, held: Vec<FillLeaseGuard>, sender: Sender) {
-    let is_alone = |held: &FillLeaseGuard| fetcher.pin.crowd.is_alone(held.lease.lasts);
-    let patience = match held.first().is_some_and(is_alone) {
-        true => GATHER_ALONE,
-        false => GATHER,
+async fn run_leased_fetch(fetcher: Fetcher, leases: Vec<FillLeaseGuard>, sender: Sender) {
+    let has_no_waiters =
+        |guard: &FillLeaseGuard| fetcher.content.fill_demand.has_no_waiters(guard.lease.ttl);
+    let max_delay = match leases.first().is_some_and(has_no_waiters) {
+        true => COALESCE_DELAY_WITHOUT_WAITERS,
+        false => COALESCE_DELAY,
     };
-    let mut errand = LeasedFetch {
-        renewed: Instant::now(),
-        held: held.into(),
-        gather: FillCoalescer::new(fetcher.read_path.config.fill_buffer.get(), patience),
+    let mut fetch = LeasedFetch {
+        last_renewal: Instant::now(),
+        leases: leases.into(),
+        coalescer: FillCoalescer::new(fetcher.read_path.config.fill_buffer.get(), max_delay),
         fetcher,
     };
-    if let Err(error) = errand.run(&sender).await {
-        errand.flush().await;
-        errand.failed(&error);
+    if let Err(error) = fetch.run(&sender).await {
+        fetch.flush().await;
+        fetch.end_after_error(&error);
         let _ = sender.send(Err(error));
     }
 }
 
-/// A run of leases whose bytes are on their way from the store.
+/// One store request for a contiguous run of leases, whose data goes to both the reader and the
+/// nodes.
 struct LeasedFetch {
     fetcher: Fetcher,
-    /// Those whose bytes were not all sent.
-    held: VecDeque<FillLeaseGuard>,
-    /// Bytes under the first of them.
-    gather: FillCoalescer,
-    renewed: Instant,
+    /// The leases whose bytes have not all been sent yet, in order.
+    leases: VecDeque<FillLeaseGuard>,
+    /// Buffers unsent bytes of the first lease.
+    coalescer: FillCoalescer,
+    last_renewal: Instant,
 }
 
-/// What comes next of the errand's bytes.
-enum Next {
+/// The result of waiting for more data from the store.
+enum FetchEvent {
     Piece(Piece),
-    AllCame,
-    /// A reader that leaves early brings nothing any more.
-    ReaderLeft,
+    Finished,
+    /// The reader was dropped before the end of the range, so the fetch stops.
+    ReaderDropped,
 }
 
 impl LeasedFetch {
     async fn run(&mut self, sender: &Sender) -> Result<()> {
-        let (Some(first), Some(last)) = (self.held.front(), self.held.back()) else {
+        let (Some(first), Some(last)) = (self.leases.front(), self.leases.back()) else {
             return Ok(());
         };
         let range = first.range.start..last.range.end;
-        let grid = FEED.min(self.fetcher.pin.block_size.bytes());
-        let mut cutter = BlockSplitter::new(range.start, grid);
-        let mut source = self.fetcher.open(range).await?;
+        let alignment = FILL_ALIGNMENT.min(self.fetcher.content.block_size.bytes());
+        let mut splitter = BlockSplitter::new(range.start, alignment);
+        let mut source = self.fetcher.open_store_range(range).await?;
         if !source.cacheable {
-            self.end(LeaseWord::Uncacheable);
+            self.end_leases(LeaseAction::Uncacheable);
         }
         while !source.is_done() {
             let piece = match self.next(&mut source, sender).await? {
-                Next::Piece(piece) => piece,
-                Next::AllCame => break,
-                Next::ReaderLeft => return Ok(()),
+                FetchEvent::Piece(piece) => piece,
+                FetchEvent::Finished => break,
+                FetchEvent::ReaderDropped => return Ok(()),
             };
-            let cuts = cutter.push(piece.bytes.clone());
-            // The reader may have left in this moment.
+            let block_pieces = splitter.push(piece.bytes.clone());
+            // The reader may have just dropped the receiver.
             let _ = sender.send(Ok(piece));
-            for cut in cuts {
-                self.gather(cut).await;
+            for block_piece in block_pieces {
+                self.coalesce(block_piece).await;
             }
             self.renew();
         }
-        self.gather(cutter.finish()).await;
+        self.coalesce(splitter.finish()).await;
         self.flush().await;
         Ok(())
     }
 
-    /// Waits for bytes, and meanwhile lets no others wait for longer than they may.
-    async fn next(&mut self, source: &mut Source, sender: &Sender) -> Result<Next> {
+    /// Waits for the next data from the store. While waiting, flushes buffered bytes when they are
+    /// due, so that other readers are not delayed.
+    async fn next(&mut self, source: &mut StoreRangeReader, sender: &Sender) -> Result<FetchEvent> {
         let fetcher = self.fetcher.clone();
         let next = source.next(&fetcher);
         pin_mut!(next);
         loop {
-            let due = self.gather.due();
+            let due = self.coalescer.flush_deadline();
             tokio::select! {
                 biased;
-                next = &mut next => return Ok(next?.map_or(Next::AllCame, Next::Piece)),
-                () = sender.closed() => return Ok(Next::ReaderLeft),
+                next = &mut next => return Ok(next?.map_or(FetchEvent::Finished, FetchEvent::Piece)),
+                () = sender.closed() => return Ok(FetchEvent::ReaderDropped),
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     self.flush().await;
                 }
@@ -475,64 +505,65 @@ impl LeasedFetch {
         }
     }
 
-    async fn gather(&mut self, cut: BlockPiece) {
-        let Some(end) = self.held.front().map(|held| held.range.end) else {
+    async fn coalesce(&mut self, block_piece: BlockPiece) {
+        let Some(end) = self.leases.front().map(|guard| guard.range.end) else {
             return;
         };
-        if let Some(cut) = self.gather.push(cut, end, Instant::now()) {
-            self.send(cut).await;
+        if let Some(block_piece) = self.coalescer.push(block_piece, end, Instant::now()) {
+            self.send(block_piece).await;
         }
     }
 
     async fn flush(&mut self) {
-        if let Some(cut) = self.gather.take() {
-            self.send(cut).await;
+        if let Some(block_piece) = self.coalescer.take() {
+            self.send(block_piece).await;
         }
     }
 
-    /// Sends bytes to the node whose lease they are under.
-    async fn send(&mut self, cut: BlockPiece) {
-        let Some(held) = self.held.front_mut() else {
+    /// Sends `block_piece` to the node that granted the current lease.
+    async fn send(&mut self, block_piece: BlockPiece) {
+        let Some(guard) = self.leases.front_mut() else {
             return;
         };
-        let Some(write) = self.fetcher.write(cut) else {
+        let Some(write) = self.fetcher.to_node_write(block_piece) else {
             return;
         };
         let end = write.key.start() + write.offset + write.len();
-        let crowd = &self.fetcher.pin.crowd;
-        let taken = held.lease.fill(write, crowd).await;
-        self.fetcher.offered(taken);
-        if end >= held.range.end {
-            held.sent = true;
-            self.held.pop_front();
+        let demand = &self.fetcher.content.fill_demand;
+        let accepted = guard.lease.fill(write, demand).await;
+        self.fetcher.record_fill(accepted);
+        if end >= guard.range.end {
+            guard.sent = true;
+            self.leases.pop_front();
         }
     }
 
-    /// Bytes have come, so that the leases whose turn comes later are kept alive.
+    /// Renews the leases after the current one, at most once per third of their TTL. Called when
+    /// data arrives, so that they stay valid while the fetch makes progress.
     fn renew(&mut self) {
-        let Some(last) = self.held.back() else {
+        let Some(last) = self.leases.back() else {
             return;
         };
-        if self.held.len() < 2 || self.renewed.elapsed() < last.lease.lasts / 3 {
+        if self.leases.len() < 2 || self.last_renewal.elapsed() < last.lease.ttl / 3 {
             return;
         }
-        self.renewed = Instant::now();
-        for held in self.held.iter().skip(1) {
-            held.lease.say(LeaseWord::Renew);
+        self.last_renewal = Instant::now();
+        for guard in self.leases.iter().skip(1) {
+            guard.lease.update(LeaseAction::Renew);
         }
     }
 
-    fn failed(&mut self, error: &FsError) {
+    fn end_after_error(&mut self, error: &FsError) {
         match error.kind() {
-            ErrorKind::Stale => self.end(LeaseWord::Stale),
-            _ => self.end(LeaseWord::GiveUp),
+            ErrorKind::Stale => self.end_leases(LeaseAction::Stale),
+            _ => self.end_leases(LeaseAction::Release),
         }
     }
 
-    fn end(&mut self, word: LeaseWord) {
-        for mut held in self.held.drain(..) {
-            held.lease.say(word);
-            held.sent = true;
+    fn end_leases(&mut self, action: LeaseAction) {
+        for mut guard in self.leases.drain(..) {
+            guard.lease.update(action);
+            guard.sent = true;
         }
     }
 }

@@ -1,9 +1,9 @@
-//! One range: what the nodes have of it, the rest from the store, and what was fetched
-//! goes to the nodes.
+//! Reads one range: from the block nodes on a cache hit, or from the store on a cache miss, in
+//! which case the data also fills the cache.
 //!
-//! Every request to the store carries the pinned version, and the identity and total
-//! length of every answer are compared (R1). Bytes that come from the store are cut into
-//! blocks on arrival and summed there, so that a node can never be given others.
+//! Every store request specifies the pinned version, and every response's version and total length
+//! are checked (R1). Data from the store is split into blocks and checksummed on arrival, so that a
+//! node never accepts different bytes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,72 +28,75 @@ use crate::cache::fill::checksum;
 use crate::error::{FsError, Result};
 use crate::read::ReadPath;
 
-/// Blocks that no node had, before small files are taken to be cold, too.
-const MISSES_IN_A_ROW: u64 = 16;
+/// After this many consecutive cache misses, small files are assumed to be uncached and skip the
+/// separate cache lookup.
+const MISSES_BEFORE_SKIPPING_LOOKUP: u64 = 16;
 
-/// Bytes at a position of the content.
+/// A buffer and its byte offset in the content.
 #[derive(Debug, Clone)]
 pub(crate) struct Piece {
-    pub(crate) at: u64,
+    pub(crate) offset: u64,
     pub(crate) bytes: Bytes,
 }
 
 impl Piece {
     pub(crate) fn range(&self) -> Range<u64> {
-        self.at..self.at + self.bytes.len() as u64
+        self.offset..self.offset + self.bytes.len() as u64
     }
 
-    /// The part of it that lies in `range`.
+    /// Returns the part of this piece that is within `range`, or `None` if they do not overlap.
     pub(crate) fn within(&self, range: &Range<u64>) -> Option<Piece> {
-        let own = self.range();
-        let start = own.start.max(range.start);
-        let end = own.end.min(range.end);
+        let own_range = self.range();
+        let start = own_range.start.max(range.start);
+        let end = own_range.end.min(range.end);
         if start >= end {
             return None;
         }
-        let offset = |at: u64| usize::try_from(at - own.start).unwrap_or(usize::MAX);
+        let relative =
+            |offset: u64| usize::try_from(offset - own_range.start).unwrap_or(usize::MAX);
         Some(Piece {
-            at: start,
-            bytes: self.bytes.slice(offset(start)..offset(end)),
+            offset: start,
+            bytes: self.bytes.slice(relative(start)..relative(end)),
         })
     }
 }
 
-/// A pinned content, read by one handle.
+/// Fetches ranges of one pinned content on behalf of one file handle.
 #[derive(Debug, Clone)]
 pub(crate) struct Fetcher {
     pub(crate) read_path: Arc<ReadPath>,
-    pub(crate) pin: Arc<OpenContent>,
+    pub(crate) content: Arc<OpenContent>,
     pub(crate) counters: Arc<Counters>,
-    /// Of a stream.
-    pub(crate) stream: Option<StreamMark>,
+    /// The state of the stream that this fetcher serves, or `None` for a random read.
+    pub(crate) stream: Option<StreamState>,
 }
 
-/// What the ranges of one stream share.
+/// State shared by all range fetches of one stream.
 #[derive(Debug, Clone)]
-pub(crate) struct StreamMark {
-    /// Its first bytes are used first.
+pub(crate) struct StreamState {
+    /// The lane of the stream's requests, so that nodes serve them in the order in which they are
+    /// consumed.
     pub(crate) lane: u32,
-    /// When something last came for it from a node.
-    heard: Arc<Mutex<Instant>>,
+    /// When the stream last received data from a node.
+    last_received: Arc<Mutex<Instant>>,
 }
 
-impl StreamMark {
+impl StreamState {
     pub(crate) fn new(lane: u32) -> Self {
         Self {
             lane,
-            heard: Arc::new(Mutex::new(Instant::now())),
+            last_received: Arc::new(Mutex::new(Instant::now())),
         }
     }
 
-    fn came(&self) {
-        *self.heard.lock() = Instant::now();
+    fn record_activity(&self) {
+        *self.last_received.lock() = Instant::now();
     }
 
-    /// Waits until nothing has come for so long. Safe to drop.
-    pub(super) async fn silent(&self, long: Duration) {
+    /// Waits until the stream has received nothing for `duration`. Cancel safe.
+    pub(super) async fn wait_until_idle(&self, duration: Duration) {
         loop {
-            let until = *self.heard.lock() + long;
+            let until = *self.last_received.lock() + duration;
             if Instant::now() >= until {
                 return;
             }
@@ -102,23 +105,23 @@ impl StreamMark {
     }
 }
 
-/// What a node gave of a block.
+/// The data that a node returned for one block read.
 #[derive(Debug, Default)]
 struct NodeReadResult {
     bytes: u64,
-    /// Without what was handed over already.
+    /// The received parts, except those already passed to a sink.
     parts: Vec<BlockPart>,
 }
 
 impl NodeReadResult {
-    fn together(parts: Vec<BlockPart>) -> Self {
+    fn from_parts(parts: Vec<BlockPart>) -> Self {
         Self {
             bytes: parts.iter().map(|part| part.bytes.len() as u64).sum(),
             parts,
         }
     }
 
-    fn handed_over(bytes: u64) -> Self {
+    fn from_streamed(bytes: u64) -> Self {
         Self {
             bytes,
             parts: Vec::new(),
@@ -127,32 +130,34 @@ impl NodeReadResult {
 }
 
 impl Fetcher {
-    /// Blocks of a mount that is gone may still be cached: they are not handed out (N8).
+    /// Fails with `Stale` if the file's mount has been removed. Its blocks may still be cached, but
+    /// must not be returned (N8).
     pub(crate) async fn check_mount(&self) -> Result<()> {
-        let stands = self
+        let result = self
             .read_path
             .mounts
-            .check_still_mounted(self.pin.mounted.id())
+            .check_still_mounted(self.content.mounted.id())
             .await;
-        stands.map_err(|_| self.pin.stale())
+        result.map_err(|_| self.content.stale_error())
     }
 
-    /// What the block nodes have of a range, in order. Faults are misses.
-    pub(crate) async fn cached(&self, range: &Range<u64>) -> Vec<Piece> {
+    /// Returns the parts of `range` that the block nodes have cached, in order. A node error counts
+    /// as a cache miss.
+    pub(crate) async fn read_cached(&self, range: &Range<u64>) -> Vec<Piece> {
         if !self.read_path.config.cache || range.is_empty() {
             return Vec::new();
         }
-        let size = self.pin.block_size;
-        let blocks = slices(size, range.clone(), self.pin.length());
+        let size = self.content.block_size;
+        let blocks = slices(size, range.clone(), self.content.length());
         let reads = blocks.map(|slice| {
             let key = self.key(slice.index);
             async move {
-                let parts = self.ask_node(key, slice.range.clone(), None).await;
-                let place = move |part: BlockPart| Piece {
-                    at: key.start() + part.offset,
+                let parts = self.read_block(key, slice.range.clone(), None).await;
+                let to_piece = move |part: BlockPart| Piece {
+                    offset: key.start() + part.offset,
                     bytes: part.bytes,
                 };
-                parts.into_iter().map(place).collect::<Vec<_>>()
+                parts.into_iter().map(to_piece).collect::<Vec<_>>()
             }
         });
         let found = join_all(reads).await;
@@ -161,40 +166,49 @@ impl Fetcher {
             .flatten()
             .filter_map(|piece| piece.within(range));
         let mut pieces: Vec<Piece> = pieces.collect();
-        pieces.sort_by_key(|piece| piece.at);
+        pieces.sort_by_key(|piece| piece.offset);
         pieces
     }
 
-    /// The same, handed over as it comes: the bytes of each block in order, and some perhaps
-    /// twice.
-    pub(crate) async fn cached_into(&self, range: &Range<u64>, pieces: UnboundedSender<Piece>) {
+    /// Sends the cached parts of `range` to `pieces` as they arrive. The parts of each block are in
+    /// order, but some may be sent twice.
+    pub(crate) async fn read_cached_into(
+        &self,
+        range: &Range<u64>,
+        pieces: UnboundedSender<Piece>,
+    ) {
         if !self.read_path.config.cache || range.is_empty() {
             return;
         }
-        let blocks = slices(self.pin.block_size, range.clone(), self.pin.length());
+        let blocks = slices(
+            self.content.block_size,
+            range.clone(),
+            self.content.length(),
+        );
         let reads = blocks.map(|slice| {
             let (key, pieces) = (self.key(slice.index), pieces.clone());
-            let mark = self.stream.clone();
+            let stream_state = self.stream.clone();
             let sink: PartSink = Arc::new(move |part| {
-                if let Some(mark) = &mark {
-                    mark.came();
+                if let Some(stream_state) = &stream_state {
+                    stream_state.record_activity();
                 }
-                // Whoever takes them may be gone.
+                // The reader may have dropped the receiver.
                 let _ = pieces.send(Piece {
-                    at: key.start() + part.offset,
+                    offset: key.start() + part.offset,
                     bytes: part.bytes,
                 });
             });
             async move {
-                let parts = self.ask_node(key, slice.range, Some(&sink)).await;
+                let parts = self.read_block(key, slice.range, Some(&sink)).await;
                 parts.into_iter().for_each(|part| sink(part));
             }
         });
         join_all(reads).await;
     }
 
-    /// What a node has of a block. With a sink those parts are returned that did not go there.
-    async fn ask_node(
+    /// Reads a block range from its owner, with hedging, and falls back to other nodes on a cache
+    /// miss. Returns the parts that were not already passed to `sink`.
+    async fn read_block(
         &self,
         key: BlockKey,
         range: Range<u64>,
@@ -203,351 +217,370 @@ impl Fetcher {
         let Ok(view) = self.read_path.cache.view().await else {
             return Vec::new();
         };
-        let owners = &self.read_path.cache.selection;
+        let node_selector = &self.read_path.cache.selection;
         let request = BlockRead {
             key,
             range,
             epoch: view.epoch,
-            lane: self.stream.as_ref().map(|mark| mark.lane),
+            lane: self.stream.as_ref().map(|stream_state| stream_state.lane),
         };
-        let Some(node) = owners.choose(&view, &key, Instant::now()) else {
-            return Box::pin(self.elsewhere(&view, None, &request)).await;
+        let Some(node) = node_selector.choose(&view, &key, Instant::now()) else {
+            return Box::pin(self.read_from_fallback_nodes(&view, None, &request)).await;
         };
-        let others = || owners.others(&view, &key, Some(node.id), self.read_path.config.replicas);
-        if self.is_likely_cold() && others().is_empty() {
+        let fallback_nodes = || {
+            node_selector.fallback_nodes(&view, &key, Some(node.id), self.read_path.config.replicas)
+        };
+        if self.is_likely_cold() && fallback_nodes().is_empty() {
             return Vec::new();
         }
-        let deadline = self.read_path.config.node_timeout;
-        let asked = self.read_from(node, &request, deadline, sink);
+        let timeout = self.read_path.config.node_timeout;
+        let primary = self.read_from(node, &request, timeout, sink);
         let hedges = &self.read_path.cache.hedges;
-        let there = |came: &NodeReadResult| came.bytes > 0;
-        // On the heap, since it is rare and large.
-        let instead = || {
-            let instead = self.instead(&view, node.id, &request);
-            Box::pin(async move { instead.await.map(NodeReadResult::together) })
+        let is_hit = |result: &NodeReadResult| result.bytes > 0;
+        // Boxed because the future is large and rarely needed.
+        let backup = || {
+            let backup = self.read_backup(&view, node.id, &request);
+            Box::pin(async move { backup.await.map(NodeReadResult::from_parts) })
         };
-        let raced = hedges.race(node.id, self.hedge_floor(), asked, there, instead);
+        let raced = hedges.race(node.id, self.min_hedge_delay(), primary, is_hit, backup);
         let raced = raced.await;
-        let came = match raced.asked {
-            Some(Ok(came)) => {
-                owners.succeeded(node.id);
-                came
+        let result = match raced.primary {
+            Some(Ok(result)) => {
+                node_selector.record_success(node.id);
+                result
             }
             Some(Err(error)) => {
-                self.failed_at(node, key, &error).await;
+                self.handle_node_error(node, key, &error).await;
                 NodeReadResult::default()
             }
             None => {
-                owners.lost(node.id, Instant::now());
+                node_selector.record_lost_hedge(node.id, Instant::now());
                 NodeReadResult::default()
             }
         };
-        if let Some(got) = raced.backup {
+        if let Some(backup_result) = raced.backup {
             Counters::add(&self.counters.hedges_won, 1);
-            return got.parts;
+            return backup_result.parts;
         }
-        if came.bytes == 0 {
-            self.read_path.misses.fetch_add(1, Ordering::Relaxed);
-            return Box::pin(self.elsewhere(&view, Some(node.id), &request)).await;
+        if result.bytes == 0 {
+            self.read_path
+                .consecutive_misses
+                .fetch_add(1, Ordering::Relaxed);
+            return Box::pin(self.read_from_fallback_nodes(&view, Some(node.id), &request)).await;
         }
-        self.count_from_cache(came.bytes);
-        came.parts
+        self.record_cached_bytes(result.bytes);
+        result.parts
     }
 
-    /// Whether this is one more small file of many that no node had. Asking for it would cost as much as
-    /// the rest of its read, and tell nothing new: a cold read asks the same node, which gives the bytes
-    /// instead of a lease if it has them.
+    /// Returns whether this is a small file that follows a run of cache misses, so that its cache
+    /// lookup should be skipped.
+    ///
+    /// The lookup would cost as much as the rest of the read and is redundant: the cache miss path
+    /// contacts the same node, which returns the data instead of a lease if it has it.
     fn is_likely_cold(&self) -> bool {
-        let (read_path, length) = (&self.read_path, self.pin.length());
+        let (read_path, length) = (&self.read_path, self.content.length());
         length <= read_path.config.min_fetch.get()
-            && self.shares(&(0..length))
-            && read_path.misses.load(Ordering::Relaxed) >= MISSES_IN_A_ROW
+            && self.can_use_fill_leases(&(0..length))
+            && read_path.consecutive_misses.load(Ordering::Relaxed) >= MISSES_BEFORE_SKIPPING_LOOKUP
     }
 
     async fn read_from(
         &self,
         node: &NodeInfo,
         request: &BlockRead,
-        deadline: Duration,
+        timeout: Duration,
         sink: Option<&PartSink>,
     ) -> Result<NodeReadResult, NodeError> {
         let (blocks, request) = (&self.read_path.cache.nodes, request.clone());
         match sink {
             None => blocks
-                .read(node, request, deadline)
+                .read(node, request, timeout)
                 .await
-                .map(NodeReadResult::together),
+                .map(NodeReadResult::from_parts),
             Some(sink) => {
                 let sink = Arc::clone(sink);
-                let read = blocks.read_into(node, request, deadline, sink).await;
-                read.map(NodeReadResult::handed_over)
+                let read = blocks.read_into(node, request, timeout, sink).await;
+                read.map(NodeReadResult::from_streamed)
             }
         }
     }
 
-    /// A node could not help. What does not match its checksum is dropped there.
-    pub(super) async fn failed_at(&self, node: &NodeInfo, key: BlockKey, error: &NodeError) {
+    /// Handles a failed node request. Removes a corrupt block from the node, and records any other
+    /// error as a node failure.
+    pub(super) async fn handle_node_error(
+        &self,
+        node: &NodeInfo,
+        key: BlockKey,
+        error: &NodeError,
+    ) {
         tracing::debug!(%error, "a block node could not help");
-        let owners = &self.read_path.cache.selection;
+        let node_selector = &self.read_path.cache.selection;
         if matches!(error, NodeError::Corrupt { .. }) {
             Counters::add(&self.counters.corrupt_blocks, 1);
             let selector = BlockSelector::Block(key);
-            let deadline = self.read_path.config.node_timeout;
-            // Best effort: the node finds it by itself when it checks.
+            let timeout = self.read_path.config.node_timeout;
+            // Best effort: the node's own checks will also find the corrupt block.
             let _ = self
                 .read_path
                 .cache
                 .nodes
-                .remove(node, selector, deadline)
+                .remove(node, selector, timeout)
                 .await;
-            owners.succeeded(node.id);
+            node_selector.record_success(node.id);
         } else {
-            owners.failed(node.id, Instant::now());
+            node_selector.record_failure(node.id, Instant::now());
         }
     }
 
-    pub(super) fn count_cached(&self, parts: &[BlockPart]) {
+    pub(super) fn record_cached_parts(&self, parts: &[BlockPart]) {
         let bytes = parts.iter().map(|part| part.bytes.len() as u64).sum();
-        self.count_from_cache(bytes);
+        self.record_cached_bytes(bytes);
     }
 
-    fn count_from_cache(&self, bytes: u64) {
+    fn record_cached_bytes(&self, bytes: u64) {
         if bytes > 0 {
-            self.read_path.misses.store(0, Ordering::Relaxed);
+            self.read_path
+                .consecutive_misses
+                .store(0, Ordering::Relaxed);
         }
         Counters::add(&self.counters.cache_bytes, bytes);
         self.read_path.mounts.usage_counters.cached(bytes);
     }
 
-    /// Streams a range from the store; the bytes also go to the nodes.
-    pub(super) async fn ask_ufs(
+    /// Streams `range` from the store without a lease, and fills the cache with it in the
+    /// background.
+    pub(super) async fn read_from_store(
         &self,
         range: Range<u64>,
     ) -> Result<impl Stream<Item = Result<Piece>> + Send + use<>> {
-        let cutter = BlockSplitter::new(range.start, self.pin.block_size.bytes());
-        let source = self.open(range).await?;
-        let state = (self.clone(), source, cutter);
+        let splitter = BlockSplitter::new(range.start, self.content.block_size.bytes());
+        let source = self.open_store_range(range).await?;
+        let state = (self.clone(), source, splitter);
         Ok(try_unfold(
             state,
-            |(fetcher, mut source, mut cutter)| async move {
+            |(fetcher, mut source, mut splitter)| async move {
                 let Some(piece) = source.next(&fetcher).await? else {
                     if source.cacheable {
-                        fetcher.offer(cutter.finish());
+                        fetcher.try_fill(splitter.finish());
                     }
                     return Ok(None);
                 };
-                for cut in cutter.push(piece.bytes.clone()) {
+                for block_piece in splitter.push(piece.bytes.clone()) {
                     if source.cacheable {
-                        fetcher.offer(cut);
+                        fetcher.try_fill(block_piece);
                     }
                 }
-                Ok(Some((piece, (fetcher, source, cutter))))
+                Ok(Some((piece, (fetcher, source, splitter))))
             },
         ))
     }
 
-    /// Begins to read a range of the pinned version from the store.
-    pub(super) async fn open(&self, range: Range<u64>) -> Result<Source> {
-        let pin = &self.pin;
+    /// Starts reading `range` of the pinned version from the store, following the object if it was
+    /// renamed. Fails with `Stale` if that version no longer exists.
+    pub(super) async fn open_store_range(&self, range: Range<u64>) -> Result<StoreRangeReader> {
+        let content = &self.content;
         let read = loop {
-            let source = pin.source();
+            let source = content.source();
             let options = UfsReadOptions {
                 range: Some(range.clone()),
                 required: Some(source.version.clone()),
             };
             Counters::add(&self.counters.ufs_requests, 1);
-            let error = match pin.mounted.ufs.read(&source.key, options).await {
+            let error = match content.mounted.ufs.read(&source.key, options).await {
                 Ok(read) if read.entry.version == source.version => break read,
-                Ok(_) => pin.stale(),
-                Err(error) => self.failed(error),
+                Ok(_) => content.stale_error(),
+                Err(error) => self.map_store_error(error),
             };
-            // On the heap, since it is rare and large.
-            let follow = || Box::pin(pin.follow(&self.read_path, &source));
+            // Boxed because the future is large and rarely needed.
+            let follow = || Box::pin(content.follow_rename(&self.read_path, &source));
             if error.kind() != ErrorKind::Stale || !follow().await {
                 return Err(error);
             }
         };
-        if read.entry.size != pin.length() || read.range != range {
-            return Err(pin.stale());
+        if read.entry.size != content.length() || read.range != range {
+            return Err(content.stale_error());
         }
-        if read.entry.link && !pin.status.is_link() {
-            self.tell_of_link().await;
+        if read.entry.link && !content.status.is_link() {
+            self.record_symlink().await;
         }
-        Ok(Source {
+        Ok(StoreRangeReader {
             cacheable: self.read_path.cache.filler.enabled() && !read.entry.recently_modified,
-            at: range.start,
+            position: range.start,
             range,
             body: read.body,
         })
     }
 
-    /// Lets the namespace know that a file is a symbolic link. Where listings alone have told of it,
-    /// whoever reads it is the first to hear that (U2).
-    async fn tell_of_link(&self) {
-        let path = &self.pin.status.path;
+    /// Syncs the file's entry so that the namespace records it as a symbolic link. If the file is
+    /// only known from listings, a reader is the first to find that out (U2).
+    async fn record_symlink(&self) {
+        let path = &self.content.status.path;
         let (Some(dir), Some(name)) = (path.parent(), path.name()) else {
             return;
         };
         let ufs_sync = &self.read_path.namespace.ufs_sync;
         if let Err(error) = ufs_sync.prove_name(&dir, name).await {
-            // The next reader tries again.
+            // The next reader retries.
             tracing::debug!(%path, %error, "a symbolic link could not be made known");
         }
     }
 
-    fn offer(&self, cut: BlockPiece) {
-        let Some(write) = self.write(cut) else {
+    fn try_fill(&self, block_piece: BlockPiece) {
+        let Some(write) = self.to_node_write(block_piece) else {
             return;
         };
-        self.offered(self.read_path.cache.filler.offer(write).is_some());
+        self.record_fill(self.read_path.cache.filler.try_fill(write).is_some());
     }
 
-    pub(super) fn offered(&self, taken: bool) {
-        let counter = match taken {
+    pub(super) fn record_fill(&self, accepted: bool) {
+        let counter = match accepted {
             true => &self.counters.fills,
             false => &self.counters.fills_dropped,
         };
         Counters::add(counter, 1);
     }
 
-    /// Bytes as nodes take them; `None` if there are none.
-    pub(super) fn write(&self, cut: BlockPiece) -> Option<NodeWrite> {
-        if cut.pieces.is_empty() {
+    /// Builds the write request that caches `block_piece`. Returns `None` if it is empty.
+    pub(super) fn to_node_write(&self, block_piece: BlockPiece) -> Option<NodeWrite> {
+        if block_piece.pieces.is_empty() {
             return None;
         }
-        let key = self.key(self.pin.block_size.index_of(cut.at));
+        let key = self.key(self.content.block_size.index_of(block_piece.offset));
         Some(NodeWrite {
             key,
-            mount: self.pin.mounted.id(),
-            block_length: key.len_in(self.pin.length()),
-            offset: cut.at - key.start(),
-            checksum: checksum(&cut.pieces),
-            pieces: cut.pieces,
+            mount: self.content.mounted.id(),
+            block_length: key.len_in(self.content.length()),
+            offset: block_piece.offset - key.start(),
+            checksum: checksum(&block_piece.pieces),
+            pieces: block_piece.pieces,
             wanted: false,
         })
     }
 
     pub(super) fn key(&self, index: u64) -> BlockKey {
         BlockKey {
-            content: self.pin.content,
-            size: self.pin.block_size,
+            content: self.content.content_id,
+            size: self.content.block_size,
             index,
         }
     }
 
-    pub(super) fn failed(&self, error: UfsError) -> FsError {
+    pub(super) fn map_store_error(&self, error: UfsError) -> FsError {
         if matches!(error.kind(), ErrorKind::Stale | ErrorKind::NotFound) {
-            return self.pin.stale();
+            return self.content.stale_error();
         }
-        let path = &self.pin.status.path;
+        let path = &self.content.status.path;
         self.read_path
             .mounts
-            .ufs_failed(&self.pin.mounted, path, error)
+            .ufs_failed(&self.content.mounted, path, error)
     }
 
-    fn short(&self, range: &Range<u64>, got: u64) -> FsError {
-        let mount = &self.pin.mounted;
-        let place = mount.ufs.describe().location(&self.pin.source().key);
+    fn wrong_length_error(&self, range: &Range<u64>, received_end: u64) -> FsError {
+        let mount = &self.content.mounted;
+        let location = mount.ufs.describe().location(&self.content.source().key);
         FsError::on(
             ErrorKind::Unavailable,
-            &self.pin.status.path,
+            &self.content.status.path,
             format!(
-                "{place} answered a read of bytes {}..{} with bytes up to {got}",
+                "{location} answered a read of bytes {}..{} with bytes up to {received_end}",
                 range.start, range.end
             ),
         )
     }
 }
 
-/// A range of the pinned version as it comes from the store.
-pub(super) struct Source {
-    /// Whether nodes may keep it: what is too young to be told from its successor is not
-    /// cached (U8).
+/// Reads the body of a store response for one range of the pinned version.
+pub(super) struct StoreRangeReader {
+    /// Whether the data may be cached. An object that was modified too recently to be distinguished
+    /// from its next version is not cached (U8).
     pub(super) cacheable: bool,
-    at: u64,
+    position: u64,
     range: Range<u64>,
     body: BoxStream<'static, Result<Bytes, UfsError>>,
 }
 
-impl Source {
-    /// Whether all of the range has come.
+impl StoreRangeReader {
+    /// Returns whether the whole range has been received.
     pub(super) fn is_done(&self) -> bool {
-        self.at == self.range.end
+        self.position == self.range.end
     }
 
-    /// The next bytes; `None` when all of the range has come.
+    /// Returns the next piece, or `None` at the end of the range. Fails if the body is shorter or
+    /// longer than the range.
     pub(super) async fn next(&mut self, fetcher: &Fetcher) -> Result<Option<Piece>> {
         let Some(bytes) = self.body.next().await else {
-            return match self.at == self.range.end {
+            return match self.position == self.range.end {
                 true => Ok(None),
-                false => Err(fetcher.short(&self.range, self.at)),
+                false => Err(fetcher.wrong_length_error(&self.range, self.position)),
             };
         };
-        let bytes = bytes.map_err(|error| fetcher.failed(error))?;
-        let at = self.at;
-        if bytes.len() as u64 > self.range.end - at {
-            return Err(fetcher.short(&self.range, at + bytes.len() as u64));
+        let bytes = bytes.map_err(|error| fetcher.map_store_error(error))?;
+        let offset = self.position;
+        if bytes.len() as u64 > self.range.end - offset {
+            return Err(fetcher.wrong_length_error(&self.range, offset + bytes.len() as u64));
         }
         Counters::add(&fetcher.counters.ufs_bytes, bytes.len() as u64);
-        self.at += bytes.len() as u64;
-        Ok(Some(Piece { at, bytes }))
+        self.position += bytes.len() as u64;
+        Ok(Some(Piece { offset, bytes }))
     }
 }
 
-/// Bytes that lie in one cell of a grid.
+/// Contiguous data that does not cross an alignment boundary, and so belongs to a single block.
 #[derive(Debug)]
 pub(super) struct BlockPiece {
-    pub(super) at: u64,
+    pub(super) offset: u64,
     pub(super) pieces: Vec<Bytes>,
 }
 
 impl BlockPiece {
-    /// In bytes.
+    /// Returns the total length in bytes.
     pub(super) fn length(&self) -> u64 {
         self.pieces.iter().map(|piece| piece.len() as u64).sum()
     }
 }
 
-/// Cuts a run of bytes on a grid, without copying.
+/// Splits a byte stream at multiples of an alignment, without copying.
 #[derive(Debug)]
 pub(super) struct BlockSplitter {
-    grid: u64,
-    at: u64,
-    begun: u64,
+    alignment: u64,
+    position: u64,
+    piece_start: u64,
     pieces: Vec<Bytes>,
 }
 
 impl BlockSplitter {
-    pub(super) fn new(at: u64, grid: u64) -> Self {
+    pub(super) fn new(position: u64, alignment: u64) -> Self {
         Self {
-            grid,
-            at,
-            begun: at,
+            alignment,
+            position,
+            piece_start: position,
             pieces: Vec::new(),
         }
     }
 
     pub(super) fn push(&mut self, mut bytes: Bytes) -> Vec<BlockPiece> {
-        let mut cuts = Vec::new();
+        let mut block_pieces = Vec::new();
         while bytes.has_remaining() {
-            let left = self.grid - self.at % self.grid;
-            let take = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len());
+            let until_boundary = self.alignment - self.position % self.alignment;
+            let take = usize::try_from(until_boundary)
+                .unwrap_or(usize::MAX)
+                .min(bytes.len());
             self.pieces.push(bytes.split_to(take));
-            self.at += take as u64;
-            if self.at.is_multiple_of(self.grid) {
-                cuts.push(self.finish());
+            self.position += take as u64;
+            if self.position.is_multiple_of(self.alignment) {
+                block_pieces.push(self.finish());
             }
         }
-        cuts
+        block_pieces
     }
 
     pub(super) fn finish(&mut self) -> BlockPiece {
-        let cut = BlockPiece {
-            at: self.begun,
+        let block_piece = BlockPiece {
+            offset: self.piece_start,
             pieces: std::mem::take(&mut self.pieces),
         };
-        self.begun = self.at;
-        cut
+        self.piece_start = self.position;
+        block_piece
     }
 }
 
@@ -556,20 +589,20 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_is_silent_once_nothing_came_for_a_while() {
-        const LONG: Duration = Duration::from_millis(100);
-        let mark = StreamMark::new(0);
-        let began = Instant::now();
-        let other = mark.clone();
-        let hearing = async {
+    async fn stream_is_idle_after_receiving_nothing_for_the_given_duration() {
+        const IDLE: Duration = Duration::from_millis(100);
+        let stream_state = StreamState::new(0);
+        let started = Instant::now();
+        let other = stream_state.clone();
+        let receiving = async {
             for _ in 0..3 {
                 tokio::time::sleep(Duration::from_millis(60)).await;
-                other.came();
+                other.record_activity();
             }
         };
-        tokio::join!(mark.silent(LONG), hearing);
-        assert_eq!(began.elapsed(), Duration::from_millis(280));
-        mark.silent(LONG).await;
-        assert_eq!(began.elapsed(), Duration::from_millis(280));
+        tokio::join!(stream_state.wait_until_idle(IDLE), receiving);
+        assert_eq!(started.elapsed(), Duration::from_millis(280));
+        stream_state.wait_until_idle(IDLE).await;
+        assert_eq!(started.elapsed(), Duration::from_millis(280));
     }
 }

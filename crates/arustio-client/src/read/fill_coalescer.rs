@@ -1,8 +1,9 @@
-//! Bytes on their way to a node, joined while they come quickly.
+//! Coalesces data from the store into larger cache fill requests.
 //!
-//! A store that is quick fills a block with one request, which a node on this host takes as
-//! a file. One that is slow lets nobody who waits for its bytes wait for a whole block; where nobody
-//! waits, there is more time for the rest of it: the parts of a block cost twice as much as the whole.
+//! With a fast store, a block is filled in one request, which a node on this host can receive as a
+//! file descriptor. With a slow store, partial blocks are sent after a short delay, so that other
+//! readers do not wait for the whole block. If no reader is waiting, the delay is longer, because
+//! sending a block in parts costs twice as much as sending it whole.
 
 use std::time::Duration;
 
@@ -10,71 +11,77 @@ use tokio::time::Instant;
 
 use super::fetch::BlockPiece;
 
-/// How long bytes wait for those behind them.
-pub(crate) const GATHER: Duration = Duration::from_millis(20);
-/// The same where nobody else waits for them. Who comes meanwhile waits so long at most.
-pub(crate) const GATHER_ALONE: Duration = Duration::from_millis(200);
-/// Bytes that are sent together at most.
-const MOST: u64 = 8 << 20;
+/// How long data is buffered to be coalesced with the data that follows it.
+pub(crate) const COALESCE_DELAY: Duration = Duration::from_millis(20);
+/// How long data is buffered if no other reader is waiting for it. A reader that arrives in that
+/// time is delayed by at most this much.
+pub(crate) const COALESCE_DELAY_WITHOUT_WAITERS: Duration = Duration::from_millis(200);
+/// Buffered data is flushed once it reaches this many bytes.
+const MAX_COALESCED_BYTES: u64 = 8 << 20;
 
-/// What was not sent yet. No I/O.
+/// Buffers fill data until it should be sent to a node. It does no I/O.
 #[derive(Debug)]
 pub(super) struct FillCoalescer {
-    most: u64,
-    patience: Duration,
-    waiting: Option<CoalescedRun>,
+    max_bytes: u64,
+    max_delay: Duration,
+    buffered: Option<CoalescedRun>,
 }
 
 #[derive(Debug)]
 struct CoalescedRun {
-    cut: BlockPiece,
+    block_piece: BlockPiece,
     length: u64,
     since: Instant,
 }
 
 impl FillCoalescer {
-    /// `room`: bytes that may be on their way at once; a quarter of them may wait here, for
-    /// `patience`.
-    pub(super) fn new(room: u64, patience: Duration) -> Self {
+    /// Creates a coalescer that buffers data for up to `max_delay`, and up to a quarter of
+    /// `fill_buffer`, the limit on bytes in flight to nodes.
+    pub(super) fn new(fill_buffer: u64, max_delay: Duration) -> Self {
         Self {
-            most: MOST.min(room / 4),
-            patience,
-            waiting: None,
+            max_bytes: MAX_COALESCED_BYTES.min(fill_buffer / 4),
+            max_delay,
+            buffered: None,
         }
     }
 
-    /// Takes bytes that follow those before them; `end` is where the block or the lease
-    /// ends that they belong to. Returns what is to be sent now.
-    pub(super) fn push(&mut self, cut: BlockPiece, end: u64, now: Instant) -> Option<BlockPiece> {
-        let length = cut.length();
+    /// Appends `block_piece`, which must directly follow the buffered data. `end` is the content
+    /// offset at which its block or lease ends. Returns the buffered data if it should be sent now.
+    pub(super) fn push(
+        &mut self,
+        block_piece: BlockPiece,
+        end: u64,
+        now: Instant,
+    ) -> Option<BlockPiece> {
+        let length = block_piece.length();
         if length == 0 {
             return None;
         }
-        let waiting = self.waiting.get_or_insert_with(|| CoalescedRun {
-            cut: BlockPiece {
-                at: cut.at,
+        let buffered = self.buffered.get_or_insert_with(|| CoalescedRun {
+            block_piece: BlockPiece {
+                offset: block_piece.offset,
                 pieces: Vec::new(),
             },
             length: 0,
             since: now,
         });
-        waiting.cut.pieces.extend(cut.pieces);
-        waiting.length += length;
-        let ends = waiting.cut.at + waiting.length >= end;
-        let late = now.duration_since(waiting.since) >= self.patience;
-        let sent = ends || late || waiting.length >= self.most;
-        if sent { self.take() } else { None }
+        buffered.block_piece.pieces.extend(block_piece.pieces);
+        buffered.length += length;
+        let reaches_end = buffered.block_piece.offset + buffered.length >= end;
+        let is_overdue = now.duration_since(buffered.since) >= self.max_delay;
+        let should_flush = reaches_end || is_overdue || buffered.length >= self.max_bytes;
+        if should_flush { self.take() } else { None }
     }
 
-    /// When what waits has to go.
-    pub(super) fn due(&self) -> Option<Instant> {
-        let since = self.waiting.as_ref().map(|waiting| waiting.since);
-        since.map(|since| since + self.patience)
+    /// Returns when the buffered data must be sent, or `None` if the buffer is empty.
+    pub(super) fn flush_deadline(&self) -> Option<Instant> {
+        let since = self.buffered.as_ref().map(|buffered| buffered.since);
+        since.map(|since| since + self.max_delay)
     }
 
-    /// All that waits.
+    /// Removes and returns all buffered data.
     pub(super) fn take(&mut self) -> Option<BlockPiece> {
-        self.waiting.take().map(|waiting| waiting.cut)
+        self.buffered.take().map(|buffered| buffered.block_piece)
     }
 }
 
@@ -86,47 +93,54 @@ mod tests {
 
     const KIB: u64 = 1 << 10;
 
-    fn cut(at: u64, length: u64) -> BlockPiece {
+    fn block_piece(offset: u64, length: u64) -> BlockPiece {
         let piece = Bytes::from(vec![0; usize::try_from(length).unwrap()]);
         BlockPiece {
-            at,
+            offset,
             pieces: vec![piece],
         }
     }
 
-    fn sent(cut: Option<BlockPiece>) -> Option<(u64, u64)> {
-        cut.map(|cut| (cut.at, cut.length()))
+    fn offset_and_length(block_piece: Option<BlockPiece>) -> Option<(u64, u64)> {
+        block_piece.map(|block_piece| (block_piece.offset, block_piece.length()))
     }
 
     #[test]
-    fn what_comes_quickly_goes_together_with_the_end_of_its_block() {
-        let (mut gather, now) = (FillCoalescer::new(32 << 20, GATHER), Instant::now());
-        assert!(gather.push(cut(100, 0), 1000, now).is_none());
-        assert_eq!(gather.due(), None, "nothing waits");
-        assert!(gather.push(cut(100, 200), 1000, now).is_none());
-        assert!(gather.push(cut(300, 200), 1000, now).is_none());
-        let last = gather.push(cut(500, 500), 1000, now);
-        assert_eq!(sent(last), Some((100, 900)));
-        assert_eq!(gather.due(), None);
+    fn fast_data_is_coalesced_until_the_end_of_its_block() {
+        let (mut coalescer, now) = (FillCoalescer::new(32 << 20, COALESCE_DELAY), Instant::now());
+        assert!(coalescer.push(block_piece(100, 0), 1000, now).is_none());
+        assert_eq!(coalescer.flush_deadline(), None, "nothing waits");
+        assert!(coalescer.push(block_piece(100, 200), 1000, now).is_none());
+        assert!(coalescer.push(block_piece(300, 200), 1000, now).is_none());
+        let last = coalescer.push(block_piece(500, 500), 1000, now);
+        assert_eq!(offset_and_length(last), Some((100, 900)));
+        assert_eq!(coalescer.flush_deadline(), None);
     }
 
     #[test]
-    fn what_has_waited_goes_with_what_comes_next_or_when_it_is_due() {
-        let (mut gather, now) = (FillCoalescer::new(32 << 20, GATHER), Instant::now());
-        assert!(gather.push(cut(0, 10), 1000, now).is_none());
-        assert_eq!(gather.due(), Some(now + GATHER));
-        let late = gather.push(cut(10, 10), 1000, now + GATHER);
-        assert_eq!(sent(late), Some((0, 20)));
-        assert!(gather.push(cut(20, 10), 1000, now).is_none());
-        assert_eq!(sent(gather.take()), Some((20, 10)));
-        assert!(gather.take().is_none());
+    fn buffered_data_is_flushed_after_the_maximum_delay() {
+        let (mut coalescer, now) = (FillCoalescer::new(32 << 20, COALESCE_DELAY), Instant::now());
+        assert!(coalescer.push(block_piece(0, 10), 1000, now).is_none());
+        assert_eq!(coalescer.flush_deadline(), Some(now + COALESCE_DELAY));
+        let is_overdue = coalescer.push(block_piece(10, 10), 1000, now + COALESCE_DELAY);
+        assert_eq!(offset_and_length(is_overdue), Some((0, 20)));
+        assert!(coalescer.push(block_piece(20, 10), 1000, now).is_none());
+        assert_eq!(offset_and_length(coalescer.take()), Some((20, 10)));
+        assert!(coalescer.take().is_none());
     }
 
     #[test]
-    fn no_more_waits_than_a_quarter_of_the_room() {
-        let (mut gather, now) = (FillCoalescer::new(1024 * KIB, GATHER), Instant::now());
-        assert!(gather.push(cut(0, 255 * KIB), u64::MAX, now).is_none());
-        let full = gather.push(cut(255 * KIB, KIB), u64::MAX, now);
-        assert_eq!(sent(full), Some((0, 256 * KIB)));
+    fn at_most_a_quarter_of_the_fill_buffer_is_coalesced() {
+        let (mut coalescer, now) = (
+            FillCoalescer::new(1024 * KIB, COALESCE_DELAY),
+            Instant::now(),
+        );
+        assert!(
+            coalescer
+                .push(block_piece(0, 255 * KIB), u64::MAX, now)
+                .is_none()
+        );
+        let full = coalescer.push(block_piece(255 * KIB, KIB), u64::MAX, now);
+        assert_eq!(offset_and_length(full), Some((0, 256 * KIB)));
     }
 }

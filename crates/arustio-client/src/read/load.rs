@@ -1,17 +1,17 @@
-//! Loading: files are brought to the block nodes before anybody reads them.
+//! Loads files into the block cache before they are read (cache warming, or explicit prefetch).
 //!
-//! A load is like a reader that nobody waits for, with two differences. What nodes have is
-//! counted and not fetched. And where a reader goes on without the cache when it is busy,
-//! a load waits: for room in its own buffer, for a node that is busy, for what others bring
-//! of the same bytes. It asks for leases as readers do, so that everybody who loads or reads
-//! the same cold range is together one request to the store.
+//! A load works like a reader, with two differences. Data that is already cached is counted instead
+//! of fetched. And where a reader would fall back to the store and skip a busy cache, a load
+//! accepts backpressure: it waits for buffer space, for a busy node, and for other clients that are
+//! fetching the same bytes. It uses fill leases as readers do, so all loads and reads of the same
+//! uncached range share one store request.
 //!
-//! `file` looks at what is there, copies between nodes, and verifies; `bring` is the store's
-//! part; [`Pace`] keeps a bandwidth. Several files, several runs of blocks of each, and the
-//! bytes on their way are bounded by the one [`Job`] that they share.
+//! The `file` module finds the missing blocks, copies blocks between nodes, and verifies them.
+//! `fill_task` fetches from the store. [`BandwidthLimiter`] limits the throughput. One shared
+//! [`LoadJob`] bounds the work across all files, their runs of blocks, and the bytes in flight.
 //!
-//! Invariant: a file without an error had every byte acknowledged by the nodes that it
-//! belongs on. That it stays there is not promised: what comes later may evict it.
+//! Invariant: if a file is reported without an error, the nodes that own its blocks acknowledged
+//! every byte. The data may still be evicted later.
 
 mod file;
 mod fill_task;
@@ -30,33 +30,35 @@ use tokio_util::task::AbortOnDropHandle;
 use self::file::Loader;
 use super::fetch::Fetcher;
 use super::open_content::{Counters, OpenContent};
+use crate::bandwidth_limiter::BandwidthLimiter;
 use crate::budget::Budget;
 use crate::error::{FsError, Result};
 use crate::fs::{ListOptions, LoadEvent, LoadOptions, LoadedFile};
-use crate::pace::Pace;
 use crate::read::ReadPath;
 
-/// Files at once: enough to hide the first byte of small ones.
-const FILES: usize = 16;
-/// Requests to under file systems at once.
-const REQUESTS: usize = 16;
-/// Events that nobody has taken yet.
-const EVENTS: usize = 64;
-/// Bytes that go from node to node, or are read back, at a time.
-const STEP: u64 = 4 << 20;
-/// As readers' `read.replicas`.
-const MOST_REPLICAS: usize = 8;
+/// The number of files loaded concurrently, enough to hide the time to first byte of small files.
+const FILE_CONCURRENCY: usize = 16;
+/// The maximum number of concurrent store requests of one load.
+const STORE_REQUEST_CONCURRENCY: usize = 16;
+/// The number of events that are buffered until the caller consumes them.
+const EVENT_CHANNEL_CAPACITY: usize = 64;
+/// The number of bytes per request when a block is copied between nodes or read back for
+/// verification.
+const COPY_CHUNK_BYTES: u64 = 4 << 20;
+/// The maximum number of replicas, the same limit as for `read.replicas`.
+const MAX_REPLICAS: usize = 8;
 
-/// Loads everything at and below these paths.
+/// Starts loading all files at and under `paths` into the cache, and returns a stream of progress
+/// events. Dropping the stream cancels the load.
 pub(crate) fn load(
     read_path: Arc<ReadPath>,
     paths: Vec<FsPath>,
     options: LoadOptions,
 ) -> BoxStream<'static, Result<LoadEvent>> {
-    let (events, receiver) = mpsc::channel(EVENTS);
+    let (events, receiver) = mpsc::channel(EVENT_CHANNEL_CAPACITY);
     let task = AbortOnDropHandle::new(tokio::spawn(async move {
         if let Err(error) = run(read_path, paths, options, &events).await {
-            // Nobody listens any more: then nobody misses it.
+            // If the receiver was dropped, there is no caller to report the error to.
             let _ = events.send(Err(error.during("load"))).await;
         }
     }));
@@ -74,72 +76,73 @@ async fn run(
     events: &mpsc::Sender<Result<LoadEvent>>,
 ) -> Result<()> {
     read_path.tasks.check_open()?;
-    let job = Arc::new(Job::new(&read_path, options, events.clone()).await?);
+    let job = Arc::new(LoadJob::new(&read_path, options, events.clone()).await?);
     let replicas = job.replicas;
-    job.tell(LoadEvent::Started { replicas }).await;
-    let everything = ListOptions {
+    job.emit(LoadEvent::Started { replicas }).await;
+    let list_options = ListOptions {
         recursive: true,
         ..ListOptions::default()
     };
     let listings = paths
         .into_iter()
-        .map(move |path| read_path.namespace.list(path, everything.clone()));
+        .map(move |path| read_path.namespace.list(path, list_options.clone()));
     let entries = futures::stream::iter(listings).flatten();
     let files = entries.try_filter(|entry| std::future::ready(!entry.is_dir()));
     let loads = files.map_ok(|file| {
-        // A task of its own: sums are worth a core.
-        let work = tokio::spawn(Arc::clone(&job).file(file));
+        // Spawn a task per file, so that checksums are computed on several cores.
+        let work = tokio::spawn(Arc::clone(&job).load_and_report(file));
         let work = AbortOnDropHandle::new(work);
-        async move { work.await.map_err(|_| broken()) }
+        async move { work.await.map_err(|_| task_panicked_error()) }
     });
-    let loads = loads.try_buffer_unordered(FILES);
+    let loads = loads.try_buffer_unordered(FILE_CONCURRENCY);
     loads
         .try_for_each(|file| async {
-            job.tell(LoadEvent::File(file)).await;
+            job.emit(LoadEvent::File(file)).await;
             Ok(())
         })
         .await
 }
 
-fn broken() -> FsError {
+fn task_panicked_error() -> FsError {
     FsError::new(
         ErrorKind::Internal,
         "a task of the load panicked; please report this",
     )
 }
 
-/// What the files of one load share.
+/// The settings and limits that all files of one load share.
 #[derive(Debug)]
-pub(super) struct Job {
+pub(super) struct LoadJob {
     read_path: Arc<ReadPath>,
-    /// Nodes that each block is given to.
+    /// The number of nodes that each block is written to.
     replicas: usize,
     verify: bool,
-    /// For bytes on their way to nodes.
-    room: Budget,
+    /// Limits the bytes in flight to nodes.
+    buffer_budget: Budget,
     requests: Semaphore,
-    pace: Option<Pace>,
-    /// A file was given up since nodes do not take blocks: the next ones do not wait as long.
-    hopeless: AtomicBool,
+    limiter: Option<BandwidthLimiter>,
+    /// Set when a file fails because nodes do not accept blocks, so that later files fail without
+    /// waiting as long. Any progress clears it.
+    fail_fast: AtomicBool,
     events: mpsc::Sender<Result<LoadEvent>>,
 }
 
-impl Job {
+impl LoadJob {
     async fn new(
         read_path: &Arc<ReadPath>,
         options: LoadOptions,
         events: mpsc::Sender<Result<LoadEvent>>,
     ) -> Result<Self> {
         let read = &read_path.config;
-        let refuse = |message: &str| Err(FsError::new(ErrorKind::InvalidArgument, message));
+        let reject = |message: &str| Err(FsError::new(ErrorKind::InvalidArgument, message));
         if !read.cache {
-            return refuse("this client has no cache to load to (read.cache = false)");
+            return reject("this client has no cache to load to (read.cache = false)");
         }
-        let wanted = options.replicas.unwrap_or(read.replicas);
-        if !(1..=MOST_REPLICAS).contains(&wanted) {
-            return refuse("replicas must be from 1 to 8");
+        let requested_replicas = options.replicas.unwrap_or(read.replicas);
+        if !(1..=MAX_REPLICAS).contains(&requested_replicas) {
+            return reject("replicas must be from 1 to 8");
         }
-        let replicas = wanted.min(takers(read_path).await?);
+        let replicas = requested_replicas.min(count_writable_nodes(read_path).await?);
         if replicas == 0 {
             let message = "there is nothing to load to: no block node runs that takes blocks. See: \
                            arustio admin node list";
@@ -149,37 +152,37 @@ impl Job {
             read_path: Arc::clone(read_path),
             replicas,
             verify: options.verify,
-            // What is sent at once is never more.
-            room: Budget::new(read.fill_buffer.get().max(STEP)),
-            requests: Semaphore::new(REQUESTS),
-            pace: options
+            // The budget must fit the largest single request.
+            buffer_budget: Budget::new(read.fill_buffer.get().max(COPY_CHUNK_BYTES)),
+            requests: Semaphore::new(STORE_REQUEST_CONCURRENCY),
+            limiter: options
                 .bandwidth
-                .map(|bandwidth| Pace::new(bandwidth.get())),
-            hopeless: AtomicBool::new(false),
+                .map(|bandwidth| BandwidthLimiter::new(bandwidth.get())),
+            fail_fast: AtomicBool::new(false),
             events,
         })
     }
 
-    async fn tell(&self, event: LoadEvent) {
-        // Whoever listened may be gone; this ends soon then.
+    async fn emit(&self, event: LoadEvent) {
+        // If the receiver was dropped, this task is about to be aborted.
         let _ = self.events.send(Ok(event)).await;
     }
 
-    async fn came(&self, bytes: u64) {
+    async fn report_progress(&self, bytes: u64) {
         if bytes > 0 {
-            self.hopeless.store(false, Ordering::Relaxed);
-            self.tell(LoadEvent::Bytes(bytes)).await;
+            self.fail_fast.store(false, Ordering::Relaxed);
+            self.emit(LoadEvent::Bytes(bytes)).await;
         }
     }
 
-    /// Room for bytes on their way, as soon as there is some.
-    async fn room(&self, bytes: u64) -> Result<OwnedSemaphorePermit> {
-        let room = self.room.take_within(bytes, Duration::MAX).await;
-        // Never closed.
-        room.ok_or_else(broken)
+    /// Waits until `bytes` fit in the budget for data in flight (backpressure), and reserves them.
+    async fn reserve_buffer(&self, bytes: u64) -> Result<OwnedSemaphorePermit> {
+        let permit = self.buffer_budget.take_within(bytes, Duration::MAX).await;
+        // The semaphore is never closed.
+        permit.ok_or_else(task_panicked_error)
     }
 
-    async fn file(self: Arc<Self>, status: FileStatus) -> LoadedFile {
+    async fn load_and_report(self: Arc<Self>, status: FileStatus) -> LoadedFile {
         let (path, size) = (status.path.clone(), status.size);
         let counters = Arc::default();
         let failed = self.load_file(status, &counters).await.err();
@@ -199,7 +202,7 @@ impl Job {
             return Ok(());
         }
         let fetcher = Fetcher {
-            pin: Arc::new(OpenContent::new(&self.read_path, status).await?),
+            content: Arc::new(OpenContent::new(&self.read_path, status).await?),
             read_path: Arc::clone(&self.read_path),
             counters: Arc::clone(counters),
             stream: None,
@@ -214,12 +217,12 @@ impl Job {
     }
 }
 
-/// How many nodes take blocks.
-async fn takers(read_path: &ReadPath) -> Result<usize> {
+/// Returns the number of nodes that accept new blocks.
+async fn count_writable_nodes(read_path: &ReadPath) -> Result<usize> {
     let view = read_path.cache.view().await?;
-    let takes = view
+    let writable = view
         .nodes
         .iter()
         .filter(|node| node.weight > 0 && !node.draining);
-    Ok(takes.count())
+    Ok(writable.count())
 }

@@ -1,4 +1,4 @@
-//! What a handle is pinned to.
+//! The file version that a read handle is pinned to, and the handle's counters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,87 +14,95 @@ use crate::fs::ReadStats;
 use crate::mounts::OpenedMount;
 use crate::read::ReadPath;
 
-/// A store that renames in one step has done so a moment before the namespace is told.
-const ARRIVAL: Backoff = Backoff {
+/// The backoff between polls for a renamed object's new location. A store with atomic rename moves
+/// the object shortly before the namespace records the move.
+const RENAME_POLL_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(5),
     max: Duration::from_secs(1),
 };
-/// Looks for that; about three seconds.
-const ARRIVAL_LOOKS: u32 = 10;
+/// The maximum number of polls for a renamed object's new location, which take about three seconds
+/// in total.
+const MAX_RENAME_POLLS: u32 = 10;
 
-/// One content, and where its bytes can be fetched.
+/// One immutable version of a file's content, and its location in the store.
 #[derive(Debug)]
 pub(crate) struct OpenContent {
     pub(crate) status: Arc<FileStatus>,
     pub(crate) mounted: Arc<OpenedMount>,
-    pub(crate) content: ContentId,
-    /// Changes when the object follows a move of its name.
+    pub(crate) content_id: ContentId,
+    /// The object that holds the content. It changes when a rename moves the object.
     source: Mutex<Source>,
     pub(crate) block_size: BlockSize,
-    /// Those who wait for what is brought of it.
-    pub(crate) crowd: Arc<FillDemand>,
+    /// Tracks whether other readers are waiting for data that this handle fetches.
+    pub(crate) fill_demand: Arc<FillDemand>,
 }
 
 impl OpenContent {
-    /// Pins what a status says.
+    /// Pins the file version that `status` describes. Fails if it is a directory or has no object
+    /// in a store.
     pub(crate) async fn new(read_path: &ReadPath, status: FileStatus) -> Result<Self> {
-        let refuse = |kind, message: &str| FsError::on(kind, &status.path, message);
+        let reject = |kind, message: &str| FsError::on(kind, &status.path, message);
         if status.is_dir() {
             let message = "it is a directory; name a file in it";
-            return Err(refuse(ErrorKind::IsADirectory, message));
+            return Err(reject(ErrorKind::IsADirectory, message));
         }
-        let (Some(content), Some(source), Some(mount)) =
+        let (Some(content_id), Some(source), Some(mount)) =
             (status.content_id(), status.source.clone(), status.mount)
         else {
             let message = "its bytes are only on block nodes, which this client cannot read yet";
-            return Err(refuse(ErrorKind::Unsupported, message));
+            return Err(reject(ErrorKind::Unsupported, message));
         };
         Ok(Self {
             mounted: read_path.mounts.mounted(mount).await?,
-            content,
+            content_id,
             source: Mutex::new(source),
             block_size: status.block_size,
-            crowd: Arc::new(FillDemand::new(read_path.config.fill_wait)),
+            fill_demand: Arc::new(FillDemand::new(read_path.config.fill_wait)),
             status: Arc::new(status),
         })
     }
 
-    /// Where its bytes were last known to be.
+    /// Returns the last known location of the content in the store.
     pub(crate) fn source(&self) -> Source {
         self.source.lock().clone()
     }
 
-    /// After an object was not found: whether its name still stands for this content, and that lies in
-    /// another object now.
-    pub(crate) async fn follow(&self, read_path: &ReadPath, gone: &Source) -> bool {
+    /// Looks up the content's new location after `old_source` was not found. Returns `true`, and
+    /// updates the source, if the path still has this content and it is now in a different object.
+    pub(crate) async fn follow_rename(&self, read_path: &ReadPath, old_source: &Source) -> bool {
         let path = &self.status.path;
-        for look in 0..ARRIVAL_LOOKS {
-            let now = match read_path.namespace.metadata.ask_stat(path).await {
-                Ok(QueryResponse::Status(now)) if now.content_id() == Some(self.content) => {
-                    now.source
+        for attempt in 0..MAX_RENAME_POLLS {
+            let current = match read_path.namespace.metadata.ask_stat(path).await {
+                Ok(QueryResponse::Status(current))
+                    if current.content_id() == Some(self.content_id) =>
+                {
+                    current.source
                 }
                 _ => return false,
             };
-            if let Some(now) = now.filter(|now| now != gone) {
-                *self.source.lock() = now;
+            if let Some(current) = current.filter(|current| current != old_source) {
+                *self.source.lock() = current;
                 return true;
             }
-            let is_moving = self.mounted.file_key(path).is_ok_and(|key| key != gone.key);
+            let is_moving = self
+                .mounted
+                .file_key(path)
+                .is_ok_and(|key| key != old_source.key);
             if !is_moving || !self.mounted.ufs.capabilities().atomic_rename {
                 break;
             }
-            tokio::time::sleep(ARRIVAL.delay(look)).await;
+            tokio::time::sleep(RENAME_POLL_BACKOFF.delay(attempt)).await;
         }
         false
     }
 
-    /// Bytes of the content.
+    /// Returns the length of the content in bytes.
     pub(crate) fn length(&self) -> u64 {
         self.status.size
     }
 
-    /// The error of a version that is gone.
-    pub(crate) fn stale(&self) -> FsError {
+    /// Returns the error to report when this version no longer exists.
+    pub(crate) fn stale_error(&self) -> FsError {
         FsError::on(
             ErrorKind::Stale,
             &self.status.path,
@@ -103,7 +111,7 @@ impl OpenContent {
     }
 }
 
-/// Counters of one handle.
+/// The read statistics of one file handle.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) cache_bytes: AtomicU64,
@@ -117,21 +125,21 @@ pub(crate) struct Counters {
 }
 
 impl Counters {
-    pub(crate) fn add(counter: &AtomicU64, more: u64) {
-        counter.fetch_add(more, Ordering::Relaxed);
+    pub(crate) fn add(counter: &AtomicU64, amount: u64) {
+        counter.fetch_add(amount, Ordering::Relaxed);
     }
 
     pub(crate) fn snapshot(&self) -> ReadStats {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         ReadStats {
-            cache_bytes: of(&self.cache_bytes),
-            ufs_bytes: of(&self.ufs_bytes),
-            ufs_requests: of(&self.ufs_requests),
-            fills: of(&self.fills),
-            fills_dropped: of(&self.fills_dropped),
-            corrupt_blocks: of(&self.corrupt_blocks),
-            hedges: of(&self.hedges),
-            hedges_won: of(&self.hedges_won),
+            cache_bytes: load(&self.cache_bytes),
+            ufs_bytes: load(&self.ufs_bytes),
+            ufs_requests: load(&self.ufs_requests),
+            fills: load(&self.fills),
+            fills_dropped: load(&self.fills_dropped),
+            corrupt_blocks: load(&self.corrupt_blocks),
+            hedges: load(&self.hedges),
+            hedges_won: load(&self.hedges_won),
         }
     }
 }

@@ -1,10 +1,11 @@
-//! The arithmetic of ranges. Pure; all positions are bytes of the content.
+//! Range arithmetic for reads. It does no I/O, and all positions are byte offsets in the content.
 
 use std::ops::Range;
 
 pub(crate) use arustio_types::block::gaps;
 
-/// Groups what follows one another: `joins` says whether an item belongs to the group before it.
+/// Splits `items` into consecutive groups. `joins` returns whether an item belongs to the preceding
+/// group.
 pub(crate) fn group<T>(items: Vec<T>, joins: impl Fn(&[T], &T) -> bool) -> Vec<Vec<T>> {
     let mut groups: Vec<Vec<T>> = Vec::new();
     for item in items {
@@ -16,84 +17,90 @@ pub(crate) fn group<T>(items: Vec<T>, joins: impl Fn(&[T], &T) -> bool) -> Vec<V
     groups
 }
 
-/// Widens ranges to a grid, within `length`, and joins those that then touch.
-pub(crate) fn widen(ranges: &[Range<u64>], grid: u64, length: u64) -> Vec<Range<u64>> {
-    let mut wide: Vec<Range<u64>> = Vec::with_capacity(ranges.len());
+/// Expands sorted `ranges` to multiples of `alignment`, capped at `length`, and merges those that
+/// then touch or overlap.
+pub(crate) fn widen(ranges: &[Range<u64>], alignment: u64, length: u64) -> Vec<Range<u64>> {
+    let mut widened: Vec<Range<u64>> = Vec::with_capacity(ranges.len());
     for range in ranges {
-        let start = range.start / grid * grid;
-        let end = range.end.div_ceil(grid).saturating_mul(grid).min(length);
-        match wide.last_mut() {
+        let start = range.start / alignment * alignment;
+        let end = range
+            .end
+            .div_ceil(alignment)
+            .saturating_mul(alignment)
+            .min(length);
+        match widened.last_mut() {
             Some(last) if start <= last.end => last.end = last.end.max(end),
-            _ => wide.push(start..end),
+            _ => widened.push(start..end),
         }
     }
-    wide
+    widened
 }
 
-/// Cuts a range at multiples of `part`; a range up to `whole` stays one.
-pub(crate) fn segments(range: Range<u64>, part: u64, whole: u64) -> Vec<Range<u64>> {
-    if range.end - range.start <= whole {
+/// Splits `range` at multiples of `part`. A range of at most `max_unsplit` bytes is not split.
+pub(crate) fn segments(range: Range<u64>, part: u64, max_unsplit: u64) -> Vec<Range<u64>> {
+    if range.end - range.start <= max_unsplit {
         return if range.is_empty() {
             Vec::new()
         } else {
             vec![range]
         };
     }
-    let mut cut = Vec::new();
-    let mut at = range.start;
-    while at < range.end {
-        let end = ((at / part + 1) * part).min(range.end);
-        cut.push(at..end);
-        at = end;
+    let mut segments = Vec::new();
+    let mut offset = range.start;
+    while offset < range.end {
+        let end = ((offset / part + 1) * part).min(range.end);
+        segments.push(offset..end);
+        offset = end;
     }
-    cut
+    segments
 }
 
-/// How many segments to have in flight: doubles with each one that was taken whole.
+/// The number of segments that a stream keeps in flight (its prefetch window). It doubles with each
+/// fully consumed segment, up to a maximum.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Window {
-    now: usize,
-    most: usize,
+pub(crate) struct PrefetchWindow {
+    size: usize,
+    max_size: usize,
 }
 
-impl Window {
-    pub(crate) fn new(most: usize) -> Self {
+impl PrefetchWindow {
+    pub(crate) fn new(max_size: usize) -> Self {
         Self {
-            now: 2.min(most),
-            most,
+            size: 2.min(max_size),
+            max_size,
         }
     }
 
     pub(crate) fn size(self) -> usize {
-        self.now
+        self.size
     }
 
     pub(crate) fn grow(&mut self) {
-        self.now = (self.now * 2).min(self.most);
+        self.size = (self.size * 2).min(self.max_size);
     }
 }
 
-/// Whether random reads have turned into a sequential run, from how each one continues
-/// the one before.
+/// Detects sequential access by checking whether each read starts where the previous one ended.
 #[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Pattern {
+pub(crate) struct AccessPattern {
     end: u64,
-    run: u32,
+    consecutive: u32,
 }
 
-impl Pattern {
-    /// Reads in a row after which whole blocks are worth fetching (R6).
-    const RUN: u32 = 2;
+impl AccessPattern {
+    /// The number of consecutive contiguous reads after which whole blocks are worth prefetching
+    /// (R6).
+    const MIN_SEQUENTIAL_READS: u32 = 2;
 
-    /// Notes a read and says whether it continues a run.
-    pub(crate) fn sequential(&mut self, range: &Range<u64>) -> bool {
-        self.run = if range.start == self.end && range.start > 0 {
-            self.run.saturating_add(1)
+    /// Records a read of `range`. Returns `true` if the access pattern is now sequential.
+    pub(crate) fn record_read(&mut self, range: &Range<u64>) -> bool {
+        self.consecutive = if range.start == self.end && range.start > 0 {
+            self.consecutive.saturating_add(1)
         } else {
             0
         };
         self.end = range.end;
-        self.run >= Self::RUN
+        self.consecutive >= Self::MIN_SEQUENTIAL_READS
     }
 }
 
@@ -103,53 +110,57 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn r6_a_small_read_is_widened_to_its_grid_and_no_further() {
+    fn r6_small_read_is_widened_only_to_the_alignment() {
         const KIB: u64 = 1 << 10;
-        let grid = 256 * KIB;
+        let alignment = 256 * KIB;
         let one = |length| {
-            let asked = 300 * KIB..301 * KIB;
-            widen(std::slice::from_ref(&asked), grid, length).remove(0)
+            let request = 300 * KIB..301 * KIB;
+            widen(std::slice::from_ref(&request), alignment, length).remove(0)
         };
-        assert_eq!(one(1 << 30), grid..2 * grid);
-        assert_eq!(one(400 * KIB), grid..400 * KIB);
-        let neighbours = [0..1, grid..grid + 1, 5 * grid..5 * grid + 1];
+        assert_eq!(one(1 << 30), alignment..2 * alignment);
+        assert_eq!(one(400 * KIB), alignment..400 * KIB);
+        let neighbors = [
+            0..1,
+            alignment..alignment + 1,
+            5 * alignment..5 * alignment + 1,
+        ];
         assert_eq!(
-            widen(&neighbours, grid, 1 << 30),
-            [0..2 * grid, 5 * grid..6 * grid]
+            widen(&neighbors, alignment, 1 << 30),
+            [0..2 * alignment, 5 * alignment..6 * alignment]
         );
     }
 
     #[test]
-    fn r6_small_objects_are_one_request_and_large_ones_are_cut_on_the_grid() {
+    fn r6_small_objects_are_one_request_and_large_ones_are_split_into_parts() {
         assert_eq!(segments(0..16, 8, 16).len(), 1);
         assert_eq!(segments(3..20, 8, 16), [3..8, 8..16, 16..20]);
         assert!(segments(5..5, 8, 16).is_empty());
     }
 
     #[test]
-    fn runs_are_seen_after_two_continuations_and_end_with_a_seek() {
-        let mut pattern = Pattern::default();
-        assert!(!pattern.sequential(&(0..10)));
-        assert!(!pattern.sequential(&(10..20)));
-        assert!(pattern.sequential(&(20..30)));
-        assert!(!pattern.sequential(&(500..510)));
+    fn sequential_access_is_detected_after_two_reads_and_reset_by_a_seek() {
+        let mut pattern = AccessPattern::default();
+        assert!(!pattern.record_read(&(0..10)));
+        assert!(!pattern.record_read(&(10..20)));
+        assert!(pattern.record_read(&(20..30)));
+        assert!(!pattern.record_read(&(500..510)));
     }
 
     proptest! {
         #[test]
-        fn gaps_and_parts_tile_what_is_wanted(
+        fn gaps_and_present_parts_exactly_cover_the_requested_range(
             start in 0u64..50, len in 1u64..50,
             parts in proptest::collection::vec((0u64..100, 1u64..20), 0..6)
         ) {
             let wanted = start..start + len;
             let mut present: Vec<Range<u64>> =
-                parts.into_iter().map(|(at, len)| at..at + len).collect();
+                parts.into_iter().map(|(offset, len)| offset..offset + len).collect();
             present.sort_by_key(|range| range.start);
             let gaps = gaps(&wanted, present.iter().cloned());
             for byte in wanted.clone() {
-                let there = present.iter().any(|range| range.contains(&byte));
+                let is_present = present.iter().any(|range| range.contains(&byte));
                 let gap = gaps.iter().any(|range| range.contains(&byte));
-                prop_assert!(there != gap, "{byte} {gaps:?} {present:?}");
+                prop_assert!(is_present != gap, "{byte} {gaps:?} {present:?}");
             }
             prop_assert!(gaps.iter().all(|gap| gap.start >= wanted.start && gap.end <= wanted.end));
         }

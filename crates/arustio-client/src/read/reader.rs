@@ -1,4 +1,5 @@
-//! The handle of an open file.
+//! The read handle of an open file: random reads, prefetch for sequential access, and version
+//! pinning.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,17 +15,18 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit};
 
 use super::fetch::{Fetcher, Piece};
 use super::open_content::{Counters, OpenContent};
-use super::plan::{self, Pattern};
+use super::plan::{self, AccessPattern};
 use super::stream;
 use crate::error::{FsError, Result};
 use crate::fs::{FileReader, OpenOptions, ReadStats};
 use crate::namespace::Knowledge;
 use crate::read::ReadPath;
 
-/// Requests to the store of one `read_at`.
-const GAPS_AT_ONCE: usize = 4;
-/// Bytes that a handle keeps of what it has fetched in advance.
-const MOST_KEPT: u64 = 4 << 20;
+/// The maximum number of concurrent store requests for one `read_at` call.
+const GAP_FETCH_CONCURRENCY: usize = 4;
+/// The maximum number of bytes that a handle prefetches and buffers for sequential `read_at` calls,
+/// unless `read.min_fetch` is larger.
+const MAX_PREFETCH_BYTES: u64 = 4 << 20;
 
 impl ReadPath {
     /// Opens a file for reading.
@@ -33,123 +35,127 @@ impl ReadPath {
         path: &FsPath,
         options: OpenOptions,
     ) -> Result<Reader> {
-        let knowledge = if options.stale_ok {
+        let freshness = if options.stale_ok {
             Knowledge::Stale
         } else {
             Knowledge::Fresh
         };
-        let exactly = options.version.is_some();
+        let has_explicit_version = options.version.is_some();
         let status = match options.version {
             Some(version) => FileStatus::clone(&version),
-            None => self.namespace.stat(path, knowledge).await?,
+            None => self.namespace.stat(path, freshness).await?,
         };
-        if exactly && let Some(mount) = status.mount {
-            // Nobody was asked for the name, and nobody is waited for to hear that its mount is as it was.
+        if has_explicit_version && let Some(mount) = status.mount {
+            // The path was not looked up, so check that its mount still exists. This does not wait
+            // for the metadata service if the mount is cached.
             self.mounts.check_still_mounted(mount).await?;
         }
-        let pin = Arc::new(OpenContent::new(self, status).await?);
+        let content = Arc::new(OpenContent::new(self, status).await?);
         Ok(Reader(Arc::new(Handle {
             read_path: Arc::clone(self),
             pinned: Mutex::new(Pinned {
-                pin,
+                content,
                 returned: false,
-                // Whoever names a version wants no other.
-                moved: exactly,
+                // A caller that specifies a version must never get another one.
+                version_locked: has_explicit_version,
             }),
             reopening: AsyncMutex::default(),
             counters: Arc::default(),
             pattern: Mutex::default(),
-            kept: Mutex::default(),
+            prefetched: Mutex::default(),
         })))
     }
 }
 
-/// An open file.
+/// A file that is open for reading.
 #[derive(Debug)]
 pub(crate) struct Reader(Arc<Handle>);
 
-/// What the handle and its streams share.
+/// The state that a reader shares with its streams.
 #[derive(Debug)]
 pub(crate) struct Handle {
     pub(crate) read_path: Arc<ReadPath>,
     pinned: Mutex<Pinned>,
-    /// One look at the version that is there now, for all reads that were refused.
+    /// Serializes reopening, so that all reads that failed with `Stale` share one lookup of the
+    /// current version.
     reopening: AsyncMutex<()>,
     counters: Arc<Counters>,
-    pattern: Mutex<Pattern>,
-    /// What a read in order has fetched beyond what it was asked for.
-    kept: Mutex<Option<Kept>>,
+    pattern: Mutex<AccessPattern>,
+    /// The data that a sequential read prefetched beyond its requested range.
+    prefetched: Mutex<Option<Prefetched>>,
 }
 
-/// The version that a handle reads. Which one that is, is decided together with the first bytes
-/// that are handed out: reads may run beside each other, and all of them have to see the same
-/// (R1).
+/// The version that a handle reads. It becomes final, under the same lock, when the first bytes are
+/// returned, because concurrent reads must all see the same version (R1).
 #[derive(Debug)]
 struct Pinned {
-    pin: Arc<OpenContent>,
-    /// A byte of it was handed out: the content is fixed.
+    content: Arc<OpenContent>,
+    /// Whether any bytes have been returned. From then on, the content cannot change.
     returned: bool,
-    /// It is not the version that was opened any more.
-    moved: bool,
+    /// Whether reopening is ruled out, because the handle was already reopened once or was opened
+    /// at an explicit version.
+    version_locked: bool,
 }
 
-/// Bytes of one version that the next read is likely to want.
+/// Prefetched data of one version, which the next read is likely to need.
 #[derive(Debug)]
-struct Kept {
-    pin: Arc<OpenContent>,
+struct Prefetched {
+    content: Arc<OpenContent>,
     pieces: Vec<Piece>,
-    _share: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Handle {
     pub(crate) fn fetcher(&self) -> Fetcher {
         Fetcher {
             read_path: Arc::clone(&self.read_path),
-            pin: Arc::clone(&self.pinned.lock().pin),
+            content: Arc::clone(&self.pinned.lock().content),
             counters: Arc::clone(&self.counters),
             stream: None,
         }
     }
 
-    /// Whether bytes of this version may be handed out; the first ones fix it for ever. Where
-    /// another read was refused meanwhile, and the handle is pinned to what is there now, they
-    /// may not.
-    pub(crate) fn hand_out(&self, read: &Arc<OpenContent>) -> bool {
+    /// Returns whether bytes read from `content` may be returned to the caller, and if so fixes the
+    /// handle to that version permanently. Returns `false` if a concurrent read has since reopened
+    /// the handle at a newer version.
+    pub(crate) fn commit_version(&self, content: &Arc<OpenContent>) -> bool {
         let mut pinned = self.pinned.lock();
-        let current = Arc::ptr_eq(&pinned.pin, read);
-        pinned.returned |= current;
-        current
+        let is_current = Arc::ptr_eq(&pinned.content, content);
+        pinned.returned |= is_current;
+        is_current
     }
 
-    /// After a refused read of a version: true when the handle is pinned to another one, so that
-    /// the read is to be repeated. That happens at most once, and only as long as nothing was
-    /// handed out.
-    pub(crate) async fn reopen(&self, error: &FsError, read: &Arc<OpenContent>) -> Result<bool> {
+    /// Handles a failed read of `content`. Returns `true` if the handle is now pinned to another
+    /// version and the read should be retried.
+    ///
+    /// A handle is reopened only after a `Stale` error, at most once, and only if it has not
+    /// returned any bytes.
+    pub(crate) async fn reopen(&self, error: &FsError, content: &Arc<OpenContent>) -> Result<bool> {
         if error.kind() != ErrorKind::Stale {
             return Ok(false);
         }
-        let _one = self.reopening.lock().await;
+        let _guard = self.reopening.lock().await;
         {
             let pinned = self.pinned.lock();
-            if !Arc::ptr_eq(&pinned.pin, read) {
+            if !Arc::ptr_eq(&pinned.content, content) {
                 return Ok(true);
             }
-            if pinned.returned || pinned.moved {
+            if pinned.returned || pinned.version_locked {
                 return Ok(false);
             }
         }
         let status = self
             .read_path
             .namespace
-            .stat(&read.status.path, Knowledge::Now)
+            .stat(&content.status.path, Knowledge::Now)
             .await?;
-        let pin = Arc::new(OpenContent::new(&self.read_path, status).await?);
+        let content = Arc::new(OpenContent::new(&self.read_path, status).await?);
         let mut pinned = self.pinned.lock();
         if pinned.returned {
             return Ok(false);
         }
-        pinned.pin = pin;
-        pinned.moved = true;
+        pinned.content = content;
+        pinned.version_locked = true;
         Ok(true)
     }
 
@@ -157,10 +163,10 @@ impl Handle {
         loop {
             let fetcher = self.fetcher();
             match self.read_pinned(&fetcher, offset, length).await {
-                Ok(bytes) if self.hand_out(&fetcher.pin) => return Ok(bytes),
+                Ok(bytes) if self.commit_version(&fetcher.content) => return Ok(bytes),
                 Ok(_) => {}
                 Err(error) => {
-                    if !self.reopen(&error, &fetcher.pin).await? {
+                    if !self.reopen(&error, &fetcher.content).await? {
                         return Err(error);
                     }
                 }
@@ -174,7 +180,7 @@ impl Handle {
         offset: u64,
         length: usize,
     ) -> Result<Bytes> {
-        let size = fetcher.pin.length();
+        let size = fetcher.content.length();
         let end = offset.saturating_add(length as u64).min(size);
         let range = offset.min(end)..end;
         if range.is_empty() {
@@ -184,34 +190,37 @@ impl Handle {
         if range.end - range.start > config.whole_object.get() {
             let pieces = stream::stream(Arc::clone(self), range);
             let pieces: Vec<Bytes> = pieces.try_collect().await?;
-            return Ok(join(pieces));
+            return Ok(concat(pieces));
         }
         fetcher.check_mount().await?;
-        let in_order = self.pattern.lock().sequential(&range);
-        let mut pieces = self.kept(&fetcher.pin, &range);
+        let is_sequential = self.pattern.lock().record_read(&range);
+        let mut pieces = self.prefetched_pieces(&fetcher.content, &range);
         let missing = plan::gaps(&range, pieces.iter().map(Piece::range));
         if missing.is_empty() {
-            return Ok(join(pieces.into_iter().map(|piece| piece.bytes).collect()));
+            return Ok(concat(
+                pieces.into_iter().map(|piece| piece.bytes).collect(),
+            ));
         }
-        // What is fetched beyond the range is kept for the next read, so a node need not have it.
-        let most = config
+        // Sequential reads prefetch beyond the range. The extra data is buffered here, so the next
+        // read does not depend on a node having cached it.
+        let prefetch_bytes = config
             .min_fetch
             .get()
-            .max(fetcher.pin.block_size.bytes().min(MOST_KEPT));
-        let share = in_order
-            .then(|| self.read_path.cache.budget.take(most))
+            .max(fetcher.content.block_size.bytes().min(MAX_PREFETCH_BYTES));
+        let permit = is_sequential
+            .then(|| self.read_path.cache.prefetch_budget.take(prefetch_bytes))
             .flatten();
-        let grid = match share {
-            Some(_) => most,
+        let alignment = match permit {
+            Some(_) => prefetch_bytes,
             None => config.min_fetch.get(),
         };
-        // Not of the whole range: what was kept would come twice.
+        // Query only the gaps, so that prefetched data is not read twice.
         for gap in &missing {
-            pieces.extend(fetcher.cached(gap).await);
+            pieces.extend(fetcher.read_cached(gap).await);
         }
-        pieces.sort_by_key(|piece| piece.at);
+        pieces.sort_by_key(|piece| piece.offset);
         let gaps = plan::gaps(&range, pieces.iter().map(Piece::range));
-        let fetched = fetch_gaps(fetcher, &gaps, grid).await?;
+        let fetched = fetch_gaps(fetcher, &gaps, alignment).await?;
         let wanted = |gap: &Range<u64>| {
             fetched
                 .iter()
@@ -219,58 +228,66 @@ impl Handle {
                 .collect::<Vec<_>>()
         };
         pieces.extend(gaps.iter().flat_map(wanted));
-        if let Some(share) = share.filter(|_| !fetched.is_empty()) {
-            *self.kept.lock() = Some(Kept {
-                pin: Arc::clone(&fetcher.pin),
+        if let Some(permit) = permit.filter(|_| !fetched.is_empty()) {
+            *self.prefetched.lock() = Some(Prefetched {
+                content: Arc::clone(&fetcher.content),
                 pieces: fetched,
-                _share: share,
+                _permit: permit,
             });
         }
-        pieces.sort_by_key(|piece| piece.at);
-        let whole = plan::gaps(&range, pieces.iter().map(Piece::range)).is_empty();
-        debug_assert!(whole, "gaps were fetched");
-        Ok(join(pieces.into_iter().map(|piece| piece.bytes).collect()))
+        pieces.sort_by_key(|piece| piece.offset);
+        let is_complete = plan::gaps(&range, pieces.iter().map(Piece::range)).is_empty();
+        debug_assert!(is_complete, "gaps were fetched");
+        Ok(concat(
+            pieces.into_iter().map(|piece| piece.bytes).collect(),
+        ))
     }
 
-    /// What was kept of a range, in order.
-    fn kept(&self, pin: &Arc<OpenContent>, range: &Range<u64>) -> Vec<Piece> {
-        let kept = self.kept.lock();
-        let Some(kept) = kept.as_ref().filter(|kept| Arc::ptr_eq(&kept.pin, pin)) else {
+    /// Returns the prefetched pieces of `content` that are within `range`, in order.
+    fn prefetched_pieces(&self, content: &Arc<OpenContent>, range: &Range<u64>) -> Vec<Piece> {
+        let prefetched = self.prefetched.lock();
+        let Some(prefetched) = prefetched
+            .as_ref()
+            .filter(|prefetched| Arc::ptr_eq(&prefetched.content, content))
+        else {
             return Vec::new();
         };
-        let found = kept.pieces.iter().filter_map(|piece| piece.within(range));
+        let found = prefetched
+            .pieces
+            .iter()
+            .filter_map(|piece| piece.within(range));
         found.collect()
     }
 }
 
-/// Fetches the gaps of a range, and what lies around them on the grid.
-async fn fetch_gaps(fetcher: &Fetcher, gaps: &[Range<u64>], grid: u64) -> Result<Vec<Piece>> {
-    // Nothing behind the last block of the range is asked for.
-    let wide = plan::widen(gaps, grid, fetcher.pin.length());
-    let reads = futures::stream::iter(wide).map(|wide| async move {
-        let pieces = fetcher.cold(wide).await?;
+/// Fetches the `gaps` left by a cache miss, each widened to multiples of `alignment`.
+async fn fetch_gaps(fetcher: &Fetcher, gaps: &[Range<u64>], alignment: u64) -> Result<Vec<Piece>> {
+    // Nothing after the last block of the range is requested.
+    let widened = plan::widen(gaps, alignment, fetcher.content.length());
+    let reads = futures::stream::iter(widened).map(|widened| async move {
+        let pieces = fetcher.read_after_cache_miss(widened).await?;
         pieces.try_collect::<Vec<Piece>>().await
     });
-    let fetched: Vec<Vec<Piece>> = reads.buffered(GAPS_AT_ONCE).try_collect().await?;
+    let fetched: Vec<Vec<Piece>> = reads.buffered(GAP_FETCH_CONCURRENCY).try_collect().await?;
     Ok(fetched.into_iter().flatten().collect())
 }
 
-/// One run of bytes; copies only where there are several.
-fn join(mut pieces: Vec<Bytes>) -> Bytes {
+/// Concatenates `pieces`. Copies only if there is more than one.
+fn concat(mut pieces: Vec<Bytes>) -> Bytes {
     if pieces.len() == 1 {
         return pieces.swap_remove(0);
     }
-    let mut whole = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
+    let mut buffer = BytesMut::with_capacity(pieces.iter().map(Bytes::len).sum());
     for piece in pieces {
-        whole.extend_from_slice(&piece);
+        buffer.extend_from_slice(&piece);
     }
-    whole.freeze()
+    buffer.freeze()
 }
 
 #[async_trait]
 impl FileReader for Reader {
     fn status(&self) -> Arc<FileStatus> {
-        Arc::clone(&self.0.pinned.lock().pin.status)
+        Arc::clone(&self.0.pinned.lock().content.status)
     }
 
     async fn read_at(&self, offset: u64, length: usize) -> Result<Bytes> {

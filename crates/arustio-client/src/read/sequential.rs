@@ -1,7 +1,7 @@
-//! A reader as `AsyncRead` and `AsyncSeek`.
+//! Adapts a file reader to `AsyncRead` and `AsyncSeek`.
 //!
-//! Reads go through one stream from the current position; a seek drops it, and the next
-//! read opens another. Small seeks forward that stay inside what has arrived are free.
+//! Reads consume one stream that starts at the current position. A seek drops the stream, and the
+//! next read opens a new one. A short forward seek within the buffered data keeps the stream.
 
 use std::fmt;
 use std::io::{self, SeekFrom};
@@ -17,31 +17,31 @@ use tokio::io::{AsyncRead, AsyncSeek, ReadBuf};
 use crate::error::Result;
 use crate::fs::FileReader;
 
-/// A position in an open file.
+/// A cursor over an open file that implements `AsyncRead` and `AsyncSeek`.
 pub struct SequentialReader {
     reader: Arc<dyn FileReader>,
     position: u64,
     stream: Option<BoxStream<'static, Result<Bytes>>>,
-    arrived: Bytes,
+    buffered: Bytes,
 }
 
 impl SequentialReader {
-    /// Starts at the beginning.
+    /// Creates a cursor at the start of the file.
     pub fn new(reader: Arc<dyn FileReader>) -> Self {
         Self {
             reader,
             position: 0,
             stream: None,
-            arrived: Bytes::new(),
+            buffered: Bytes::new(),
         }
     }
 
-    fn go_to(&mut self, position: u64) {
-        let ahead = position.checked_sub(self.position);
-        match ahead.and_then(|ahead| usize::try_from(ahead).ok()) {
-            Some(ahead) if ahead <= self.arrived.len() => self.arrived.advance(ahead),
+    fn seek_to(&mut self, position: u64) {
+        let distance = position.checked_sub(self.position);
+        match distance.and_then(|distance| usize::try_from(distance).ok()) {
+            Some(distance) if distance <= self.buffered.len() => self.buffered.advance(distance),
             _ => {
-                self.arrived.clear();
+                self.buffered.clear();
                 self.stream = None;
             }
         }
@@ -65,7 +65,7 @@ impl AsyncRead for SequentialReader {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        while this.arrived.is_empty() {
+        while this.buffered.is_empty() {
             if this.position >= this.reader.status().size {
                 return Poll::Ready(Ok(()));
             }
@@ -74,20 +74,20 @@ impl AsyncRead for SequentialReader {
                 .get_or_insert_with(|| this.reader.stream(this.position..u64::MAX));
             let next = ready!(stream.poll_next_unpin(cx));
             if !matches!(next, Some(Ok(_))) {
-                // A stream that has ended is never asked again; the next read begins another.
+                // A finished stream must not be polled again. The next read opens a new one.
                 this.stream = None;
             }
             match next {
-                Some(Ok(bytes)) => this.arrived = bytes,
+                Some(Ok(bytes)) => this.buffered = bytes,
                 Some(Err(error)) => return Poll::Ready(Err(error.into())),
                 None => {
-                    let early = "the stream ended before the file did; read again";
-                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, early)));
+                    let message = "the stream ended before the file did; read again";
+                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, message)));
                 }
             }
         }
-        let take = this.arrived.len().min(buffer.remaining());
-        buffer.put_slice(&this.arrived.split_to(take));
+        let take = this.buffered.len().min(buffer.remaining());
+        buffer.put_slice(&this.buffered.split_to(take));
         this.position += take as u64;
         Poll::Ready(Ok(()))
     }
@@ -101,9 +101,10 @@ impl AsyncSeek for SequentialReader {
             SeekFrom::End(offset) => size.checked_add_signed(offset),
             SeekFrom::Current(offset) => self.position.checked_add_signed(offset),
         };
-        let before = || io::Error::new(io::ErrorKind::InvalidInput, "a seek before the first byte");
-        let position = position.ok_or_else(before)?;
-        self.go_to(position);
+        let negative_seek =
+            || io::Error::new(io::ErrorKind::InvalidInput, "a seek before the first byte");
+        let position = position.ok_or_else(negative_seek)?;
+        self.seek_to(position);
         Ok(())
     }
 

@@ -1,9 +1,11 @@
-//! Several ranges in flight, delivered in order.
+//! Streams a range with prefetch (read-ahead): several segments are in flight, and their bytes are
+//! delivered in order.
 //!
-//! The range is cut into segments; each is fetched by a task of its own that sends its
-//! bytes as they come. The number in flight doubles with each segment that was taken
-//! whole. Reading ahead is paid from the budget; the segment that is needed next goes
-//! ahead in any case. Dropping the stream ends all tasks.
+//! Each segment is fetched by its own task, which forwards bytes as they arrive. The number of
+//! segments in flight doubles with each fully consumed segment. Prefetched segments count against
+//! the client's prefetch budget, so a slow consumer applies backpressure. The segment that is
+//! needed next is fetched even if the budget is exhausted. Dropping the stream aborts all its
+//! tasks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -15,78 +17,81 @@ use futures::stream::BoxStream;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::fetch::{Fetcher, Piece, StreamMark};
-use super::plan::{self, Window};
+use super::fetch::{Fetcher, Piece, StreamState};
+use super::plan::{self, PrefetchWindow};
 use super::reader::Handle;
 use crate::error::Result;
 
-/// One segment under way. Its channel holds at most the bytes of the segment.
+/// A segment that is being fetched. Its channel is bounded in practice by the size of the segment.
 struct Segment {
     bytes: mpsc::UnboundedReceiver<Result<Bytes>>,
     _task: AbortOnDropHandle<()>,
-    _share: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
-struct Flow {
+struct PrefetchStream {
     handle: Arc<Handle>,
-    mark: StreamMark,
-    wanted: Range<u64>,
+    stream_state: StreamState,
+    requested: Range<u64>,
     fetcher: Fetcher,
-    waiting: VecDeque<Range<u64>>,
+    queued: VecDeque<Range<u64>>,
     active: VecDeque<Segment>,
-    window: Window,
+    window: PrefetchWindow,
     ended: bool,
 }
 
-/// The bytes of a range, in order.
-pub(crate) fn stream(handle: Arc<Handle>, wanted: Range<u64>) -> BoxStream<'static, Result<Bytes>> {
-    let mark = StreamMark::new(handle.read_path.cache.next_lane());
-    let fetcher = marked(&handle, &mark);
-    let flow = Flow {
-        window: Window::new(handle.read_path.config.parallel),
-        waiting: cut(&fetcher, &wanted),
+/// Returns a stream of the bytes in `requested`, in order, that prefetches ahead of its consumer.
+pub(crate) fn stream(
+    handle: Arc<Handle>,
+    requested: Range<u64>,
+) -> BoxStream<'static, Result<Bytes>> {
+    let stream_state = StreamState::new(handle.read_path.cache.next_lane());
+    let fetcher = stream_fetcher(&handle, &stream_state);
+    let state = PrefetchStream {
+        window: PrefetchWindow::new(handle.read_path.config.parallel),
+        queued: split_into_segments(&fetcher, &requested),
         active: VecDeque::new(),
         fetcher,
         handle,
-        mark,
-        wanted,
+        stream_state,
+        requested,
         ended: false,
     };
-    futures::stream::unfold(flow, |mut flow| async {
-        let item = flow.next().await?;
-        Some((item, flow))
+    futures::stream::unfold(state, |mut state| async {
+        let item = state.next().await?;
+        Some((item, state))
     })
     .boxed()
 }
 
-fn marked(handle: &Handle, mark: &StreamMark) -> Fetcher {
+fn stream_fetcher(handle: &Handle, stream_state: &StreamState) -> Fetcher {
     Fetcher {
-        stream: Some(mark.clone()),
+        stream: Some(stream_state.clone()),
         ..handle.fetcher()
     }
 }
 
-fn cut(fetcher: &Fetcher, wanted: &Range<u64>) -> VecDeque<Range<u64>> {
+fn split_into_segments(fetcher: &Fetcher, requested: &Range<u64>) -> VecDeque<Range<u64>> {
     let config = &fetcher.read_path.config;
-    let end = wanted.end.min(fetcher.pin.length());
-    let range = wanted.start.min(end)..end;
+    let end = requested.end.min(fetcher.content.length());
+    let range = requested.start.min(end)..end;
     plan::segments(range, config.part.get(), config.whole_object.get()).into()
 }
 
-impl Flow {
+impl PrefetchStream {
     async fn next(&mut self) -> Option<Result<Bytes>> {
         while !self.ended {
             self.fill_window();
             let head = self.active.front_mut()?;
             match head.bytes.recv().await {
-                Some(Ok(bytes)) if self.handle.hand_out(&self.fetcher.pin) => {
+                Some(Ok(bytes)) if self.handle.commit_version(&self.fetcher.content) => {
                     return Some(Ok(bytes));
                 }
                 Some(Ok(_)) => self.restart(),
-                Some(Err(error)) => match self.handle.reopen(&error, &self.fetcher.pin).await {
+                Some(Err(error)) => match self.handle.reopen(&error, &self.fetcher.content).await {
                     Ok(true) => self.restart(),
-                    Ok(false) => return self.end(error),
-                    Err(error) => return self.end(error),
+                    Ok(false) => return self.fail(error),
+                    Err(error) => return self.fail(error),
                 },
                 None => {
                     self.active.pop_front();
@@ -97,131 +102,148 @@ impl Flow {
         None
     }
 
-    fn end(&mut self, error: crate::error::FsError) -> Option<Result<Bytes>> {
+    fn fail(&mut self, error: crate::error::FsError) -> Option<Result<Bytes>> {
         self.ended = true;
         self.active.clear();
         Some(Err(error))
     }
 
-    /// The handle is pinned to another version now, and nothing was handed out yet.
+    /// Restarts the stream after the handle was reopened at another version. No bytes have been
+    /// returned at this point.
     fn restart(&mut self) {
         self.active.clear();
-        self.fetcher = marked(&self.handle, &self.mark);
-        self.waiting = cut(&self.fetcher, &self.wanted);
+        self.fetcher = stream_fetcher(&self.handle, &self.stream_state);
+        self.queued = split_into_segments(&self.fetcher, &self.requested);
     }
 
     fn fill_window(&mut self) {
         while self.active.len() < self.window.size()
-            && let Some(range) = self.waiting.front()
+            && let Some(range) = self.queued.front()
         {
-            let share = self
+            let permit = self
                 .handle
                 .read_path
                 .cache
-                .budget
+                .prefetch_budget
                 .take(range.end - range.start);
-            if share.is_none() && !self.active.is_empty() {
+            if permit.is_none() && !self.active.is_empty() {
                 return;
             }
-            if let Some(range) = self.waiting.pop_front() {
-                let segment = begin(self.fetcher.clone(), range, share);
+            if let Some(range) = self.queued.pop_front() {
+                let segment = spawn_segment(self.fetcher.clone(), range, permit);
                 self.active.push_back(segment);
             }
         }
     }
 }
 
-fn begin(fetcher: Fetcher, range: Range<u64>, share: Option<OwnedSemaphorePermit>) -> Segment {
+fn spawn_segment(
+    fetcher: Fetcher,
+    range: Range<u64>,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Segment {
     let (sender, bytes) = mpsc::unbounded_channel();
     let task = tokio::spawn(async move {
-        if let Err(error) = fetch(&fetcher, range, &sender).await {
-            // Whoever took the bytes may be gone.
+        if let Err(error) = fetch_segment(&fetcher, range, &sender).await {
+            // The stream may have been dropped.
             let _ = sender.send(Err(error));
         }
     });
     Segment {
         bytes,
         _task: AbortOnDropHandle::new(task),
-        _share: share,
+        _permit: permit,
     }
 }
 
-/// Sends a segment: what the nodes have as it comes, and each gap as one request.
-async fn fetch(
+/// Fetches one segment and sends its bytes to `sender` in order. Cached parts are forwarded as they
+/// arrive, and each gap (a cache miss) is then fetched with one request.
+async fn fetch_segment(
     fetcher: &Fetcher,
     range: Range<u64>,
     sender: &mpsc::UnboundedSender<Result<Bytes>>,
 ) -> Result<()> {
     fetcher.check_mount().await?;
-    let mut order = Order {
-        at: range.start,
-        early: BTreeMap::new(),
+    let mut reorder = ReorderBuffer {
+        position: range.start,
+        out_of_order: BTreeMap::new(),
         sender,
     };
-    warm(fetcher, &range, &mut order).await;
-    while order.at < range.end {
-        let gap = order.gap(range.end);
-        let grid = fetcher.read_path.config.min_fetch.get();
-        let wide = plan::widen(std::slice::from_ref(&gap), grid, fetcher.pin.length());
-        let wide = wide.into_iter().next().unwrap_or(gap.clone());
-        let mut pieces = fetcher.cold(wide).await?;
+    read_cached(fetcher, &range, &mut reorder).await;
+    while reorder.position < range.end {
+        let gap = reorder.gap(range.end);
+        let alignment = fetcher.read_path.config.min_fetch.get();
+        let widened = plan::widen(
+            std::slice::from_ref(&gap),
+            alignment,
+            fetcher.content.length(),
+        );
+        let widened = widened.into_iter().next().unwrap_or(gap.clone());
+        let mut pieces = fetcher.read_after_cache_miss(widened).await?;
         while let Some(piece) = pieces.next().await {
             if let Some(piece) = piece?.within(&gap) {
-                order.take(piece);
+                reorder.push(piece);
             }
         }
     }
     Ok(())
 }
 
-/// What the nodes have.
-async fn warm(fetcher: &Fetcher, range: &Range<u64>, order: &mut Order<'_>) {
-    // It holds at most the bytes of the range.
+/// Reads the cached parts of `range` from the block nodes into `reorder`.
+async fn read_cached(fetcher: &Fetcher, range: &Range<u64>, reorder: &mut ReorderBuffer<'_>) {
+    // The channel is bounded in practice by the size of the range.
     let (sink, mut pieces) = mpsc::unbounded_channel();
-    let asking = fetcher.cached_into(range, sink);
-    let taking = async {
+    let reading = fetcher.read_cached_into(range, sink);
+    let receiving = async {
         while let Some(piece) = pieces.recv().await {
-            order.take(piece);
+            reorder.push(piece);
         }
     };
-    // The one who is asked lets go of the channel when everything is there.
-    tokio::join!(asking, taking);
+    // When it completes, `reading` drops the sender, which ends `receiving`.
+    tokio::join!(reading, receiving);
 }
 
-/// Puts pieces in order. Those of several blocks come side by side.
-struct Order<'a> {
-    /// Up to here everything was handed on.
-    at: u64,
-    /// What came before its turn.
-    early: BTreeMap<u64, Piece>,
+/// Puts pieces back in order, because the pieces of different blocks arrive concurrently.
+struct ReorderBuffer<'a> {
+    /// The content offset up to which all bytes have been sent.
+    position: u64,
+    /// Pieces that arrived before the bytes that precede them, by offset.
+    out_of_order: BTreeMap<u64, Piece>,
     sender: &'a mpsc::UnboundedSender<Result<Bytes>>,
 }
 
-impl Order<'_> {
-    fn take(&mut self, piece: Piece) {
-        if piece.at > self.at {
-            self.early.insert(piece.at, piece);
+impl ReorderBuffer<'_> {
+    fn push(&mut self, piece: Piece) {
+        if piece.offset > self.position {
+            self.out_of_order.insert(piece.offset, piece);
             return;
         }
-        self.hand_on(piece);
-        while let Some(next) = self.early.first_entry().filter(|e| *e.key() <= self.at) {
+        self.emit(piece);
+        while let Some(next) = self
+            .out_of_order
+            .first_entry()
+            .filter(|e| *e.key() <= self.position)
+        {
             let next = next.remove();
-            self.hand_on(next);
+            self.emit(next);
         }
     }
 
-    /// Without what was handed on before: a piece may come twice.
-    fn hand_on(&mut self, piece: Piece) {
-        if let Some(rest) = piece.within(&(self.at..u64::MAX)) {
-            self.at = rest.range().end;
-            // Whoever takes the bytes may be gone.
+    /// Sends the part of `piece` that has not been sent yet, because a piece may arrive twice.
+    fn emit(&mut self, piece: Piece) {
+        if let Some(rest) = piece.within(&(self.position..u64::MAX)) {
+            self.position = rest.range().end;
+            // The stream may have been dropped.
             let _ = self.sender.send(Ok(rest.bytes));
         }
     }
 
-    /// What is missing next.
+    /// Returns the next missing range, which ends at the next buffered piece or at `end`.
     fn gap(&self, end: u64) -> Range<u64> {
-        let next = self.early.first_key_value().map(|(at, _)| *at);
-        self.at..next.unwrap_or(end)
+        let next = self
+            .out_of_order
+            .first_key_value()
+            .map(|(offset, _)| *offset);
+        self.position..next.unwrap_or(end)
     }
 }

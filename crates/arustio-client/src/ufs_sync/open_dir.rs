@@ -204,7 +204,7 @@ impl OpenDir {
         }
         let difference = known.names.compare(slice);
         let gone = &difference.gone;
-        gone.iter().for_each(|file| sync.cache.retire(file));
+        gone.iter().for_each(|file| sync.cache.mark_obsolete(file));
         Ok(difference.new || !gone.is_empty())
     }
 

@@ -163,7 +163,7 @@ impl PendingWrite {
                     self.intent.set_ended();
                 }
                 let replaced = self.replaced.iter();
-                replaced.for_each(|file| self.write_path.cache.retire(file));
+                replaced.for_each(|file| self.write_path.cache.mark_obsolete(file));
                 let namespace = &self.write_path.namespace;
                 namespace.described(status, attributes).await
             }

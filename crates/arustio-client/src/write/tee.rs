@@ -68,7 +68,8 @@ impl Tee {
         for index in std::mem::take(&mut self.cutter.misjudged) {
             let before = self.answers.remove(&index).unwrap_or_default();
             let block = BlockSelector::Block(self.key(index));
-            self.filler.forget(block, before.into_iter().flatten());
+            self.filler
+                .remove_in_background(block, before.into_iter().flatten());
         }
         let mut taken = 0;
         for pieces in std::mem::take(&mut self.answers).into_values() {
@@ -93,7 +94,7 @@ impl Tee {
             .collect();
         if !before.is_empty() {
             let content = BlockSelector::Content(self.content);
-            self.filler.forget(content, before);
+            self.filler.remove_in_background(content, before);
         }
     }
 
@@ -115,7 +116,7 @@ impl Tee {
             pieces: cut.pieces,
             wanted: false,
         };
-        let answer = self.filler.offer(write);
+        let answer = self.filler.try_fill(write);
         self.answers.entry(cut.index).or_default().push(answer);
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::pace::Pace;
+use arustio_client::bandwidth_limiter::BandwidthLimiter;
 use arustio_meta::consensus::OutgoingSnapshot;
 use arustio_meta::store::{MetadataStore as _, RaftRole};
 use arustio_proto::failure::Failure;
@@ -114,7 +114,7 @@ async fn attempt(
         Answer::Have(have) => have.parts,
         Answer::Taken(_) => return Err(broken("the receiver took it before it was sent")),
     };
-    let pace = Pace::new(inner.rate.get());
+    let pace = BandwidthLimiter::new(inner.rate.get());
     tokio::select! {
         sent = send(&folder, files, &have, &pieces, &pace) => sent?,
         answer = answers.message() => return Err(match answer {
@@ -182,7 +182,7 @@ async fn send(
     files: Vec<wire::SnapshotFile>,
     have: &[wire::SnapshotPart],
     pieces: &mpsc::Sender<wire::SnapshotRequest>,
-    pace: &Pace,
+    pace: &BandwidthLimiter,
 ) -> Result<(), Failure> {
     for (file, expected) in (0_u32..).zip(files) {
         let path = folder.join(&expected.name);
@@ -196,7 +196,7 @@ async fn send(
             })
             .await?;
             reading = back;
-            pace.take(piece.bytes.len() as u64).await;
+            pace.acquire(piece.bytes.len() as u64).await;
             let sent = within(pieces.send(request(Kind::Data(piece)))).await?;
             sent.map_err(|_| broken("the stream is broken"))?;
         }

@@ -183,7 +183,9 @@ async fn r4_a_block_in_a_file_becomes_the_nodes_and_nobody_changes_it_any_more()
             "it can still be written"
         );
         assert!(there(&server, key).await == all);
-        let loan = framed().borrow(&server.node(), key, PATIENT).await;
+        let loan = framed()
+            .open_shared_file(&server.node(), key, PATIENT)
+            .await;
         let kept = loan.unwrap().unwrap().file.metadata().unwrap().ino();
         assert_eq!(kept, file.metadata().unwrap().ino(), "it was copied");
         // The same file again says nothing new.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use arustio_client::block::{
-    BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockStored, NodeError,
+    BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError,
 };
 use arustio_types::cluster::{DataEndpoints, NodeInfo};
 use arustio_types::{BlockKey, Checksum, MountId, NodeId};
@@ -59,7 +59,7 @@ impl Bench<'_> {
             .unwrap()
     }
 
-    async fn write(&self, write: arustio_client::block::NodeWrite) -> BlockStored {
+    async fn write(&self, write: arustio_client::block::NodeWrite) -> BlockWriteResult {
         self.client.write(&self.node, write, PATIENT).await.unwrap()
     }
 
@@ -96,10 +96,10 @@ async fn blocks_are_stored_read_and_forgotten(bench: &Bench<'_>) {
     assert!(bench.read(of(0), 0..10).await.is_empty(), "a miss");
     for index in 0..2 {
         let stored = bench.write(write(of(index), length, 0..length)).await;
-        assert_eq!(stored, BlockStored::Stored);
+        assert_eq!(stored, BlockWriteResult::Stored);
     }
     let again = bench.write(write(of(0), length, 0..length)).await;
-    assert_eq!(again, BlockStored::AlreadyPresent);
+    assert_eq!(again, BlockWriteResult::AlreadyPresent);
     // A range beyond the end is clipped.
     let parts = bench.read(of(0), 900_001..1 << 20).await;
     one(&bytes_of(&of(0), length), &parts, 900_001..1_000_000);
@@ -124,7 +124,7 @@ async fn partial_blocks_have_gaps(bench: &Bench<'_>) {
     let all = bytes_of(&key, length);
     for run in [0..CHUNK, 3 * CHUNK..5 * CHUNK, 7 * CHUNK..8 * CHUNK] {
         let stored = bench.write(write(key, length, run)).await;
-        assert_eq!(stored, BlockStored::Stored);
+        assert_eq!(stored, BlockWriteResult::Stored);
     }
     let parts = bench.read(key, 0..length as u64).await;
     let chunk = CHUNK as u64;
@@ -141,7 +141,7 @@ async fn wrong_bytes_are_rejected(bench: &Bench<'_>) {
     let all = bytes_of(&key, length);
     let mut wrong = write(key, length, 0..length);
     wrong.checksum = Checksum(wrong.checksum.0 ^ 1);
-    let BlockStored::Rejected(why) = bench.write(wrong).await else {
+    let BlockWriteResult::Rejected(why) = bench.write(wrong).await else {
         panic!("damaged bytes were kept")
     };
     assert!(why.contains("checksum"), "{why}");
@@ -151,14 +151,14 @@ async fn wrong_bytes_are_rejected(bench: &Bench<'_>) {
     outside.block_length = 10;
     let outside = bench.client.write(&bench.node, outside, PATIENT).await;
     assert!(
-        matches!(outside, Err(NodeError::Refused { .. })),
+        matches!(outside, Err(NodeError::Rejected { .. })),
         "wrong answer"
     );
 
     bench.write(write(key, length, 0..length)).await;
     let mut other = write(super::peer::key(4, 0), length, 0..length);
     other.key = key;
-    let BlockStored::Rejected(why) = bench.write(other).await else {
+    let BlockWriteResult::Rejected(why) = bench.write(other).await else {
         panic!("other bytes were kept under the same key")
     };
     assert!(why.contains("other bytes"), "{why}");
@@ -189,20 +189,23 @@ async fn contents_are_counted(bench: &Bench<'_>) {
     ];
     let cached = bench
         .client
-        .cached(&bench.node, &extents, None, PATIENT)
+        .cached_bytes(&bench.node, &extents, None, PATIENT)
         .await;
     let all = length as u64;
     let chunk = CHUNK as u64;
     assert_eq!(cached.unwrap(), [all, all + chunk, 0, 0, chunk]);
-    let none = bench.client.cached(&bench.node, &[], None, PATIENT).await;
+    let none = bench
+        .client
+        .cached_bytes(&bench.node, &[], None, PATIENT)
+        .await;
     assert_eq!(none.unwrap(), [0_u64; 0]);
     let absurd = [extent(5, u64::MAX)];
     let refused = bench
         .client
-        .cached(&bench.node, &absurd, None, PATIENT)
+        .cached_bytes(&bench.node, &absurd, None, PATIENT)
         .await;
     assert!(
-        matches!(refused, Err(NodeError::Refused { .. })),
+        matches!(refused, Err(NodeError::Rejected { .. })),
         "wrong answer"
     );
 }
@@ -229,7 +232,7 @@ async fn many_at_once_are_told_apart(bench: &Bench<'_>) {
     let length = 5 * CHUNK;
     let writes = (0..40).map(|index| bench.write(write(key(8, index), length, 0..length)));
     for stored in join_all(writes).await {
-        assert_eq!(stored, BlockStored::Stored);
+        assert_eq!(stored, BlockWriteResult::Stored);
     }
     let all: Vec<_> = (0..40)
         .map(|index| bytes_of(&key(8, index), length))

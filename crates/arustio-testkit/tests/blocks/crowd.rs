@@ -78,7 +78,7 @@ async fn told(mut stream: TcpStream) -> Vec<u8> {
 async fn metadata(daemon: &Daemon) -> Result<MetadataServiceClient<net::Channel>, String> {
     let address = format!("http://{}", daemon.address("grpc"));
     let endpoint = Endpoint::from_shared(address).map_err(|error| error.to_string())?;
-    let channel = net::channel_now(&endpoint).await;
+    let channel = net::connect_channel(&endpoint).await;
     let mut client = MetadataServiceClient::new(channel.map_err(|error| error.to_string())?);
     let said = client.hello(HelloRequest::default()).await;
     said.map(|_| client).map_err(|status| status.to_string())

@@ -66,7 +66,7 @@ async fn who_shows_no_token_is_told_why_he_is_not_served() {
         first: 0,
         blocks: 1,
     };
-    let cached = blocks.cached(&node, &[extent], None, PATIENT).await;
+    let cached = blocks.cached_bytes(&node, &[extent], None, PATIENT).await;
     assert_eq!(cached.unwrap(), [0]);
     server.stop().await;
 }

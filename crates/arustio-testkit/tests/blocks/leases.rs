@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use arustio_client::block::{
-    Alone, BlockClient, BlockLease, BlockOffer, BlockStored, BlockWant, LeaseWord,
+    BlockClient, BlockLease, BlockWriteResult, CacheBypassReason, LeaseAction, ReadOrLeaseRequest,
+    ReadOrLeaseResponse,
 };
 use arustio_proto::frame::{Flags, FrameOperation, Header, Status, body};
 use arustio_server::ServerConfig;
@@ -33,22 +34,28 @@ impl Bench<'_> {
         key: BlockKey,
         range: std::ops::Range<usize>,
         wait: Duration,
-    ) -> BlockOffer {
-        let request = BlockWant {
+    ) -> ReadOrLeaseResponse {
+        let request = ReadOrLeaseRequest {
             key,
             range: range.start as u64..range.end as u64,
             block_length: LENGTH as u64,
             epoch: 3,
             wait,
         };
-        let offer = self.client.want(&self.node, request, wait + PATIENT).await;
+        let offer = self
+            .client
+            .read_or_lease(&self.node, request, wait + PATIENT)
+            .await;
         offer.unwrap()
     }
 
     /// The only lease on all of a block of which nothing is there.
     async fn lease(&self, key: BlockKey) -> BlockLease {
         let mut offer = self.want(key, 0..LENGTH, PATIENT).await;
-        assert!(offer.parts.is_empty() && offer.alone.is_none(), "{offer:?}");
+        assert!(
+            offer.parts.is_empty() && offer.bypass.is_none(),
+            "{offer:?}"
+        );
         assert_eq!(offer.leases.len(), 1);
         let lease = offer.leases.remove(0);
         assert_eq!(lease.range, 0..LENGTH as u64);
@@ -60,22 +67,24 @@ impl Bench<'_> {
         lease: &BlockLease,
         key: BlockKey,
         range: std::ops::Range<usize>,
-    ) -> BlockStored {
+    ) -> BlockWriteResult {
         let write = write(key, LENGTH, range);
-        let stored = self.client.fill(&self.node, lease.lease, write, PATIENT);
-        stored.await.unwrap().stored
+        let stored = self.client.fill(&self.node, lease.id, write, PATIENT);
+        stored.await.unwrap().write_result
     }
 
-    async fn say(&self, lease: &BlockLease, word: LeaseWord) -> bool {
-        let said = self.client.lease(&self.node, lease.lease, word, PATIENT);
+    async fn say(&self, lease: &BlockLease, word: LeaseAction) -> bool {
+        let said = self
+            .client
+            .update_lease(&self.node, lease.id, word, PATIENT);
         said.await.unwrap()
     }
 }
 
 /// The bytes of an offer, which has to be nothing but them.
-fn bytes(offer: BlockOffer) -> Vec<u8> {
+fn bytes(offer: ReadOrLeaseResponse) -> Vec<u8> {
     assert!(
-        offer.leases.is_empty() && offer.alone.is_none(),
+        offer.leases.is_empty() && offer.bypass.is_none(),
         "{offer:?}"
     );
     let parts = offer.parts.iter().map(|part| &part.bytes[..]);
@@ -109,7 +118,7 @@ async fn others_are_fed_as_bytes_arrive(bench: &Bench<'_>) {
     let key = key(1, 0);
     let all = bytes_of(&key, LENGTH);
     let lease = bench.lease(key).await;
-    assert_eq!(lease.lasts, LONG);
+    assert_eq!(lease.ttl, LONG);
     let waiting = async {
         let mut fed = Vec::new();
         while fed.len() < LENGTH {
@@ -119,7 +128,10 @@ async fn others_are_fed_as_bytes_arrive(bench: &Bench<'_>) {
     };
     let filling = async {
         for half in [0..LENGTH / 2, LENGTH / 2..LENGTH] {
-            assert_eq!(bench.fill(&lease, key, half).await, BlockStored::Stored);
+            assert_eq!(
+                bench.fill(&lease, key, half).await,
+                BlockWriteResult::Stored
+            );
         }
     };
     let (got, ()) = tokio::join!(waiting, filling);
@@ -128,9 +140,9 @@ async fn others_are_fed_as_bytes_arrive(bench: &Bench<'_>) {
     assert_eq!(bytes(bench.want(key, 0..LENGTH, PATIENT).await), all);
     assert_eq!(
         bench.fill(&lease, key, 0..CHUNK).await,
-        BlockStored::AlreadyPresent
+        BlockWriteResult::AlreadyPresent
     );
-    assert!(!bench.say(&lease, LeaseWord::Renew).await, "it is over");
+    assert!(!bench.say(&lease, LeaseAction::Renew).await, "it is over");
 }
 
 async fn holders_hear_that_others_wait(server: &TestServer, bench: &Bench<'_>) {
@@ -138,9 +150,9 @@ async fn holders_hear_that_others_wait(server: &TestServer, bench: &Bench<'_>) {
     let lease = bench.lease(key).await;
     let fill = |range| {
         let write = write(key, LENGTH, range);
-        bench.client.fill(&bench.node, lease.lease, write, PATIENT)
+        bench.client.fill(&bench.node, lease.id, write, PATIENT)
     };
-    assert!(!fill(0..CHUNK).await.unwrap().awaited);
+    assert!(!fill(0..CHUNK).await.unwrap().has_waiters);
     let waited = async || server.metric("arustio_block_fills_waited_total").await;
     let before = waited().await;
     let last = LENGTH - CHUNK..LENGTH;
@@ -152,7 +164,10 @@ async fn holders_hear_that_others_wait(server: &TestServer, bench: &Bench<'_>) {
     };
     let waiting = bench.want(key, last.clone(), LONG);
     let (offer, filled) = tokio::join!(waiting, filling);
-    assert_eq!((filled.stored, filled.awaited), (BlockStored::Stored, true));
+    assert_eq!(
+        (filled.write_result, filled.has_waiters),
+        (BlockWriteResult::Stored, true)
+    );
     assert_eq!(bytes(offer), bytes_of(&key, LENGTH)[last]);
 }
 
@@ -188,24 +203,31 @@ async fn nobody_waits_longer_than_it_wants(bench: &Bench<'_>) {
     let _lease = bench.lease(key).await;
     let (began, wait) = (Instant::now(), Duration::from_millis(50));
     let nothing = bench.want(key, 0..LENGTH, wait).await;
-    assert_eq!(nothing, BlockOffer::default());
+    assert_eq!(nothing, ReadOrLeaseResponse::default());
     assert!(began.elapsed() >= wait && began.elapsed() < PATIENT);
 }
 
 async fn words_about_a_lease_are_told_to_others(bench: &Bench<'_>) {
     for (index, word, told) in [
-        (0, LeaseWord::GiveUp, None),
-        (1, LeaseWord::Stale, Some(Alone::Stale)),
-        (2, LeaseWord::Uncacheable, Some(Alone::Uncacheable)),
+        (0, LeaseAction::Release, None),
+        (1, LeaseAction::Stale, Some(CacheBypassReason::Stale)),
+        (
+            2,
+            LeaseAction::Uncacheable,
+            Some(CacheBypassReason::Uncacheable),
+        ),
     ] {
         let key = key(4, index);
         let lease = bench.lease(key).await;
-        assert!(bench.say(&lease, LeaseWord::Renew).await);
+        assert!(bench.say(&lease, LeaseAction::Renew).await);
         let (offer, said) = tokio::join!(bench.want(key, 0..LENGTH, LONG), bench.say(&lease, word));
         assert!(said && !bench.say(&lease, word).await);
-        assert_eq!(offer.alone, told);
+        assert_eq!(offer.bypass, told);
         assert_eq!(offer.leases.len(), usize::from(told.is_none()));
-        assert_eq!(bench.fill(&lease, key, 0..LENGTH).await, BlockStored::Late);
+        assert_eq!(
+            bench.fill(&lease, key, 0..LENGTH).await,
+            BlockWriteResult::LeaseLost
+        );
     }
 }
 
@@ -214,8 +236,8 @@ async fn corrupt_bytes_cost_the_lease(bench: &Bench<'_>) {
     let lease = bench.lease(key).await;
     let mut wrong = write(key, LENGTH, 0..LENGTH);
     wrong.checksum = Checksum(wrong.checksum.0 ^ 1);
-    let stored = bench.client.fill(&bench.node, lease.lease, wrong, PATIENT);
-    let BlockStored::Rejected(why) = stored.await.unwrap().stored else {
+    let stored = bench.client.fill(&bench.node, lease.id, wrong, PATIENT);
+    let BlockWriteResult::Rejected(why) = stored.await.unwrap().write_result else {
         panic!("damaged bytes were kept")
     };
     assert!(why.contains("checksum"), "{why}");
@@ -230,7 +252,7 @@ async fn plain_writes_feed_them_too(bench: &Bench<'_>) {
         bench.want(key, 0..LENGTH, LONG),
         bench.client.write(&bench.node, stored, PATIENT)
     );
-    assert_eq!(stored.unwrap(), BlockStored::Stored);
+    assert_eq!(stored.unwrap(), BlockWriteResult::Stored);
     assert_eq!(bytes(offer), bytes_of(&key, LENGTH));
 }
 
@@ -245,18 +267,27 @@ async fn r4_a_holder_that_is_too_slow_loses_its_lease_and_late_bytes_are_compare
         let key = key(1, 0);
         let slow = bench.lease(key).await;
         let next = bench.lease(key).await;
-        assert_ne!(slow.lease, next.lease);
-        assert_eq!(bench.fill(&slow, key, 0..LENGTH).await, BlockStored::Late);
-        // Nobody else wants it, so that it does not matter how long this takes.
-        assert_eq!(bench.fill(&next, key, 0..LENGTH).await, BlockStored::Stored);
+        assert_ne!(slow.id, next.id);
         assert_eq!(
             bench.fill(&slow, key, 0..LENGTH).await,
-            BlockStored::AlreadyPresent
+            BlockWriteResult::LeaseLost
+        );
+        // Nobody else wants it, so that it does not matter how long this takes.
+        assert_eq!(
+            bench.fill(&next, key, 0..LENGTH).await,
+            BlockWriteResult::Stored
+        );
+        assert_eq!(
+            bench.fill(&slow, key, 0..LENGTH).await,
+            BlockWriteResult::AlreadyPresent
         );
         let mut other = write(super::peer::key(2, 0), LENGTH, 0..LENGTH);
         other.key = key;
-        let other = bench.client.fill(&bench.node, slow.lease, other, PATIENT);
-        assert_eq!(other.await.unwrap().stored, BlockStored::Late);
+        let other = bench.client.fill(&bench.node, slow.id, other, PATIENT);
+        assert_eq!(
+            other.await.unwrap().write_result,
+            BlockWriteResult::LeaseLost
+        );
         let there = bytes(bench.want(key, 0..LENGTH, PATIENT).await);
         assert_eq!(there, bytes_of(&key, LENGTH));
         server.stop().await;
@@ -279,7 +310,7 @@ async fn r4_a_node_without_room_sends_readers_away() {
         bench.lease(key(1, 0)).await;
         for index in 0..2 {
             let offer = bench.want(key(1, index), 0..LENGTH, LONG).await;
-            assert_eq!(offer, BlockOffer::alone(Alone::Busy));
+            assert_eq!(offer, ReadOrLeaseResponse::bypass(CacheBypassReason::Busy));
         }
         server.stop().await;
     }

@@ -5,7 +5,9 @@ use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
-use arustio_client::block::{BlockClient as _, BlockLoan, BlockRead, BlockSelector, LocalBlocks};
+use arustio_client::block::{
+    BlockClient as _, BlockRead, BlockSelector, LocalBlocks, SharedBlockFile,
+};
 use arustio_client::config::LocalConfig;
 use arustio_proto::frame::io::BufferPool;
 use arustio_proto::frame::{FrameOperation, Header, Status};
@@ -44,7 +46,7 @@ async fn read(client: &LocalBlocks, node: &NodeInfo, key: BlockKey) -> Bytes {
     parts[0].bytes.clone()
 }
 
-fn contents(loan: &BlockLoan) -> Vec<u8> {
+fn contents(loan: &SharedBlockFile) -> Vec<u8> {
     let mut file = loan.file.try_clone().unwrap();
     file.seek(SeekFrom::Start(loan.offset)).unwrap();
     let mut bytes = Vec::new();
@@ -68,9 +70,19 @@ async fn a_passed_block_is_right_read_only_and_stays_when_it_is_gone_from_the_no
     let mut server = on_disk(128).await;
     let (node, key) = (server.node(), key(1, 3));
     let client = framed();
-    assert!(client.borrow(&node, key, PATIENT).await.unwrap().is_none());
+    assert!(
+        client
+            .open_shared_file(&node, key, PATIENT)
+            .await
+            .unwrap()
+            .is_none()
+    );
     store(&server, key, LENGTH).await;
-    let mut loan = client.borrow(&node, key, PATIENT).await.unwrap().unwrap();
+    let mut loan = client
+        .open_shared_file(&node, key, PATIENT)
+        .await
+        .unwrap()
+        .unwrap();
     let all = bytes_of(&key, LENGTH);
     assert_eq!(loan.checksum.0, crc32c::crc32c(&all));
     assert!(contents(&loan) == all);
@@ -79,7 +91,13 @@ async fn a_passed_block_is_right_read_only_and_stays_when_it_is_gone_from_the_no
 
     let gone = client.remove(&node, BlockSelector::Block(key), PATIENT);
     assert!(gone.await.unwrap() >= 1);
-    assert!(client.borrow(&node, key, PATIENT).await.unwrap().is_none());
+    assert!(
+        client
+            .open_shared_file(&node, key, PATIENT)
+            .await
+            .unwrap()
+            .is_none()
+    );
     assert!(contents(&loan) == all);
     server.stop().await;
     drop(server);
@@ -93,7 +111,10 @@ async fn partial_blocks_are_not_passed() {
     let half = write(key(1, 1), LENGTH, 0..LENGTH / 2);
     let (node, client) = (server.node(), framed());
     client.write(&node, half, PATIENT).await.unwrap();
-    let loan = client.borrow(&node, key(1, 1), PATIENT).await.unwrap();
+    let loan = client
+        .open_shared_file(&node, key(1, 1), PATIENT)
+        .await
+        .unwrap();
     assert!(loan.is_none());
     server.stop().await;
 }
@@ -175,13 +196,16 @@ async fn descriptors_that_a_client_drops_are_given_back() {
         // What was given up may still be on its way back; if it never comes, the places of
         // the connection are gone after two rounds.
         let borrowed = async {
-            while !matches!(client.borrow(&node, key(1, 0), PATIENT).await, Ok(Some(_))) {
+            while !matches!(
+                client.open_shared_file(&node, key(1, 0), PATIENT).await,
+                Ok(Some(_))
+            ) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
         tokio::time::timeout(PATIENT, borrowed).await.unwrap();
         // Given up before the answer is there.
-        let dropped = client.borrow(&node, key(1, 0), PATIENT);
+        let dropped = client.open_shared_file(&node, key(1, 0), PATIENT);
         let _ = tokio::time::timeout(Duration::from_micros(1), dropped).await;
     }
     server.stop().await;
@@ -198,7 +222,7 @@ async fn who_gets_no_descriptors_reads_through_the_socket() {
     let client = local();
     let all = bytes_of(&key(1, 0), LENGTH);
     assert!(read(&client, &server.node(), key(1, 0)).await == all);
-    assert_eq!(client.kept(), 0);
+    assert_eq!(client.cached_block_count(), 0);
     server.stop().await;
 }
 
@@ -211,10 +235,10 @@ async fn without_a_socket_or_on_another_host_the_wires_do_it() {
     node.data.host = Some("another".to_owned());
     let client = local();
     assert!(read(&client, &node, key(1, 0)).await == all);
-    assert_eq!(client.kept(), 0, "another host was asked");
+    assert_eq!(client.cached_block_count(), 0, "another host was asked");
     std::fs::remove_file(server.socket()).unwrap();
     assert!(read(&client, &server.node(), key(1, 0)).await == all);
-    assert_eq!(client.kept(), 0);
+    assert_eq!(client.cached_block_count(), 0);
     server.stop().await;
 }
 
@@ -236,7 +260,7 @@ async fn a_client_keeps_a_bounded_number_and_reads_on_when_its_node_is_gone() {
         store(&server, key(1, index), LENGTH).await;
         let all = bytes_of(&key(1, index), LENGTH);
         assert!(read(&client, &node, key(1, index)).await == all);
-        assert!(client.kept() <= 2);
+        assert!(client.cached_block_count() <= 2);
     }
     server.stop().await;
     drop(server);
@@ -280,7 +304,10 @@ async fn a_block_in_memory_is_passed_sealed_and_counts_while_it_is_lent() {
     for index in 0..4 {
         let stored = peer.ask(whole_write(&key(1, index), LENGTH)).await.unwrap();
         assert_eq!(stored.0.status, Status::Ok);
-        let loan = client.borrow(&node, key(1, index), PATIENT).await.unwrap();
+        let loan = client
+            .open_shared_file(&node, key(1, index), PATIENT)
+            .await
+            .unwrap();
         loans.push(loan.unwrap());
     }
     let mut again = std::fs::OpenOptions::new()
@@ -293,7 +320,7 @@ async fn a_block_in_memory_is_passed_sealed_and_counts_while_it_is_lent() {
         let stored = peer.ask(whole_write(&key(2, index), LENGTH)).await.unwrap();
         assert_eq!(stored.0.status, Status::Ok);
     }
-    let beyond = client.borrow(&node, key(2, 39), PATIENT).await;
+    let beyond = client.open_shared_file(&node, key(2, 39), PATIENT).await;
     assert!(beyond.unwrap().is_none(), "more than half is lent");
     for (loan, index) in loans.iter().zip(0..) {
         assert!(contents(loan) == bytes_of(&key(1, index), LENGTH));
@@ -314,6 +341,6 @@ async fn without_memory_files_the_wires_do_it() {
     let client = local();
     let all = bytes_of(&key(1, 0), LENGTH);
     assert!(read(&client, &server.node(), key(1, 0)).await == all);
-    assert_eq!(client.kept(), 0);
+    assert_eq!(client.cached_block_count(), 0);
     server.stop().await;
 }

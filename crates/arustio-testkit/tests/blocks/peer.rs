@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use arustio_client::block::local::{LocalBlocks, running_system};
-use arustio_client::block::{BlockClient, BlockStored, FramedBlocks, NodeWrite};
+use arustio_client::block::local::{LocalBlocks, boot_id};
+use arustio_client::block::{BlockClient, BlockWriteResult, FramedBlocks, NodeWrite};
 use arustio_client::config::LocalConfig;
 use arustio_client::metadata::ClusterIdentity;
 use arustio_proto::frame::body::{self, Hello};
@@ -67,7 +67,7 @@ impl BlockNode for TestServer {
             data: DataEndpoints {
                 frames: frames.map(|frames| frames.to_string()),
                 socket: Some(self.socket().to_str().unwrap().to_owned()),
-                host: running_system(),
+                host: boot_id(),
             },
         }
     }
@@ -105,7 +105,7 @@ pub(crate) fn framed() -> FramedBlocks {
 
 /// A system without a name has an empty one: only the tests of this crate compare it.
 fn system() -> String {
-    running_system().unwrap_or_default()
+    boot_id().unwrap_or_default()
 }
 
 /// Takes descriptors where it can.
@@ -120,7 +120,7 @@ pub(crate) fn local() -> LocalBlocks {
 
 /// Hands in files, too, whatever their size.
 fn in_files() -> LocalBlocks {
-    let framed = framed().handing_in(system(), 1);
+    let framed = framed().with_fd_passing(system(), 1);
     LocalBlocks::new(
         Box::new(framed),
         system(),
@@ -174,7 +174,7 @@ pub(crate) async fn store(server: &TestServer, key: BlockKey, length: usize) {
     eventually(async || {
         let stored = client.write(node, write(key, length, 0..length), PATIENT);
         match stored.await.unwrap() {
-            BlockStored::Rejected(why) => Err(why),
+            BlockWriteResult::Rejected(why) => Err(why),
             _ => Ok(()),
         }
     })

@@ -4,8 +4,8 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use arustio_client::block::{
-    BlockClient, BlockExtent, BlockFilled, BlockOffer, BlockPart, BlockRead, BlockSelector,
-    BlockStored, BlockWant, LeaseWord, NodeError, NodeWrite,
+    BlockClient, BlockExtent, BlockFillResult, BlockPart, BlockRead, BlockSelector,
+    BlockWriteResult, LeaseAction, NodeError, NodeWrite, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_client::types::EvictionHint;
 use arustio_client::types::cluster::NodeInfo;
@@ -22,7 +22,10 @@ pub(crate) trait Answers: Debug + Send + Sync {
         None
     }
 
-    fn want(&self, _request: &BlockWant) -> Option<Result<BlockOffer, NodeError>> {
+    fn want(
+        &self,
+        _request: &ReadOrLeaseRequest,
+    ) -> Option<Result<ReadOrLeaseResponse, NodeError>> {
         None
     }
 }
@@ -53,18 +56,20 @@ impl<A: Answers, N: BlockClient> BlockClient for FakeBlocks<A, N> {
         node: &NodeInfo,
         request: NodeWrite,
         deadline: Duration,
-    ) -> Result<BlockStored, NodeError> {
+    ) -> Result<BlockWriteResult, NodeError> {
         self.nodes.write(node, request, deadline).await
     }
 
-    async fn cached(
+    async fn cached_bytes(
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
         regard: Option<EvictionHint>,
         deadline: Duration,
     ) -> Result<Vec<u64>, NodeError> {
-        self.nodes.cached(node, extents, regard, deadline).await
+        self.nodes
+            .cached_bytes(node, extents, regard, deadline)
+            .await
     }
 
     async fn remove(
@@ -76,15 +81,15 @@ impl<A: Answers, N: BlockClient> BlockClient for FakeBlocks<A, N> {
         self.nodes.remove(node, selector, deadline).await
     }
 
-    async fn want(
+    async fn read_or_lease(
         &self,
         node: &NodeInfo,
-        request: BlockWant,
+        request: ReadOrLeaseRequest,
         deadline: Duration,
-    ) -> Result<BlockOffer, NodeError> {
+    ) -> Result<ReadOrLeaseResponse, NodeError> {
         match self.answers.want(&request) {
             Some(answer) => answer,
-            None => self.nodes.want(node, request, deadline).await,
+            None => self.nodes.read_or_lease(node, request, deadline).await,
         }
     }
 
@@ -94,17 +99,17 @@ impl<A: Answers, N: BlockClient> BlockClient for FakeBlocks<A, N> {
         lease: u64,
         request: NodeWrite,
         deadline: Duration,
-    ) -> Result<BlockFilled, NodeError> {
+    ) -> Result<BlockFillResult, NodeError> {
         self.nodes.fill(node, lease, request, deadline).await
     }
 
-    async fn lease(
+    async fn update_lease(
         &self,
         node: &NodeInfo,
         lease: u64,
-        word: LeaseWord,
+        word: LeaseAction,
         deadline: Duration,
     ) -> Result<bool, NodeError> {
-        self.nodes.lease(node, lease, word, deadline).await
+        self.nodes.update_lease(node, lease, word, deadline).await
     }
 }

@@ -6,7 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::block::{Alone, BlockLease, BlockOffer, BlockPart, BlockWant, NodeError};
+use arustio_client::block::{
+    BlockLease, BlockPart, CacheBypassReason, NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
+};
 use arustio_client::types::cluster::ClusterView;
 use arustio_client::{
     ArustioFileSystem, Builder, ByteSize, ErrorKind, FileReader, FileSystem, OpenOptions,
@@ -368,7 +370,7 @@ enum Lie {
     /// Leases, and then it takes no bytes.
     TakesNothing,
     /// It sends everybody away.
-    Alone(Alone),
+    Alone(CacheBypassReason),
 }
 
 /// A node that lies about leases; the bytes that it sends are right.
@@ -379,7 +381,7 @@ struct Liar {
 }
 
 impl Liar {
-    fn part(&self, want: &BlockWant, range: std::ops::Range<u64>) -> BlockPart {
+    fn part(&self, want: &ReadOrLeaseRequest, range: std::ops::Range<u64>) -> BlockPart {
         let start = want.key.start();
         let bytes = (start + range.start) as usize..(start + range.end) as usize;
         BlockPart {
@@ -390,15 +392,15 @@ impl Liar {
 }
 
 impl Answers for Liar {
-    fn want(&self, want: &BlockWant) -> Option<Result<BlockOffer, NodeError>> {
+    fn want(&self, want: &ReadOrLeaseRequest) -> Option<Result<ReadOrLeaseResponse, NodeError>> {
         let std::ops::Range { start, end } = want.range;
         let lease = |range| BlockLease {
-            lease: 1,
+            id: 1,
             range,
-            lasts: Duration::from_secs(3),
+            ttl: Duration::from_secs(3),
         };
         let middle = (start + 1).min(end)..end.saturating_sub(1).max(start + 1).min(end);
-        let mut offer = BlockOffer::default();
+        let mut offer = ReadOrLeaseResponse::default();
         match self.lie {
             Lie::Nothing => {}
             Lie::Mute => {
@@ -407,7 +409,7 @@ impl Answers for Liar {
                     after: Duration::ZERO,
                 }));
             }
-            Lie::Alone(why) => offer.alone = Some(why),
+            Lie::Alone(why) => offer.bypass = Some(why),
             Lie::TakesNothing => offer.leases = vec![lease(start..end)],
             Lie::Middle if middle.is_empty() => {}
             Lie::Middle => offer.leases = vec![lease(middle)],
@@ -431,8 +433,8 @@ async fn r4_whatever_a_node_says_about_leases_readers_get_the_right_bytes() {
         Lie::Middle,
         Lie::Mute,
         Lie::TakesNothing,
-        Lie::Alone(Alone::Busy),
-        Lie::Alone(Alone::Stale),
+        Lie::Alone(CacheBypassReason::Busy),
+        Lie::Alone(CacheBypassReason::Stale),
     ] {
         let liar = Arc::new(FakeBlocks {
             answers: Liar {

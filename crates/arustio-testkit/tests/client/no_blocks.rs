@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use arustio_client::block::{
-    BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockStored, NodeError,
+    BlockClient, BlockExtent, BlockPart, BlockRead, BlockSelector, BlockWriteResult, NodeError,
     NodeWrite,
 };
 use arustio_client::types::EvictionHint;
@@ -30,11 +30,11 @@ impl BlockClient for NoBlocks {
         _: &NodeInfo,
         _: NodeWrite,
         _: Duration,
-    ) -> Result<BlockStored, NodeError> {
-        Ok(BlockStored::Rejected("there is no cache".to_owned()))
+    ) -> Result<BlockWriteResult, NodeError> {
+        Ok(BlockWriteResult::Rejected("there is no cache".to_owned()))
     }
 
-    async fn cached(
+    async fn cached_bytes(
         &self,
         _: &NodeInfo,
         extents: &[BlockExtent],

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use arustio_client::admin::{Admin, BlockNode};
 use arustio_client::block::{
-    Alone, BlockClient as _, BlockExtent, BlockOffer, BlockPart, BlockRead, BlockWant,
-    FramedBlocks, NodeError,
+    BlockClient as _, BlockExtent, BlockPart, BlockRead, CacheBypassReason, FramedBlocks,
+    NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_client::entropy::Entropy;
 use arustio_client::metadata::epoch::Epoch;
@@ -71,7 +71,7 @@ async fn forget(cluster: &TestCluster, node: &BlockNode) {
     };
     let metadata = format!("http://{}", cluster.client_config().addresses[0]);
     let endpoint = Endpoint::from_shared(metadata).unwrap();
-    let channel = arustio_client::net::channel_now(&endpoint).await;
+    let channel = arustio_client::net::connect_channel(&endpoint).await;
     let mut service = NodeServiceClient::new(channel.unwrap());
     service.heartbeat(last_word).await.unwrap();
 }
@@ -186,7 +186,7 @@ async fn cached(fs: &ArustioFileSystem, path: &str, node: &BlockNode) -> u64 {
         blocks: BLOCKS,
     }];
     let blocks = FramedBlocks::new(ClusterIdentity::default());
-    let asked = blocks.cached(&node.entry.node, &extents, None, PATIENT);
+    let asked = blocks.cached_bytes(&node.entry.node, &extents, None, PATIENT);
     asked.await.unwrap()[0]
 }
 
@@ -360,8 +360,10 @@ impl Answers for Damaged {
     }
 
     /// Every reader reads for itself, so that it asks for what is there.
-    fn want(&self, _: &BlockWant) -> Option<Result<BlockOffer, NodeError>> {
-        Some(Ok(BlockOffer::alone(Alone::Unsupported)))
+    fn want(&self, _: &ReadOrLeaseRequest) -> Option<Result<ReadOrLeaseResponse, NodeError>> {
+        Some(Ok(ReadOrLeaseResponse::bypass(
+            CacheBypassReason::Unsupported,
+        )))
     }
 }
 
@@ -531,7 +533,8 @@ async fn answers_tell_of_newer_views_on_every_wire_and_unknown_numbers_are_refus
         lane: None,
     };
     let told = Arc::new(Epoch::default());
-    let frames = FramedBlocks::new(ClusterIdentity::default()).reporting(Arc::clone(&told));
+    let frames =
+        FramedBlocks::new(ClusterIdentity::default()).with_epoch_tracker(Arc::clone(&told));
     eventually(async || {
         // A miss tells as well.
         let parts = frames.read(&known.entry.node, request.clone(), PATIENT);

@@ -102,7 +102,7 @@ pub(crate) async fn service(address: &str) -> Result<MetadataServiceClient<Chann
         Failure::new(arustio_types::ErrorKind::Unavailable, error.to_string())
     };
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
-    let channel = net::channel_now(&endpoint).await.map_err(unreachable)?;
+    let channel = net::connect_channel(&endpoint).await.map_err(unreachable)?;
     Ok(MetadataServiceClient::new(channel))
 }
 

@@ -4,7 +4,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arustio_client::block::local::running_system;
+use arustio_client::block::local::boot_id;
 use arustio_client::{
     ClientConfig, CreateOptions, DeleteOptions, FileReader, FileSystem, FsError, OpenOptions,
     ReadStats, StatOptions,
@@ -178,7 +178,7 @@ pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Meas
 
 /// Whether all nodes that have bytes of a file are on this host.
 async fn on_this_host(fs: &dyn FileSystem, path: &FsPath) -> bool {
-    let (Some(here), Ok(found)) = (running_system(), fs.location(path).await) else {
+    let (Some(here), Ok(found)) = (boot_id(), fs.location(path).await) else {
         return false;
     };
     let mut have = found

@@ -1,12 +1,13 @@
-//! One connection to a node, with the requests that wait for their answers on it.
+//! One multiplexed connection to a block node, and its in-flight requests.
 //!
-//! A request is entered under its id before it is sent. One task reads: it looks up the
-//! id, compares what is announced with what was asked for, and only then makes room for
-//! it. A caller that is dropped takes its entry away, and a node that knows how is told that
-//! nobody waits for the read any more; what comes all the same is read past. Anything that
-//! no node of ours would send ends the connection, and everybody who
-//! waits on it is told. A descriptor that came is given back when it is dropped, whether
-//! somebody waited for it or not.
+//! Each request is registered under its id before it is sent. A single reader task looks up the id
+//! of each response frame and validates the header against the request before it allocates a
+//! buffer. If a caller's future is dropped, its request is unregistered, and a read is canceled at
+//! the node if the node supports that. Frames that still arrive for it are discarded.
+//!
+//! Any protocol violation closes the connection and fails all in-flight requests. A received file
+//! descriptor is released to the node when it is dropped, whether or not a caller was still waiting
+//! for it.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -36,120 +37,122 @@ use crate::block::{BlockPart, PartSink};
 use crate::metadata::ClusterIdentity;
 use crate::{net, token};
 
-/// A node that takes nothing for so long is gone.
-const STALL: Duration = Duration::from_secs(10);
-/// Bytes that wait to be sent on one connection before callers wait.
-const WINDOW: usize = 16 << 20;
+/// The connection is closed if the node accepts no data for this long.
+const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of bytes that may be queued for sending on one connection. Beyond it, callers wait
+/// (backpressure).
+const SEND_WINDOW_BYTES: usize = 16 << 20;
 
-/// Where a node is spoken to in frames.
+/// The address at which a block node serves the framed protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) enum Place {
-    /// `host:port`.
+pub(super) enum NodeEndpoint {
+    /// A TCP address, as `host:port`.
     Tcp(String),
     /// The path of a UNIX socket on this host.
     Unix(String),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for NodeEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tcp(place) | Self::Unix(place) => f.write_str(place),
+            Self::Tcp(endpoint) | Self::Unix(endpoint) => f.write_str(endpoint),
         }
     }
 }
 
-/// What is asked.
+/// A request to a block node, and how to handle its response.
 #[derive(Clone)]
-pub(super) struct Question {
+pub(super) struct FrameRequest {
     pub(super) header: Header,
     pub(super) payload: Vec<Bytes>,
-    /// A file instead of a payload, which goes over a UNIX socket alone.
+    /// A file to pass instead of the payload. Only possible over a UNIX socket.
     pub(super) file: Option<Arc<File>>,
-    /// Of a read: which bytes may be answered.
-    pub(super) wanted: Range<u64>,
-    /// Who takes the parts of a read as they come.
+    /// For a read, the byte range of the block that the response may contain.
+    pub(super) expected_range: Range<u64>,
+    /// For a read, receives the parts as they arrive. With `None`, they are collected in the
+    /// response.
     pub(super) sink: Option<PartSink>,
-    /// Whose answers come one after the other.
+    /// Requests with the same lane share a connection, so that their responses arrive in order.
     pub(super) lane: Option<u32>,
-    /// What the node has to know, as the features of a `Hello`.
-    pub(super) needs: u32,
+    /// The protocol features that the node must support, as `Hello` feature bits.
+    pub(super) required_features: u32,
 }
 
-impl Question {
+impl FrameRequest {
     pub(super) fn new(header: Header) -> Self {
         Self {
             header,
             payload: Vec::new(),
             file: None,
-            wanted: 0..0,
+            expected_range: 0..0,
             sink: None,
             lane: None,
-            needs: 0,
+            required_features: 0,
         }
     }
 }
 
-/// What was answered.
+/// A complete response from a block node.
 #[derive(Debug)]
-pub(super) struct Answer {
-    /// Of the last frame.
+pub(super) struct FrameResponse {
+    /// The header of the response's last frame.
     pub(super) header: Header,
-    /// Of a read, in order; their bytes were compared with their checksums. Without those
-    /// that were handed over.
+    /// For a read, the verified parts in ascending order, except those already passed to the sink.
     pub(super) parts: Vec<BlockPart>,
-    /// Bytes of the parts that were handed over.
-    pub(super) handed_over: u64,
-    /// Of anything else.
+    /// The number of bytes passed to the request's sink.
+    pub(super) streamed_bytes: u64,
+    /// The payload of a response that is not block data, such as an error message or a list of
+    /// leases.
     pub(super) payload: Bytes,
-    /// Bytes did not match their checksum; there are no parts then.
-    pub(super) damaged: bool,
-    /// Of a `Pass`.
-    pub(super) passed: Option<Passed>,
+    /// Whether block data failed checksum verification. If so, `parts` is empty.
+    pub(super) corrupt: bool,
+    /// The file descriptor received in response to a `Pass` request.
+    pub(super) received_file: Option<ReceivedFile>,
 }
 
-/// A descriptor that a node passed, given back on drop.
+/// A file descriptor received from a node. Dropping it releases the block at the node.
 #[derive(Debug)]
-pub(super) struct Passed {
+pub(super) struct ReceivedFile {
     pub(super) file: File,
-    pub(super) hold: Hold,
+    pub(super) release_guard: ReleaseGuard,
 }
 
-/// What a node keeps for us until this is dropped.
+/// Sends a `Release` frame when dropped, so that the node can stop retaining a shared block.
 #[derive(Debug)]
-pub(super) struct Hold {
+pub(super) struct ReleaseGuard {
     shared: Weak<Shared>,
     request: u64,
 }
 
-impl Drop for Hold {
+impl Drop for ReleaseGuard {
     fn drop(&mut self) {
-        // A node that was lost has let go by itself.
+        // If the connection is closed, the node has already released the block.
         if let Some(shared) = self.shared.upgrade() {
-            shared.say(FrameOperation::Release, self.request);
+            shared.send_notification(FrameOperation::Release, self.request);
         }
     }
 }
 
-/// Why a connection cannot be made.
+/// The reason why a connection to a block node could not be established.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum NoConnection {
-    /// Nobody answers there, or not a node of ours.
+pub(super) enum ConnectError {
+    /// Nothing responds at the address, or the peer is not the expected block node.
     Unreachable(String),
-    /// A node of ours that speaks another version.
-    OtherVersion(String),
+    /// The node uses an incompatible protocol version.
+    IncompatibleVersion(String),
 }
 
-impl From<io::Error> for NoConnection {
+impl From<io::Error> for ConnectError {
     fn from(error: io::Error) -> Self {
         Self::Unreachable(error.to_string())
     }
 }
 
-/// An open connection. Dropping it closes it.
+/// An open connection to a block node. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct Connection {
     shared: Arc<Shared>,
-    /// What the node knows beside its versions.
+    /// The optional protocol features that the node supports, as `Hello` feature bits.
     features: u32,
     _reader: AbortOnDropHandle<()>,
     _writer: AbortOnDropHandle<()>,
@@ -158,98 +161,98 @@ pub(super) struct Connection {
 #[derive(Debug)]
 struct Shared {
     sender: FrameSender,
-    /// The id of the next request.
-    next: AtomicU64,
-    /// Descriptors that came before their frames were looked at.
+    /// The id to assign to the next request.
+    next_request_id: AtomicU64,
+    /// File descriptors that were received but not yet matched to their frames.
     descriptors: ReceivedFds,
     opened: Instant,
-    /// When something last came, in milliseconds since it was opened.
-    heard: AtomicU64,
-    waiting: Mutex<Waiting>,
+    /// When data was last received, in milliseconds since `opened`.
+    last_received_ms: AtomicU64,
+    in_flight: Mutex<InFlightRequests>,
 }
 
-/// Who waits, by id; why nobody does any more.
+/// The in-flight requests by id and, once the connection is closed, the reason for closing it.
 #[derive(Debug, Default)]
-struct Waiting {
-    entries: HashMap<u64, Entry>,
-    ended: Option<String>,
+struct InFlightRequests {
+    entries: HashMap<u64, InFlightRequest>,
+    close_reason: Option<String>,
 }
 
-struct Entry {
+struct InFlightRequest {
     operation: FrameOperation,
-    /// What is still to come of a read.
-    wanted: Range<u64>,
+    /// For a read, the part of the requested range that may still arrive.
+    expected_range: Range<u64>,
     sink: Option<PartSink>,
-    handed_over: u64,
-    /// Bytes in a row that are being received, and where they begin.
-    run: Option<(u64, Buffer)>,
+    streamed_bytes: u64,
+    /// The block offset and the buffer of the contiguous range that is currently being received.
+    partial: Option<(u64, Buffer)>,
     parts: Vec<BlockPart>,
-    damaged: bool,
-    answer: oneshot::Sender<Answer>,
+    corrupt: bool,
+    response_tx: oneshot::Sender<FrameResponse>,
 }
 
-impl fmt::Debug for Entry {
+impl fmt::Debug for InFlightRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Entry")
             .field("operation", &self.operation)
-            .field("wanted", &self.wanted)
+            .field("wanted", &self.expected_range)
             .finish_non_exhaustive()
     }
 }
 
 impl Connection {
-    /// Connects and greets. Safe to drop.
+    /// Connects to `endpoint` and performs the handshake. Cancel safe.
     pub(super) async fn open(
-        place: &Place,
+        endpoint: &NodeEndpoint,
         node: NodeId,
         cluster: ClusterIdentity,
         buffers: &BufferPool,
         token_file: Option<&Path>,
-    ) -> Result<Self, NoConnection> {
+    ) -> Result<Self, ConnectError> {
         let descriptors = ReceivedFds::default();
-        match place {
-            Place::Tcp(address) => {
+        match endpoint {
+            NodeEndpoint::Tcp(address) => {
                 let (read, write) = net::connect(address).await?.into_split();
                 let receiver = FrameReceiver::new(read, buffers.clone());
                 let hello = hello(node, cluster, token::bytes(address, token_file));
-                Self::greeted(receiver, WriteHalf::Tcp(write), descriptors, hello).await
+                Self::handshake(receiver, WriteHalf::Tcp(write), descriptors, hello).await
             }
-            Place::Unix(path) => {
+            NodeEndpoint::Unix(path) => {
                 let (read, write) = UnixStream::connect(path).await?.into_split();
                 let read = FdReader::new(read, descriptors.clone());
                 let receiver = FrameReceiver::new(read, buffers.clone());
-                // The system says who is at the other end of a socket.
+                // No token is needed: the kernel reports the peer's credentials on a UNIX socket.
                 let hello = hello(node, cluster, Vec::new());
-                Self::greeted(receiver, WriteHalf::Unix(write), descriptors, hello).await
+                Self::handshake(receiver, WriteHalf::Unix(write), descriptors, hello).await
             }
         }
     }
 
-    async fn greeted<R: AsyncRead + Unpin + Send + 'static>(
+    async fn handshake<R: AsyncRead + Unpin + Send + 'static>(
         mut receiver: FrameReceiver<R>,
         write: WriteHalf,
         descriptors: ReceivedFds,
         hello: Hello,
-    ) -> Result<Self, NoConnection> {
+    ) -> Result<Self, ConnectError> {
         let shared = Arc::new(Shared {
             sender: FrameSender::new(write),
-            next: AtomicU64::new(1),
+            next_request_id: AtomicU64::new(1),
             descriptors,
             opened: Instant::now(),
-            heard: AtomicU64::new(0),
-            waiting: Mutex::default(),
+            last_received_ms: AtomicU64::new(0),
+            in_flight: Mutex::default(),
         });
         let writer = Arc::clone(&shared);
-        let writer = tokio::spawn(async move { writer.sender.run(STALL).await });
+        let writer = tokio::spawn(async move { writer.sender.run(SEND_STALL_TIMEOUT).await });
         let writer = AbortOnDropHandle::new(writer);
-        let features = greet(&shared.sender, &mut receiver, hello).await?;
-        let reading = Arc::clone(&shared);
+        let features = exchange_hello(&shared.sender, &mut receiver, hello).await?;
+        let reader_shared = Arc::clone(&shared);
         let reader = tokio::spawn(async move {
-            let why = match reading.read(&mut receiver).await {
+            let reason = match reader_shared.read_loop(&mut receiver).await {
                 Ok(()) => "the node closed the connection".to_owned(),
                 Err(error) => error.to_string(),
             };
-            reading.end(&why);
+            reader_shared.close(&reason);
         });
         Ok(Self {
             shared,
@@ -259,148 +262,166 @@ impl Connection {
         })
     }
 
-    /// How many wait for answers.
-    pub(super) fn load(&self) -> usize {
-        self.shared.waiting.lock().entries.len()
+    /// Returns the number of in-flight requests.
+    pub(super) fn in_flight_count(&self) -> usize {
+        self.shared.in_flight.lock().entries.len()
     }
 
-    /// Whether the node knows these features.
-    pub(super) fn knows(&self, needs: u32) -> bool {
-        self.features & needs == needs
+    /// Returns whether the node supports all of `required_features`.
+    pub(super) fn supports(&self, required_features: u32) -> bool {
+        self.features & required_features == required_features
     }
 
-    /// Whether it can still be used.
+    /// Returns whether the connection can still be used for requests.
     pub(super) fn is_open(&self) -> bool {
-        !self.shared.sender.is_closed() && self.shared.waiting.lock().ended.is_none()
+        !self.shared.sender.is_closed() && self.shared.in_flight.lock().close_reason.is_none()
     }
 
-    /// Asks and waits for the answer. Safe to drop: then nobody waits for it any more.
+    /// Sends a request and waits for its response. Cancel safe: dropping the future unregisters the
+    /// request.
     ///
     /// # Errors
-    /// When the connection ends before the answer is there, with the reason.
-    pub(super) async fn ask(&self, question: &Question, until: Instant) -> Result<Answer, String> {
+    /// Returns the reason if the connection closes before the response arrives.
+    pub(super) async fn request(
+        &self,
+        request: &FrameRequest,
+        deadline: Instant,
+    ) -> Result<FrameResponse, String> {
         let shared = &self.shared;
-        shared.sender.wait_for_capacity(WINDOW).await;
-        let id = shared.next.fetch_add(1, Ordering::Relaxed);
-        let (entry, answered) = Entry::new(question);
-        let mut ticket = shared.enter(id, entry)?;
-        let left = until.saturating_duration_since(Instant::now());
-        let millis = match question.header.millis {
-            0 => u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1),
-            // The question says it itself.
+        shared.sender.wait_for_capacity(SEND_WINDOW_BYTES).await;
+        let id = shared.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let (entry, response_rx) = InFlightRequest::new(request);
+        let mut guard = shared.register(id, entry)?;
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        let millis = match request.header.millis {
+            0 => u32::try_from(time_left.as_millis())
+                .unwrap_or(u32::MAX)
+                .max(1),
+            // The request sets its own time limit.
             millis => millis,
         };
         let header = Header {
             request_id: id,
             millis,
-            ..question.header
+            ..request.header
         };
-        let sent = match question.file.clone() {
+        let sent = match request.file.clone() {
             Some(file) => shared
                 .sender
                 .send_with_fd(&header, Bytes::new().into(), file),
             None => {
-                let payload = question.payload.iter().cloned();
+                let payload = request.payload.iter().cloned();
                 shared.sender.send(&header, payload, Vec::new())
             }
         };
         if sent.is_err() {
-            shared.end("the connection is closed");
+            shared.close("the connection is closed");
         }
-        ticket.cancels = header.operation == FrameOperation::Read && self.knows(body::CANCELS);
-        answered.await.map_err(|_| shared.why())
+        guard.cancel_on_drop =
+            header.operation == FrameOperation::Read && self.supports(body::CANCELS);
+        response_rx.await.map_err(|_| shared.close_reason())
     }
 
-    /// An answer did not come in time. A node that has not said anything since `asked` is
-    /// not waited for again on this connection.
-    pub(super) fn missed(&self, asked: Instant) {
-        let heard = Duration::from_millis(self.shared.heard.load(Ordering::Relaxed));
-        if self.shared.opened + heard < asked {
-            self.shared.end("the node says nothing any more");
+    /// Handles a request timeout. Closes the connection if nothing was received on it since
+    /// `sent_at`, so that later requests do not wait on an unresponsive connection.
+    pub(super) fn on_timeout(&self, sent_at: Instant) {
+        let last_received =
+            Duration::from_millis(self.shared.last_received_ms.load(Ordering::Relaxed));
+        if self.shared.opened + last_received < sent_at {
+            self.shared.close("the node says nothing any more");
         }
     }
 }
 
-/// An entry that is taken away when nobody waits for it any more.
-struct Ticket<'a> {
+/// Unregisters an in-flight request when dropped.
+struct RequestGuard<'a> {
     shared: &'a Shared,
     id: u64,
-    /// The node is told when it is dropped before the answer is there.
-    cancels: bool,
+    /// Whether to send a `Cancel` frame if the guard is dropped before the response arrives.
+    cancel_on_drop: bool,
 }
 
-impl Drop for Ticket<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
-        let unanswered = self.shared.waiting.lock().entries.remove(&self.id);
-        if self.cancels && unanswered.is_some() {
-            self.shared.say(FrameOperation::Cancel, self.id);
+        let pending = self.shared.in_flight.lock().entries.remove(&self.id);
+        if self.cancel_on_drop && pending.is_some() {
+            self.shared
+                .send_notification(FrameOperation::Cancel, self.id);
         }
     }
 }
 
-impl Entry {
-    fn new(question: &Question) -> (Self, oneshot::Receiver<Answer>) {
-        let (answer, answered) = oneshot::channel();
+impl InFlightRequest {
+    fn new(request: &FrameRequest) -> (Self, oneshot::Receiver<FrameResponse>) {
+        let (response_tx, response_rx) = oneshot::channel();
         let entry = Self {
-            operation: question.header.operation,
-            wanted: question.wanted.clone(),
-            sink: question.sink.clone(),
-            handed_over: 0,
-            run: None,
+            operation: request.header.operation,
+            expected_range: request.expected_range.clone(),
+            sink: request.sink.clone(),
+            streamed_bytes: 0,
+            partial: None,
             parts: Vec::new(),
-            damaged: false,
-            answer,
+            corrupt: false,
+            response_tx,
         };
-        (entry, answered)
+        (entry, response_rx)
     }
 
-    /// Whether these bytes may come now: parts ascend, and lie in what was asked for.
-    fn admits(&self, header: &Header) -> bool {
+    /// Returns whether `header` describes a valid next part: non-empty, after the previous part,
+    /// and within the requested range.
+    fn accepts_part(&self, header: &Header) -> bool {
         let end = header.offset.checked_add(header.payload_length.into());
         header.payload_length > 0
-            && header.offset >= self.wanted.start
-            && end.is_some_and(|end| end <= self.wanted.end)
+            && header.offset >= self.expected_range.start
+            && end.is_some_and(|end| end <= self.expected_range.end)
     }
 
-    /// What to receive bytes into that may come: the run that they continue, or a buffer of
-    /// their own. What is handed over is let go of soon, so each part has its own.
-    fn buffer(&mut self, header: &Header, buffers: &BufferPool) -> Buffer {
+    /// Returns the buffer for the part that `header` describes: the current buffer if the part
+    /// continues it, or else a new one. Parts for a sink each get their own buffer, because they
+    /// are freed soon after delivery.
+    fn receive_buffer(&mut self, header: &Header, buffers: &BufferPool) -> Buffer {
         let length = header.payload_length as usize;
-        if let Some((start, buffer)) = self.run.take() {
-            let room = buffer.length() - buffer.filled().len();
-            if start + buffer.filled().len() as u64 == header.offset && length <= room {
+        if let Some((start, buffer)) = self.partial.take() {
+            let free_space = buffer.length() - buffer.filled().len();
+            if start + buffer.filled().len() as u64 == header.offset && length <= free_space {
                 return buffer;
             }
-            self.part(start, buffer);
+            self.push_part(start, buffer);
         }
-        // The rest of what was asked for, however much of it comes.
-        let rest = usize::try_from(self.wanted.end - header.offset).unwrap_or(length);
+        // If more parts follow, allocate for the rest of the requested range, although less may
+        // arrive.
+        let rest = usize::try_from(self.expected_range.end - header.offset).unwrap_or(length);
         let more = header.flags.has(Flags::MORE) && self.sink.is_none();
         buffers.take(if more { rest } else { length })
     }
 
-    fn part(&mut self, offset: u64, buffer: Buffer) {
+    fn push_part(&mut self, offset: u64, buffer: Buffer) {
         self.parts.push(BlockPart {
             offset,
             bytes: buffer.freeze(),
         });
     }
 
-    /// Takes bytes that came; what is to be handed over now.
-    fn take(&mut self, header: &Header, buffer: Buffer, matches: bool) -> Option<BlockPart> {
+    /// Records a received part. Returns it if it should be passed to the sink now.
+    fn record_part(
+        &mut self,
+        header: &Header,
+        buffer: Buffer,
+        checksum_matches: bool,
+    ) -> Option<BlockPart> {
         let length = u64::from(header.payload_length);
-        self.wanted.start = header.offset + length;
-        self.damaged |= !matches;
-        if self.damaged {
+        self.expected_range.start = header.offset + length;
+        self.corrupt |= !checksum_matches;
+        if self.corrupt {
             self.parts.clear();
             return None;
         }
-        let start = self.wanted.start - buffer.filled().len() as u64;
+        let start = self.expected_range.start - buffer.filled().len() as u64;
         if self.sink.is_none() {
-            self.run = Some((start, buffer));
+            self.partial = Some((start, buffer));
             return None;
         }
-        self.handed_over += length;
+        self.streamed_bytes += length;
         Some(BlockPart {
             offset: start,
             bytes: buffer.freeze(),
@@ -408,142 +429,148 @@ impl Entry {
     }
 }
 
-/// What to do with the payload of an answer.
-enum Use {
-    /// Bytes of a read, to be received into this.
+/// How the reader task handles the payload of a response frame.
+enum PayloadAction {
+    /// The payload is block data, to be received into this buffer.
     Part(Buffer),
-    /// A text or a list.
+    /// The payload is a message or a list, to be received in one piece.
     Whole,
-    /// Nobody waits for it.
-    Nothing,
+    /// No caller is waiting for the response, so the payload is skipped.
+    Discard,
 }
 
 impl Shared {
-    fn enter(&self, id: u64, entry: Entry) -> Result<Ticket<'_>, String> {
-        let mut waiting = self.waiting.lock();
-        if let Some(why) = &waiting.ended {
-            return Err(why.clone());
+    fn register(&self, id: u64, entry: InFlightRequest) -> Result<RequestGuard<'_>, String> {
+        let mut in_flight = self.in_flight.lock();
+        if let Some(reason) = &in_flight.close_reason {
+            return Err(reason.clone());
         }
-        waiting.entries.insert(id, entry);
-        Ok(Ticket {
+        in_flight.entries.insert(id, entry);
+        Ok(RequestGuard {
             shared: self,
             id,
-            cancels: false,
+            cancel_on_drop: false,
         })
     }
 
-    fn why(&self) -> String {
-        let waiting = self.waiting.lock();
-        waiting.ended.clone().unwrap_or_default()
+    fn close_reason(&self) -> String {
+        let in_flight = self.in_flight.lock();
+        in_flight.close_reason.clone().unwrap_or_default()
     }
 
-    fn heard(&self) {
+    fn record_activity(&self) {
         let millis = self.opened.elapsed().as_millis();
         let millis = u64::try_from(millis).unwrap_or(u64::MAX);
-        self.heard.store(millis, Ordering::Relaxed);
+        self.last_received_ms.store(millis, Ordering::Relaxed);
     }
 
-    /// Nobody waits any more: dropping the entries tells them.
-    fn end(&self, why: &str) {
-        let mut waiting = self.waiting.lock();
-        waiting.ended.get_or_insert_with(|| why.to_owned());
-        waiting.entries.clear();
-        drop(waiting);
+    /// Closes the connection. All in-flight requests fail, because their response senders are
+    /// dropped.
+    fn close(&self, reason: &str) {
+        let mut in_flight = self.in_flight.lock();
+        in_flight
+            .close_reason
+            .get_or_insert_with(|| reason.to_owned());
+        in_flight.entries.clear();
+        drop(in_flight);
         self.sender.close();
     }
 
-    /// Tells the node that what it was asked is not needed any more: a descriptor, or the
-    /// bytes of a read. Nobody waits for an answer.
-    fn say(&self, operation: FrameOperation, asked: u64) {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
+    /// Sends a `Release` or `Cancel` frame to notify the node that the descriptor or data of
+    /// `request_id` is no longer needed. Does not wait for a response.
+    fn send_notification(&self, operation: FrameOperation, request_id: u64) {
+        let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
         let header = Header {
-            offset: asked,
+            offset: request_id,
             ..Header::request(operation, id)
         };
         if self.sender.send(&header, [], Vec::new()).is_err() {
-            self.end("the connection is closed");
+            self.close("the connection is closed");
         }
     }
 
-    /// The descriptor that came with an answer, where one has to.
-    fn passed(self: &Arc<Self>, header: &Header) -> io::Result<Option<Passed>> {
+    /// Returns the file descriptor that accompanies a successful `Pass` response, or `None` for any
+    /// other frame. Fails if the descriptor is missing.
+    fn take_received_file(self: &Arc<Self>, header: &Header) -> io::Result<Option<ReceivedFile>> {
         if header.operation != FrameOperation::Pass || header.status != Status::Ok {
             return Ok(None);
         }
         let fd = self.descriptors.take();
         let fd = fd.ok_or_else(|| io::Error::other("it passed no descriptor"))?;
-        let hold = Hold {
+        let release_guard = ReleaseGuard {
             shared: Arc::downgrade(self),
             request: header.request_id,
         };
-        Ok(Some(Passed {
+        Ok(Some(ReceivedFile {
             file: File::from(fd),
-            hold,
+            release_guard,
         }))
     }
 
-    async fn read<R: AsyncRead + Unpin>(
+    async fn read_loop<R: AsyncRead + Unpin>(
         self: &Arc<Self>,
         receiver: &mut FrameReceiver<R>,
     ) -> io::Result<()> {
         while let Some(bytes) = receiver.header().await? {
-            self.heard();
+            self.record_activity();
             let header = Header::decode(&bytes).map_err(io::Error::other)?;
-            let passed = self.passed(&header)?;
-            match self.usage(&header, receiver.buffers())? {
-                Use::Nothing => receiver.skip(&header).await?,
-                Use::Part(mut buffer) => {
+            let received_file = self.take_received_file(&header)?;
+            match self.payload_action(&header, receiver.buffers())? {
+                PayloadAction::Discard => receiver.skip(&header).await?,
+                PayloadAction::Part(mut buffer) => {
                     let length = header.payload_length as usize;
-                    let sum = receiver
-                        .receive(&mut buffer, length, || self.heard())
+                    let crc32c = receiver
+                        .receive(&mut buffer, length, || self.record_activity())
                         .await?;
-                    self.part(&header, buffer, sum == header.payload_crc32c);
+                    self.on_part(&header, buffer, crc32c == header.payload_crc32c);
                 }
-                Use::Whole => {
-                    let payload = receiver.payload(&header, || self.heard()).await?;
+                PayloadAction::Whole => {
+                    let payload = receiver.payload(&header, || self.record_activity()).await?;
                     if payload.crc32c != header.payload_crc32c {
                         return Err(io::Error::other("its answer is damaged"));
                     }
-                    self.whole(header, payload.bytes, passed);
+                    self.on_final_frame(header, payload.bytes, received_file);
                 }
             }
         }
         Ok(())
     }
 
-    fn usage(&self, header: &Header, buffers: &BufferPool) -> io::Result<Use> {
-        let strange = header.flags.unsupported() != Flags::NONE;
-        if strange || !header.is_response() {
+    fn payload_action(&self, header: &Header, buffers: &BufferPool) -> io::Result<PayloadAction> {
+        let has_unknown_flags = header.flags.unsupported() != Flags::NONE;
+        if has_unknown_flags || !header.is_response() {
             return Err(io::Error::other("it sent what is no answer"));
         }
-        let mut waiting = self.waiting.lock();
-        let Some(entry) = waiting.entries.get_mut(&header.request_id) else {
+        let mut in_flight = self.in_flight.lock();
+        let Some(entry) = in_flight.entries.get_mut(&header.request_id) else {
             return match header.request_id {
-                // About the connection, not about a request.
+                // Request id 0 marks an error that applies to the whole connection.
                 0 => Err(io::Error::other(format!(
                     "it ends the connection: {:?}",
                     header.status
                 ))),
-                _ => Ok(Use::Nothing),
+                _ => Ok(PayloadAction::Discard),
             };
         };
-        let has_it = header.status == Status::Ok;
-        if has_it && header.operation != entry.operation {
+        let is_ok = header.status == Status::Ok;
+        if is_ok && header.operation != entry.operation {
             return Err(io::Error::other("it answers what was not asked"));
         }
-        match has_it && entry.operation == FrameOperation::Read {
-            true if entry.admits(header) => Ok(Use::Part(entry.buffer(header, buffers))),
+        match is_ok && entry.operation == FrameOperation::Read {
+            true if entry.accepts_part(header) => {
+                Ok(PayloadAction::Part(entry.receive_buffer(header, buffers)))
+            }
             true => Err(io::Error::other("it sent bytes that were not asked for")),
-            false => Ok(Use::Whole),
+            false => Ok(PayloadAction::Whole),
         }
     }
 
-    fn part(&self, header: &Header, buffer: Buffer, matches: bool) {
-        let mut waiting = self.waiting.lock();
-        let Some(entry) = waiting.entries.get_mut(&header.request_id) else {
+    fn on_part(&self, header: &Header, buffer: Buffer, checksum_matches: bool) {
+        let mut in_flight = self.in_flight.lock();
+        let Some(entry) = in_flight.entries.get_mut(&header.request_id) else {
             return;
         };
-        if let Some(part) = entry.take(header, buffer, matches)
+        if let Some(part) = entry.record_part(header, buffer, checksum_matches)
             && let Some(sink) = &entry.sink
         {
             sink(part);
@@ -551,37 +578,38 @@ impl Shared {
         if header.flags.has(Flags::MORE) {
             return;
         }
-        if let Some(entry) = waiting.entries.remove(&header.request_id) {
+        if let Some(entry) = in_flight.entries.remove(&header.request_id) {
             entry.deliver(*header, Bytes::new(), None);
         }
     }
 
-    fn whole(&self, header: Header, payload: Bytes, passed: Option<Passed>) {
-        let entry = self.waiting.lock().entries.remove(&header.request_id);
+    fn on_final_frame(&self, header: Header, payload: Bytes, received_file: Option<ReceivedFile>) {
+        let entry = self.in_flight.lock().entries.remove(&header.request_id);
         if let Some(entry) = entry {
-            entry.deliver(header, payload, passed);
+            entry.deliver(header, payload, received_file);
         }
     }
 }
 
-impl Entry {
-    fn deliver(mut self, header: Header, payload: Bytes, passed: Option<Passed>) {
-        if let Some((start, buffer)) = self.run.take().filter(|_| !self.damaged) {
-            self.part(start, buffer);
+impl InFlightRequest {
+    fn deliver(mut self, header: Header, payload: Bytes, received_file: Option<ReceivedFile>) {
+        if let Some((start, buffer)) = self.partial.take().filter(|_| !self.corrupt) {
+            self.push_part(start, buffer);
         }
-        // Nobody may be waiting any more.
-        let _ = self.answer.send(Answer {
+        // The caller may have stopped waiting.
+        let _ = self.response_tx.send(FrameResponse {
             header,
             parts: self.parts,
-            handed_over: self.handed_over,
+            streamed_bytes: self.streamed_bytes,
             payload,
-            damaged: self.damaged,
-            passed,
+            corrupt: self.corrupt,
+            received_file,
         });
     }
 }
 
-/// Who we are, to the node that is meant.
+/// Builds the handshake message, which names the expected cluster and node and carries the access
+/// token.
 fn hello(node: NodeId, cluster: ClusterIdentity, token: Vec<u8>) -> Hello {
     Hello {
         cluster: cluster.cluster,
@@ -592,22 +620,22 @@ fn hello(node: NodeId, cluster: ClusterIdentity, token: Vec<u8>) -> Hello {
     }
 }
 
-/// Says who we are, and hears who answers and what it knows.
-async fn greet<R: AsyncRead + Unpin>(
+/// Sends `hello`, validates the node's response, and returns the node's feature bits.
+async fn exchange_hello<R: AsyncRead + Unpin>(
     sender: &FrameSender,
     receiver: &mut FrameReceiver<R>,
     hello: Hello,
-) -> Result<u32, NoConnection> {
-    let unreachable = |why: &str| NoConnection::Unreachable(why.to_owned());
+) -> Result<u32, ConnectError> {
+    let unreachable = |reason: &str| ConnectError::Unreachable(reason.to_owned());
     let payload = hello.encode();
     let header = Header::request(FrameOperation::Hello, 0).with_payload(&payload);
     let sent = sender.send(&header, [Bytes::from(payload)], Vec::new());
-    sent.map_err(|broken| NoConnection::Unreachable(broken.to_string()))?;
+    sent.map_err(|broken| ConnectError::Unreachable(broken.to_string()))?;
     let header = receiver.header().await?;
     let header = header.ok_or_else(|| unreachable("it closed the connection"))?;
-    // What cannot be read is another version, or nobody of ours.
-    let header =
-        Header::decode(&header).map_err(|error| NoConnection::OtherVersion(error.to_string()))?;
+    // An undecodable header means another protocol version, or a peer that is not a block node.
+    let header = Header::decode(&header)
+        .map_err(|error| ConnectError::IncompatibleVersion(error.to_string()))?;
     if header.status == Status::Ok && header.operation != FrameOperation::Hello {
         return Err(unreachable("it answers what was not asked"));
     }
@@ -615,19 +643,23 @@ async fn greet<R: AsyncRead + Unpin>(
     match header.status {
         Status::Ok => {}
         Status::UnknownVersion | Status::UnknownOperation | Status::Unsupported => {
-            return Err(NoConnection::OtherVersion(format!("{:?}", header.status)));
+            return Err(ConnectError::IncompatibleVersion(format!(
+                "{:?}",
+                header.status
+            )));
         }
-        other => return Err(NoConnection::Unreachable(format!("it says {other:?}"))),
+        other => return Err(ConnectError::Unreachable(format!("it says {other:?}"))),
     }
-    let theirs = Hello::decode(&payload);
-    let theirs = theirs.map_err(|error| NoConnection::OtherVersion(error.to_string()))?;
-    if Versions::SUPPORTED.negotiate(theirs.versions).is_none() {
-        let versions = theirs.versions;
-        return Err(NoConnection::OtherVersion(format!("{versions:?}")));
+    let peer_hello = Hello::decode(&payload);
+    let peer_hello =
+        peer_hello.map_err(|error| ConnectError::IncompatibleVersion(error.to_string()))?;
+    if Versions::SUPPORTED.negotiate(peer_hello.versions).is_none() {
+        let versions = peer_hello.versions;
+        return Err(ConnectError::IncompatibleVersion(format!("{versions:?}")));
     }
     let unknown = NodeId::default();
-    if theirs.node != unknown && hello.node != unknown && theirs.node != hello.node {
+    if peer_hello.node != unknown && hello.node != unknown && peer_hello.node != hello.node {
         return Err(unreachable("another node answers there"));
     }
-    Ok(theirs.features)
+    Ok(peer_hello.features)
 }

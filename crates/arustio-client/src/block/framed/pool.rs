@@ -1,10 +1,12 @@
-//! The connections to one node, and when not to try.
+//! The connection pool for one block node, with reconnect backoff.
 //!
-//! A connection carries many requests, so a few are enough; another one is opened when
-//! all that there are have work. Requests of one lane share one, so that their answers come
-//! in the order in which they are used. A node that cannot be reached, or that speaks another
-//! version, is not tried again for a pause that doubles with each failure. One caller
-//! at a time connects; the others use what there is, or wait for the first.
+//! Connections are multiplexed, so a few are enough. A new one is opened when all existing ones are
+//! busy. Requests with the same lane share a connection, so that their responses arrive in the
+//! order in which they are consumed.
+//!
+//! A node that is unreachable, or that uses an incompatible protocol version, is not retried until
+//! a backoff expires, which doubles with each failure. Only one caller connects at a time. The
+//! others use an existing connection, or wait if there is none.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,23 +17,24 @@ use arustio_types::{Backoff, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::connection::{Connection, NoConnection, Place};
+use super::connection::{ConnectError, Connection, NodeEndpoint};
 use crate::metadata::ClusterIdentity;
 
-/// Why a connection that took too long was not made.
-const SILENT: &str = "it does not answer";
-/// Connections to one node: one reads and sums on one processor.
-const MOST: usize = 4;
-/// Requests of one connection before another one is opened.
-const ENOUGH: usize = 2;
-const PAUSES: Backoff = Backoff {
+/// The error message for a connection attempt that timed out.
+const CONNECT_TIMEOUT_MESSAGE: &str = "it does not answer";
+/// The maximum number of connections to one node. Each connection receives and checksums data on
+/// one CPU core.
+const MAX_CONNECTIONS_PER_NODE: usize = 4;
+/// Another connection is opened once every connection has this many requests in flight.
+const TARGET_REQUESTS_PER_CONNECTION: usize = 2;
+const RECONNECT_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(500),
     max: Duration::from_secs(60),
 };
 
 #[derive(Debug)]
 pub(super) struct Pool {
-    place: Place,
+    place: NodeEndpoint,
     cluster: ClusterIdentity,
     buffers: BufferPool,
     token_file: Option<PathBuf>,
@@ -41,42 +44,41 @@ pub(super) struct Pool {
 
 #[derive(Debug, Default)]
 struct State {
-    open: Vec<Open>,
+    open: Vec<PooledConnection>,
     failures: u32,
-    /// Until when not to try, and why.
-    pause: Option<(Instant, String)>,
+    /// The end of the reconnect backoff, and the error that caused it.
+    backoff: Option<(Instant, String)>,
 }
 
-/// A connection, and the lane of those that are answered on it one after the other. No two
-/// have the same.
+/// An open connection and the lane that it serves. Each connection in a pool has a different lane.
 #[derive(Debug)]
-struct Open {
+struct PooledConnection {
     lane: u32,
     connection: Arc<Connection>,
 }
 
-/// Which of the connections serves a lane.
-fn lane_of(lane: u32) -> u32 {
-    lane % MOST as u32
+/// Maps a request's lane to the lane of the pooled connection that serves it.
+fn connection_slot(lane: u32) -> u32 {
+    lane % MAX_CONNECTIONS_PER_NODE as u32
 }
 
-/// What the state says at a moment.
+/// The pool's decision on how to serve a request.
 enum Choice {
     Use(Arc<Connection>),
-    /// This one if nobody can open another.
+    /// Open a new connection. If that is not possible, fall back to this existing one.
     Open(Option<Arc<Connection>>),
-    Pause(String),
+    Backoff(String),
 }
 
 impl Pool {
     pub(super) fn new(
-        place: Place,
+        endpoint: NodeEndpoint,
         cluster: ClusterIdentity,
         buffers: BufferPool,
         token_file: Option<PathBuf>,
     ) -> Self {
         Self {
-            place,
+            place: endpoint,
             cluster,
             buffers,
             token_file,
@@ -85,30 +87,32 @@ impl Pool {
         }
     }
 
-    /// A connection, or why there is none. Safe to drop.
+    /// Returns a connection for `lane`, opening one if needed, or the reason why none is available.
+    /// Cancel safe.
     pub(super) async fn connection(
         &self,
         node: NodeId,
         lane: Option<u32>,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<Arc<Connection>, String> {
-        let _turn = match self.choose(lane) {
+        let _connect_guard = match self.choose(lane) {
             Choice::Use(connection) => return Ok(connection),
-            Choice::Pause(why) => return Err(why),
-            Choice::Open(Some(other)) => match self.connecting.try_lock() {
-                Ok(turn) => turn,
-                Err(_) => return Ok(other),
+            Choice::Backoff(reason) => return Err(reason),
+            Choice::Open(Some(fallback)) => match self.connecting.try_lock() {
+                Ok(guard) => guard,
+                Err(_) => return Ok(fallback),
             },
             Choice::Open(None) => {
-                let turn = tokio::time::timeout_at(until, self.connecting.lock()).await;
-                turn.map_err(|_| SILENT.to_owned())?
+                let guard = tokio::time::timeout_at(deadline, self.connecting.lock()).await;
+                guard.map_err(|_| CONNECT_TIMEOUT_MESSAGE.to_owned())?
             }
         };
-        // Somebody may have connected, or failed to, meanwhile.
+        // Check again: another caller may have connected or failed while this one waited for the
+        // lock.
         match self.choose(lane) {
             Choice::Use(connection) => Ok(connection),
-            Choice::Pause(why) => Err(why),
-            Choice::Open(other) => self.open(node, lane, until, other).await,
+            Choice::Backoff(reason) => Err(reason),
+            Choice::Open(fallback) => self.open(node, lane, deadline, fallback).await,
         }
     }
 
@@ -116,20 +120,29 @@ impl Pool {
         let mut state = self.state.lock();
         state.open.retain(|open| open.connection.is_open());
         let now = Instant::now();
-        let pause = state.pause.as_ref().filter(|(pause, _)| now < *pause);
+        let backoff = state.backoff.as_ref().filter(|(backoff, _)| now < *backoff);
         let open = &state.open;
-        let own = lane.map(lane_of);
-        if let Some(own) = open.iter().find(|open| Some(open.lane) == own) {
-            return Choice::Use(Arc::clone(&own.connection));
+        let own_lane = lane.map(connection_slot);
+        if let Some(pooled) = open.iter().find(|open| Some(open.lane) == own_lane) {
+            return Choice::Use(Arc::clone(&pooled.connection));
         }
-        let least = open.iter().min_by_key(|open| open.connection.load());
-        let least = least.map(|open| Arc::clone(&open.connection));
-        match least {
-            Some(least) if open.len() >= MOST || pause.is_some() => Choice::Use(least),
-            Some(least) if lane.is_none() && least.load() < ENOUGH => Choice::Use(least),
-            Some(least) => Choice::Open(Some(least)),
-            None => match pause {
-                Some((_, why)) => Choice::Pause(why.clone()),
+        let least_loaded = open
+            .iter()
+            .min_by_key(|open| open.connection.in_flight_count());
+        let least_loaded = least_loaded.map(|open| Arc::clone(&open.connection));
+        match least_loaded {
+            Some(least_loaded) if open.len() >= MAX_CONNECTIONS_PER_NODE || backoff.is_some() => {
+                Choice::Use(least_loaded)
+            }
+            Some(least_loaded)
+                if lane.is_none()
+                    && least_loaded.in_flight_count() < TARGET_REQUESTS_PER_CONNECTION =>
+            {
+                Choice::Use(least_loaded)
+            }
+            Some(least_loaded) => Choice::Open(Some(least_loaded)),
+            None => match backoff {
+                Some((_, reason)) => Choice::Backoff(reason.clone()),
                 None => Choice::Open(None),
             },
         }
@@ -139,8 +152,8 @@ impl Pool {
         &self,
         node: NodeId,
         lane: Option<u32>,
-        until: Instant,
-        other: Option<Arc<Connection>>,
+        deadline: Instant,
+        fallback: Option<Arc<Connection>>,
     ) -> Result<Arc<Connection>, String> {
         let opening = Connection::open(
             &self.place,
@@ -149,26 +162,26 @@ impl Pool {
             &self.buffers,
             self.token_file.as_deref(),
         );
-        let opened = tokio::time::timeout_at(until, opening).await;
-        let late = |_| NoConnection::Unreachable(SILENT.to_owned());
-        match opened.map_err(late).and_then(|opened| opened) {
+        let opened = tokio::time::timeout_at(deadline, opening).await;
+        let timed_out = |_| ConnectError::Unreachable(CONNECT_TIMEOUT_MESSAGE.to_owned());
+        match opened.map_err(timed_out).and_then(|opened| opened) {
             Ok(connection) => {
                 let connection = Arc::new(connection);
                 let mut state = self.state.lock();
                 state.failures = 0;
-                state.pause = None;
-                let lane = lane.map_or_else(|| state.free_lane(), lane_of);
-                state.open.push(Open {
+                state.backoff = None;
+                let lane = lane.map_or_else(|| state.free_lane(), connection_slot);
+                state.open.push(PooledConnection {
                     lane,
                     connection: Arc::clone(&connection),
                 });
                 Ok(connection)
             }
-            Err(why) => {
-                let place = &self.place;
-                tracing::debug!(%place, ?why, "a block node cannot be reached");
-                let why = self.state.lock().failed(why, Instant::now());
-                other.ok_or(why)
+            Err(reason) => {
+                let endpoint = &self.place;
+                tracing::debug!(%endpoint, ?reason, "a block node cannot be reached");
+                let reason = self.state.lock().record_failure(reason, Instant::now());
+                fallback.ok_or(reason)
             }
         }
     }
@@ -180,15 +193,15 @@ impl State {
         (0..).find(|lane| !taken(lane)).unwrap_or_default()
     }
 
-    /// Begins a pause, and says why.
-    fn failed(&mut self, why: NoConnection, now: Instant) -> String {
-        let (pause, why) = match why {
-            NoConnection::Unreachable(why) => (PAUSES.delay(self.failures), why),
-            // It changes when the node is replaced.
-            NoConnection::OtherVersion(why) => (PAUSES.max, why),
+    /// Records a failed connection attempt and starts the backoff. Returns the error message.
+    fn record_failure(&mut self, reason: ConnectError, now: Instant) -> String {
+        let (delay, reason) = match reason {
+            ConnectError::Unreachable(reason) => (RECONNECT_BACKOFF.delay(self.failures), reason),
+            // The version only changes when the node is replaced, so use the maximum backoff.
+            ConnectError::IncompatibleVersion(reason) => (RECONNECT_BACKOFF.max, reason),
         };
         self.failures = self.failures.saturating_add(1);
-        self.pause = Some((now + pause, why.clone()));
-        why
+        self.backoff = Some((now + delay, reason.clone()));
+        reason
     }
 }

@@ -1,4 +1,5 @@
-//! Nodes that misbehave, on real sockets: each test writes the other side by hand.
+//! Tests of the framed client against misbehaving nodes. Each test scripts the node's side of a
+//! real socket.
 
 use std::net::SocketAddr;
 
@@ -12,33 +13,33 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 
-/// Nothing here takes so long unless it never ends.
-const PATIENT: Duration = Duration::from_secs(60);
+/// A timeout that only a hung test reaches.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const NODE: u64 = 7;
 
-/// What a test needs that writes the node's side by hand.
-pub(crate) trait ByHand {
-    /// The next request; its payload is read past.
-    async fn asked(&mut self) -> Header;
+/// Helpers for tests that script the node's side of a connection.
+pub(crate) trait FakeNodeReceiver {
+    /// Returns the header of the next request and discards its payload.
+    async fn next_request(&mut self) -> Header;
 
-    /// Whether the client closed the connection.
-    async fn is_left(&mut self) -> bool;
+    /// Waits for the next frame, and returns `true` if the client closed the connection instead.
+    async fn is_closed(&mut self) -> bool;
 }
 
-impl<R: AsyncRead + Unpin> ByHand for FrameReceiver<R> {
-    async fn asked(&mut self) -> Header {
+impl<R: AsyncRead + Unpin> FakeNodeReceiver for FrameReceiver<R> {
+    async fn next_request(&mut self) -> Header {
         let bytes = self.header().await.unwrap().unwrap();
         let header = Header::decode(&bytes).unwrap();
         self.skip(&header).await.unwrap();
         header
     }
 
-    async fn is_left(&mut self) -> bool {
+    async fn is_closed(&mut self) -> bool {
         !matches!(self.header().await, Ok(Some(_)))
     }
 }
 
-/// The node's side of a connection.
+/// The fake node's end of a connection.
 struct Peer {
     receiver: FrameReceiver<OwnedReadHalf>,
     write: OwnedWriteHalf,
@@ -53,10 +54,10 @@ impl Peer {
         }
     }
 
-    /// The next connection, greeted.
+    /// Accepts the next connection and completes the handshake.
     async fn accept(listener: &TcpListener) -> Self {
         let mut peer = Self::new(listener.accept().await.unwrap().0);
-        peer.greet(Hello {
+        peer.handshake(Hello {
             node: NodeId::new(NODE),
             ..Hello::default()
         })
@@ -64,27 +65,28 @@ impl Peer {
         peer
     }
 
-    async fn greet(&mut self, hello: Hello) {
-        let asked = self.receiver.asked().await;
-        assert_eq!(asked.operation, FrameOperation::Hello);
-        let header = Header::response(FrameOperation::Hello, asked.request_id, Status::Ok);
-        self.say(header, &hello.encode()).await;
+    async fn handshake(&mut self, hello: Hello) {
+        let request = self.receiver.next_request().await;
+        assert_eq!(request.operation, FrameOperation::Hello);
+        let header = Header::response(FrameOperation::Hello, request.request_id, Status::Ok);
+        self.send_frame(header, &hello.encode()).await;
     }
 
-    async fn say(&mut self, header: Header, payload: &[u8]) {
+    async fn send_frame(&mut self, header: Header, payload: &[u8]) {
         let header = header.with_payload(payload).encode();
         self.write.write_all(&header).await.unwrap();
         self.write.write_all(payload).await.unwrap();
     }
 
-    /// Bytes from an offset on.
-    async fn part(&mut self, asked: &Header, offset: u64, payload: &[u8], more: bool) {
-        let mut header = Header::response(FrameOperation::Read, asked.request_id, Status::Ok);
+    /// Sends `payload` as the block data at `offset`, in response to `request`. `more` means that
+    /// further frames follow.
+    async fn send_part(&mut self, request: &Header, offset: u64, payload: &[u8], more: bool) {
+        let mut header = Header::response(FrameOperation::Read, request.request_id, Status::Ok);
         header.offset = offset;
         if more {
             header.flags = header.flags.with(Flags::MORE);
         }
-        self.say(header, payload).await;
+        self.send_frame(header, payload).await;
     }
 }
 
@@ -94,7 +96,7 @@ async fn listen() -> (TcpListener, NodeInfo) {
     (listener, node)
 }
 
-/// Nobody answers gRPC for it.
+/// Describes a node that only listens at `frames`. Nothing listens at its gRPC address.
 fn node(frames: SocketAddr) -> NodeInfo {
     NodeInfo {
         id: NodeId::new(NODE),
@@ -125,79 +127,89 @@ fn read(range: std::ops::Range<u64>) -> BlockRead {
     }
 }
 
-fn shown(parts: &[BlockPart]) -> Vec<(u64, &[u8])> {
+fn offsets_and_bytes(parts: &[BlockPart]) -> Vec<(u64, &[u8])> {
     parts.iter().map(|p| (p.offset, &p.bytes[..])).collect()
 }
 
 #[tokio::test]
-async fn answers_are_matched_by_their_ids_in_any_order() {
+async fn responses_are_matched_by_request_id_in_any_order() {
     let (listener, node) = listen().await;
     let client = client();
-    let served = async {
+    let server_side = async {
         let mut peer = Peer::accept(&listener).await;
-        let (first, second) = (peer.receiver.asked().await, peer.receiver.asked().await);
-        peer.part(&second, second.offset, b"second", false).await;
-        peer.part(&first, first.offset, b"fir", true).await;
-        peer.part(&first, first.offset + 4, b"st", false).await;
-        // What is not there is an answer, too.
-        let third = peer.receiver.asked().await;
+        let (first, second) = (
+            peer.receiver.next_request().await,
+            peer.receiver.next_request().await,
+        );
+        peer.send_part(&second, second.offset, b"second", false)
+            .await;
+        peer.send_part(&first, first.offset, b"fir", true).await;
+        peer.send_part(&first, first.offset + 4, b"st", false).await;
+        // A cache miss is a valid response, too.
+        let third = peer.receiver.next_request().await;
         let miss = Header::response(FrameOperation::Read, third.request_id, Status::Miss);
-        peer.say(miss, b"").await;
+        peer.send_frame(miss, b"").await;
         peer
     };
-    let asked = async {
-        let connected = client.pool(Place::Tcp(node.data.frames.clone().unwrap()));
-        // Both on one connection.
+    let client_side = async {
+        let connected = client.pool(NodeEndpoint::Tcp(node.data.frames.clone().unwrap()));
+        // Connect first, so that both reads share one connection.
         connected
-            .connection(node.id, None, Instant::now() + PATIENT)
+            .connection(node.id, None, Instant::now() + TEST_TIMEOUT)
             .await
             .unwrap();
         let (one, two) = tokio::join!(
-            client.read(&node, read(10..16), PATIENT),
-            client.read(&node, read(20..26), PATIENT),
+            client.read(&node, read(10..16), TEST_TIMEOUT),
+            client.read(&node, read(20..26), TEST_TIMEOUT),
         );
-        assert_eq!(shown(&one.unwrap()), [(10, &b"fir"[..]), (14, b"st")]);
-        assert_eq!(shown(&two.unwrap()), [(20, &b"second"[..])]);
-        let three = client.read(&node, read(30..36), PATIENT).await.unwrap();
+        assert_eq!(
+            offsets_and_bytes(&one.unwrap()),
+            [(10, &b"fir"[..]), (14, b"st")]
+        );
+        assert_eq!(offsets_and_bytes(&two.unwrap()), [(20, &b"second"[..])]);
+        let three = client
+            .read(&node, read(30..36), TEST_TIMEOUT)
+            .await
+            .unwrap();
         assert!(three.is_empty());
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
 async fn r4_bytes_that_do_not_match_their_checksum_are_never_returned() {
     let (listener, node) = listen().await;
     let client = client();
-    let served = async {
+    let server_side = async {
         let mut peer = Peer::accept(&listener).await;
-        let asked = peer.receiver.asked().await;
-        let mut header = Header::response(FrameOperation::Read, asked.request_id, Status::Ok);
+        let request = peer.receiver.next_request().await;
+        let mut header = Header::response(FrameOperation::Read, request.request_id, Status::Ok);
         header.flags = header.flags.with(Flags::MORE);
         let mut header = header.with_payload(b"good");
         header.payload_crc32c ^= 1;
         peer.write.write_all(&header.encode()).await.unwrap();
         peer.write.write_all(b"good").await.unwrap();
-        peer.part(&asked, 4, b"more", false).await;
-        // The connection is as good as before.
-        let asked = peer.receiver.asked().await;
-        peer.part(&asked, 0, b"fine", false).await;
+        peer.send_part(&request, 4, b"more", false).await;
+        // The connection is still usable.
+        let request = peer.receiver.next_request().await;
+        peer.send_part(&request, 0, b"fine", false).await;
         peer
     };
-    let asked = async {
-        let damaged = client.read(&node, read(0..8), PATIENT).await;
+    let client_side = async {
+        let corrupt = client.read(&node, read(0..8), TEST_TIMEOUT).await;
         assert!(
-            matches!(damaged, Err(NodeError::Corrupt { .. })),
+            matches!(corrupt, Err(NodeError::Corrupt { .. })),
             "wrong answer"
         );
-        let fine = client.read(&node, read(0..4), PATIENT).await.unwrap();
-        assert_eq!(shown(&fine), [(0, &b"fine"[..])]);
+        let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
+        assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn r4_parts_that_were_not_asked_for_end_the_connection() {
-    // Before, beyond, twice, and nothing at all.
+async fn r4_unrequested_parts_close_the_connection() {
+    // Parts that are before the range, beyond it, overlapping, and empty.
     for parts in [
         [(9, 1), (12, 1)],
         [(19, 2), (0, 0)],
@@ -206,14 +218,14 @@ async fn r4_parts_that_were_not_asked_for_end_the_connection() {
     ] {
         let (listener, node) = listen().await;
         let client = client();
-        let served = async {
-            // Asked again on another connection, which behaves the same.
+        let server_side = async {
+            // The client retries on a new connection, which misbehaves in the same way.
             for _ in 0..2 {
                 let mut peer = Peer::accept(&listener).await;
-                let asked = peer.receiver.asked().await;
+                let request = peer.receiver.next_request().await;
                 for (offset, length) in parts {
                     let header =
-                        Header::response(FrameOperation::Read, asked.request_id, Status::Ok);
+                        Header::response(FrameOperation::Read, request.request_id, Status::Ok);
                     let flags = header.flags.with(Flags::MORE);
                     let header = Header {
                         offset,
@@ -221,92 +233,92 @@ async fn r4_parts_that_were_not_asked_for_end_the_connection() {
                         ..header
                     };
                     let payload = vec![1; length];
-                    // The client may have left already.
+                    // The client may have closed the connection already.
                     let bytes = header.with_payload(&payload).encode();
                     let _ = peer.write.write_all(&bytes).await;
                     let _ = peer.write.write_all(&payload).await;
                 }
-                assert!(peer.receiver.is_left().await);
+                assert!(peer.receiver.is_closed().await);
             }
         };
-        let asked = async {
-            let refused = client.read(&node, read(10..20), PATIENT).await;
+        let client_side = async {
+            let error = client.read(&node, read(10..20), TEST_TIMEOUT).await;
             assert!(
-                matches!(refused, Err(NodeError::Unreachable { .. })),
+                matches!(error, Err(NodeError::Unreachable { .. })),
                 "wrong answer"
             );
         };
-        tokio::join!(served, asked);
+        tokio::join!(server_side, client_side);
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_nobody_waits_for_any_more_is_read_past() {
+async fn response_to_a_canceled_request_is_discarded() {
     let (listener, node) = listen().await;
     let client = client();
-    let (told, heard) = tokio::sync::oneshot::channel();
-    let served = async {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let server_side = async {
         let mut peer = Peer::accept(&listener).await;
-        let late = peer.receiver.asked().await;
-        told.send(()).unwrap();
-        // It is told that nobody waits, which comes too late.
-        let cancel = peer.receiver.asked().await;
+        let late = peer.receiver.next_request().await;
+        sender.send(()).unwrap();
+        // The cancel arrives too late: the node responds anyway.
+        let cancel = peer.receiver.next_request().await;
         assert_eq!(cancel.operation, FrameOperation::Cancel);
         let large = vec![7; 1 << 20];
-        peer.part(&late, 0, &large, true).await;
-        peer.part(&late, 1 << 20, b"end", false).await;
-        let asked = peer.receiver.asked().await;
-        peer.part(&asked, 0, b"fine", false).await;
+        peer.send_part(&late, 0, &large, true).await;
+        peer.send_part(&late, 1 << 20, b"end", false).await;
+        let request = peer.receiver.next_request().await;
+        peer.send_part(&request, 0, b"fine", false).await;
         peer
     };
-    let asked = async {
-        given_up(client.read(&node, read(0..2 << 20), PATIENT), heard).await;
-        let fine = client.read(&node, read(0..4), PATIENT).await.unwrap();
-        assert_eq!(shown(&fine), [(0, &b"fine"[..])]);
+    let client_side = async {
+        cancel_once_received(client.read(&node, read(0..2 << 20), TEST_TIMEOUT), receiver).await;
+        let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
+        assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn a_connection_that_is_gone_is_replaced_once() {
+async fn request_is_retried_once_on_a_new_connection() {
     let (listener, node) = listen().await;
     let client = client();
-    let served = async {
+    let server_side = async {
         let mut peer = Peer::accept(&listener).await;
-        peer.receiver.asked().await;
+        peer.receiver.next_request().await;
         drop(peer);
         let mut peer = Peer::accept(&listener).await;
-        let asked = peer.receiver.asked().await;
-        peer.part(&asked, 0, b"fine", false).await;
+        let request = peer.receiver.next_request().await;
+        peer.send_part(&request, 0, b"fine", false).await;
         peer
     };
-    let asked = async {
-        let fine = client.read(&node, read(0..4), PATIENT).await.unwrap();
-        assert_eq!(shown(&fine), [(0, &b"fine"[..])]);
+    let client_side = async {
+        let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
+        assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn a_node_that_says_nothing_costs_the_deadline_and_its_connection() {
+async fn unresponsive_node_times_out_and_its_connection_is_closed() {
     let (listener, node) = listen().await;
     let client = client();
-    let served = async {
+    let server_side = async {
         let mut silent = Peer::accept(&listener).await;
-        silent.receiver.asked().await;
-        let cancel = silent.receiver.asked().await;
+        silent.receiver.next_request().await;
+        let cancel = silent.receiver.next_request().await;
         assert_eq!(cancel.operation, FrameOperation::Cancel);
-        let left = silent.receiver.is_left().await;
+        let closed = silent.receiver.is_closed().await;
         let mut peer = Peer::accept(&listener).await;
-        let asked = peer.receiver.asked().await;
-        peer.part(&asked, 0, b"fine", false).await;
-        (left, peer)
+        let request = peer.receiver.next_request().await;
+        peer.send_part(&request, 0, b"fine", false).await;
+        (closed, peer)
     };
-    let asked = async {
+    let client_side = async {
         let short = Duration::from_millis(200);
-        // So that what the node said last, its greeting, is older than the question.
-        let pool = client.pool(Place::Tcp(node.data.frames.clone().unwrap()));
-        pool.connection(node.id, None, Instant::now() + PATIENT)
+        // Connect first, so that the last data received (the handshake) is older than the request.
+        let pool = client.pool(NodeEndpoint::Tcp(node.data.frames.clone().unwrap()));
+        pool.connection(node.id, None, Instant::now() + TEST_TIMEOUT)
             .await
             .unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -315,15 +327,15 @@ async fn a_node_that_says_nothing_costs_the_deadline_and_its_connection() {
             matches!(late, Err(NodeError::Timeout { .. })),
             "wrong answer"
         );
-        let fine = client.read(&node, read(0..4), PATIENT).await.unwrap();
-        assert_eq!(shown(&fine), [(0, &b"fine"[..])]);
+        let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
+        assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
     };
-    let ((left, _), ()) = tokio::join!(served, asked);
-    assert!(left);
+    let ((closed, _), ()) = tokio::join!(server_side, client_side);
+    assert!(closed);
 }
 
 #[tokio::test]
-async fn refusals_say_why() {
+async fn rejections_include_the_reason() {
     let (listener, node) = listen().await;
     let client = client();
     let busy = Header {
@@ -338,34 +350,37 @@ async fn refusals_say_why() {
         (failed, "no such block", "InvalidArgument: no such block"),
         (unsupported, "not yet", "not yet"),
     ];
-    let served = async {
+    let server_side = async {
         let mut peer = Peer::accept(&listener).await;
-        for (header, words, _) in cases {
-            let request = peer.receiver.asked().await.request_id;
-            peer.say(
+        for (header, message, _) in cases {
+            let request = peer.receiver.next_request().await.request_id;
+            peer.send_frame(
                 Header {
                     request_id: request,
                     ..header
                 },
-                words.as_bytes(),
+                message.as_bytes(),
             )
             .await;
         }
         peer
     };
-    let asked = async {
-        for (_, _, why) in cases {
-            let refused = client.read(&node, read(0..4), PATIENT).await.unwrap_err();
-            assert!(matches!(refused, NodeError::Refused { .. }));
-            assert!(refused.to_string().contains(why), "{refused}");
+    let client_side = async {
+        for (_, _, reason) in cases {
+            let error = client
+                .read(&node, read(0..4), TEST_TIMEOUT)
+                .await
+                .unwrap_err();
+            assert!(matches!(error, NodeError::Rejected { .. }));
+            assert!(error.to_string().contains(reason), "{error}");
         }
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn a_node_of_another_version_or_another_number_is_left_alone_for_a_while() {
-    let later = Hello {
+async fn wrong_protocol_version_or_node_id_starts_a_backoff() {
+    let newer_version = Hello {
         node: NodeId::new(NODE),
         versions: Versions {
             oldest: 2,
@@ -377,64 +392,70 @@ async fn a_node_of_another_version_or_another_number_is_left_alone_for_a_while()
         node: NodeId::new(NODE + 1),
         ..Hello::default()
     };
-    for hello in [later, other] {
+    for hello in [newer_version, other] {
         let (listener, node) = listen().await;
         let client = client();
-        let served = async {
+        let server_side = async {
             let mut peer = Peer::new(listener.accept().await.unwrap().0);
-            peer.greet(hello).await;
-            assert!(peer.receiver.is_left().await);
+            peer.handshake(hello).await;
+            assert!(peer.receiver.is_closed().await);
         };
-        let asked = async {
+        let client_side = async {
             for _ in 0..3 {
-                let error = client.read(&node, read(0..4), PATIENT).await.unwrap_err();
+                let error = client
+                    .read(&node, read(0..4), TEST_TIMEOUT)
+                    .await
+                    .unwrap_err();
                 assert!(matches!(error, NodeError::Unreachable { .. }), "{error}");
             }
         };
-        tokio::join!(served, asked);
-        // It was tried once.
+        tokio::join!(server_side, client_side);
+        // The client connected only once.
         let again = tokio::time::timeout(Duration::from_millis(50), listener.accept()).await;
         assert!(again.is_err());
     }
 }
 
-/// On a paused clock, which goes on as soon as nobody has anything to do.
+/// Runs on a paused clock, which advances whenever all tasks are idle.
 #[tokio::test(start_paused = true)]
-async fn a_node_that_does_not_answer_is_tried_again_after_pauses_that_grow() {
+async fn unresponsive_node_is_retried_with_exponential_backoff() {
     let (listener, node) = listen().await;
     let client = client();
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(60) {
-        let within = Duration::from_millis(100);
-        let error = client.read(&node, read(0..4), within).await.unwrap_err();
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(60) {
+        let timeout = Duration::from_millis(100);
+        let error = client.read(&node, read(0..4), timeout).await.unwrap_err();
         assert!(matches!(error, NodeError::Unreachable { .. }), "{error}");
-        tokio::time::sleep(within).await;
+        tokio::time::sleep(timeout).await;
     }
-    // It does not block: what came is counted.
+    // The listener is non-blocking, so this counts the connections in its accept queue.
     let listener = listener.into_std().unwrap();
-    let tries = std::iter::from_fn(|| listener.accept().ok()).count();
-    assert!((4..10).contains(&tries), "{tries} tries in a minute");
+    let attempts = std::iter::from_fn(|| listener.accept().ok()).count();
+    assert!((4..10).contains(&attempts), "{attempts} tries in a minute");
 }
 
 #[tokio::test]
-async fn nobody_who_speaks_something_else_is_believed() {
+async fn peer_with_another_protocol_is_treated_as_unreachable() {
     let (listener, node) = listen().await;
     let client = client();
-    let served = async {
+    let server_side = async {
         let (mut stream, _) = listener.accept().await.unwrap();
-        let nonsense = b"HTTP/1.1 400 Bad Request\r\n\r\n".repeat(8);
-        stream.write_all(&nonsense).await.unwrap();
+        let garbage = b"HTTP/1.1 400 Bad Request\r\n\r\n".repeat(8);
+        stream.write_all(&garbage).await.unwrap();
         stream
     };
-    let asked = async {
-        let error = client.read(&node, read(0..4), PATIENT).await.unwrap_err();
+    let client_side = async {
+        let error = client
+            .read(&node, read(0..4), TEST_TIMEOUT)
+            .await
+            .unwrap_err();
         assert!(matches!(error, NodeError::Unreachable { .. }), "{error}");
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
-fn want(range: std::ops::Range<u64>) -> BlockWant {
-    BlockWant {
+fn lease_request(range: std::ops::Range<u64>) -> ReadOrLeaseRequest {
+    ReadOrLeaseRequest {
         key: read(0..1).key,
         range,
         block_length: 4 << 20,
@@ -444,42 +465,47 @@ fn want(range: std::ops::Range<u64>) -> BlockWant {
 }
 
 #[tokio::test]
-async fn a_node_that_knows_no_leases_is_not_asked_for_any() {
+async fn lease_requests_are_not_sent_to_a_node_without_lease_support() {
     let (listener, node) = listen().await;
     let client = client();
-    let served = async {
+    let server_side = async {
         let mut peer = Peer::new(listener.accept().await.unwrap().0);
-        peer.greet(Hello {
+        peer.handshake(Hello {
             features: 0,
             ..Hello::default()
         })
         .await;
-        // What comes first is a plain read.
-        let asked = peer.receiver.asked().await;
+        // The first request that reaches the node is the plain read.
+        let request = peer.receiver.next_request().await;
         assert_eq!(
-            (asked.operation, asked.flags),
+            (request.operation, request.flags),
             (FrameOperation::Read, Flags::NONE)
         );
-        peer.part(&asked, 0, b"abcd", false).await;
+        peer.send_part(&request, 0, b"abcd", false).await;
         peer
     };
-    let asked = async {
-        let offer = client.want(&node, want(0..32 << 10), PATIENT).await;
-        assert_eq!(offer.unwrap(), BlockOffer::alone(Alone::Unsupported));
+    let client_side = async {
+        let response = client
+            .read_or_lease(&node, lease_request(0..32 << 10), TEST_TIMEOUT)
+            .await;
+        assert_eq!(
+            response.unwrap(),
+            ReadOrLeaseResponse::bypass(CacheBypassReason::Unsupported)
+        );
         assert!(
             !client
-                .lease(&node, 1, LeaseWord::Renew, PATIENT)
+                .update_lease(&node, 1, LeaseAction::Renew, TEST_TIMEOUT)
                 .await
                 .unwrap()
         );
-        let parts = client.read(&node, read(0..4), PATIENT).await.unwrap();
-        assert_eq!(shown(&parts), [(0, &b"abcd"[..])]);
+        let parts = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
+        assert_eq!(offsets_and_bytes(&parts), [(0, &b"abcd"[..])]);
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn parts_and_leases_come_in_one_answer_and_lies_about_leases_are_seen() {
+async fn response_carries_parts_and_leases_and_invalid_leases_are_rejected() {
     let (listener, node) = listen().await;
     let client = client();
     let grant = |offset, length| body::LeaseGrant {
@@ -487,83 +513,94 @@ async fn parts_and_leases_come_in_one_answer_and_lies_about_leases_are_seen() {
         offset,
         length,
     };
-    let served = async {
+    let server_side = async {
         let mut peer = Peer::accept(&listener).await;
         for grant in [grant(4, 6), grant(8, 3), grant(0, u64::MAX)] {
-            let asked = peer.receiver.asked().await;
-            assert_eq!((asked.flags, asked.millis), (Flags::WANT_FILL, 700));
-            peer.part(&asked, 0, b"abcd", true).await;
-            let mut yours =
-                Header::response(FrameOperation::Read, asked.request_id, Status::YouFill);
-            yours.millis = 3000;
-            peer.say(yours, &body::encode_grants(&[grant])).await;
+            let request = peer.receiver.next_request().await;
+            assert_eq!((request.flags, request.millis), (Flags::WANT_FILL, 700));
+            peer.send_part(&request, 0, b"abcd", true).await;
+            let mut lease_header =
+                Header::response(FrameOperation::Read, request.request_id, Status::YouFill);
+            lease_header.millis = 3000;
+            peer.send_frame(lease_header, &body::encode_grants(&[grant]))
+                .await;
         }
         peer
     };
-    let asked = async {
-        let offer = client.want(&node, want(0..10), PATIENT).await.unwrap();
-        assert_eq!(shown(&offer.parts), [(0, &b"abcd"[..])]);
+    let client_side = async {
+        let response = client
+            .read_or_lease(&node, lease_request(0..10), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(offsets_and_bytes(&response.parts), [(0, &b"abcd"[..])]);
         let lease = BlockLease {
-            lease: 9,
+            id: 9,
             range: 4..10,
-            lasts: Duration::from_secs(3),
+            ttl: Duration::from_secs(3),
         };
-        assert_eq!((offer.leases, offer.alone), (vec![lease], None));
+        assert_eq!((response.leases, response.bypass), (vec![lease], None));
         for _ in 0..2 {
-            let error = client.want(&node, want(0..10), PATIENT).await.unwrap_err();
-            assert!(matches!(error, NodeError::Refused { .. }), "{error}");
+            let error = client
+                .read_or_lease(&node, lease_request(0..10), TEST_TIMEOUT)
+                .await
+                .unwrap_err();
+            assert!(matches!(error, NodeError::Rejected { .. }), "{error}");
         }
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn r4_parts_of_a_want_that_do_not_match_are_never_returned() {
+async fn r4_corrupt_parts_of_a_lease_response_are_never_returned() {
     let (listener, node) = listen().await;
     let client = client();
-    let served = async {
+    let server_side = async {
         let mut peer = Peer::accept(&listener).await;
-        let asked = peer.receiver.asked().await;
-        let mut part = Header::response(FrameOperation::Read, asked.request_id, Status::Ok)
+        let request = peer.receiver.next_request().await;
+        let mut part = Header::response(FrameOperation::Read, request.request_id, Status::Ok)
             .with_payload(b"abcd");
         part.flags = part.flags.with(Flags::MORE);
         part.payload_crc32c ^= 1;
         peer.write.write_all(&part.encode()).await.unwrap();
         peer.write.write_all(b"abcd").await.unwrap();
-        peer.say(
-            Header::response(FrameOperation::Read, asked.request_id, Status::Busy),
+        peer.send_frame(
+            Header::response(FrameOperation::Read, request.request_id, Status::Busy),
             &[],
         )
         .await;
         peer
     };
-    let asked = async {
-        let error = client.want(&node, want(0..10), PATIENT).await.unwrap_err();
+    let client_side = async {
+        let error = client
+            .read_or_lease(&node, lease_request(0..10), TEST_TIMEOUT)
+            .await
+            .unwrap_err();
         assert!(matches!(error, NodeError::Corrupt { .. }), "{error}");
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn a_node_that_counts_from_the_first_block_on_is_not_believed_about_others() {
+async fn older_node_is_only_queried_for_extents_that_start_at_block_zero() {
     let (listener, node) = listen().await;
     let client = client();
-    let served = async {
+    let server_side = async {
         let mut peer = Peer::new(listener.accept().await.unwrap().0);
-        peer.greet(Hello {
+        peer.handshake(Hello {
             features: body::LEASES,
             ..Hello::default()
         })
         .await;
         let header = peer.receiver.header().await.unwrap().unwrap();
-        let asked = Header::decode(&header).unwrap();
-        assert_eq!(asked.operation, FrameOperation::Stat);
-        let payload = peer.receiver.payload(&asked, || {}).await.unwrap();
+        let request = Header::decode(&header).unwrap();
+        assert_eq!(request.operation, FrameOperation::Stat);
+        let payload = peer.receiver.payload(&request, || {}).await.unwrap();
         let extents = body::decode_extents(&payload.bytes).unwrap();
-        let asked_of: Vec<_> = extents.iter().map(|e| (e.first, e.blocks)).collect();
-        assert_eq!(asked_of, [(0, 3), (0, 0)]);
-        let counted = Header::response(FrameOperation::Stat, asked.request_id, Status::Ok);
-        peer.say(counted, &body::encode_counts(&[7, 0])).await;
+        let requested: Vec<_> = extents.iter().map(|e| (e.first, e.blocks)).collect();
+        assert_eq!(requested, [(0, 3), (0, 0)]);
+        let counted = Header::response(FrameOperation::Stat, request.request_id, Status::Ok);
+        peer.send_frame(counted, &body::encode_counts(&[7, 0]))
+            .await;
         peer
     };
     let key = read(0..1).key;
@@ -574,82 +611,97 @@ async fn a_node_that_counts_from_the_first_block_on_is_not_believed_about_others
         blocks,
     };
     let extents = [run(0, 3), run(5, 2)];
-    let (counts, _peer) = tokio::join!(client.cached(&node, &extents, None, PATIENT), served);
+    let (counts, _peer) = tokio::join!(
+        client.cached_bytes(&node, &extents, None, TEST_TIMEOUT),
+        server_side
+    );
     assert_eq!(counts.unwrap(), [7, 0]);
 }
 
-/// Asks, and gives up once the node has heard it.
-async fn given_up<T>(asking: impl Future<Output = T>, heard: tokio::sync::oneshot::Receiver<()>) {
+/// Polls `request_future` until `receiver` signals that the node has received the request, and then
+/// drops it.
+async fn cancel_once_received<T>(
+    request_future: impl Future<Output = T>,
+    receiver: tokio::sync::oneshot::Receiver<()>,
+) {
     tokio::select! {
-        _ = asking => panic!("it was answered"),
-        heard = heard => heard.unwrap(),
+        _ = request_future => panic!("it was answered"),
+        receiver = receiver => receiver.unwrap(),
     }
 }
 
 #[tokio::test]
-async fn a_node_is_told_what_nobody_waits_for_any_more() {
+async fn dropped_and_timed_out_reads_are_canceled_at_the_node() {
     let (listener, node) = listen().await;
     let client = client();
-    let (told_read, read_heard) = tokio::sync::oneshot::channel();
-    let (told_want, want_heard) = tokio::sync::oneshot::channel();
-    let served = async {
+    let (read_received_tx, read_received_rx) = tokio::sync::oneshot::channel();
+    let (lease_received_tx, lease_received_rx) = tokio::sync::oneshot::channel();
+    let server_side = async {
         let mut peer = Peer::accept(&listener).await;
-        for told in [told_read, told_want] {
-            let asked = peer.receiver.asked().await;
-            told.send(()).unwrap();
-            let cancel = peer.receiver.asked().await;
+        for sender in [read_received_tx, lease_received_tx] {
+            let request = peer.receiver.next_request().await;
+            sender.send(()).unwrap();
+            let cancel = peer.receiver.next_request().await;
             assert_eq!(cancel.operation, FrameOperation::Cancel);
-            assert_eq!(cancel.offset, asked.request_id);
-            // What was under way is read past, whether it is whole or not.
-            peer.part(&asked, 0, b"late", true).await;
+            assert_eq!(cancel.offset, request.request_id);
+            // The client discards data that was in flight, even if the response is incomplete.
+            peer.send_part(&request, 0, b"late", true).await;
         }
-        // One that is answered, or late, says so at most once.
-        let asked = peer.receiver.asked().await;
-        peer.part(&asked, 0, b"fine", false).await;
-        let late = peer.receiver.asked().await;
+        // A completed request sends no cancel, and one that times out sends at most one.
+        let request = peer.receiver.next_request().await;
+        peer.send_part(&request, 0, b"fine", false).await;
+        let late = peer.receiver.next_request().await;
         assert_eq!(late.operation, FrameOperation::Read);
-        let cancel = peer.receiver.asked().await;
+        let cancel = peer.receiver.next_request().await;
         assert_eq!(
             (cancel.operation, cancel.offset),
             (FrameOperation::Cancel, late.request_id)
         );
         peer
     };
-    let asked = async {
-        given_up(client.read(&node, read(0..8), PATIENT), read_heard).await;
-        given_up(client.want(&node, want(0..8), PATIENT), want_heard).await;
-        let fine = client.read(&node, read(0..4), PATIENT).await.unwrap();
-        assert_eq!(shown(&fine), [(0, &b"fine"[..])]);
+    let client_side = async {
+        cancel_once_received(
+            client.read(&node, read(0..8), TEST_TIMEOUT),
+            read_received_rx,
+        )
+        .await;
+        cancel_once_received(
+            client.read_or_lease(&node, lease_request(0..8), TEST_TIMEOUT),
+            lease_received_rx,
+        )
+        .await;
+        let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
+        assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
         let short = Duration::from_millis(20);
         let late = client.read(&node, read(0..4), short).await;
         assert!(matches!(late, Err(NodeError::Timeout { .. })));
     };
-    let (_peer, ()) = tokio::join!(served, asked);
+    let (_peer, ()) = tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn an_older_node_is_not_told_that_nobody_waits() {
+async fn cancel_is_not_sent_to_an_older_node() {
     let (listener, node) = listen().await;
     let client = client();
-    let (told, heard) = tokio::sync::oneshot::channel();
-    let served = async {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let server_side = async {
         let mut peer = Peer::new(listener.accept().await.unwrap().0);
-        peer.greet(Hello {
+        peer.handshake(Hello {
             features: body::LEASES | body::RUNS,
             ..Hello::default()
         })
         .await;
-        peer.receiver.asked().await;
-        told.send(()).unwrap();
-        let next = peer.receiver.asked().await;
+        peer.receiver.next_request().await;
+        sender.send(()).unwrap();
+        let next = peer.receiver.next_request().await;
         assert_eq!(next.operation, FrameOperation::Read);
-        peer.part(&next, 0, b"fine", false).await;
+        peer.send_part(&next, 0, b"fine", false).await;
         peer
     };
-    let asked = async {
-        given_up(client.read(&node, read(0..8), PATIENT), heard).await;
-        let fine = client.read(&node, read(0..4), PATIENT).await.unwrap();
-        assert_eq!(shown(&fine), [(0, &b"fine"[..])]);
+    let client_side = async {
+        cancel_once_received(client.read(&node, read(0..8), TEST_TIMEOUT), receiver).await;
+        let fine = client.read(&node, read(0..4), TEST_TIMEOUT).await.unwrap();
+        assert_eq!(offsets_and_bytes(&fine), [(0, &b"fine"[..])]);
     };
-    let (_peer, ()) = tokio::join!(served, asked);
+    let (_peer, ()) = tokio::join!(server_side, client_side);
 }

@@ -1,4 +1,5 @@
-//! A node on this host that passes what it should and what it should not, written by hand.
+//! Tests of short-circuit reads against a scripted fake node that shares valid and invalid
+//! descriptors.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -15,22 +16,22 @@ use tokio::net::UnixListener;
 use tokio::net::unix::OwnedReadHalf;
 
 use super::super::FramedBlocks;
-use super::super::framed::tests::ByHand as _;
+use super::super::framed::tests::FakeNodeReceiver as _;
 use super::*;
 use crate::metadata::ClusterIdentity;
 
-/// Nothing here takes so long unless it never ends.
-const PATIENT: Duration = Duration::from_secs(60);
+/// A timeout that only a hung test reaches.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const HOST: &str = "this start of this machine";
 const LENGTH: u64 = 100_000;
 
 struct Node {
-    _folder: TempDir,
+    _dir: TempDir,
     path: PathBuf,
     listener: UnixListener,
 }
 
-/// The node's side of a connection.
+/// The fake node's end of a connection.
 struct Peer {
     receiver: FrameReceiver<OwnedReadHalf>,
     sender: FrameSender,
@@ -38,17 +39,17 @@ struct Peer {
 
 impl Node {
     fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("s");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("s");
         let listener = UnixListener::bind(&path).unwrap();
         Self {
-            _folder: folder,
+            _dir: dir,
             path,
             listener,
         }
     }
 
-    /// Nobody answers for it but at its socket.
+    /// Describes this node, which is reachable only through its UNIX socket.
     fn info(&self) -> NodeInfo {
         NodeInfo {
             id: NodeId::new(1),
@@ -70,12 +71,12 @@ impl Node {
             receiver: FrameReceiver::new(read, BufferPool::default()),
             sender: FrameSender::new(WriteHalf::Unix(write)),
         };
-        let asked = peer.receiver.asked().await;
+        let request = peer.receiver.next_request().await;
         let payload = Hello::default().encode();
-        let answer = Header::response(FrameOperation::Hello, asked.request_id, Status::Ok)
+        let response = Header::response(FrameOperation::Hello, request.request_id, Status::Ok)
             .with_payload(&payload);
         peer.sender
-            .send(&answer, [payload.into()], Vec::new())
+            .send(&response, [payload.into()], Vec::new())
             .unwrap();
         peer
     }
@@ -107,7 +108,7 @@ fn bytes() -> Vec<u8> {
     (0..LENGTH).map(|at| (at % 251) as u8).collect()
 }
 
-/// A block behind a page that is none of it.
+/// Creates a disk file in which the block follows 4096 bytes of unrelated data.
 fn on_disk() -> File {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&[0xee; 4096]).unwrap();
@@ -127,13 +128,13 @@ fn sealed() -> File {
     in_memory(SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW)
 }
 
-/// What a node says with a descriptor.
-fn passed(asked: &Header, offset: u64) -> Header {
-    let answer = Header::response(FrameOperation::Pass, asked.request_id, Status::Ok);
+/// Builds the response header that accompanies a shared descriptor.
+fn pass_response(request: &Header, offset: u64) -> Header {
+    let response = Header::response(FrameOperation::Pass, request.request_id, Status::Ok);
     Header {
         offset,
         length: LENGTH,
-        ..answer.with_key(&asked.key().unwrap())
+        ..response.with_key(&request.key().unwrap())
     }
 }
 
@@ -164,136 +165,156 @@ fn read(index: u64, range: Range<u64>) -> BlockRead {
 }
 
 #[tokio::test]
-async fn a_block_is_asked_for_once_and_read_by_its_descriptor_from_then_on() {
+async fn descriptor_is_requested_once_and_reused_for_later_reads() {
     for (file, offset) in [(on_disk(), 4096), (sealed(), 0)] {
         let (node, client) = (Node::start(), client(8));
         let info = node.info();
-        let served = async {
+        let server_side = async {
             let mut peer = node.accept().await;
-            let asked = peer.receiver.asked().await;
+            let request = peer.receiver.next_request().await;
             assert_eq!(
-                (asked.operation, asked.key()),
+                (request.operation, request.key()),
                 (FrameOperation::Pass, Some(key(3)))
             );
-            peer.pass(passed(&asked, offset), &file);
+            peer.pass(pass_response(&request, offset), &file);
             peer
         };
-        let asked = async {
+        let client_side = async {
             let all = bytes();
             for range in [0..10, 5..LENGTH, 99_999..1 << 20, 50_000..50_001] {
-                let parts = client.read(&info, read(3, range.clone()), PATIENT).await;
+                let parts = client
+                    .read(&info, read(3, range.clone()), TEST_TIMEOUT)
+                    .await;
                 let parts = parts.unwrap();
                 let end = range.end.min(LENGTH) as usize;
                 assert_eq!(parts[0].offset, range.start);
                 assert!(parts[0].bytes[..] == all[range.start as usize..end]);
             }
-            let beyond = client.read(&info, read(3, LENGTH..1 << 20), PATIENT).await;
+            let beyond = client
+                .read(&info, read(3, LENGTH..1 << 20), TEST_TIMEOUT)
+                .await;
             assert!(beyond.unwrap().is_empty());
         };
-        tokio::join!(served, asked);
-        // It does not need its node any more.
+        tokio::join!(server_side, client_side);
+        // The block stays readable after its node is gone.
         drop(node);
-        let parts = client.read(&info, read(3, 0..LENGTH), PATIENT).await;
+        let parts = client.read(&info, read(3, 0..LENGTH), TEST_TIMEOUT).await;
         assert!(parts.unwrap()[0].bytes[..] == bytes());
     }
 }
 
 #[tokio::test]
-async fn what_is_dropped_is_given_back_once_nobody_reads_it() {
-    let room_for_one = LocalConfig {
+async fn evicted_block_is_released_when_its_last_reader_drops_it() {
+    let one_block_config = LocalConfig {
         bytes: ByteSize(LENGTH),
         ..LocalConfig::default()
     };
-    let (node, client) = (Node::start(), client_with(room_for_one));
+    let (node, client) = (Node::start(), client_with(one_block_config));
     let info = node.info();
-    let served = async {
+    let server_side = async {
         let mut peer = node.accept().await;
-        let first = peer.receiver.asked().await;
-        peer.pass(passed(&first, 0), &sealed());
-        let second = peer.receiver.asked().await;
-        peer.pass(passed(&second, 0), &sealed());
-        let release = peer.receiver.asked().await;
+        let first = peer.receiver.next_request().await;
+        peer.pass(pass_response(&first, 0), &sealed());
+        let second = peer.receiver.next_request().await;
+        peer.pass(pass_response(&second, 0), &sealed());
+        let release = peer.receiver.next_request().await;
         assert_eq!(release.operation, FrameOperation::Release);
         assert_eq!(release.offset, first.request_id);
-        let release = peer.receiver.asked().await;
+        let release = peer.receiver.next_request().await;
         assert_eq!(release.offset, second.request_id);
         peer
     };
-    let asked = async {
-        let held = client.read(&info, read(0, 0..10), PATIENT).await.unwrap();
-        client.read(&info, read(1, 0..10), PATIENT).await.unwrap();
-        assert_eq!(client.kept(), 1);
-        // The first has left the shelf, and is still read by somebody.
+    let client_side = async {
+        let held = client
+            .read(&info, read(0, 0..10), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        client
+            .read(&info, read(1, 0..10), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(client.cached_block_count(), 1);
+        // The first block has been evicted, but `held` still refers to it.
         tokio::task::yield_now().await;
         drop(held);
-        let gone = client.shared.shelf.lock().forget(|_| true);
-        drop(gone);
+        let evicted = client.shared.fd_cache.lock().remove_matching(|_| true);
+        drop(evicted);
     };
-    let (_peer, ()) = tokio::join!(served, asked);
+    let (_peer, ()) = tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn of_blocks_that_are_read_in_order_the_next_one_is_asked_for_before_its_turn() {
+async fn sequential_reads_prefetch_the_next_descriptor() {
     let (node, client) = (Node::start(), client(8));
     let info = node.info();
-    let served = async {
+    let server_side = async {
         let mut peer = node.accept().await;
         for index in 0..3 {
-            let asked = peer.receiver.asked().await;
-            assert_eq!(asked.index, index);
-            peer.pass(passed(&asked, 0), &sealed());
+            let request = peer.receiver.next_request().await;
+            assert_eq!(request.index, index);
+            peer.pass(pass_response(&request, 0), &sealed());
         }
         peer
     };
-    let asked = async {
-        client.read(&info, read(0, 0..10), PATIENT).await.unwrap();
-        assert_eq!(client.kept(), 1, "one block says nothing of an order");
-        client.read(&info, read(1, 0..10), PATIENT).await.unwrap();
-        while client.kept() < 3 {
+    let client_side = async {
+        client
+            .read(&info, read(0, 0..10), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(
+            client.cached_block_count(),
+            1,
+            "one block says nothing of an order"
+        );
+        client
+            .read(&info, read(1, 0..10), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        while client.cached_block_count() < 3 {
             tokio::task::yield_now().await;
         }
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn what_nobody_waits_for_any_more_is_given_back() {
+async fn descriptor_for_a_canceled_request_is_released() {
     let (node, client) = (Node::start(), client(8));
     let info = node.info();
-    let (told, heard) = tokio::sync::oneshot::channel();
-    let (given_up, waited) = tokio::sync::oneshot::channel::<()>();
-    let served = async {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
+    let (canceled_tx, canceled_rx) = tokio::sync::oneshot::channel::<()>();
+    let server_side = async {
         let mut peer = node.accept().await;
-        let asked = peer.receiver.asked().await;
-        told.send(()).unwrap();
-        waited.await.unwrap();
-        peer.pass(passed(&asked, 0), &sealed());
-        let release = peer.receiver.asked().await;
+        let request = peer.receiver.next_request().await;
+        sender.send(()).unwrap();
+        canceled_rx.await.unwrap();
+        peer.pass(pass_response(&request, 0), &sealed());
+        let release = peer.receiver.next_request().await;
         assert_eq!(
             (release.operation, release.offset),
-            (FrameOperation::Release, asked.request_id)
+            (FrameOperation::Release, request.request_id)
         );
         peer
     };
-    let asked = async {
+    let client_side = async {
         tokio::select! {
-            _ = client.borrow(&info, key(0), PATIENT) => panic!("it was answered"),
-            heard = heard => heard.unwrap(),
+            _ = client.open_shared_file(&info, key(0), TEST_TIMEOUT) => panic!("it was answered"),
+            receiver = receiver => receiver.unwrap(),
         }
-        given_up.send(()).unwrap();
+        canceled_tx.send(()).unwrap();
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn what_is_not_the_block_is_refused_and_given_back() {
+async fn file_that_does_not_match_the_block_is_rejected_and_released() {
     let short = || {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"short").unwrap();
         file
     };
-    type Spoil = fn(&mut Header);
-    let cases: [(File, Spoil); 6] = [
+    type CorruptHeader = fn(&mut Header);
+    let cases: [(File, CorruptHeader); 6] = [
         (short(), |_| {}),
         (File::open("/dev/null").unwrap(), |_| {}),
         (sealed(), |header| header.length = 0),
@@ -301,146 +322,171 @@ async fn what_is_not_the_block_is_refused_and_given_back() {
         (sealed(), |header| header.offset = u64::MAX),
         (sealed(), |header| header.index += 1),
     ];
-    for (file, spoil) in cases {
+    for (file, corrupt_header) in cases {
         let (node, client) = (Node::start(), client(8));
         let info = node.info();
-        let served = async {
+        let server_side = async {
             let mut peer = node.accept().await;
-            let asked = peer.receiver.asked().await;
-            let mut header = passed(&asked, 0);
-            spoil(&mut header);
+            let request = peer.receiver.next_request().await;
+            let mut header = pass_response(&request, 0);
+            corrupt_header(&mut header);
             peer.pass(header, &file);
-            let release = peer.receiver.asked().await;
-            assert_eq!(release.offset, asked.request_id);
+            let release = peer.receiver.next_request().await;
+            assert_eq!(release.offset, request.request_id);
             peer
         };
-        let asked = async {
-            let refused = client.borrow(&info, key(0), PATIENT).await;
-            assert!(matches!(refused, Err(NodeError::Refused { .. })));
+        let client_side = async {
+            let result = client.open_shared_file(&info, key(0), TEST_TIMEOUT).await;
+            assert!(matches!(result, Err(NodeError::Rejected { .. })));
         };
-        let (_peer, ()) = tokio::join!(served, asked);
+        let (_peer, ()) = tokio::join!(server_side, client_side);
     }
 }
 
 #[tokio::test]
-async fn a_node_that_promises_a_descriptor_and_sends_none_is_left() {
+async fn response_without_its_descriptor_closes_the_connection() {
     let (node, client) = (Node::start(), client(8));
     let info = node.info();
-    let served = async {
-        // Asked again on another connection, which behaves the same.
+    let server_side = async {
+        // The client retries on a new connection, which misbehaves in the same way.
         for _ in 0..2 {
             let mut peer = node.accept().await;
-            let asked = peer.receiver.asked().await;
+            let request = peer.receiver.next_request().await;
             let payload = body::encode_pass_checksum(Checksum(7));
-            let header = passed(&asked, 0).with_payload(&payload);
+            let header = pass_response(&request, 0).with_payload(&payload);
             peer.sender
                 .send(&header, [payload.into()], Vec::new())
                 .unwrap();
-            assert!(peer.receiver.is_left().await);
+            assert!(peer.receiver.is_closed().await);
         }
     };
-    let asked = async {
-        let lost = client.borrow(&info, key(0), PATIENT).await;
-        assert!(matches!(lost, Err(NodeError::Unreachable { .. })));
+    let client_side = async {
+        let result = client.open_shared_file(&info, key(0), TEST_TIMEOUT).await;
+        assert!(matches!(result, Err(NodeError::Unreachable { .. })));
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
-fn loan(file: File) -> BlockLoan {
-    BlockLoan {
+fn shared_file(file: File) -> SharedBlockFile {
+    SharedBlockFile {
         file,
         offset: 0,
         length: LENGTH,
         checksum: Checksum(0),
-        hold: Box::new(()),
+        release_guard: Box::new(()),
     }
 }
 
 #[tokio::test]
-async fn memory_that_could_still_be_changed_is_read_and_not_mapped() {
+async fn writable_memfd_is_read_instead_of_mapped() {
     for seals in [SealFlags::empty(), SealFlags::GROW | SealFlags::SHRINK] {
-        assert!(matches!(Kept::of(loan(in_memory(seals))), Kept::File(_)));
+        assert!(matches!(
+            CachedBlock::from_shared_file(shared_file(in_memory(seals))),
+            CachedBlock::File(_)
+        ));
     }
 }
 
 #[tokio::test]
-async fn a_file_that_was_cut_is_an_error_and_not_kept() {
+async fn truncated_file_fails_the_read_and_is_evicted() {
     let (node, client) = (Node::start(), client(8));
     let info = node.info();
     let file = on_disk();
-    let served = async {
+    let server_side = async {
         let mut peer = node.accept().await;
-        let asked = peer.receiver.asked().await;
-        peer.pass(passed(&asked, 4096), &file);
+        let request = peer.receiver.next_request().await;
+        peer.pass(pass_response(&request, 4096), &file);
         peer
     };
-    let asked = async {
-        client.read(&info, read(0, 0..10), PATIENT).await.unwrap();
-        assert_eq!(client.kept(), 1);
+    let client_side = async {
+        client
+            .read(&info, read(0, 0..10), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(client.cached_block_count(), 1);
         file.set_len(5000).unwrap();
-        // Nobody answers gRPC, which would be next.
-        let error = client.read(&info, read(0, 0..LENGTH), PATIENT).await;
+        // The fallback to TCP fails too, because the node has no TCP endpoint.
+        let error = client.read(&info, read(0, 0..LENGTH), TEST_TIMEOUT).await;
         assert!(matches!(error, Err(NodeError::Unreachable { .. })));
-        assert_eq!(client.kept(), 0);
+        assert_eq!(client.cached_block_count(), 0);
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[test]
-fn absent_blocks_and_refusing_nodes_are_left_alone_for_a_while() {
-    let (mut shelf, node) = (FdCache::new(8, 1 << 20), NodeId::new(1));
+fn missing_blocks_and_node_errors_start_a_backoff() {
+    let (mut fd_cache, node) = (FdCache::new(8, 1 << 20), NodeId::new(1));
     let now = Instant::now();
     let later = now + Duration::from_secs(2);
-    let asks = |shelf: &mut FdCache, key, now| {
-        let asks = matches!(shelf.turn(key, node, true, now), Lookup::Ask);
-        if asks {
-            shelf.asked(key);
+    let should_request = |fd_cache: &mut FdCache, key, now| {
+        let should_request = matches!(fd_cache.lookup(key, node, true, now), Lookup::Request);
+        if should_request {
+            fd_cache.finish_request(key);
         }
-        asks
+        should_request
     };
-    assert!(matches!(shelf.turn(key(0), node, true, now), Lookup::Ask));
-    assert!(!asks(&mut shelf, key(0), now), "somebody asks already");
-    shelf.asked(key(0));
-    assert!(!matches!(shelf.turn(key(0), node, false, now), Lookup::Ask));
-    shelf.absent(key(0), now);
-    assert!(!asks(&mut shelf, key(0), now));
-    assert!(asks(&mut shelf, key(1), now));
-    assert!(asks(&mut shelf, key(0), later));
-    shelf.absent(key(0), later);
-    shelf.may_be_there(key(0));
-    assert!(asks(&mut shelf, key(0), later));
-    shelf.pause(node, now);
-    assert!(!asks(&mut shelf, key(2), now));
-    assert!(asks(&mut shelf, key(2), later));
+    assert!(matches!(
+        fd_cache.lookup(key(0), node, true, now),
+        Lookup::Request
+    ));
+    assert!(
+        !should_request(&mut fd_cache, key(0), now),
+        "somebody asks already"
+    );
+    fd_cache.finish_request(key(0));
+    assert!(!matches!(
+        fd_cache.lookup(key(0), node, false, now),
+        Lookup::Request
+    ));
+    fd_cache.record_miss(key(0), now);
+    assert!(!should_request(&mut fd_cache, key(0), now));
+    assert!(should_request(&mut fd_cache, key(1), now));
+    assert!(should_request(&mut fd_cache, key(0), later));
+    fd_cache.record_miss(key(0), later);
+    fd_cache.clear_miss(key(0));
+    assert!(should_request(&mut fd_cache, key(0), later));
+    fd_cache.record_node_error(node, now);
+    assert!(!should_request(&mut fd_cache, key(2), now));
+    assert!(should_request(&mut fd_cache, key(2), later));
 }
 
 #[test]
-fn the_shelf_is_bounded_by_descriptors_and_bytes_and_keeps_what_is_used() {
-    let file = || Kept::of(loan(on_disk()));
-    let mapped = || Kept::Mapped(Bytes::from_static(b"x"));
-    let (mut shelf, node) = (FdCache::new(3, 100), NodeId::new(1));
-    let here = |shelf: &mut FdCache, index| {
-        let turn = shelf.turn(key(index), node, false, Instant::now());
-        matches!(turn, Lookup::Here(_))
+fn fd_cache_evicts_in_lru_order_at_its_descriptor_and_byte_limits() {
+    let file = || CachedBlock::from_shared_file(shared_file(on_disk()));
+    let mapped = || CachedBlock::Mapped(Bytes::from_static(b"x"));
+    let (mut fd_cache, node) = (FdCache::new(3, 100), NodeId::new(1));
+    let is_cached = |fd_cache: &mut FdCache, index| {
+        let lookup = fd_cache.lookup(key(index), node, false, Instant::now());
+        matches!(lookup, Lookup::Hit(_))
     };
     for index in 0..3 {
-        assert!(shelf.keep(key(index), file(), 10).is_empty());
-        assert!(here(&mut shelf, 0));
+        assert!(fd_cache.insert(key(index), file(), 10).is_empty());
+        assert!(is_cached(&mut fd_cache, 0));
     }
     for index in 10..14 {
-        assert!(shelf.keep(key(index), mapped(), 10).is_empty());
+        assert!(fd_cache.insert(key(index), mapped(), 10).is_empty());
     }
-    assert_eq!(shelf.keep(key(3), file(), 10).len(), 1, "one file too many");
-    assert!(here(&mut shelf, 0) && !here(&mut shelf, 1));
-    assert!(here(&mut shelf, 10), "mapped, so no descriptor");
-    assert_eq!(shelf.len(), 7);
     assert_eq!(
-        shelf.keep(key(4), mapped(), 70).len(),
+        fd_cache.insert(key(3), file(), 10).len(),
+        1,
+        "one file too many"
+    );
+    assert!(is_cached(&mut fd_cache, 0) && !is_cached(&mut fd_cache, 1));
+    assert!(is_cached(&mut fd_cache, 10), "mapped, so no descriptor");
+    assert_eq!(fd_cache.len(), 7);
+    assert_eq!(
+        fd_cache.insert(key(4), mapped(), 70).len(),
         4,
         "the oldest first"
     );
-    assert!(here(&mut shelf, 0) && here(&mut shelf, 3) && here(&mut shelf, 10));
-    assert_eq!(shelf.keep(key(5), file(), 101).len(), 1, "larger than all");
-    assert_eq!(shelf.forget(|_| true).len(), 4);
-    assert!(shelf.keep(key(6), mapped(), 100).is_empty());
+    assert!(
+        is_cached(&mut fd_cache, 0) && is_cached(&mut fd_cache, 3) && is_cached(&mut fd_cache, 10)
+    );
+    assert_eq!(
+        fd_cache.insert(key(5), file(), 101).len(),
+        1,
+        "larger than all"
+    );
+    assert_eq!(fd_cache.remove_matching(|_| true).len(), 4);
+    assert!(fd_cache.insert(key(6), mapped(), 100).is_empty());
 }

@@ -1,4 +1,4 @@
-//! Hedging on a paused clock: nothing here depends on how fast the machine is.
+//! Tests of hedged reads. They run on a paused clock, so they do not depend on the machine's speed.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -22,73 +22,75 @@ async fn after(wait: Duration, value: u32) -> Result<u32, &'static str> {
     Ok(value)
 }
 
-async fn nothing() -> Option<u32> {
+async fn unexpected_backup() -> Option<u32> {
     panic!("nobody else was to be asked")
 }
 
-/// A client that has read so often from a node that takes so long.
-async fn used_to(wait: Duration, reads: u32) -> Hedges {
+/// Returns hedging state that has recorded `reads` requests to `NODE`, each with latency `wait`.
+async fn warmed_up(wait: Duration, reads: u32) -> Hedges {
     let hedges = Hedges::new(true);
     for _ in 0..reads {
-        let raced = hedges.race(NODE, ZERO, after(wait, 1), |_| true, nothing);
+        let raced = hedges.race(NODE, ZERO, after(wait, 1), |_| true, unexpected_backup);
         assert_eq!(raced.await.backup, None);
     }
     hedges
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_is_late_by_its_own_measure_is_given_up_for_whoever_answers_first() {
-    let hedges = used_to(ms(20), 100).await;
-    let began = Instant::now();
+async fn backup_wins_when_the_node_exceeds_its_p99_latency() {
+    let hedges = warmed_up(ms(20), 100).await;
+    let started = Instant::now();
     let backup = || async { after(ms(5), 7).await.ok() };
     let raced = hedges
         .race(NODE, ZERO, after(ms(900), 1), |_| true, backup)
         .await;
-    assert!(raced.asked.is_none());
+    assert!(raced.primary.is_none());
     assert_eq!(raced.backup, Some(7));
-    let took = began.elapsed();
-    assert!(took >= ms(25) && took < ms(31), "{took:?}");
+    let latency = started.elapsed();
+    assert!(latency >= ms(25) && latency < ms(31), "{latency:?}");
     assert_eq!(hedges.stats().won, 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_node_wins_when_it_is_first_after_all_and_the_loser_is_dropped() {
-    struct Told(Arc<AtomicU32>);
-    impl Drop for Told {
+async fn backup_is_dropped_when_the_primary_finishes_first() {
+    struct DropCounter(Arc<AtomicU32>);
+    impl Drop for DropCounter {
         fn drop(&mut self) {
             self.0.fetch_add(1, Ordering::Relaxed);
         }
     }
-    let hedges = used_to(ms(20), 100).await;
+    let hedges = warmed_up(ms(20), 100).await;
     let dropped = Arc::new(AtomicU32::new(0));
-    let told = Told(Arc::clone(&dropped));
+    let counter = DropCounter(Arc::clone(&dropped));
     let backup = || async move {
-        let _told = told;
+        let _counter = counter;
         pending::<Option<u32>>().await
     };
     let raced = hedges
         .race(NODE, ZERO, after(ms(40), 1), |_| true, backup)
         .await;
-    assert_eq!((raced.asked, raced.backup), (Some(Ok(1)), None));
+    assert_eq!((raced.primary, raced.backup), (Some(Ok(1)), None));
     assert_eq!(hedges.stats().hedges, 1);
     assert_eq!(dropped.load(Ordering::Relaxed), 1);
     assert_eq!(hedges.stats().won, 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_answer_without_what_was_wanted_leaves_the_other_request_running() {
+async fn backup_keeps_running_when_the_primary_misses_or_fails() {
     for late in [Ok(0), Err("gone")] {
-        let hedges = used_to(ms(20), 100).await;
-        let asked = async {
+        let hedges = warmed_up(ms(20), 100).await;
+        let primary = async {
             sleep(ms(40)).await;
             late
         };
         let backup = || async { after(ms(60), 7).await.ok() };
-        let raced = hedges.race(NODE, ZERO, asked, |got| *got > 0, backup).await;
-        assert_eq!((raced.asked, raced.backup), (Some(late), Some(7)));
+        let raced = hedges
+            .race(NODE, ZERO, primary, |got| *got > 0, backup)
+            .await;
+        assert_eq!((raced.primary, raced.backup), (Some(late), Some(7)));
     }
-    // Neither had it: what the node said counts.
-    let hedges = used_to(ms(20), 100).await;
+    // If the backup finds nothing, the primary's result is used.
+    let hedges = warmed_up(ms(20), 100).await;
     let backup = || async {
         sleep(ms(5)).await;
         None
@@ -96,19 +98,19 @@ async fn a_late_answer_without_what_was_wanted_leaves_the_other_request_running(
     let raced = hedges
         .race(NODE, ZERO, after(ms(200), 3), |_| true, backup)
         .await;
-    assert_eq!((raced.asked, raced.backup), (Some(Ok(3)), None));
+    assert_eq!((raced.primary, raced.backup), (Some(Ok(3)), None));
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_most_two_of_a_hundred_requests_are_asked_twice_however_slow_nodes_are() {
-    let mut chance = StdRng::seed_from_u64(20);
+async fn at_most_2_percent_of_requests_are_hedged() {
+    let mut rng = StdRng::seed_from_u64(20);
     let hedges = Hedges::new(true);
     for _ in 0..5_000 {
-        let node = NodeId::new(chance.random_range(1..4));
-        // A quarter is slow, and then as slow as can be.
-        let wait = match chance.random_range(0..4) {
+        let node = NodeId::new(rng.random_range(1..4));
+        // 25% of the requests are extremely slow.
+        let wait = match rng.random_range(0..4) {
             0 => ms(3_000),
-            _ => ms(chance.random_range(1..30)),
+            _ => ms(rng.random_range(1..30)),
         };
         let backup = || async { after(ms(1), 7).await.ok() };
         hedges
@@ -123,49 +125,70 @@ async fn at_most_two_of_a_hundred_requests_are_asked_twice_however_slow_nodes_ar
 }
 
 #[tokio::test(start_paused = true)]
-async fn how_long_is_waited_follows_the_node_and_stays_in_its_bounds() {
+async fn hedge_delay_tracks_node_latency_within_its_bounds() {
     let unknown = Hedges::new(true);
-    assert_eq!(unknown.begin(NODE), MOST);
-    assert_eq!(used_to(ms(0), 100).await.begin(NODE), LEAST);
-    let hedges = used_to(ms(100), 100).await;
-    let usual = hedges.begin(NODE);
-    assert!(usual > ms(100) && usual <= ms(125), "{usual:?}");
-    assert_eq!(hedges.begin(NodeId::new(2)), MOST, "each node for itself");
-    // It has become fast, and what was is forgotten in time.
+    assert_eq!(unknown.start_request(NODE), MAX_HEDGE_DELAY);
+    assert_eq!(
+        warmed_up(ms(0), 100).await.start_request(NODE),
+        MIN_HEDGE_DELAY
+    );
+    let hedges = warmed_up(ms(100), 100).await;
+    let delay = hedges.start_request(NODE);
+    assert!(delay > ms(100) && delay <= ms(125), "{delay:?}");
+    assert_eq!(
+        hedges.start_request(NodeId::new(2)),
+        MAX_HEDGE_DELAY,
+        "each node for itself"
+    );
+    // The node becomes fast, and the old samples decay.
     for _ in 0..20_000 {
-        hedges.took(NODE, Instant::now() - ms(12));
+        hedges.record_latency(NODE, Instant::now() - ms(12));
     }
-    assert!(hedges.begin(NODE) < ms(15));
-    // It has become slow.
+    assert!(hedges.start_request(NODE) < ms(15));
+    // The node becomes slow.
     for _ in 0..2_000 {
-        hedges.took(NODE, Instant::now() - ms(5_000));
+        hedges.record_latency(NODE, Instant::now() - ms(5_000));
     }
-    assert_eq!(hedges.begin(NODE), MOST);
+    assert_eq!(hedges.start_request(NODE), MAX_HEDGE_DELAY);
 }
 
 #[tokio::test(start_paused = true)]
-async fn whoever_does_not_want_it_and_whoever_waits_for_a_costly_way_is_not_hedged() {
-    let slow = |hedges: Hedges, floor| async move {
+async fn no_hedge_when_disabled_or_before_the_minimum_delay() {
+    let slow = |hedges: Hedges, min_delay| async move {
         for _ in 0..100 {
-            let raced = hedges.race(NODE, floor, after(ms(1), 1), |_| true, nothing);
+            let raced = hedges.race(
+                NODE,
+                min_delay,
+                after(ms(1), 1),
+                |_| true,
+                unexpected_backup,
+            );
             raced.await;
         }
-        let asked = after(ms(90), 1);
-        hedges.race(NODE, floor, asked, |_| true, nothing).await
+        let primary = after(ms(90), 1);
+        hedges
+            .race(NODE, min_delay, primary, |_| true, unexpected_backup)
+            .await
     };
-    assert_eq!(slow(Hedges::new(false), ZERO).await.asked, Some(Ok(1)));
-    assert_eq!(slow(Hedges::new(true), ms(100)).await.asked, Some(Ok(1)));
+    assert_eq!(slow(Hedges::new(false), ZERO).await.primary, Some(Ok(1)));
+    assert_eq!(slow(Hedges::new(true), ms(100)).await.primary, Some(Ok(1)));
 }
 
 #[test]
-fn buckets_ascend_and_hold_what_they_say() {
-    let mut chance = StdRng::seed_from_u64(3);
+fn latencies_fall_within_the_bounds_of_their_bucket() {
+    let mut rng = StdRng::seed_from_u64(3);
     for _ in 0..10_000 {
-        let micros = chance.random_range(64..4_000_000);
-        let took = Duration::from_micros(micros);
-        let at = bucket(took);
-        assert!(took < end_of(at), "{took:?} in {at}");
-        assert!(at == 0 || took >= end_of(at - 1), "{took:?} in {at}");
+        let micros = rng.random_range(64..4_000_000);
+        let latency = Duration::from_micros(micros);
+        let index = bucket(latency);
+        assert!(
+            latency < bucket_upper_bound(index),
+            "{latency:?} in {index}"
+        );
+        assert!(
+            index == 0 || latency >= bucket_upper_bound(index - 1),
+            "{latency:?} in {index}"
+        );
     }
     assert_eq!(bucket(Duration::MAX), BUCKETS - 1);
     assert_eq!(bucket(ZERO), 0);

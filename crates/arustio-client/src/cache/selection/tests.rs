@@ -1,4 +1,4 @@
-//! Whom is asked, and who is avoided for how long.
+//! Tests of node selection and of the backoff for failing nodes.
 
 use super::*;
 use arustio_types::{BlockSize, ContentId};
@@ -34,103 +34,121 @@ fn ids(nodes: &[&NodeInfo]) -> Vec<NodeId> {
 }
 
 #[test]
-fn r4_a_failing_node_is_avoided_for_a_growing_interval_and_probed_once() {
-    let (view, owners, start) = (view(), NodeSelector::default(), Instant::now());
+fn r4_failing_node_is_avoided_with_backoff_and_probed_once() {
+    let (view, selector, start) = (view(), NodeSelector::default(), Instant::now());
     let key = key();
-    let choose = |at| owners.choose(&view, &key, at).unwrap().id;
+    let choose = |at| selector.choose(&view, &key, at).unwrap().id;
     let first = choose(start);
-    owners.failed(first, start);
+    selector.record_failure(first, start);
     let second = choose(start);
     assert_ne!(first, second);
     let later = start + ms(600);
     assert_eq!(choose(later), first);
     assert_eq!(choose(later), second, "one probe at a time");
-    owners.failed(first, later);
+    selector.record_failure(first, later);
     let soon = later + ms(900);
     assert_eq!(choose(soon), second);
-    owners.succeeded(first);
+    selector.record_success(first);
     assert_eq!(choose(soon), first);
 }
 
 #[test]
-fn requests_that_fail_together_are_one_failure() {
-    let (owners, start) = (NodeSelector::default(), Instant::now());
+fn concurrent_failures_count_as_one() {
+    let (selector, start) = (NodeSelector::default(), Instant::now());
     let node = NodeId::new(1);
     for _ in 0..8 {
-        owners.failed(node, start);
+        selector.record_failure(node, start);
     }
-    assert!(!owners.asking(node, start + ms(499)));
-    assert!(owners.asking(node, start + ms(500)));
-    // The probe fails: twice as long from then on, up to half a minute.
+    assert!(!selector.admit_request(node, start + ms(499)));
+    assert!(selector.admit_request(node, start + ms(500)));
+    // Each failed probe doubles the backoff, up to 30 seconds.
     let mut at = start + ms(500);
     for wait in [1_000, 2_000, 4_000, 8_000, 16_000, 30_000, 30_000] {
-        owners.failed(node, at);
-        assert!(!owners.asking(node, at + ms(wait - 1)), "{wait}");
+        selector.record_failure(node, at);
+        assert!(!selector.admit_request(node, at + ms(wait - 1)), "{wait}");
         at += ms(wait);
-        assert!(owners.asking(node, at), "{wait}");
+        assert!(selector.admit_request(node, at), "{wait}");
     }
 }
 
 #[test]
-fn a_probe_that_nobody_waits_for_any_more_is_followed_by_another_one() {
-    let (owners, start) = (NodeSelector::default(), Instant::now());
+fn abandoned_probe_is_retried_after_the_probe_timeout() {
+    let (selector, start) = (NodeSelector::default(), Instant::now());
     let node = NodeId::new(1);
-    owners.failed(node, start);
+    selector.record_failure(node, start);
     let probe = start + ms(500);
-    assert!(owners.asking(node, probe));
-    assert!(!owners.asking(node, probe + PROBE - ms(1)));
-    assert!(owners.asking(node, probe + PROBE));
+    assert!(selector.admit_request(node, probe));
+    assert!(!selector.admit_request(node, probe + PROBE_TIMEOUT - ms(1)));
+    assert!(selector.admit_request(node, probe + PROBE_TIMEOUT));
 }
 
 #[test]
-fn a_node_that_loses_again_and_again_is_avoided_and_one_answer_in_time_makes_up_for_it() {
-    let (owners, start) = (NodeSelector::default(), Instant::now());
+fn consecutive_lost_hedges_start_a_backoff_and_a_success_resets_the_count() {
+    let (selector, start) = (NodeSelector::default(), Instant::now());
     let node = NodeId::new(1);
-    owners.lost(node, start);
-    owners.lost(node, start);
-    assert!(owners.asking(node, start));
-    owners.succeeded(node);
-    owners.lost(node, start);
-    owners.lost(node, start);
-    assert!(owners.asking(node, start));
-    owners.lost(node, start);
-    assert!(!owners.asking(node, start + ms(499)));
-    // Its probe loses, too.
-    assert!(owners.asking(node, start + ms(500)));
-    owners.lost(node, start + ms(600));
-    assert!(!owners.asking(node, start + ms(1_599)));
-    assert!(owners.asking(node, start + ms(1_600)));
+    selector.record_lost_hedge(node, start);
+    selector.record_lost_hedge(node, start);
+    assert!(selector.admit_request(node, start));
+    selector.record_success(node);
+    selector.record_lost_hedge(node, start);
+    selector.record_lost_hedge(node, start);
+    assert!(selector.admit_request(node, start));
+    selector.record_lost_hedge(node, start);
+    assert!(!selector.admit_request(node, start + ms(499)));
+    // The probe also loses to its hedge, which counts as a failure immediately.
+    assert!(selector.admit_request(node, start + ms(500)));
+    selector.record_lost_hedge(node, start + ms(600));
+    assert!(!selector.admit_request(node, start + ms(1_599)));
+    assert!(selector.admit_request(node, start + ms(1_600)));
 }
 
 #[test]
 fn replicas_are_the_first_nodes_that_are_not_avoided() {
-    let (view, owners, now) = (view(), NodeSelector::default(), Instant::now());
+    let (view, selector, now) = (view(), NodeSelector::default(), Instant::now());
     let key = key();
     let ranked = ids(&placement::ranked(&view, &key));
-    assert_eq!(ids(&owners.takers(&view, &key, 2, now)), ranked[..2]);
-    owners.failed(ranked[0], now);
-    assert_eq!(ids(&owners.takers(&view, &key, 2, now)), ranked[1..]);
+    assert_eq!(
+        ids(&selector.write_targets(&view, &key, 2, now)),
+        ranked[..2]
+    );
+    selector.record_failure(ranked[0], now);
+    assert_eq!(
+        ids(&selector.write_targets(&view, &key, 2, now)),
+        ranked[1..]
+    );
     let first = Some(ranked[0]);
-    assert!(owners.others(&view, &key, first, 1).is_empty());
-    assert_eq!(ids(&owners.others(&view, &key, first, 2)), ranked[1..2]);
-    assert_eq!(ids(&owners.others(&view, &key, None, 1)), ranked[..1]);
+    assert!(selector.fallback_nodes(&view, &key, first, 1).is_empty());
+    assert_eq!(
+        ids(&selector.fallback_nodes(&view, &key, first, 2)),
+        ranked[1..2]
+    );
+    assert_eq!(
+        ids(&selector.fallback_nodes(&view, &key, None, 1)),
+        ranked[..1]
+    );
 }
 
 #[test]
-fn a_draining_node_is_asked_for_what_it_owned_after_those_that_own_it_now() {
-    let (mut view, owners, now) = (view(), NodeSelector::default(), Instant::now());
+fn draining_node_is_a_fallback_for_the_blocks_it_owned() {
+    let (mut view, selector, now) = (view(), NodeSelector::default(), Instant::now());
     let key = key();
     let drained = placement::owner(&view, &key).unwrap().id;
     for node in &mut view.nodes {
         node.draining = node.id == drained;
     }
-    let owner = owners.choose(&view, &key, now).unwrap().id;
+    let owner = selector.choose(&view, &key, now).unwrap().id;
     assert_ne!(owner, drained);
-    assert_eq!(ids(&owners.others(&view, &key, Some(owner), 1)), [drained]);
-    // Nobody is left who takes blocks: it is still read.
+    assert_eq!(
+        ids(&selector.fallback_nodes(&view, &key, Some(owner), 1)),
+        [drained]
+    );
+    // When all nodes are draining, the former owner is still a fallback for reads.
     for node in &mut view.nodes {
         node.draining = true;
     }
-    assert!(owners.choose(&view, &key, now).is_none());
-    assert_eq!(ids(&owners.others(&view, &key, None, 1)), [drained]);
+    assert!(selector.choose(&view, &key, now).is_none());
+    assert_eq!(
+        ids(&selector.fallback_nodes(&view, &key, None, 1)),
+        [drained]
+    );
 }

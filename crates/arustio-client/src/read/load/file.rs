@@ -1,4 +1,4 @@
-//! One file of a load: what is there, what goes from node to node, what is verified.
+//! Loads one file: finds its missing blocks, copies blocks between nodes, and verifies the result.
 
 use std::ops::Range;
 
@@ -8,60 +8,62 @@ use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::{Duration, Instant};
 
-use super::{Job, STEP};
-use crate::block::{BlockExtent, BlockPart, BlockRead, BlockStored, NodeWrite};
+use super::{COPY_CHUNK_BYTES, LoadJob};
+use crate::block::{BlockExtent, BlockPart, BlockRead, BlockWriteResult, NodeWrite};
 use crate::cache::fill::checksum;
 use crate::error::{FsError, Result};
 use crate::read::fetch::Fetcher;
 use crate::read::open_content::Counters;
 use crate::read::plan;
 
-/// Blocks that are looked at together.
-const TOGETHER: usize = 1024;
-/// Runs of blocks of one file at once.
-const RUNS: usize = 8;
-/// How long a node may take for bytes; more than readers allow, since nobody waits.
-pub(super) const PATIENT: Duration = Duration::from_secs(10);
+/// The number of blocks whose cache state is queried together.
+const MAX_BLOCKS_PER_BATCH: usize = 1024;
+/// The number of block runs, copies or checks that run concurrently for one file.
+const RUN_CONCURRENCY: usize = 8;
+/// The timeout for a load's data requests to a node. It is longer than the read timeout because no
+/// reader waits for them.
+pub(super) const LOAD_NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A file, and the job that it is part of.
+/// Loads one file as part of a load job.
 #[derive(Debug)]
 pub(super) struct Loader<'a> {
-    pub(super) job: &'a Job,
+    pub(super) job: &'a LoadJob,
     pub(super) fetcher: Fetcher,
 }
 
-/// A block that is not on all nodes where it belongs.
+/// A block that is missing from at least one of the nodes that should hold it.
 #[derive(Debug, Clone)]
 pub(super) struct MissingBlock {
     pub(super) key: BlockKey,
-    /// Bytes of the content that are still to be brought, ascending, from and to the end of
-    /// chunks.
+    /// The content ranges that still have to be loaded, ascending and chunk-aligned.
     pub(super) missing: Vec<Range<u64>>,
-    /// A node that has all of it, and those that are to get it from there.
-    copy: Option<(NodeInfo, Vec<NodeInfo>)>,
+    /// A node that has the complete block, and the nodes to copy it to. `None` if no node has it.
+    copy_plan: Option<(NodeInfo, Vec<NodeInfo>)>,
 }
 
 impl MissingBlock {
-    /// A block of which these bytes of the content come from the store.
+    /// Creates a block whose `missing` content ranges must be fetched from the store.
     #[cfg(test)]
-    pub(super) fn of(key: BlockKey, missing: Vec<Range<u64>>) -> Self {
+    pub(super) fn from_store(key: BlockKey, missing: Vec<Range<u64>>) -> Self {
         Self {
             key,
             missing,
-            copy: None,
+            copy_plan: None,
         }
     }
 }
 
 impl Loader<'_> {
-    /// The blocks of the file, some at a time.
-    fn blocks(&self) -> impl Iterator<Item = Vec<BlockKey>> {
-        let pin = &self.fetcher.pin;
-        let last = pin.length().div_ceil(pin.block_size.bytes());
-        (0..last).step_by(TOGETHER).map(move |first| {
-            let end = last.min(first + TOGETHER as u64);
-            (first..end).map(|index| self.fetcher.key(index)).collect()
-        })
+    /// Returns the keys of the file's blocks, in batches.
+    fn block_batches(&self) -> impl Iterator<Item = Vec<BlockKey>> {
+        let content = &self.fetcher.content;
+        let block_count = content.length().div_ceil(content.block_size.bytes());
+        (0..block_count)
+            .step_by(MAX_BLOCKS_PER_BATCH)
+            .map(move |first| {
+                let end = block_count.min(first + MAX_BLOCKS_PER_BATCH as u64);
+                (first..end).map(|index| self.fetcher.key(index)).collect()
+            })
     }
 
     pub(super) fn range(&self, key: &BlockKey) -> Range<u64> {
@@ -70,47 +72,57 @@ impl Loader<'_> {
     }
 
     fn length(&self, key: &BlockKey) -> u64 {
-        key.len_in(self.fetcher.pin.length())
+        key.len_in(self.fetcher.content.length())
     }
 
-    /// Tells of bytes that nodes had.
-    async fn was_there(&self, bytes: u64) {
+    /// Counts `bytes` as already cached and reports them as progress.
+    async fn report_cached(&self, bytes: u64) {
         Counters::add(&self.fetcher.counters.cache_bytes, bytes);
-        self.job.came(bytes).await;
+        self.job.report_progress(bytes).await;
     }
 
-    /// Brings all blocks to the nodes where they belong.
+    /// Loads every block of the file onto the nodes that should hold it.
     pub(super) async fn load(&self) -> Result<()> {
-        for some in self.blocks() {
-            let needs = self.survey(&some).await?;
-            let all: u64 = some.iter().map(|key| self.length(key)).sum();
-            let missing: u64 = needs.iter().map(|need| self.length(&need.key)).sum();
-            self.was_there(all - missing).await;
-            self.see_to(needs, true).await?;
+        for batch in self.block_batches() {
+            let missing_blocks = self.find_missing(&batch).await?;
+            let all: u64 = batch.iter().map(|key| self.length(key)).sum();
+            let missing: u64 = missing_blocks
+                .iter()
+                .map(|block| self.length(&block.key))
+                .sum();
+            self.report_cached(all - missing).await;
+            self.load_blocks(missing_blocks, true).await?;
         }
         Ok(())
     }
 
-    /// Brings these to the nodes where they belong; `news` tells of their bytes.
-    async fn see_to(&self, needs: Vec<MissingBlock>, news: bool) -> Result<()> {
-        let keys: Vec<BlockKey> = needs.iter().map(|need| need.key).collect();
-        let mut fetched = self.copy_all(needs, news).await?;
-        fetched.sort_by_key(|need| need.key.index);
-        if !fetched.is_empty() {
-            let runs = futures::stream::iter(self.runs(fetched));
-            let brought = runs.map(|run| self.bring(run, news)).buffer_unordered(RUNS);
-            brought.try_collect::<Vec<()>>().await?;
-            // What others have brought is on one node only.
+    /// Loads `missing_blocks` by copying them from other nodes or fetching them from the store.
+    /// Emits progress events if `report_progress` is set.
+    async fn load_blocks(
+        &self,
+        missing_blocks: Vec<MissingBlock>,
+        report_progress: bool,
+    ) -> Result<()> {
+        let keys: Vec<BlockKey> = missing_blocks.iter().map(|block| block.key).collect();
+        let mut to_fetch = self.copy_all(missing_blocks, report_progress).await?;
+        to_fetch.sort_by_key(|block| block.key.index);
+        if !to_fetch.is_empty() {
+            let runs = futures::stream::iter(self.group_into_runs(to_fetch));
+            let fills = runs
+                .map(|run| self.fill_run(run, report_progress))
+                .buffer_unordered(RUN_CONCURRENCY);
+            fills.try_collect::<Vec<()>>().await?;
+            // Blocks that other clients fetched are on one node only, so replicate them.
             if self.job.replicas > 1 {
-                let rest = self.survey(&keys).await?;
+                let rest = self.find_missing(&keys).await?;
                 let rest = self.copy_all(rest, false).await?;
-                return self.all_copied(&rest);
+                return self.check_fully_replicated(&rest);
             }
         }
         Ok(())
     }
 
-    fn all_copied(&self, rest: &[MissingBlock]) -> Result<()> {
+    fn check_fully_replicated(&self, rest: &[MissingBlock]) -> Result<()> {
         if rest.is_empty() {
             return Ok(());
         }
@@ -122,122 +134,155 @@ impl Loader<'_> {
         Err(FsError::new(ErrorKind::Unavailable, message))
     }
 
-    /// Which of these blocks are not on all nodes where they belong.
-    async fn survey(&self, blocks: &[BlockKey]) -> Result<Vec<MissingBlock>> {
+    /// Returns those of `blocks` that are missing or incomplete on at least one node that should
+    /// hold them.
+    async fn find_missing(&self, blocks: &[BlockKey]) -> Result<Vec<MissingBlock>> {
         let read_path = &self.job.read_path;
         let view = read_path.cache.view().await?;
-        let one = |key: &BlockKey| BlockExtent {
+        let single_block_extent = |key: &BlockKey| BlockExtent {
             content: key.content,
             size: key.size,
             first: key.index,
             blocks: 1,
         };
-        let extents: Vec<_> = blocks.iter().map(one).collect();
-        let counts = view.nodes.iter().map(|node| self.count(node, &extents));
+        let extents: Vec<_> = blocks.iter().map(single_block_extent).collect();
+        let counts = view
+            .nodes
+            .iter()
+            .map(|node| self.cached_bytes_on(node, &extents));
         let counts = join_all(counts).await;
-        let mut needs = Vec::new();
-        for (at, key) in blocks.iter().enumerate() {
+        let mut missing_blocks = Vec::new();
+        for (index, key) in blocks.iter().enumerate() {
             let range = self.range(key);
-            let whole = |node: &NodeInfo| {
+            let has_whole_block = |node: &NodeInfo| {
                 let nodes = view.nodes.iter().zip(&counts);
                 let mut counted = nodes.filter(|(counted, _)| counted.id == node.id);
-                let count = counted.find_map(|(_, counts)| counts.get(at).copied());
+                let count = counted.find_map(|(_, counts)| counts.get(index).copied());
                 count.is_some_and(|bytes| bytes >= range.end - range.start)
             };
             let now = Instant::now();
-            let takers = read_path
-                .cache
-                .selection
-                .takers(&view, key, self.job.replicas, now);
-            let lacking = takers.iter().filter(|node| !whole(node));
+            let targets =
+                read_path
+                    .cache
+                    .selection
+                    .write_targets(&view, key, self.job.replicas, now);
+            let lacking = targets.iter().filter(|node| !has_whole_block(node));
             let lacking: Vec<NodeInfo> = lacking.map(|node| (*node).clone()).collect();
-            if lacking.is_empty() && !takers.is_empty() {
+            if lacking.is_empty() && !targets.is_empty() {
                 continue;
             }
-            let source = view.nodes.iter().find(|node| whole(node)).cloned();
-            needs.push(MissingBlock {
+            let source = view
+                .nodes
+                .iter()
+                .find(|node| has_whole_block(node))
+                .cloned();
+            missing_blocks.push(MissingBlock {
                 key: *key,
                 missing: vec![range],
-                copy: source.map(|source| (source, lacking)),
+                copy_plan: source.map(|source| (source, lacking)),
             });
         }
-        Ok(needs)
+        Ok(missing_blocks)
     }
 
-    /// Bytes that a node has of each, which are to stay; none if it cannot be asked.
-    async fn count(&self, node: &NodeInfo, extents: &[BlockExtent]) -> Vec<u64> {
+    /// Returns the bytes that `node` has cached of each extent, and hints that it should retain
+    /// them. The result is empty if the node is unavailable.
+    async fn cached_bytes_on(&self, node: &NodeInfo, extents: &[BlockExtent]) -> Vec<u64> {
         let read_path = &self.job.read_path;
-        if !read_path.cache.selection.asking(node.id, Instant::now()) {
+        if !read_path
+            .cache
+            .selection
+            .admit_request(node.id, Instant::now())
+        {
             return Vec::new();
         }
-        let deadline = read_path.config.node_timeout;
+        let timeout = read_path.config.node_timeout;
         match read_path
             .cache
             .nodes
-            .cached(node, extents, Some(EvictionHint::Wanted), deadline)
+            .cached_bytes(node, extents, Some(EvictionHint::Wanted), timeout)
             .await
         {
             Ok(counts) => {
-                read_path.cache.selection.succeeded(node.id);
+                read_path.cache.selection.record_success(node.id);
                 counts
             }
             Err(error) => {
                 tracing::debug!(%error, "a block node does not count");
-                read_path.cache.selection.failed(node.id, Instant::now());
+                read_path
+                    .cache
+                    .selection
+                    .record_failure(node.id, Instant::now());
                 Vec::new()
             }
         }
     }
 
-    /// Copies what some node has; gives those back that have to come from the store.
-    async fn copy_all(&self, needs: Vec<MissingBlock>, news: bool) -> Result<Vec<MissingBlock>> {
-        let copies = futures::stream::iter(needs).map(|need| self.copy_one(need, news));
-        let copies: Vec<Option<MissingBlock>> = copies.buffer_unordered(RUNS).try_collect().await?;
+    /// Copies the blocks that some node already has. Returns those that must be fetched from the
+    /// store.
+    async fn copy_all(
+        &self,
+        missing_blocks: Vec<MissingBlock>,
+        report_progress: bool,
+    ) -> Result<Vec<MissingBlock>> {
+        let copies = futures::stream::iter(missing_blocks)
+            .map(|block| self.copy_one(block, report_progress));
+        let copies: Vec<Option<MissingBlock>> = copies
+            .buffer_unordered(RUN_CONCURRENCY)
+            .try_collect()
+            .await?;
         Ok(copies.into_iter().flatten().collect())
     }
 
-    /// Copies a block; gives it back if it has to come from the store.
-    async fn copy_one(&self, need: MissingBlock, news: bool) -> Result<Option<MissingBlock>> {
-        if !self.copy(&need).await? {
-            return Ok(Some(need));
+    /// Copies `block` between nodes. Returns it if it must be fetched from the store instead.
+    async fn copy_one(
+        &self,
+        block: MissingBlock,
+        report_progress: bool,
+    ) -> Result<Option<MissingBlock>> {
+        if !self.copy(&block).await? {
+            return Ok(Some(block));
         }
-        if news {
-            self.was_there(self.length(&need.key)).await;
+        if report_progress {
+            self.report_cached(self.length(&block.key)).await;
         }
         Ok(None)
     }
 
-    /// Copies a block from the node that has it to those that lack it. False: there is none,
-    /// or not any more, or somebody does not take it.
-    async fn copy(&self, need: &MissingBlock) -> Result<bool> {
-        let Some((source, lacking)) = &need.copy else {
+    /// Copies `block` from a node that has it to the nodes that lack it. Returns `false` if no node
+    /// has it, reading it fails, or any write fails.
+    async fn copy(&self, block: &MissingBlock) -> Result<bool> {
+        let Some((source, lacking)) = &block.copy_plan else {
             return Ok(false);
         };
-        let range = self.range(&need.key);
-        for step in plan::segments(range, STEP, STEP) {
-            let _room = self.job.room(step.end - step.start).await?;
-            let Some(parts) = self.read_back(source, need.key, &step).await else {
+        let range = self.range(&block.key);
+        for chunk in plan::segments(range, COPY_CHUNK_BYTES, COPY_CHUNK_BYTES) {
+            let _permit = self.job.reserve_buffer(chunk.end - chunk.start).await?;
+            let Some(parts) = self.read_back(source, block.key, &chunk).await else {
                 return Ok(false);
             };
             let pieces: Vec<_> = parts.into_iter().map(|part| part.bytes).collect();
             let write = NodeWrite {
-                key: need.key,
-                mount: self.fetcher.pin.mounted.id(),
-                block_length: self.length(&need.key),
-                offset: step.start - need.key.start(),
+                key: block.key,
+                mount: self.fetcher.content.mounted.id(),
+                block_length: self.length(&block.key),
+                offset: chunk.start - block.key.start(),
                 checksum: checksum(&pieces),
                 pieces,
                 wanted: true,
             };
-            let given = lacking.iter().map(|node| self.give(node, write.clone()));
-            if join_all(given).await.iter().any(Result::is_err) {
+            let writes = lacking
+                .iter()
+                .map(|node| self.write_to_node(node, write.clone()));
+            if join_all(writes).await.iter().any(Result::is_err) {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// All of a range of the content in a block, compared with its checksums.
+    /// Reads the content range `range` of one block from `node` and verifies its checksums. Returns
+    /// `None` if the read fails or any byte is missing.
     async fn read_back(
         &self,
         node: &NodeInfo,
@@ -253,110 +298,115 @@ impl Loader<'_> {
             lane: None,
         };
         let blocks = &self.job.read_path.cache.nodes;
-        let mut parts = match blocks.read_checked(node, request, PATIENT).await {
+        let mut parts = match blocks.read_checked(node, request, LOAD_NODE_TIMEOUT).await {
             Ok(parts) => parts,
             Err(error) => {
-                self.fetcher.failed_at(node, key, &error).await;
+                self.fetcher.handle_node_error(node, key, &error).await;
                 return None;
             }
         };
         parts.sort_by_key(|part| part.offset);
-        let mut at = wanted.start;
+        let mut next_offset = wanted.start;
         for part in &parts {
-            if part.offset != at {
+            if part.offset != next_offset {
                 return None;
             }
-            at += part.bytes.len() as u64;
+            next_offset += part.bytes.len() as u64;
         }
-        (at == wanted.end).then_some(parts)
+        (next_offset == wanted.end).then_some(parts)
     }
 
-    /// Gives bytes to a node.
-    pub(super) async fn give(&self, node: &NodeInfo, write: NodeWrite) -> Result<()> {
-        give(&self.job.read_path, node, write, None).await
+    /// Writes data to `node` without a lease.
+    pub(super) async fn write_to_node(&self, node: &NodeInfo, write: NodeWrite) -> Result<()> {
+        write_to_node(&self.job.read_path, node, write, None).await
     }
 
-    /// Compares what is cached with its checksums and the version with the store. What is
-    /// missing or damaged is brought once more.
+    /// Verifies the file's version against the store and its cached blocks against their checksums.
+    /// Reloads missing or corrupt blocks once.
     pub(super) async fn verify(&self) -> Result<()> {
-        self.compare_version().await?;
-        for some in self.blocks() {
-            let wrong = self.wrong(&some).await?;
-            if !wrong.is_empty() {
-                self.mend(&wrong).await?;
+        self.check_version().await?;
+        for batch in self.block_batches() {
+            let invalid = self.find_invalid(&batch).await?;
+            if !invalid.is_empty() {
+                self.repair(&invalid).await?;
             }
         }
         Ok(())
     }
 
-    /// Brings these once more; they have to be there then.
-    async fn mend(&self, wrong: &[BlockKey]) -> Result<()> {
-        let needs = self.survey(wrong).await?;
-        self.see_to(needs, false).await?;
-        let still = self.wrong(wrong).await?;
-        if still.is_empty() {
+    /// Reloads the `invalid` blocks, and fails if any is still missing or corrupt afterward.
+    async fn repair(&self, invalid: &[BlockKey]) -> Result<()> {
+        let missing_blocks = self.find_missing(invalid).await?;
+        self.load_blocks(missing_blocks, false).await?;
+        let still_invalid = self.find_invalid(invalid).await?;
+        if still_invalid.is_empty() {
             return Ok(());
         }
         let message = format!(
             "{} of its blocks are missing or damaged on block nodes again, right after they were \
              brought there: the cache is too small, or a node is not sound",
-            still.len()
+            still_invalid.len()
         );
         Err(FsError::new(ErrorKind::NoSpace, message))
     }
 
-    async fn compare_version(&self) -> Result<()> {
-        let pin = &self.fetcher.pin;
+    async fn check_version(&self) -> Result<()> {
+        let content = &self.fetcher.content;
         Counters::add(&self.fetcher.counters.ufs_requests, 1);
-        let source = pin.source();
-        let found = pin.mounted.ufs.head(&source.key).await;
-        let found = found.map_err(|error| self.fetcher.failed(error))?;
+        let source = content.source();
+        let found = content.mounted.ufs.head(&source.key).await;
+        let found = found.map_err(|error| self.fetcher.map_store_error(error))?;
         match found {
             Some(entry) if entry.version == source.version => Ok(()),
-            _ => Err(pin.stale()),
+            _ => Err(content.stale_error()),
         }
     }
 
-    /// Those that cannot be read back whole from every node where they belong.
-    async fn wrong(&self, blocks: &[BlockKey]) -> Result<Vec<BlockKey>> {
+    /// Returns those of `blocks` that cannot be read back completely from every node that should
+    /// hold them.
+    async fn find_invalid(&self, blocks: &[BlockKey]) -> Result<Vec<BlockKey>> {
         let view = self.job.read_path.cache.view().await?;
-        let looks = futures::stream::iter(blocks.to_vec()).map(|key| self.is_wrong(&view, key));
-        let looks: Vec<Option<BlockKey>> = looks.buffer_unordered(RUNS).try_collect().await?;
-        Ok(looks.into_iter().flatten().collect())
+        let checks = futures::stream::iter(blocks.to_vec()).map(|key| self.check_block(&view, key));
+        let checks: Vec<Option<BlockKey>> = checks
+            .buffer_unordered(RUN_CONCURRENCY)
+            .try_collect()
+            .await?;
+        Ok(checks.into_iter().flatten().collect())
     }
 
-    async fn is_wrong(&self, view: &ClusterView, key: BlockKey) -> Result<Option<BlockKey>> {
-        let owners = &self.job.read_path.cache.selection;
-        let takers = owners.takers(view, &key, self.job.replicas, Instant::now());
-        for node in &takers {
-            for step in plan::segments(self.range(&key), STEP, STEP) {
-                let _room = self.job.room(step.end - step.start).await?;
-                if self.read_back(node, key, &step).await.is_none() {
+    async fn check_block(&self, view: &ClusterView, key: BlockKey) -> Result<Option<BlockKey>> {
+        let selector = &self.job.read_path.cache.selection;
+        let targets = selector.write_targets(view, &key, self.job.replicas, Instant::now());
+        for node in &targets {
+            for chunk in plan::segments(self.range(&key), COPY_CHUNK_BYTES, COPY_CHUNK_BYTES) {
+                let _permit = self.job.reserve_buffer(chunk.end - chunk.start).await?;
+                if self.read_back(node, key, &chunk).await.is_none() {
                     return Ok(Some(key));
                 }
             }
         }
-        Ok(takers.is_empty().then_some(key))
+        Ok(targets.is_empty().then_some(key))
     }
 
-    /// Cuts blocks into runs that are each one request to the store (R6).
-    fn runs(&self, needs: Vec<MissingBlock>) -> Vec<Vec<MissingBlock>> {
+    /// Groups blocks into contiguous runs, each of which is fetched with one store request (R6).
+    fn group_into_runs(&self, missing_blocks: Vec<MissingBlock>) -> Vec<Vec<MissingBlock>> {
         let read = &self.job.read_path.config;
-        let length = self.fetcher.pin.length();
-        let most = match length <= read.whole_object.get() {
+        let length = self.fetcher.content.length();
+        let max_bytes = match length <= read.whole_object.get() {
             true => length,
-            false => read.part.get().max(self.fetcher.pin.block_size.bytes()),
+            false => read.part.get().max(self.fetcher.content.block_size.bytes()),
         };
-        plan::group(needs, |run, need| {
+        plan::group(missing_blocks, |run, block| {
             let start = run.first().map_or(0, |first| first.key.start());
             let next = run.last().map_or(0, |last| last.key.index + 1);
-            next == need.key.index && self.range(&need.key).end - start <= most
+            next == block.key.index && self.range(&block.key).end - start <= max_bytes
         })
     }
 }
 
-/// Gives bytes to a node, under a lease or without one.
-pub(super) async fn give(
+/// Writes data to `node`, under `lease` if one is given. Fails unless the node acknowledges that it
+/// has the data.
+pub(super) async fn write_to_node(
     read_path: &crate::read::ReadPath,
     node: &NodeInfo,
     write: NodeWrite,
@@ -367,27 +417,39 @@ pub(super) async fn give(
             let filled = read_path
                 .cache
                 .nodes
-                .fill(node, lease, write, PATIENT)
+                .fill(node, lease, write, LOAD_NODE_TIMEOUT)
                 .await;
-            filled.map(|filled| filled.stored)
+            filled.map(|filled| filled.write_result)
         }
-        None => read_path.cache.nodes.write(node, write, PATIENT).await,
+        None => {
+            read_path
+                .cache
+                .nodes
+                .write(node, write, LOAD_NODE_TIMEOUT)
+                .await
+        }
     };
     match stored {
-        Ok(BlockStored::Stored | BlockStored::AlreadyPresent) => {
-            read_path.cache.selection.succeeded(node.id);
+        Ok(BlockWriteResult::Stored | BlockWriteResult::AlreadyPresent) => {
+            read_path.cache.selection.record_success(node.id);
             Ok(())
         }
-        Ok(BlockStored::Rejected(why)) => {
-            let message = format!("the block node at {} does not keep it: {why}", node.address);
+        Ok(BlockWriteResult::Rejected(reason)) => {
+            let message = format!(
+                "the block node at {} does not keep it: {reason}",
+                node.address
+            );
             Err(FsError::new(ErrorKind::NoSpace, message))
         }
-        Ok(BlockStored::Late) => {
+        Ok(BlockWriteResult::LeaseLost) => {
             let message = format!("the block node at {} gave the lease away", node.address);
             Err(FsError::new(ErrorKind::Timeout, message))
         }
         Err(error) => {
-            read_path.cache.selection.failed(node.id, Instant::now());
+            read_path
+                .cache
+                .selection
+                .record_failure(node.id, Instant::now());
             Err(FsError::caused_by(error))
         }
     }

@@ -1,10 +1,10 @@
-//! What no node has comes from the store, under leases as readers get them (R5).
+//! Loads the blocks that no node has from the store, using fill leases as readers do (R5).
 //!
-//! A run of blocks goes round by round until nothing of it is missing. In a round the node
-//! says what has come meanwhile, what this load is to bring, or that others bring it; what
-//! is this load's is one request to the store. Only acknowledged bytes count. A round in
-//! which nothing came is repeated for [`LONGEST`], then the file is given up with the
-//! reason that was met last.
+//! A run of blocks is processed in rounds until nothing is missing. In each round, the node returns
+//! data that has arrived since the last round, grants leases to this load, or waits for other
+//! clients that hold them. Each contiguous leased range is one store request. Only bytes that a
+//! node acknowledges count as loaded. Rounds without progress are retried for
+//! [`NO_PROGRESS_TIMEOUT`], after which the file fails with the last error.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -18,421 +18,461 @@ use futures::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::broken;
-use super::file::{Loader, MissingBlock, PATIENT, give};
-use crate::block::{Alone, BlockLease, BlockOffer, BlockWant, LeaseWord, NodeWrite};
+use super::file::{LOAD_NODE_TIMEOUT, Loader, MissingBlock, write_to_node};
+use super::task_panicked_error;
+use crate::block::{
+    BlockLease, CacheBypassReason, LeaseAction, NodeWrite, ReadOrLeaseRequest, ReadOrLeaseResponse,
+};
 use crate::cache::fill::Lease;
 use crate::error::{FsError, Result};
-use crate::read::cold::{AHEAD, FEED, POLL};
-use crate::read::fetch::{BlockPiece, BlockSplitter, Source};
-use crate::read::fill_coalescer::{FillCoalescer, GATHER};
+use crate::read::cold::{FILL_ALIGNMENT, LEASE_BATCH_BLOCKS, LEASE_POLL_INTERVAL};
+use crate::read::fetch::{BlockPiece, BlockSplitter, StoreRangeReader};
+use crate::read::fill_coalescer::{COALESCE_DELAY, FillCoalescer};
 use crate::read::plan;
 
-/// How long nothing may come.
-const LONGEST: Duration = Duration::from_secs(10);
-/// Time between rounds in which somebody refused.
-const PAUSE: Duration = Duration::from_millis(200);
-/// Time between looks at an object that is too young: each is a request to the store.
-const YOUNG: Duration = Duration::from_secs(1);
+/// How long a run of blocks may make no progress before its file fails.
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay before the next round after a failed or rejected request.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The delay before retrying an object that was modified too recently to be cached. Each retry
+/// costs a store request.
+const UNCACHEABLE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What a round came to.
-struct Round {
-    /// Bytes that are there now.
-    came: u64,
-    /// Why not all of them.
-    why: Option<FsError>,
-    /// When to try again, if somebody refused.
-    pause: Duration,
+/// The result of one round of leasing, fetching and sending.
+struct RoundResult {
+    /// The number of missing bytes that became cached in this round.
+    loaded_bytes: u64,
+    /// The last error that prevented bytes from being cached, if any.
+    error: Option<FsError>,
+    /// How long to wait before the next round if there was an error.
+    retry_delay: Duration,
 }
 
-impl Round {
-    /// An object must not be cached yet (U8).
-    fn young(&mut self) {
+impl RoundResult {
+    /// Records that the object was modified too recently to be cached (U8).
+    fn mark_uncacheable(&mut self) {
         let message = "it changed just now, and its version cannot be told from the next one \
                        yet; load it again";
-        self.why = Some(FsError::new(ErrorKind::Conflict, message));
-        self.pause = YOUNG;
+        self.error = Some(FsError::new(ErrorKind::Conflict, message));
+        self.retry_delay = UNCACHEABLE_RETRY_DELAY;
     }
 }
 
-/// A range that this load has to bring, and to whom. Unless all of it was acknowledged, its
-/// lease is given up when it is dropped.
+/// A range that this load must fetch, and the nodes to send it to. Dropping it releases its lease
+/// unless all bytes were acknowledged.
 struct FillTask {
     node: NodeInfo,
-    /// Others that the block belongs on.
-    copies: Vec<NodeInfo>,
+    /// The other nodes that should hold a replica of the block.
+    replica_nodes: Vec<NodeInfo>,
     range: Range<u64>,
     lease: Option<Arc<Lease>>,
-    /// Bytes that were not acknowledged.
-    left: u64,
+    /// The number of bytes that the node has not acknowledged yet.
+    unacknowledged: u64,
 }
 
 impl FillTask {
-    fn say(&self, word: LeaseWord) {
+    fn update_lease(&self, action: LeaseAction) {
         if let Some(lease) = &self.lease {
-            lease.say(word);
+            lease.update(action);
         }
     }
 }
 
 impl Drop for FillTask {
     fn drop(&mut self) {
-        if self.left > 0 {
-            self.say(LeaseWord::GiveUp);
+        if self.unacknowledged > 0 {
+            self.update_lease(LeaseAction::Release);
         }
     }
 }
 
-/// What became of bytes that were sent.
-struct Sent {
+/// The result of sending one content range to a node.
+struct SendResult {
     range: Range<u64>,
-    given: Result<()>,
+    result: Result<()>,
 }
 
 impl Loader<'_> {
-    /// Brings a run of adjoining blocks; `news` tells of their bytes.
-    pub(super) async fn bring(&self, mut run: Vec<MissingBlock>, news: bool) -> Result<()> {
-        let mut last_came = Instant::now();
+    /// Loads a run of adjacent blocks from the store. Emits progress events if `report_progress` is
+    /// set.
+    pub(super) async fn fill_run(
+        &self,
+        mut run: Vec<MissingBlock>,
+        report_progress: bool,
+    ) -> Result<()> {
+        let mut last_progress = Instant::now();
         loop {
-            let round = self.round(&mut run).await?;
-            run.retain(|need| !need.missing.is_empty());
-            if news {
-                self.job.came(round.came).await;
+            let round = self.run_round(&mut run).await?;
+            run.retain(|block| !block.missing.is_empty());
+            if report_progress {
+                self.job.report_progress(round.loaded_bytes).await;
             }
             if run.is_empty() {
                 return Ok(());
             }
-            if round.came > 0 {
-                last_came = Instant::now();
+            if round.loaded_bytes > 0 {
+                last_progress = Instant::now();
             }
-            let hopeless = round.why.is_some() && self.job.hopeless.load(Ordering::Relaxed);
-            if hopeless || last_came.elapsed() >= LONGEST {
-                return Err(self.give_up(round.why));
+            let fail_fast = round.error.is_some() && self.job.fail_fast.load(Ordering::Relaxed);
+            if fail_fast || last_progress.elapsed() >= NO_PROGRESS_TIMEOUT {
+                return Err(self.final_error(round.error));
             }
-            if round.why.is_some() {
-                sleep(round.pause).await;
+            if round.error.is_some() {
+                sleep(round.retry_delay).await;
             }
         }
     }
 
-    fn give_up(&self, why: Option<FsError>) -> FsError {
-        let waited = || {
+    fn final_error(&self, error: Option<FsError>) -> FsError {
+        let timeout_error = || {
             let message = format!(
                 "another read_path brings some of its bytes to a block node, and none came for \
-                 {LONGEST:?}; load it again"
+                 {NO_PROGRESS_TIMEOUT:?}; load it again"
             );
             FsError::new(ErrorKind::Timeout, message)
         };
-        let why = why.unwrap_or_else(waited);
-        if matches!(why.kind(), ErrorKind::Unavailable | ErrorKind::NoSpace) {
-            self.job.hopeless.store(true, Ordering::Relaxed);
+        let error = error.unwrap_or_else(timeout_error);
+        if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NoSpace) {
+            self.job.fail_fast.store(true, Ordering::Relaxed);
         }
-        why
+        error
     }
 
-    async fn round(&self, run: &mut [MissingBlock]) -> Result<Round> {
-        // Before it is asked for leases: they would be over when its turn came.
-        let _turn = self.job.requests.acquire().await.map_err(|_| broken())?;
+    async fn run_round(&self, run: &mut [MissingBlock]) -> Result<RoundResult> {
+        // Acquire the permit before requesting leases, which could otherwise expire during the
+        // wait.
+        let _permit = self
+            .job
+            .requests
+            .acquire()
+            .await
+            .map_err(|_| task_panicked_error())?;
         let view = self.job.read_path.cache.view().await?;
-        let mut duties = Vec::new();
-        let mut round = Round {
-            came: 0,
-            why: None,
-            pause: PAUSE,
+        let mut tasks = Vec::new();
+        let mut round = RoundResult {
+            loaded_bytes: 0,
+            error: None,
+            retry_delay: RETRY_DELAY,
         };
         let Some((first, mut rest)) = run.split_first_mut() else {
             return Ok(round);
         };
-        let offered = self.want(&view, first, POLL).await;
-        let mut whole = self.take(first, offered, &mut duties, &mut round);
-        while whole && !rest.is_empty() {
-            let (some, later) = rest.split_at_mut(rest.len().min(AHEAD));
-            rest = later;
-            let offers = some
+        let response = self.read_or_lease(&view, first, LEASE_POLL_INTERVAL).await;
+        let mut owns_end = self.accept_response(first, response, &mut tasks, &mut round);
+        while owns_end && !rest.is_empty() {
+            let (batch, remaining) = rest.split_at_mut(rest.len().min(LEASE_BATCH_BLOCKS));
+            rest = remaining;
+            let responses = batch
                 .iter()
-                .map(|need| self.want(&view, need, Duration::ZERO));
-            let offers = join_all(offers).await;
-            for (need, offered) in some.iter_mut().zip(offers) {
-                whole &= self.take(need, offered, &mut duties, &mut round);
+                .map(|block| self.read_or_lease(&view, block, Duration::ZERO));
+            let responses = join_all(responses).await;
+            for (block, response) in batch.iter_mut().zip(responses) {
+                owns_end &= self.accept_response(block, response, &mut tasks, &mut round);
             }
         }
-        let adjoins = |run: &[FillTask], next: &FillTask| {
+        let is_adjacent = |run: &[FillTask], next: &FillTask| {
             run.last().map(|last| last.range.end) == Some(next.range.start)
         };
-        // Each run is one request to the store.
-        for duties in plan::group(duties, adjoins) {
-            let sent = self.carry(duties, &mut round).await?;
-            round.came += settle(run, &sent);
+        // Each contiguous group of tasks is one store request.
+        for tasks in plan::group(tasks, is_adjacent) {
+            let sent = self.run_tasks(tasks, &mut round).await?;
+            round.loaded_bytes += apply_acknowledged(run, &sent);
         }
         Ok(round)
     }
 
-    /// Asks the node that a block belongs on for the first of its missing bytes.
-    async fn want(
+    /// Requests data or fill leases for the block's first missing range from its owner. Returns the
+    /// nodes that should hold the block, owner first, and the response.
+    async fn read_or_lease(
         &self,
         view: &ClusterView,
-        need: &MissingBlock,
+        block: &MissingBlock,
         wait: Duration,
-    ) -> Result<(Vec<NodeInfo>, BlockOffer)> {
+    ) -> Result<(Vec<NodeInfo>, ReadOrLeaseResponse)> {
         let read_path = &self.job.read_path;
         let replicas = self.job.replicas;
-        let takers = read_path
-            .cache
-            .selection
-            .takers(view, &need.key, replicas, Instant::now());
-        let takers: Vec<NodeInfo> = takers.into_iter().cloned().collect();
-        let (Some(node), Some(missing)) = (takers.first(), need.missing.first()) else {
+        let targets =
+            read_path
+                .cache
+                .selection
+                .write_targets(view, &block.key, replicas, Instant::now());
+        let targets: Vec<NodeInfo> = targets.into_iter().cloned().collect();
+        let (Some(node), Some(missing)) = (targets.first(), block.missing.first()) else {
             let message = "no block node answers; see: arustio admin node list";
             return Err(FsError::new(ErrorKind::Unavailable, message));
         };
-        let start = need.key.start();
-        let request = BlockWant {
-            key: need.key,
+        let start = block.key.start();
+        let request = ReadOrLeaseRequest {
+            key: block.key,
             range: missing.start - start..missing.end - start,
-            block_length: need.key.len_in(self.fetcher.pin.length()),
+            block_length: block.key.len_in(self.fetcher.content.length()),
             epoch: view.epoch,
             wait,
         };
-        let offer = self.fetcher.ask_for_leases(node, request, wait + PATIENT);
-        let offer = offer.await.map_err(FsError::caused_by)?;
-        Ok((takers, offer))
+        let response = self
+            .fetcher
+            .read_or_lease_from(node, request, wait + LOAD_NODE_TIMEOUT);
+        let response = response.await.map_err(FsError::caused_by)?;
+        Ok((targets, response))
     }
 
-    /// Takes what a node offers of a block. True: the end of it is to be brought.
-    fn take(
+    /// Applies a node's response: marks the returned data as loaded, and appends a task for each
+    /// range to fetch. Returns `true` if this load got the lease on the end of the block.
+    fn accept_response(
         &self,
-        need: &mut MissingBlock,
-        offered: Result<(Vec<NodeInfo>, BlockOffer)>,
-        duties: &mut Vec<FillTask>,
-        round: &mut Round,
+        block: &mut MissingBlock,
+        result: Result<(Vec<NodeInfo>, ReadOrLeaseResponse)>,
+        tasks: &mut Vec<FillTask>,
+        round: &mut RoundResult,
     ) -> bool {
-        let (takers, offer) = match offered {
-            Ok(offered) => offered,
-            Err(why) => {
-                round.why = Some(why);
+        let (targets, response) = match result {
+            Ok(result) => result,
+            Err(error) => {
+                round.error = Some(error);
                 return false;
             }
         };
-        let block = self.range(&need.key);
-        for part in &offer.parts {
-            let at = block.start + part.offset;
-            round.came += need.came(&(at..at + part.bytes.len() as u64));
+        let block_range = self.range(&block.key);
+        for part in &response.parts {
+            let offset = block_range.start + part.offset;
+            round.loaded_bytes += block.mark_loaded(&(offset..offset + part.bytes.len() as u64));
         }
         let mut end = None;
-        for lease in offer.leases {
-            let range = block.start + lease.range.start..block.start + lease.range.end;
+        for lease in response.leases {
+            let range = block_range.start + lease.range.start..block_range.start + lease.range.end;
             end = Some(range.end);
-            duties.extend(self.duty(&takers, range, Some(lease)));
+            tasks.extend(self.new_task(&targets, range, Some(lease)));
         }
-        match offer.alone {
-            // Only the store is believed.
-            Some(Alone::Unsupported | Alone::Stale | Alone::Uncacheable) => {
-                let rest = need.missing.first().cloned();
-                duties.extend(rest.and_then(|rest| self.duty(&takers, rest, None)));
+        match response.bypass {
+            // Do not rely on the node's report: fall back to the store, without a lease.
+            Some(
+                CacheBypassReason::Unsupported
+                | CacheBypassReason::Stale
+                | CacheBypassReason::Uncacheable,
+            ) => {
+                let rest = block.missing.first().cloned();
+                tasks.extend(rest.and_then(|rest| self.new_task(&targets, rest, None)));
             }
-            Some(Alone::Busy) => {
+            Some(CacheBypassReason::Busy) => {
                 let message = "the block node has no room for more at the moment";
-                round.why = Some(FsError::new(ErrorKind::Unavailable, message));
+                round.error = Some(FsError::new(ErrorKind::Unavailable, message));
             }
             None => {}
         }
-        end == Some(block.end)
+        end == Some(block_range.end)
     }
 
-    /// The duty to bring a range to these nodes, the first of which gave the lease.
-    fn duty(
+    /// Creates a task that sends `range` to `targets`, the first of which granted `lease`. Returns
+    /// `None` if `targets` is empty.
+    fn new_task(
         &self,
-        takers: &[NodeInfo],
+        targets: &[NodeInfo],
         range: Range<u64>,
         lease: Option<BlockLease>,
     ) -> Option<FillTask> {
-        let (node, copies) = takers.split_first()?;
+        let (node, replica_nodes) = targets.split_first()?;
         let filler = &self.job.read_path.cache.filler;
         Some(FillTask {
             node: node.clone(),
-            copies: copies.to_vec(),
-            left: range.end - range.start,
+            replica_nodes: replica_nodes.to_vec(),
+            unacknowledged: range.end - range.start,
             range,
-            lease: lease.map(|lease| filler.lease(node, &lease)),
+            lease: lease.map(|lease| filler.track_lease(node, &lease)),
         })
     }
 
-    /// Reads what adjoining duties are about from the store, and sends it.
-    async fn carry(&self, mut duties: Vec<FillTask>, round: &mut Round) -> Result<Vec<Sent>> {
-        let renewed = renewals(&duties);
+    /// Fetches the ranges of adjacent `tasks` with one store request and sends them to the nodes,
+    /// renewing their leases until done.
+    async fn run_tasks(
+        &self,
+        mut tasks: Vec<FillTask>,
+        round: &mut RoundResult,
+    ) -> Result<Vec<SendResult>> {
+        let renewal = renew_leases(&tasks);
         let work = async {
-            let sent = self.send_all(&duties).await;
+            let sent = self.send_all(&tasks).await;
             if let Err(error) = &sent
                 && error.kind() == ErrorKind::Stale
             {
-                duties.iter().for_each(|duty| duty.say(LeaseWord::Stale));
+                tasks
+                    .iter()
+                    .for_each(|task| task.update_lease(LeaseAction::Stale));
             }
             sent
         };
         let sent = tokio::select! {
             sent = work => sent?,
-            () = renewed => return Err(broken()),
+            () = renewal => return Err(task_panicked_error()),
         };
         let Some(mut sent) = sent else {
-            round.young();
+            round.mark_uncacheable();
             return Ok(Vec::new());
         };
         for sent in &mut sent {
-            let holds = |duty: &&mut FillTask| duty.range.contains(&sent.range.start);
-            match &sent.given {
+            let contains_range = |task: &&mut FillTask| task.range.contains(&sent.range.start);
+            match &sent.result {
                 Ok(()) => {
-                    if let Some(duty) = duties.iter_mut().find(holds) {
-                        duty.left -= duty.left.min(sent.range.end - sent.range.start);
+                    if let Some(task) = tasks.iter_mut().find(contains_range) {
+                        task.unacknowledged -=
+                            task.unacknowledged.min(sent.range.end - sent.range.start);
                     }
                 }
-                Err(error) => round.why = Some(error.clone()),
+                Err(error) => round.error = Some(error.clone()),
             }
         }
         Ok(sent)
     }
 
-    /// `None`: the bytes must not be cached yet.
-    async fn send_all(&self, duties: &[FillTask]) -> Result<Option<Vec<Sent>>> {
-        let (Some(first), Some(last)) = (duties.first(), duties.last()) else {
+    /// Streams the ranges of `tasks` from the store to the nodes. Returns the result of each write,
+    /// or `None` if the object must not be cached yet.
+    async fn send_all(&self, tasks: &[FillTask]) -> Result<Option<Vec<SendResult>>> {
+        let (Some(first), Some(last)) = (tasks.first(), tasks.last()) else {
             return Ok(Some(Vec::new()));
         };
         let range = first.range.start..last.range.end;
         if range.is_empty() {
             return Ok(Some(Vec::new()));
         }
-        let mut source = self.fetcher.open(range.clone()).await?;
+        let mut source = self.fetcher.open_store_range(range.clone()).await?;
         if !source.cacheable {
-            duties
+            tasks
                 .iter()
-                .for_each(|duty| duty.say(LeaseWord::Uncacheable));
+                .for_each(|task| task.update_lease(LeaseAction::Uncacheable));
             return Ok(None);
         }
-        let grid = FEED.min(self.fetcher.pin.block_size.bytes());
-        let mut cutter = BlockSplitter::new(range.start, grid);
-        let room = self.fetcher.read_path.config.fill_buffer.get();
-        let mut gather = FillCoalescer::new(room, GATHER);
+        let alignment = FILL_ALIGNMENT.min(self.fetcher.content.block_size.bytes());
+        let mut splitter = BlockSplitter::new(range.start, alignment);
+        let fill_buffer = self.fetcher.read_path.config.fill_buffer.get();
+        let mut coalescer = FillCoalescer::new(fill_buffer, COALESCE_DELAY);
         let (mut sending, mut sent) = (JoinSet::new(), Vec::new());
         while let Some(bytes) = self.next(&mut source).await? {
-            for cut in cutter.push(bytes) {
-                let end = end_of(duties, cut.at);
-                if let Some(cut) = gather.push(cut, end, Instant::now()) {
-                    self.send(cut, duties, &mut sending).await?;
+            for block_piece in splitter.push(bytes) {
+                let end = task_end(tasks, block_piece.offset);
+                if let Some(block_piece) = coalescer.push(block_piece, end, Instant::now()) {
+                    self.send(block_piece, tasks, &mut sending).await?;
                 }
             }
             while let Some(done) = sending.try_join_next() {
-                sent.push(done.map_err(|_| broken())?);
+                sent.push(done.map_err(|_| task_panicked_error())?);
             }
         }
         let end = range.end;
-        let last = gather.push(cutter.finish(), end, Instant::now());
-        if let Some(cut) = last.or_else(|| gather.take()) {
-            self.send(cut, duties, &mut sending).await?;
+        let last = coalescer.push(splitter.finish(), end, Instant::now());
+        if let Some(block_piece) = last.or_else(|| coalescer.take()) {
+            self.send(block_piece, tasks, &mut sending).await?;
         }
         while let Some(done) = sending.join_next().await {
-            sent.push(done.map_err(|_| broken())?);
+            sent.push(done.map_err(|_| task_panicked_error())?);
         }
         Ok(Some(sent))
     }
 
-    async fn next(&self, source: &mut Source) -> Result<Option<bytes::Bytes>> {
+    async fn next(&self, source: &mut StoreRangeReader) -> Result<Option<bytes::Bytes>> {
         let Some(piece) = source.next(&self.fetcher).await? else {
             return Ok(None);
         };
-        if let Some(pace) = &self.job.pace {
-            pace.take(piece.bytes.len() as u64).await;
+        if let Some(limiter) = &self.job.limiter {
+            limiter.acquire(piece.bytes.len() as u64).await;
         }
         Ok(Some(piece.bytes))
     }
 
-    /// Sends bytes to the nodes that they belong on, as soon as there is room.
+    /// Waits for buffer space (backpressure), and then spawns a task that sends `block_piece` to
+    /// the nodes that should hold it.
     async fn send(
         &self,
-        cut: BlockPiece,
-        duties: &[FillTask],
-        sending: &mut JoinSet<Sent>,
+        block_piece: BlockPiece,
+        tasks: &[FillTask],
+        sending: &mut JoinSet<SendResult>,
     ) -> Result<()> {
-        let at = cut.at;
-        let Some(mut write) = self.fetcher.write(cut) else {
+        let offset = block_piece.offset;
+        let Some(mut write) = self.fetcher.to_node_write(block_piece) else {
             return Ok(());
         };
         write.wanted = true;
-        let Some(duty) = duties.iter().find(|duty| duty.range.contains(&at)) else {
+        let Some(task) = tasks.iter().find(|task| task.range.contains(&offset)) else {
             return Ok(());
         };
-        let range = at..at + write.len();
-        let room = self.job.room(write.len()).await?;
+        let range = offset..offset + write.len();
+        let permit = self.job.reserve_buffer(write.len()).await?;
         let read_path = Arc::clone(&self.job.read_path);
-        let (node, copies) = (duty.node.clone(), duty.copies.clone());
-        let lease = duty.lease.as_ref().map(|lease| lease.id);
+        let (node, replica_nodes) = (task.node.clone(), task.replica_nodes.clone());
+        let lease = task.lease.as_ref().map(|lease| lease.id);
         sending.spawn(async move {
-            let copied = copies
+            let replica_writes = replica_nodes
                 .iter()
-                .map(|node| give(&read_path, node, NodeWrite::clone(&write), None));
-            let copied = join_all(copied);
-            let (given, copied) =
-                tokio::join!(give(&read_path, &node, write.clone(), lease), copied);
-            drop(room);
-            // A copy that failed is made from this one later, or told then.
-            drop(copied);
-            Sent { range, given }
+                .map(|node| write_to_node(&read_path, node, NodeWrite::clone(&write), None));
+            let replica_writes = join_all(replica_writes);
+            let (result, replica_writes) = tokio::join!(
+                write_to_node(&read_path, &node, write.clone(), lease),
+                replica_writes
+            );
+            drop(permit);
+            // A failed replica write is retried later as a copy from the owner, and reported if
+            // that fails.
+            drop(replica_writes);
+            SendResult { range, result }
         });
         Ok(())
     }
 }
 
 impl MissingBlock {
-    /// These bytes are there: how many of them were missing.
-    fn came(&mut self, range: &Range<u64>) -> u64 {
+    /// Removes `range` from the missing ranges. Returns how many of its bytes were missing.
+    fn mark_loaded(&mut self, range: &Range<u64>) -> u64 {
         let length = |ranges: &[Range<u64>]| -> u64 {
             let each = ranges.iter().map(|range| range.end - range.start);
             each.sum()
         };
         let before = length(&self.missing);
-        let cut = |missing: &Range<u64>| plan::gaps(missing, std::iter::once(range.clone()));
-        self.missing = self.missing.iter().flat_map(cut).collect();
+        let subtract = |missing: &Range<u64>| plan::gaps(missing, std::iter::once(range.clone()));
+        self.missing = self.missing.iter().flat_map(subtract).collect();
         before - length(&self.missing)
     }
 }
 
-/// Where the duty ends that a byte belongs to.
-fn end_of(duties: &[FillTask], at: u64) -> u64 {
-    let duty = duties.iter().find(|duty| duty.range.contains(&at));
-    duty.map_or(at, |duty| duty.range.end)
+/// Returns the end of the task's range that contains `offset`, or `offset` itself if there is none.
+fn task_end(tasks: &[FillTask], offset: u64) -> u64 {
+    let task = tasks.iter().find(|task| task.range.contains(&offset));
+    task.map_or(offset, |task| task.range.end)
 }
 
-/// Takes acknowledged bytes off what is missing; how many they were.
-fn settle(run: &mut [MissingBlock], sent: &[Sent]) -> u64 {
+/// Marks the acknowledged ranges in `sent` as loaded. Returns the number of newly loaded bytes.
+fn apply_acknowledged(run: &mut [MissingBlock], sent: &[SendResult]) -> u64 {
     let index: HashMap<u64, usize> = run
         .iter()
         .enumerate()
-        .map(|(at, need)| (need.key.index, at))
+        .map(|(position, block)| (block.key.index, position))
         .collect();
-    let mut came = 0;
-    for sent in sent.iter().filter(|sent| sent.given.is_ok()) {
+    let mut loaded_bytes = 0;
+    for sent in sent.iter().filter(|sent| sent.result.is_ok()) {
         let Some(first) = run.first() else {
             break;
         };
-        let block = first.key.size.index_of(sent.range.start);
-        if let Some(need) = index.get(&block).and_then(|at| run.get_mut(*at)) {
-            came += need.came(&sent.range);
+        let block_index = first.key.size.index_of(sent.range.start);
+        if let Some(block) = index
+            .get(&block_index)
+            .and_then(|position| run.get_mut(*position))
+        {
+            loaded_bytes += block.mark_loaded(&sent.range);
         }
     }
-    came
+    loaded_bytes
 }
 
-/// Keeps leases alive while their bytes are on their way; never ends.
-fn renewals(duties: &[FillTask]) -> impl Future<Output = ()> + use<> {
-    let leases = duties.iter().filter_map(|duty| duty.lease.clone());
+/// Returns a future that periodically renews the leases of `tasks` and never completes.
+fn renew_leases(tasks: &[FillTask]) -> impl Future<Output = ()> + use<> {
+    let leases = tasks.iter().filter_map(|duty| duty.lease.clone());
     let leases: Vec<Arc<Lease>> = leases.collect();
-    let often = leases.iter().map(|lease| lease.lasts / 3).min();
+    let interval = leases.iter().map(|lease| lease.ttl / 3).min();
     async move {
-        let Some(often) = often else {
+        let Some(interval) = interval else {
             return std::future::pending().await;
         };
         loop {
-            sleep(often.max(PAUSE)).await;
+            sleep(interval.max(RETRY_DELAY)).await;
             for lease in &leases {
-                lease.say(LeaseWord::Renew);
+                lease.update(LeaseAction::Renew);
             }
         }
     }
@@ -444,44 +484,47 @@ mod tests {
 
     use super::*;
 
-    fn need(index: u64, missing: &[(u64, u64)]) -> MissingBlock {
+    fn missing_block(index: u64, missing: &[(u64, u64)]) -> MissingBlock {
         let key = BlockKey {
             content: ContentId::new(1),
             size: BlockSize::MIN,
             index,
         };
-        MissingBlock::of(
+        MissingBlock::from_store(
             key,
             missing.iter().map(|&(start, end)| start..end).collect(),
         )
     }
 
     #[test]
-    fn what_came_is_counted_once() {
-        let mut need = need(0, &[(0, 100)]);
-        assert_eq!(need.came(&(20..40)), 20);
-        assert_eq!(need.came(&(30..50)), 10);
-        assert_eq!(need.missing, [0..20, 50..100]);
-        assert_eq!(need.came(&(0..100)), 70);
-        assert!(need.missing.is_empty());
+    fn loaded_bytes_are_counted_once() {
+        let mut missing_block = missing_block(0, &[(0, 100)]);
+        assert_eq!(missing_block.mark_loaded(&(20..40)), 20);
+        assert_eq!(missing_block.mark_loaded(&(30..50)), 10);
+        assert_eq!(missing_block.missing, [0..20, 50..100]);
+        assert_eq!(missing_block.mark_loaded(&(0..100)), 70);
+        assert!(missing_block.missing.is_empty());
     }
 
     #[test]
-    fn only_acknowledged_bytes_are_taken_off_their_block() {
+    fn only_acknowledged_bytes_count_as_loaded() {
         let block = BlockSize::MIN.bytes();
-        let mut run = [need(0, &[(0, block)]), need(1, &[(block, 2 * block)])];
-        let refused = FsError::new(ErrorKind::NoSpace, "full");
+        let mut run = [
+            missing_block(0, &[(0, block)]),
+            missing_block(1, &[(block, 2 * block)]),
+        ];
+        let rejected = FsError::new(ErrorKind::NoSpace, "full");
         let sent = [
-            Sent {
+            SendResult {
                 range: 0..block,
-                given: Ok(()),
+                result: Ok(()),
             },
-            Sent {
+            SendResult {
                 range: block..2 * block,
-                given: Err(refused),
+                result: Err(rejected),
             },
         ];
-        assert_eq!(settle(&mut run, &sent), block);
+        assert_eq!(apply_acknowledged(&mut run, &sent), block);
         assert!(run[0].missing.is_empty() && run[1].missing.len() == 1);
     }
 }

@@ -14,7 +14,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use arustio_client::pace::Pace;
+use arustio_client::bandwidth_limiter::BandwidthLimiter;
 use arustio_meta::Consensus;
 use arustio_meta::engine::KvEngine;
 use arustio_meta::inspect::ScanMonitor;
@@ -199,7 +199,7 @@ impl<T> Out<T> {
         Pieces {
             out: self,
             wrap,
-            pace: Pace::new(self.rate.get()),
+            pace: BandwidthLimiter::new(self.rate.get()),
             buffer: Vec::new(),
             at: 0,
             crc32c: 0,
@@ -216,7 +216,7 @@ fn broken(gone: Failure) -> io::Error {
 pub(super) struct Pieces<'o, T> {
     out: &'o Out<T>,
     wrap: fn(SnapshotData) -> T,
-    pace: Pace,
+    pace: BandwidthLimiter,
     buffer: Vec<u8>,
     /// Where the buffer begins.
     at: u64,
@@ -243,7 +243,7 @@ impl<T> Pieces<'_, T> {
             file_crc32c: last.then_some(self.crc32c),
         };
         self.out
-            .send((self.wrap)(piece), self.pace.take(length as u64))
+            .send((self.wrap)(piece), self.pace.acquire(length as u64))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A node on this host that takes files, or does not, written by hand.
+//! Tests of descriptor passing against a scripted fake node on this host.
 
 use std::io::{Read as _, Seek as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -15,26 +15,26 @@ use tempfile::TempDir;
 use tokio::io::AsyncRead;
 use tokio::net::{TcpListener, UnixListener};
 
-use super::super::tests::ByHand as _;
+use super::super::tests::FakeNodeReceiver as _;
 use super::*;
-use crate::block::{BlockClient as _, BlockStored};
+use crate::block::{BlockClient as _, BlockWriteResult};
 use crate::cache::fill::checksum;
 use crate::metadata::ClusterIdentity;
 
-/// Nothing here takes so long unless it never ends.
-const PATIENT: Duration = Duration::from_secs(60);
+/// A timeout that only a hung test reaches.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const HOST: &str = "this start of this machine";
 const LENGTH: u64 = 300_000;
-const SMALLEST: u64 = 256 << 10;
+const MIN_BLOCK_BYTES: u64 = 256 << 10;
 
-/// A node that answers on both of its sockets.
+/// A fake node that listens on both a UNIX socket and a TCP socket.
 struct Node {
-    folder: TempDir,
+    dir: TempDir,
     unix: UnixListener,
     tcp: TcpListener,
 }
 
-/// The node's side of a connection.
+/// The fake node's end of a connection.
 struct Peer<R> {
     receiver: FrameReceiver<R>,
     sender: FrameSender,
@@ -43,16 +43,16 @@ struct Peer<R> {
 
 impl Node {
     async fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         Self {
-            unix: UnixListener::bind(folder.path().join("s")).unwrap(),
+            unix: UnixListener::bind(dir.path().join("s")).unwrap(),
             tcp: TcpListener::bind("127.0.0.1:0").await.unwrap(),
-            folder,
+            dir,
         }
     }
 
     fn info(&self) -> NodeInfo {
-        let socket = self.folder.path().join("s");
+        let socket = self.dir.path().join("s");
         NodeInfo {
             id: NodeId::new(1),
             address: "127.0.0.1:1".to_owned(),
@@ -70,17 +70,17 @@ impl Node {
         let (read, write) = self.unix.accept().await.unwrap().0.into_split();
         let descriptors = ReceivedFds::default();
         let read = FdReader::new(read, descriptors.clone());
-        Peer::greet(read, WriteHalf::Unix(write), descriptors, features).await
+        Peer::handshake(read, WriteHalf::Unix(write), descriptors, features).await
     }
 
     async fn accept(&self) -> Peer<impl AsyncRead + Unpin> {
         let (read, write) = self.tcp.accept().await.unwrap().0.into_split();
-        Peer::greet(read, WriteHalf::Tcp(write), ReceivedFds::default(), 0xffff).await
+        Peer::handshake(read, WriteHalf::Tcp(write), ReceivedFds::default(), 0xffff).await
     }
 }
 
 impl<R: AsyncRead + Unpin> Peer<R> {
-    async fn greet(read: R, write: WriteHalf, descriptors: ReceivedFds, features: u32) -> Self {
+    async fn handshake(read: R, write: WriteHalf, descriptors: ReceivedFds, features: u32) -> Self {
         let mut peer = Self {
             receiver: FrameReceiver::new(read, BufferPool::default()),
             sender: FrameSender::new(write),
@@ -90,26 +90,26 @@ impl<R: AsyncRead + Unpin> Peer<R> {
             features,
             ..Hello::default()
         };
-        let asked = peer.receiver.asked().await;
+        let request = peer.receiver.next_request().await;
         let payload = hello.encode();
-        let answer = Header::response(FrameOperation::Hello, asked.request_id, Status::Ok);
-        let answer = answer.with_payload(&payload);
-        let sent = peer.sender.send(&answer, [payload.into()], Vec::new());
+        let response = Header::response(FrameOperation::Hello, request.request_id, Status::Ok);
+        let response = response.with_payload(&payload);
+        let sent = peer.sender.send(&response, [payload.into()], Vec::new());
         sent.unwrap();
         peer
     }
 
-    /// The next request is answered so.
-    async fn answer(&mut self, status: Status) -> Header {
-        let asked = self.receiver.asked().await;
-        let answer = Header::response(asked.operation, asked.request_id, status);
-        self.sender.send(&answer, [], Vec::new()).unwrap();
-        asked
+    /// Responds to the next request with `status`, and returns the request's header.
+    async fn respond(&mut self, status: Status) -> Header {
+        let request = self.receiver.next_request().await;
+        let response = Header::response(request.operation, request.request_id, status);
+        self.sender.send(&response, [], Vec::new()).unwrap();
+        request
     }
 }
 
 fn client() -> FramedBlocks {
-    FramedBlocks::new(ClusterIdentity::default()).handing_in(HOST.to_owned(), SMALLEST)
+    FramedBlocks::new(ClusterIdentity::default()).with_fd_passing(HOST.to_owned(), MIN_BLOCK_BYTES)
 }
 
 fn bytes(length: u64) -> Vec<u8> {
@@ -134,117 +134,129 @@ fn write(length: u64, block_length: u64) -> NodeWrite {
     }
 }
 
-fn whole() -> NodeWrite {
+fn complete_block() -> NodeWrite {
     write(LENGTH, LENGTH)
 }
 
 #[tokio::test]
-async fn a_whole_block_goes_as_a_file_of_exactly_its_bytes() {
+async fn complete_block_is_passed_as_a_file_with_exactly_its_bytes() {
     let (node, client) = (Node::start().await, client());
     let info = node.info();
-    let served = async {
+    let server_side = async {
         let mut peer = node.accept_local(body::FILES | body::LEASES).await;
         for operation in [FrameOperation::Write, FrameOperation::Fill] {
-            let asked = peer.answer(Status::Ok).await;
-            assert_eq!(asked.operation, operation);
-            assert!(asked.flags.has(Flags::IN_FILE));
-            assert_eq!((asked.payload_length, asked.length), (0, LENGTH));
-            assert_eq!(asked.payload_crc32c, whole().checksum.0);
+            let request = peer.respond(Status::Ok).await;
+            assert_eq!(request.operation, operation);
+            assert!(request.flags.has(Flags::IN_FILE));
+            assert_eq!((request.payload_length, request.length), (0, LENGTH));
+            assert_eq!(request.payload_crc32c, complete_block().checksum.0);
             let mut file = File::from(peer.descriptors.take().unwrap());
             assert!(peer.descriptors.is_empty());
-            let mut there = Vec::new();
+            let mut contents = Vec::new();
             file.rewind().unwrap();
-            file.read_to_end(&mut there).unwrap();
-            assert!(there == bytes(LENGTH));
+            file.read_to_end(&mut contents).unwrap();
+            assert!(contents == bytes(LENGTH));
             assert_eq!(file.metadata().unwrap().nlink(), 0);
         }
         peer
     };
-    let asked = async {
-        let stored = client.write(&info, whole(), PATIENT).await.unwrap();
-        assert_eq!(stored, BlockStored::Stored);
-        let filled = client.fill(&info, 7, whole(), PATIENT).await.unwrap();
-        assert_eq!(filled.stored, BlockStored::Stored);
+    let client_side = async {
+        let stored = client
+            .write(&info, complete_block(), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(stored, BlockWriteResult::Stored);
+        let filled = client
+            .fill(&info, 7, complete_block(), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(filled.write_result, BlockWriteResult::Stored);
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn parts_small_blocks_and_other_hosts_get_bytes() {
+async fn partial_small_and_remote_writes_are_sent_as_payloads() {
     let (node, client) = (Node::start().await, client());
-    let mut elsewhere = node.info();
-    elsewhere.data.host = Some("another".to_owned());
+    let mut remote_node = node.info();
+    remote_node.data.host = Some("another".to_owned());
     let cases = [
         (node.info(), write(LENGTH, LENGTH + 1)),
-        (node.info(), write(SMALLEST - 1, SMALLEST - 1)),
-        (elsewhere, whole()),
+        (node.info(), write(MIN_BLOCK_BYTES - 1, MIN_BLOCK_BYTES - 1)),
+        (remote_node, complete_block()),
     ];
     let count = cases.len();
-    let served = async {
+    let server_side = async {
         let mut peer = node.accept().await;
         for _ in 0..count {
-            let asked = peer.answer(Status::Ok).await;
-            assert!(!asked.flags.has(Flags::IN_FILE) && asked.payload_length > 0);
+            let request = peer.respond(Status::Ok).await;
+            assert!(!request.flags.has(Flags::IN_FILE) && request.payload_length > 0);
         }
         peer
     };
-    let asked = async {
+    let client_side = async {
         for (node, write) in cases {
-            let stored = client.write(&node, write, PATIENT).await.unwrap();
-            assert_eq!(stored, BlockStored::Stored);
+            let stored = client.write(&node, write, TEST_TIMEOUT).await.unwrap();
+            assert_eq!(stored, BlockWriteResult::Stored);
         }
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn a_node_that_takes_no_files_gets_bytes() {
+async fn falls_back_to_a_payload_if_the_node_does_not_support_files() {
     let (node, client) = (Node::start().await, client());
     let info = node.info();
-    let served = async {
+    let server_side = async {
         let older = node.accept_local(body::LEASES | body::RUNS).await;
         let mut peer = node.accept().await;
-        let asked = peer.answer(Status::Ok).await;
-        assert_eq!(u64::from(asked.payload_length), LENGTH);
+        let request = peer.respond(Status::Ok).await;
+        assert_eq!(u64::from(request.payload_length), LENGTH);
         (older, peer)
     };
-    let asked = async {
-        let stored = client.write(&info, whole(), PATIENT).await.unwrap();
-        assert_eq!(stored, BlockStored::Stored);
+    let client_side = async {
+        let stored = client
+            .write(&info, complete_block(), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(stored, BlockWriteResult::Stored);
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[tokio::test]
-async fn a_node_that_refuses_the_file_or_is_not_there_gets_bytes() {
+async fn falls_back_to_a_payload_if_the_file_is_rejected_or_the_socket_is_down() {
     let (node, client) = (Node::start().await, client());
     let info = node.info();
-    let mut gone = node.info();
-    gone.data.socket = Some("/nobody/listens/here".to_owned());
-    let served = async {
+    let mut unreachable_node = node.info();
+    unreachable_node.data.socket = Some("/nobody/listens/here".to_owned());
+    let server_side = async {
         let mut local = node.accept_local(body::FILES).await;
-        let asked = local.answer(Status::Unsupported).await;
-        assert!(asked.flags.has(Flags::IN_FILE));
+        let request = local.respond(Status::Unsupported).await;
+        assert!(request.flags.has(Flags::IN_FILE));
         let mut peer = node.accept().await;
         for _ in 0..2 {
-            let asked = peer.answer(Status::Ok).await;
-            assert_eq!(u64::from(asked.payload_length), LENGTH);
+            let request = peer.respond(Status::Ok).await;
+            assert_eq!(u64::from(request.payload_length), LENGTH);
         }
         (local, peer)
     };
-    let asked = async {
-        for node in [&info, &gone] {
-            let stored = client.write(node, whole(), PATIENT).await.unwrap();
-            assert_eq!(stored, BlockStored::Stored);
+    let client_side = async {
+        for node in [&info, &unreachable_node] {
+            let stored = client
+                .write(node, complete_block(), TEST_TIMEOUT)
+                .await
+                .unwrap();
+            assert_eq!(stored, BlockWriteResult::Stored);
         }
     };
-    tokio::join!(served, asked);
+    tokio::join!(server_side, client_side);
 }
 
 #[test]
-fn a_limit_of_a_group_or_one_above_it_is_seen() {
-    let folder = tempfile::tempdir().unwrap();
-    let root = folder.path();
+fn memory_limit_of_a_cgroup_or_its_ancestor_is_detected() {
+    let dir = tempfile::tempdir().unwrap();
+    let root = dir.path();
     let put = |group: &str, name: &str, limit: &str| {
         fs::create_dir_all(root.join(group)).unwrap();
         fs::write(root.join(group).join(name), limit).unwrap();
@@ -269,6 +281,6 @@ fn a_limit_of_a_group_or_one_above_it_is_seen() {
         ("5:cpu:/tight\n4:memory:/old\n", false),
         ("4:blkio,memory:/small\n0::/\n", true),
     ] {
-        assert_eq!(limited_by(groups, root), limited, "{groups}");
+        assert_eq!(any_cgroup_has_limit(groups, root), limited, "{groups}");
     }
 }

@@ -1,0 +1,188 @@
+//! Passes complete blocks to a node on this host as file descriptors.
+//!
+//! A block sent as a payload is copied three times: into the socket, out of it, and into the memfd
+//! in which the node stores it. Instead, the client can write the block to a memfd itself and pass
+//! the descriptor. The node then seals and adopts the file, so the block is copied once. This is
+//! only done for complete blocks of a minimum size, because the node would have to copy a partial
+//! block anyway.
+//!
+//! If a memfd cannot be created, the node has no UNIX socket, or it does not accept files, the
+//! client silently falls back to sending a payload.
+//!
+//! The kernel charges a file's pages to the cgroup of the process that wrote them, and cached
+//! blocks outlive their writer. A client with a cgroup memory limit would use up that limit with
+//! the node's cache, so it never passes descriptors ([`has_cgroup_memory_limit`]).
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_proto::frame::{Flags, Header, Status, body};
+use arustio_types::cgroup;
+use arustio_types::cluster::NodeInfo;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::io::Errno;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use super::connection::{FrameRequest, FrameResponse, NodeEndpoint};
+use super::{FramedBlocks, time_left};
+use crate::block::{NodeError, NodeWrite};
+
+/// The smallest block that is passed as a descriptor. Creating the file costs as much as the copies
+/// it saves for a 1 MiB block, and more for smaller blocks.
+pub(crate) const MIN_FD_PASSING_BYTES: u64 = 2 << 20;
+/// The name of the memfds, as shown in `/proc`.
+const MEMFD_NAME: &str = "arustio-brought";
+/// cgroup v1 reports "no memory limit" as a number above this value.
+const CGROUP_V1_UNLIMITED: u64 = 1 << 60;
+
+/// Selects the nodes and blocks for which descriptors are passed.
+#[derive(Debug)]
+pub(super) struct FdPassingConfig {
+    /// This host's boot id. Only nodes with the same boot id are passed descriptors.
+    host: String,
+    /// The minimum length in bytes of a block that is passed as a descriptor.
+    min_block_bytes: u64,
+}
+
+impl FramedBlocks {
+    /// Enables passing complete blocks of at least `min_block_bytes` as file descriptors to nodes
+    /// whose boot id is `host` (see [`boot_id`](crate::block::local::boot_id)).
+    #[must_use]
+    pub fn with_fd_passing(mut self, host: String, min_block_bytes: u64) -> Self {
+        self.fd_passing = Some(FdPassingConfig {
+            host,
+            min_block_bytes,
+        });
+        self
+    }
+
+    /// Sends a write to `node` as a file descriptor if possible, and otherwise falls back to
+    /// sending `request` with its payload.
+    pub(super) async fn send_write(
+        &self,
+        node: &NodeInfo,
+        write: &NodeWrite,
+        request: FrameRequest,
+        timeout: Duration,
+    ) -> Result<Option<FrameResponse>, NodeError> {
+        let deadline = Instant::now() + timeout;
+        if let Some(socket) = self.fd_passing_socket(node, write) {
+            let endpoint = NodeEndpoint::Unix(socket);
+            let response = self
+                .send_as_file(endpoint, node, write, &request, deadline)
+                .await?;
+            if response.is_some() {
+                return Ok(response);
+            }
+        }
+        self.request(node, request, time_left(deadline)).await
+    }
+
+    /// Returns the path of the node's UNIX socket if `write` can be passed to it as a file
+    /// descriptor.
+    fn fd_passing_socket(&self, node: &NodeInfo, write: &NodeWrite) -> Option<String> {
+        let config = self.fd_passing.as_ref()?;
+        let same_host = node.data.host.as_ref() == Some(&config.host);
+        let is_eligible_block =
+            write.len() == write.block_length && write.len() >= config.min_block_bytes;
+        node.data
+            .socket
+            .clone()
+            .filter(|_| same_host && is_eligible_block)
+    }
+
+    /// Sends `write` as a memfd. Returns `None` if that is not possible and the caller must send a
+    /// payload instead.
+    async fn send_as_file(
+        &self,
+        endpoint: NodeEndpoint,
+        node: &NodeInfo,
+        write: &NodeWrite,
+        request: &FrameRequest,
+        deadline: Instant,
+    ) -> Result<Option<FrameResponse>, NodeError> {
+        let pool = self.pool(endpoint.clone());
+        match pool.connection(node.id, None, deadline).await {
+            Ok(connection) if connection.supports(body::FILES) => {}
+            Ok(_) | Err(_) => return Ok(None),
+        }
+        let Some(file) = write_to_memfd(write).await else {
+            return Ok(None);
+        };
+        let request = FrameRequest {
+            header: Header {
+                flags: request.header.flags.with(Flags::IN_FILE),
+                payload_length: 0,
+                ..request.header
+            },
+            payload: Vec::new(),
+            file: Some(Arc::new(file)),
+            required_features: request.required_features | body::FILES,
+            ..request.clone()
+        };
+        match self
+            .request_at(endpoint, node, request, time_left(deadline))
+            .await
+        {
+            Ok(response) => Ok(response.filter(|it| it.header.status != Status::Unsupported)),
+            Err(NodeError::Unreachable { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Writes the data to a new memfd. Returns `None` if the memfd cannot be created or written.
+async fn write_to_memfd(write: &NodeWrite) -> Option<File> {
+    let pieces = write.pieces.clone();
+    let written = spawn_blocking(move || {
+        let mut file = create_memfd()?;
+        let written = pieces.iter().try_for_each(|piece| file.write_all(piece));
+        written.map(|()| file)
+    });
+    match written.await {
+        Ok(Ok(file)) => Some(file),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, "no memory file for a block, which goes as bytes");
+            None
+        }
+        Err(_) => None,
+    }
+}
+
+fn create_memfd() -> io::Result<File> {
+    let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+    let fd = match memfd_create(MEMFD_NAME, flags | MemfdFlags::NOEXEC_SEAL) {
+        // Kernels before Linux 6.3 do not support `MFD_NOEXEC_SEAL`.
+        Err(Errno::INVAL) => memfd_create(MEMFD_NAME, flags),
+        other => other,
+    };
+    Ok(File::from(fd?))
+}
+
+/// Returns whether a cgroup that is visible to this process limits its memory.
+pub(crate) fn has_cgroup_memory_limit() -> bool {
+    // A system without cgroups has no limit.
+    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    any_cgroup_has_limit(&cgroups, Path::new(cgroup::ROOT))
+}
+
+/// Returns whether any cgroup listed in `cgroups` (the contents of `/proc/self/cgroup`), or one of
+/// its ancestors, has a memory limit.
+fn any_cgroup_has_limit(cgroups: &str, root: &Path) -> bool {
+    let limits = cgroup::memory_limits(cgroups, root);
+    limits.into_iter().any(has_limit)
+}
+
+fn has_limit(file: PathBuf) -> bool {
+    let text = fs::read_to_string(file).unwrap_or_default();
+    text.trim()
+        .parse::<u64>()
+        .is_ok_and(|limit| limit < CGROUP_V1_UNLIMITED)
+}
+
+#[cfg(test)]
+mod tests;
