@@ -25,7 +25,9 @@ use arustio_types::{ErrorKind, LogIndex, NodeId};
 use crate::config::ClientConfig;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
-use crate::metadata::leader_router::{Call, LeaderRouter, Repeat, Want, request};
+use crate::metadata::leader_router::{
+    CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request,
+};
 
 pub use nodes::{BlockNode, BlockNodes, NodeTier};
 pub use state::{BackupStream, CompletedBackup, DumpStream};
@@ -196,13 +198,14 @@ impl Admin {
     /// # Errors
     /// Returns `Unavailable` if no server responds.
     pub async fn group(&self) -> Result<MetadataGroup> {
-        let call = self.call(Want::Newest, Repeat::Freely);
+        let call = self.call(RouteTarget::PreferLeader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = request(wire::GetGroupRequest {}, time_left);
             AdminClient::new(channel).get_group(rpc).await
         });
         let response = response.await;
-        let response = response.map_err(|failed| failed.explain().during("list the group"))?;
+        let response =
+            response.map_err(|failed| failed.into_query_error().during("list the group"))?;
         Ok(group_from_wire(response.server, response.value))
     }
 
@@ -216,7 +219,7 @@ impl Admin {
     /// Any other error says why the change was rejected.
     pub async fn change(&self, change: &GroupChange) -> Result<MetadataGroup> {
         let caller = self.caller();
-        let call = self.call(Want::Leader, Repeat::Undone);
+        let call = self.call(RouteTarget::Leader, RetryPolicy::IfNotExecuted);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::ChangeGroupRequest {
                 caller: Some(caller),
@@ -229,7 +232,7 @@ impl Admin {
         let response = response.await;
         let response = response.map_err(|failed| {
             failed
-                .lost(CHECK_GROUP_HINT)
+                .into_mutation_error(CHECK_GROUP_HINT)
                 .during(change.operation_name())
         })?;
         let wire_group = response.value.group.unwrap_or_default();
@@ -245,7 +248,7 @@ impl Admin {
     /// Returns `Unavailable` if the target did not take over, in which case the group is unchanged.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<NodeId> {
         let caller = self.caller();
-        let call = self.call(Want::Leader, Repeat::Undone);
+        let call = self.call(RouteTarget::Leader, RetryPolicy::IfNotExecuted);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::TransferLeadershipRequest {
                 caller: Some(caller),
@@ -257,8 +260,11 @@ impl Admin {
         });
         let operation_name = "hand leadership over";
         let response = response.await;
-        let response =
-            response.map_err(|failed| failed.lost(CHECK_GROUP_HINT).during(operation_name))?;
+        let response = response.map_err(|failed| {
+            failed
+                .into_mutation_error(CHECK_GROUP_HINT)
+                .during(operation_name)
+        })?;
         Ok(NodeId::new(response.value.leader))
     }
 
@@ -271,7 +277,7 @@ impl Admin {
     /// Returns `Unknown` if the response was lost. It is safe to retry.
     pub async fn snapshot(&self) -> Result<CreatedSnapshot> {
         let caller = self.caller();
-        let call = self.call(Want::Newest, Repeat::Undone);
+        let call = self.call(RouteTarget::PreferLeader, RetryPolicy::IfNotExecuted);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::TakeSnapshotRequest {
                 caller: Some(caller),
@@ -281,16 +287,19 @@ impl Admin {
             admin.take_snapshot(request(rpc, time_left)).await
         });
         let response = response.await;
-        let response =
-            response.map_err(|failed| failed.lost(CHECK_GROUP_HINT).during("make a snapshot"))?;
+        let response = response.map_err(|failed| {
+            failed
+                .into_mutation_error(CHECK_GROUP_HINT)
+                .during("make a snapshot")
+        })?;
         Ok(CreatedSnapshot {
             created_by: NodeId::new(response.value.answered_by),
             index: LogIndex::new(response.value.index),
         })
     }
 
-    fn call(&self, want: Want, retry_policy: Repeat) -> Call {
-        Call::new(want, retry_policy, self.timeout)
+    fn call(&self, want: RouteTarget, retry_policy: RetryPolicy) -> CallOptions {
+        CallOptions::new(want, retry_policy, self.timeout)
     }
 
     fn caller(&self) -> Caller {

@@ -1,4 +1,4 @@
-//! Byte budgets for what is on its way.
+//! Byte budgets that bound the amount of data in flight.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// Counts kibibytes. Clones share it.
+/// A semaphore that counts bytes, rounded up to KiB. Clones share the same budget.
 #[derive(Debug, Clone)]
 pub(crate) struct Budget(Arc<Semaphore>);
 
@@ -16,26 +16,26 @@ impl Budget {
         Self(Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))))
     }
 
-    /// Takes a share until the permit is dropped.
-    pub(crate) fn take(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+    /// Reserves `bytes` until the permit is dropped. Returns `None` if they are not available now.
+    pub(crate) fn try_acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0).try_acquire_many_owned(kib(bytes)?).ok()
     }
 
-    /// The same, as soon as there is room within `patience`. There is never any for more than
-    /// the whole budget.
-    pub(crate) async fn take_within(
+    /// Reserves `bytes`, waiting up to `max_wait`. Returns `None` on timeout. A request for more
+    /// than the whole budget never succeeds.
+    pub(crate) async fn acquire_timeout(
         &self,
         bytes: u64,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Option<OwnedSemaphorePermit> {
-        if let Some(share) = self.take(bytes) {
-            return Some(share);
+        if let Some(permit) = self.try_acquire(bytes) {
+            return Some(permit);
         }
-        timeout(patience, self.wait_for(bytes)).await.ok()?
+        timeout(max_wait, self.acquire(bytes)).await.ok()?
     }
 
-    /// The same, however long it takes; first come, first served.
-    pub(crate) async fn wait_for(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+    /// Reserves `bytes`, waiting without a timeout. Waiters are served in FIFO order.
+    pub(crate) async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0)
             .acquire_many_owned(kib(bytes)?)
             .await

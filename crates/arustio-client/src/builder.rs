@@ -22,13 +22,13 @@ use crate::cache::BlockCache;
 use crate::commands::CommandRunner;
 use crate::config::{ClientConfig, Verify};
 use crate::effects::abandoned::{MAX_BACKGROUND_CLEANUPS, sweep_orphans};
-use crate::effects::pending::come_by;
-use crate::effects::{EffectRunner, InFlightEffects, Notice};
+use crate::effects::pending::recover_abandoned_work;
+use crate::effects::{EffectRunner, InFlightEffects, WaitNotifier};
 use crate::entropy::Entropy;
 use crate::error::Result;
 use crate::filesystem::ArustioFileSystem;
-use crate::metadata::epoch::Epoch;
-use crate::metadata::session::{SessionParts, Sessions};
+use crate::metadata::epoch::ViewEpochHint;
+use crate::metadata::session::{SessionConfig, Sessions};
 use crate::metadata::{ClusterIdentity, MetadataClient, RemoteMetadata};
 use crate::mounts::{MountTable, StoreAccess};
 use crate::namespace::NamespaceOps;
@@ -60,7 +60,7 @@ pub async fn connect(address: &str) -> Result<ArustioFileSystem> {
 pub struct Builder {
     config: ClientConfig,
     principal: Principal,
-    notice: Notice,
+    notice: WaitNotifier,
     metadata: Option<Arc<dyn MetadataClient>>,
     blocks: Option<Arc<dyn BlockClient>>,
     registry: Option<Arc<UfsRegistry>>,
@@ -119,7 +119,7 @@ impl Builder {
     /// Sets the callback that receives a one-line message when an operation has to wait. By default
     /// the message is logged at the `info` level.
     #[must_use]
-    pub fn notice(mut self, notice: Notice) -> Self {
+    pub fn notice(mut self, notice: WaitNotifier) -> Self {
         self.notice = notice;
         self
     }
@@ -217,7 +217,7 @@ impl Builder {
             Some(registry) => registry,
             None => Arc::new(UfsRegistry::with_all(entropy.bits() as u64)),
         };
-        let sessions = Sessions::new(SessionParts {
+        let sessions = Sessions::new(SessionConfig {
             metadata: Arc::clone(&metadata),
             identity,
             principal: self.principal,
@@ -272,7 +272,7 @@ impl Builder {
         });
         let failed_commands = sessions.failed_commands();
         tasks.background(sweep_orphans(Arc::downgrade(&effects), failed_commands));
-        tasks.background(come_by(Arc::downgrade(&effects)));
+        tasks.background(recover_abandoned_work(Arc::downgrade(&effects)));
         let counters = Arc::downgrade(&mounts.usage_counters);
         tasks.background(report_usage(counters, Arc::downgrade(&metadata)));
         let commands = CommandRunner {
@@ -322,7 +322,7 @@ impl Builder {
 fn default_block_client(
     config: &ClientConfig,
     cluster: ClusterIdentity,
-    epoch: Arc<Epoch>,
+    epoch: Arc<ViewEpochHint>,
     system_id: Option<String>,
 ) -> Arc<dyn BlockClient> {
     let buffers = BufferPool::default();

@@ -1,10 +1,10 @@
-//! Proposing until the answer is final.
+//! Proposes a command and retries it until its outcome is final.
 //!
-//! A command that would have to guess is answered *needs sync* (L3): the client looks
-//! at the under file system, merges, and repeats with the proof. One whose keys are owed
-//! something is answered *pending* (P2): the client finishes or awaits that, and repeats.
-//! Users see neither. Both loops are bounded: one proof by how often the same thing is
-//! asked for, waiting by time.
+//! If the namespace lacks the metadata to decide a command, the outcome is *needs sync* (L3): the
+//! client syncs with the store, merges the result, and retries with a proof of that sync. If the
+//! command's keys have a pending operation, the outcome is *pending* (P2): the client completes or
+//! awaits that operation, and retries. Users see neither outcome. Both loops are bounded: syncing
+//! by the number of requests for the same proof, and waiting by a timeout.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use crate::effects::pending::PendingWait;
 use crate::error::{FsError, Result};
 use crate::metadata::session::Sessions;
 use crate::ufs_sync::UfsSync;
-use crate::ufs_sync::tree::Depth;
+use crate::ufs_sync::tree::SyncDepth;
 
-/// Proposes commands, and proves or finishes what they ask for.
+/// Proposes commands, and performs the syncs and pending operations that block them.
 #[derive(Debug)]
 pub(crate) struct CommandRunner {
     pub(crate) sessions: Sessions,
@@ -28,38 +28,42 @@ pub(crate) struct CommandRunner {
     pub(crate) effects: Arc<EffectRunner>,
 }
 
-/// The final answer to a command.
+/// The final outcome of a command.
 #[derive(Debug)]
-pub(crate) struct Executed {
+pub(crate) struct ExecutedCommand {
     pub(crate) outcome: Outcome,
-    /// It holds whatever was made.
+    /// The session that holds any intent or effect that the command created.
     pub(crate) session: SessionId,
-    /// A directory that was looked at for it has keys that cannot be paths (U3).
-    pub(crate) saw_unusable: bool,
+    /// Whether a directory that was synced for the command has keys that are not valid paths (U3).
+    pub(crate) saw_unusable_keys: bool,
 }
 
 impl CommandRunner {
-    /// Proposes what `make` makes of the proofs so far, until the answer is final.
+    /// Proposes a command until its outcome is final. `build_command` builds each attempt from the
+    /// proofs collected so far, and `depth` says how much of a directory to sync for a proof. A
+    /// rejection is returned as an error.
     pub(crate) async fn execute(
         &self,
-        depth: Depth,
-        make: impl Fn(Vec<Proof>) -> Command + Send + Sync,
-    ) -> Result<Executed> {
-        self.execute_unless(|_| false, depth, make).await
+        depth: SyncDepth,
+        build_command: impl Fn(Vec<Proof>) -> Command + Send + Sync,
+    ) -> Result<ExecutedCommand> {
+        self.execute_with_wait_policy(|_| false, depth, build_command)
+            .await
     }
 
-    /// The same; but where something is owed that is not to be waited for, that is the answer.
-    pub(crate) async fn execute_unless(
+    /// Executes a command like [`execute`](Self::execute), but returns `Outcome::Pending` instead
+    /// of waiting if `should_not_wait` returns `true` for the operation that blocks it.
+    pub(crate) async fn execute_with_wait_policy(
         &self,
-        is_final: impl Fn(&PendingOn) -> bool + Send + Sync,
-        depth: Depth,
-        make: impl Fn(Vec<Proof>) -> Command + Send + Sync,
-    ) -> Result<Executed> {
-        let mut saw_unusable = false;
+        should_not_wait: impl Fn(&PendingOn) -> bool + Send + Sync,
+        depth: SyncDepth,
+        build_command: impl Fn(Vec<Proof>) -> Command + Send + Sync,
+    ) -> Result<ExecutedCommand> {
+        let mut saw_unusable_keys = false;
         let mut proofs = Proofs::default();
-        let mut waiting = PendingWait::new();
+        let mut pending_wait = PendingWait::new();
         loop {
-            let command = make(proofs.list());
+            let command = build_command(proofs.list());
             let guards = command.guards().to_vec();
             let unguarded = |error: FsError| error.unguarded(&guards);
             let rename = match &command {
@@ -69,7 +73,7 @@ impl CommandRunner {
             let (outcome, session) = self.sessions.propose(command).await?;
             match outcome {
                 Outcome::NeedsSync { dir, name } => {
-                    proofs.demanded(&dir, name.as_deref(), self.ufs_sync.config.max_rounds)?;
+                    proofs.count_request(&dir, name.as_deref(), self.ufs_sync.config.max_rounds)?;
                     match name {
                         Some(name) => {
                             let proof = self.ufs_sync.prove_name(&dir, &name).await;
@@ -78,7 +82,7 @@ impl CommandRunner {
                         None => {
                             let loaded = self.ufs_sync.prove_dir(&dir, depth).await;
                             let loaded = loaded.map_err(unguarded)?;
-                            // The state machine checks the keys of small trees only (N4).
+                            // The state machine checks key lengths only for small trees (N4).
                             if let Some((from, to)) = rename.filter(|(from, _)| *from == dir)
                                 && let Some((mount, len)) = loaded.longest_key
                             {
@@ -88,18 +92,22 @@ impl CommandRunner {
                                 let checked = mounted.entry.spec.check_key_len(&to, len);
                                 checked.map_err(FsError::from_rejection)?;
                             }
-                            saw_unusable |= loaded.summary.unusable > 0;
+                            saw_unusable_keys |= loaded.summary.unusable > 0;
                             proofs.extend(loaded.proof);
                         }
                     }
                 }
-                Outcome::Pending(on) if !is_final(&on) => waiting.step(&self.effects, &on).await?,
-                Outcome::Rejected(refusal) => return Err(FsError::from_rejection(refusal)),
+                Outcome::Pending(blocker) if !should_not_wait(&blocker) => {
+                    pending_wait
+                        .wait_or_take_over(&self.effects, &blocker)
+                        .await?
+                }
+                Outcome::Rejected(rejection) => return Err(FsError::from_rejection(rejection)),
                 outcome => {
-                    return Ok(Executed {
+                    return Ok(ExecutedCommand {
                         outcome,
                         session,
-                        saw_unusable,
+                        saw_unusable_keys,
                     });
                 }
             }
@@ -107,11 +115,11 @@ impl CommandRunner {
     }
 }
 
-/// Proofs by path, and how often each was asked for.
+/// The sync proofs collected for one command, and how often the service has requested each.
 #[derive(Debug, Default)]
 struct Proofs {
     proven: BTreeMap<FsPath, LogIndex>,
-    demands: HashMap<(FsPath, Option<String>), usize>,
+    request_counts: HashMap<(FsPath, Option<String>), usize>,
 }
 
 impl Proofs {
@@ -133,16 +141,21 @@ impl Proofs {
         }
     }
 
-    fn demanded(&mut self, dir: &FsPath, name: Option<&str>, most: usize) -> Result<()> {
-        let demand = (dir.clone(), name.map(str::to_owned));
-        let count = self.demands.entry(demand).or_default();
+    fn count_request(
+        &mut self,
+        dir: &FsPath,
+        name: Option<&str>,
+        max_requests: usize,
+    ) -> Result<()> {
+        let request = (dir.clone(), name.map(str::to_owned));
+        let count = self.request_counts.entry(request).or_default();
         *count += 1;
-        if *count > most {
+        if *count > max_requests {
             return Err(FsError::on(
                 ErrorKind::Conflict,
                 dir,
                 format!(
-                    "the directory changed {most} times while its objects were looked at; \
+                    "the directory changed {max_requests} times while its objects were looked at; \
                      repeat the command when its other writers are done"
                 ),
             ));
@@ -156,19 +169,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn l3_a_proof_that_never_suffices_ends_in_a_conflict() {
+    fn l3_repeated_requests_for_the_same_proof_end_in_a_conflict() {
         let dir = FsPath::new("/data").unwrap();
         let mut proofs = Proofs::default();
         for _ in 0..3 {
-            proofs.demanded(&dir, Some("a"), 3).unwrap();
-            proofs.demanded(&dir, Some("b"), 3).unwrap();
+            proofs.count_request(&dir, Some("a"), 3).unwrap();
+            proofs.count_request(&dir, Some("b"), 3).unwrap();
         }
-        let error = proofs.demanded(&dir, Some("a"), 3).unwrap_err();
+        let error = proofs.count_request(&dir, Some("a"), 3).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Conflict);
     }
 
     #[test]
-    fn l3_the_latest_look_at_a_name_is_its_proof() {
+    fn l3_a_newer_proof_for_a_path_replaces_the_older_one() {
         let path = FsPath::new("/data/a").unwrap();
         let mut proofs = Proofs::default();
         for seen in [3, 7] {

@@ -1,15 +1,17 @@
-//! Work that needs the metadata service and an under file system at once.
+//! Operations that span both the metadata service and a store.
 //!
-//! [`settle`] carries out effects, [`recover`] ends what dead writers left, [`pending`]
-//! finds and takes over what nobody does. A server that does such work is a client of
-//! its own; it only decides when. The steps are those of the model-checked rules: each
-//! is one request or one command, and dying between any two leaves a state from which
-//! the next executor goes on. [`abandoned`] releases and finishes this client's own failed work.
+//! [`execute`] executes effects, [`recover`] cleans up after writers that died, and [`pending`]
+//! finds and takes over pending operations that have no live owner. [`abandoned`] releases and
+//! finishes this client's own failed work. A server that does this work uses a client of its own,
+//! and only decides when to run it.
+//!
+//! The steps follow the model-checked rules. Each step is one store request or one command, and a
+//! crash between any two leaves a state from which the next executor can resume.
 
 pub(crate) mod abandoned;
+pub(crate) mod execute;
 pub(crate) mod pending;
 pub(crate) mod recover;
-pub(crate) mod settle;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,43 +28,45 @@ use crate::cache::BlockCache;
 use crate::entropy::Entropy;
 use crate::error::Result;
 use crate::metadata::MetadataClient;
-pub(crate) use crate::metadata::session::Sent;
+pub(crate) use crate::metadata::session::SentRequest;
 use crate::metadata::session::Sessions;
 use crate::mounts::MountTable;
 use crate::store_retry::StoreRetry;
 use crate::tasks::ClientTasks;
 
-/// How long a small mutating request to a store may live.
-pub(crate) const SMALL_REQUEST: Duration = Duration::from_secs(20);
-/// Between two tries of recording an end.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+/// The maximum deadline of a mutating store request that transfers little or no data.
+pub(crate) const SMALL_REQUEST_DEADLINE: Duration = Duration::from_secs(20);
+/// The minimum delay between attempts to record that an intent or effect has completed.
+const MIN_QUIESCE_DELAY: Duration = Duration::from_millis(10);
+const MAX_QUIESCE_DELAY: Duration = Duration::from_secs(5);
 
-/// How long a request may live that moves many bytes.
-pub(crate) const LARGE_REQUEST: Duration = Duration::from_secs(50);
+/// The maximum deadline of a store request that transfers or copies a lot of data.
+pub(crate) const LARGE_REQUEST_DEADLINE: Duration = Duration::from_secs(50);
 
 /// Returns whether any attempt of a write got no response, even if a later one succeeded.
-pub(crate) fn has_unanswered_attempt(result: &arustio_ufs::Result<Written>) -> bool {
+pub(crate) fn has_attempt_in_doubt(result: &arustio_ufs::Result<Written>) -> bool {
     match result {
         Ok(written) => written.in_doubt,
         Err(error) => error.in_doubt(),
     }
 }
 
-/// Told in one line what an operation waits for, so that a command can say it.
-pub type Notice = Arc<dyn Fn(&str) + Send + Sync>;
+/// A callback that receives a one-line description of what an operation is waiting for, so that the
+/// application can show it to the user.
+pub type WaitNotifier = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Carries out what commands leave to be done in under file systems, and ends what others left.
+/// Executes the effects that commands record, and completes pending operations that other clients
+/// left behind.
 pub(crate) struct EffectRunner {
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) sessions: Sessions,
     pub(crate) mounts: Arc<MountTable>,
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) running: InFlightEffects,
-    pub(crate) notice: Notice,
+    pub(crate) notice: WaitNotifier,
     pub(crate) tasks: ClientTasks,
     pub(crate) entropy: Arc<Entropy>,
-    /// How long a command waits for what others do.
+    /// How long a command waits for a pending operation that blocks it.
     pub(crate) pending_wait: Duration,
     /// How long a command waits for another client's write intent.
     pub(crate) busy_timeout: Duration,
@@ -80,8 +84,8 @@ impl std::fmt::Debug for EffectRunner {
     }
 }
 
-/// What this client is carrying out now: its own tasks wait for each other here instead
-/// of taking work away from themselves.
+/// The intents and effects that tasks of this client are working on. Its tasks wait for each other
+/// here instead of taking over each other's work.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct InFlightEffects(Arc<Mutex<HashMap<PendingOp, InFlight>>>);
 
@@ -93,56 +97,59 @@ struct InFlight {
     is_writer: bool,
 }
 
-/// While it lives, this client is carrying something out.
+/// Marks a pending operation as in progress in this client until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct RunningGuard {
     running: InFlightEffects,
-    owed: PendingOp,
+    pending_op: PendingOp,
 }
 
 impl InFlightEffects {
-    /// `None`: another task of this client is at it.
-    pub(crate) fn begin(&self, owed: PendingOp) -> Option<RunningGuard> {
+    /// Marks `pending_op` as in progress. Returns `None` if another task of this client is already
+    /// working on it.
+    pub(crate) fn try_begin(&self, pending_op: PendingOp) -> Option<RunningGuard> {
         let mut running = self.0.lock();
-        if running.contains_key(&owed) {
+        if running.contains_key(&pending_op) {
             return None;
         }
         let work = InFlight {
             ended: watch::Sender::new(()),
             is_writer: false,
         };
-        running.insert(owed, work);
+        running.insert(pending_op, work);
         Some(RunningGuard {
             running: self.clone(),
-            owed,
+            pending_op,
         })
     }
 
-    /// Whether a task of this client is at it.
-    pub(crate) fn contains(&self, owed: PendingOp) -> bool {
-        self.0.lock().contains_key(&owed)
+    /// Returns whether a task of this client is working on `pending_op`.
+    pub(crate) fn contains(&self, pending_op: PendingOp) -> bool {
+        self.0.lock().contains_key(&pending_op)
     }
 
-    /// Returns whether the task that works on `owed` is a writer, or `None` if there is no task.
-    pub(crate) fn is_writer(&self, owed: PendingOp) -> Option<bool> {
-        self.0.lock().get(&owed).map(|work| work.is_writer)
+    /// Returns whether the task that works on `pending_op` is a writer, or `None` if there is no
+    /// task.
+    pub(crate) fn is_writer(&self, pending_op: PendingOp) -> Option<bool> {
+        self.0.lock().get(&pending_op).map(|work| work.is_writer)
     }
 
-    /// Waits until no task of this client is at it, at most so long. False: none was.
-    pub(crate) async fn wait(&self, owed: PendingOp, most: Duration) -> bool {
+    /// Waits up to `max_wait` for the task of this client that is working on `pending_op`. Returns
+    /// `false` immediately if there is no such task.
+    pub(crate) async fn wait(&self, pending_op: PendingOp, max_wait: Duration) -> bool {
         let subscribe = |work: &InFlight| work.ended.subscribe();
-        let Some(mut ended) = self.0.lock().get(&owed).map(subscribe) else {
+        let Some(mut ended) = self.0.lock().get(&pending_op).map(subscribe) else {
             return false;
         };
-        // The sender is dropped when the work ends; that is what is waited for.
-        let _ = tokio::time::timeout(most, ended.changed()).await;
+        // Nothing is ever sent: `changed` returns when the work ends and drops the sender.
+        let _ = tokio::time::timeout(max_wait, ended.changed()).await;
         true
     }
 }
 
 impl RunningGuard {
     fn set_writer(&self, is_writer: bool) {
-        if let Some(work) = self.running.0.lock().get_mut(&self.owed) {
+        if let Some(work) = self.running.0.lock().get_mut(&self.pending_op) {
             work.is_writer = is_writer;
         }
     }
@@ -150,7 +157,7 @@ impl RunningGuard {
 
 impl Drop for RunningGuard {
     fn drop(&mut self) {
-        self.running.0.lock().remove(&self.owed);
+        self.running.0.lock().remove(&self.pending_op);
     }
 }
 
@@ -160,44 +167,47 @@ impl EffectRunner {
         StoreRetry::new(self.store_timeout, Arc::clone(&self.entropy))
     }
 
-    /// Records that a request got no answer and may still be carried out.
-    pub(crate) async fn note_unanswered(
+    /// Records in the metadata service that a store request got no response and may still be
+    /// executed.
+    pub(crate) async fn record_in_doubt(
         &self,
         session: SessionId,
-        owed: PendingOp,
-        sent: Sent,
+        pending_op: PendingOp,
+        sent: SentRequest,
     ) -> Result<()> {
-        let at_most = self.sessions.still_open(sent);
-        let note = Command::NoteInDoubt {
-            pending_op: owed,
+        let at_most = self.sessions.time_until_expiry(sent);
+        let command = Command::NoteInDoubt {
+            pending_op,
             in_doubt_for: at_most,
             release: false,
         };
-        // Superseded: whoever took over waits for the lease under which it was sent.
-        self.sessions.propose_in(session, note).await.map(|_| ())
+        // `Superseded` is harmless: the new owner waits for the lease under which the request was
+        // sent.
+        self.sessions.propose_in(session, command).await.map(|_| ())
     }
 
-    /// Records that a request got no answer, and waits until it cannot be carried out
-    /// any more: only a look after that tells what happened (P5). Waits also when it could
-    /// not be recorded: then nobody but this client knows.
-    pub(crate) async fn wait_for_lease_expiry(
+    /// Records that a store request got no response, and waits until it has expired. Only after
+    /// that does checking the store give the final outcome (P5). Waits even if recording fails,
+    /// because then only this client knows about the request. `target` names the object in the
+    /// message to the user.
+    pub(crate) async fn wait_for_request_expiry(
         &self,
         session: SessionId,
-        owed: PendingOp,
-        sent: Sent,
-        what: &str,
+        pending_op: PendingOp,
+        sent: SentRequest,
+        target: &str,
     ) -> Result<()> {
-        let noted = self.note_unanswered(session, owed, sent).await;
-        let seconds = self.sessions.still_open(sent).as_secs() + 1;
+        let recorded = self.record_in_doubt(session, pending_op, sent).await;
+        let seconds = self.sessions.time_until_expiry(sent).as_secs() + 1;
         (self.notice)(&format!(
-            "waiting for an unanswered request on {what}, at most {seconds} s"
+            "waiting for an unanswered request on {target}, at most {seconds} s"
         ));
-        tokio::time::sleep_until(self.sessions.expired_at(sent)).await;
-        noted
+        tokio::time::sleep_until(self.sessions.expires_at(sent)).await;
+        recorded
     }
 
-    /// Records the end of something, as soon as no unanswered request on its keys can be
-    /// carried out any more; the service's clock decides (P5).
+    /// Proposes a command that completes an intent or effect, and retries until every request in
+    /// doubt on its keys has expired by the metadata service's clock (P5).
     pub(crate) async fn retry_until_quiesced(
         &self,
         session: SessionId,
@@ -205,8 +215,10 @@ impl EffectRunner {
     ) -> Result<Outcome> {
         loop {
             match self.sessions.propose_in(session, command.clone()).await? {
-                Outcome::Pending(on) => {
-                    let wait = on.claimable_in.clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
+                Outcome::Pending(blocker) => {
+                    let wait = blocker
+                        .claimable_in
+                        .clamp(MIN_QUIESCE_DELAY, MAX_QUIESCE_DELAY);
                     tokio::time::sleep(wait).await;
                 }
                 outcome => return Ok(outcome),

@@ -16,7 +16,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::block::BlockSelector;
 use crate::cache::hedge::HedgeStats;
-use crate::effects::pending::PendingRounds;
+use crate::effects::pending::RecoveryScanState;
 use crate::error::{FsError, Result};
 use crate::fs::{
     CreateOptions, DeleteOptions, DeleteSummary, FileLocation, FileReader, FileSystem, FileWriter,
@@ -25,7 +25,7 @@ use crate::fs::{
     RenameOptions, RenameSummary, StatOptions, SyncFinding, SyncOptions, SyncSummary,
     UnmountSummary, Usage, UsageOptions,
 };
-use crate::namespace::{Knowledge, NamespaceOps};
+use crate::namespace::{NamespaceOps, SyncPolicy};
 use crate::read::{ReadPath, load};
 use crate::write::WritePath;
 
@@ -55,7 +55,7 @@ impl ArustioFileSystem {
     /// the report.
     pub async fn run_pending(
         &self,
-        rounds: &mut PendingRounds,
+        rounds: &mut RecoveryScanState,
         limit: usize,
     ) -> Result<PendingReport> {
         self.write.effects.run_pending(rounds, limit).await
@@ -64,7 +64,7 @@ impl ArustioFileSystem {
     /// Returns how many times this client has retried a metadata request, because a server did not
     /// respond or the leader had to be discovered. Callers notice these retries only as latency.
     pub fn metadata_retries(&self) -> u64 {
-        self.namespace.metadata.repeats()
+        self.namespace.metadata.retry_count()
     }
 
     /// Returns the counters of block node requests and hedged reads, summed over all readers of
@@ -117,11 +117,11 @@ impl FileSystem for ArustioFileSystem {
 
     async fn stat(&self, path: &FsPath, options: StatOptions) -> Result<FileStatus> {
         let freshness = if options.refresh {
-            Knowledge::Now
+            SyncPolicy::Always
         } else if options.stale_ok {
-            Knowledge::Stale
+            SyncPolicy::StaleOk
         } else {
-            Knowledge::Fresh
+            SyncPolicy::IfExpired
         };
         let (namespace, guards) = (&self.namespace, &options.guards);
         let status = match options.resolve_link {
@@ -288,7 +288,7 @@ impl FileSystem for ArustioFileSystem {
 
     async fn location(&self, path: &FsPath) -> Result<FileLocation> {
         let lookup = async {
-            let status = self.namespace.stat(path, Knowledge::Fresh).await?;
+            let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
             self.read.cache.location(status).await
         };
         lookup
@@ -316,7 +316,7 @@ impl FileSystem for ArustioFileSystem {
         self.read
             .mounts
             .usage_counters
-            .tell_last(&*self.namespace.metadata)
+            .report_final(&*self.namespace.metadata)
             .await;
         Ok(())
     }
@@ -324,7 +324,7 @@ impl FileSystem for ArustioFileSystem {
 
 impl ArustioFileSystem {
     async fn free_blocks(&self, path: &FsPath) -> Result<FreeSummary> {
-        let status = self.namespace.stat(path, Knowledge::Fresh).await?;
+        let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
         let recursive = ListOptions {
             recursive: true,
             ..ListOptions::default()

@@ -60,8 +60,8 @@ pub use arustio_types::{ByteSize, ErrorKind, FsPath};
 pub use builder::{Builder, connect};
 pub use cache::hedge::HedgeStats;
 pub use config::{ClientConfig, Verify};
-pub use effects::Notice;
-pub use effects::pending::PendingRounds;
+pub use effects::WaitNotifier;
+pub use effects::pending::RecoveryScanState;
 pub use error::{FsError, Result};
 pub use filesystem::ArustioFileSystem;
 pub use fs::{

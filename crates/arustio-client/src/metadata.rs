@@ -1,9 +1,9 @@
-//! The metadata service, as the file system needs it.
+//! The file system's interface to the metadata service.
 //!
-//! [`MetadataClient`] is a narrow waist: propose, query, and the turn to look at an
-//! under file system. Finding the leader, backing off and repeating the same request id
-//! are inside an implementation and invisible to callers. What a session and its leases
-//! are is decided one level up, in `session`; what a command has to prove, in `commands`.
+//! [`MetadataClient`] is deliberately small: it proposes commands, runs queries, and acquires and
+//! releases sync locks. Leader discovery, backoff, and retries under the same request ID are hidden
+//! inside its implementations. Sessions and leases are built on top of it in `session`, and sync
+//! proofs in `commands`.
 
 pub(crate) mod clock_skew;
 pub mod epoch;
@@ -11,9 +11,9 @@ pub(crate) mod leader_router;
 mod queries;
 pub(crate) mod remote;
 mod request_batcher;
+pub(crate) mod request_error;
 mod server_directory;
 pub(crate) mod session;
-pub(crate) mod trouble;
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,121 +30,130 @@ use async_trait::async_trait;
 use crate::error::{FsError, Result};
 pub use remote::RemoteMetadata;
 
-/// A metadata service somewhere.
+/// A client of the metadata service.
 ///
 /// # Contract
 ///
-/// *Who calls.* Any task, concurrently.
+/// *Concurrency.* Any task may call any method concurrently.
 ///
-/// *Durable and visible.* When [`propose`](Self::propose) returned an outcome, the
-/// command was committed and applied once, refusals included, however often it was
-/// sent.
+/// *Durability and visibility.* When [`propose`](Self::propose) returns an outcome, including a
+/// rejection, the command was committed and applied exactly once, however often it was sent.
 ///
-/// *Errors* are failures of the way there. `Unavailable`: the command certainly was not
-/// applied. `Unknown`: it was sent, repeated until the deadline of its context, and may
-/// have been applied. A refusal is an outcome or an answer, never an error.
+/// *Errors* report a failure to communicate with the service. `Unavailable` means that the command
+/// was certainly not applied. `Unknown` means that it was sent, was retried until the deadline of
+/// its context, and may have been applied. A rejection is returned as an outcome or a response,
+/// never as an error.
 ///
-/// *Dropping a future* leaves the outcome of a command open.
+/// *Cancellation.* If a future is dropped, its command may or may not be applied.
 #[async_trait]
 pub trait MetadataClient: Send + Sync + fmt::Debug {
-    /// Which cluster this is. Asked once, when a client starts.
+    /// Returns the cluster's ID and incarnation. A client calls this once, at startup.
     async fn identity(&self) -> Result<ClusterIdentity>;
 
-    /// Changes the namespace; repeats under the request id of `context` until its
-    /// deadline.
+    /// Proposes a command that changes the namespace, and returns its outcome. Retries under the
+    /// request ID of `context` until its deadline.
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply>;
 
-    /// Reads the namespace.
+    /// Runs a read-only query on the namespace with the given consistency.
     async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse>;
 
-    /// Reads a page of a directory, and its entries only when they are taken: meanwhile the
-    /// next page can be on its way. Anything but a page is told as it is.
-    async fn query_page(&self, query: Query, consistency: Consistency) -> Result<PageAnswer> {
-        self.query(query, consistency).await.map(PageAnswer::from)
+    /// Runs a query for one page of a directory, without decoding the entries, so that the caller
+    /// can request the next page first. Any response other than a page is returned unchanged.
+    async fn query_page(&self, query: Query, consistency: Consistency) -> Result<PageResponse> {
+        self.query(query, consistency).await.map(PageResponse::from)
     }
 
-    /// Asks for the turn to look at an under file system (L4).
+    /// Tries to acquire or renew the sync lock, which lets one client at a time refresh a path from
+    /// the store (L4).
     async fn begin_sync(&self, request: SyncRequest) -> Result<SyncLockResult>;
 
-    /// Gives the turn back, and says what was looked at.
-    async fn end_sync(&self, target: SyncTarget, ticket: u64, looked: SyncCompletion)
-    -> Result<()>;
+    /// Releases the sync lock identified by `ticket`, and reports what the sync covered.
+    async fn end_sync(
+        &self,
+        target: SyncTarget,
+        ticket: u64,
+        coverage: SyncCompletion,
+    ) -> Result<()>;
 
-    /// Tells what this client did since it told last; told twice when an answer is lost.
-    async fn tell_used(&self, _used: &ClientUsage) -> Result<()> {
+    /// Reports this client's store and cache usage since its last report. If a response is lost,
+    /// the usage may be counted twice.
+    async fn report_usage(&self, _usage: &ClientUsage) -> Result<()> {
         Ok(())
     }
 
-    /// The block nodes, possibly a few seconds old: correctness never depends on it.
+    /// Returns the cluster's block nodes. The view may be a few seconds old; correctness never
+    /// depends on it.
     async fn cluster_view(&self) -> Result<Arc<ClusterView>>;
 
-    /// How often requests were tried again so far; 0 where nothing is repeated.
-    fn repeats(&self) -> u64 {
+    /// Returns the total number of request retries so far, or 0 if the implementation never
+    /// retries.
+    fn retry_count(&self) -> u64 {
         0
     }
 }
 
 impl dyn MetadataClient {
-    /// Asks; a refusal becomes an error.
-    pub(crate) async fn ask(
+    /// Runs a query, and converts a rejection into an error.
+    pub(crate) async fn checked_query(
         &self,
         query: Query,
         consistency: Consistency,
     ) -> Result<QueryResponse> {
         match self.query(query, consistency).await? {
-            QueryResponse::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
-            answer => Ok(answer),
+            QueryResponse::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
+            response => Ok(response),
         }
     }
 }
 
-/// An answer or outcome that does not fit what was asked: a defect on one of the two sides.
-pub(crate) fn unexpected(doing: &str, answer: &impl fmt::Debug) -> FsError {
+/// Returns the error for a response or outcome that does not match its request, which indicates a
+/// bug in the client or the server.
+pub(crate) fn unexpected(operation: &str, response: &impl fmt::Debug) -> FsError {
     FsError::new(
         ErrorKind::Internal,
-        format!("{doing}: the metadata service answered {answer:?}; please report this"),
+        format!("{operation}: the metadata service answered {response:?}; please report this"),
     )
 }
 
-/// What comes of asking for a page.
+/// The response to a query for one page of a directory.
 #[derive(Debug)]
-pub enum PageAnswer {
-    /// A page.
-    Page(ArrivedPage),
-    /// A refusal, or that the directory is not there.
+pub enum PageResponse {
+    /// The requested page.
+    Page(UndecodedPage),
+    /// A rejection, or a response that the directory does not exist.
     Other(Box<QueryResponse>),
 }
 
-impl From<QueryResponse> for PageAnswer {
-    fn from(answer: QueryResponse) -> Self {
-        match answer {
-            QueryResponse::Page(page) => Self::Page(ArrivedPage {
+impl From<QueryResponse> for PageResponse {
+    fn from(response: QueryResponse) -> Self {
+        match response {
+            QueryResponse::Page(page) => Self::Page(UndecodedPage {
                 next: page.next,
-                entries: Box::new(|| Ok(page.entries)),
+                decode: Box::new(|| Ok(page.entries)),
             }),
             other => Self::Other(Box::new(other)),
         }
     }
 }
 
-/// A page of a directory as it came.
-pub struct ArrivedPage {
-    /// The name after which the next page begins; `None`: this was the last.
+/// A page of a directory listing whose entries have not been decoded yet.
+pub struct UndecodedPage {
+    /// The name after which the next page starts, or `None` if this is the last page.
     pub next: Option<String>,
-    entries: Box<dyn FnOnce() -> Result<Entries> + Send>,
+    decode: Box<dyn FnOnce() -> Result<Entries> + Send>,
 }
 
-impl ArrivedPage {
-    /// Reads the entries.
+impl UndecodedPage {
+    /// Decodes and returns the page's entries.
     ///
     /// # Errors
-    /// `Internal`: they are not in a form that this release can read.
-    pub fn entries(self) -> Result<Entries> {
-        (self.entries)()
+    /// `Internal` if the entries are in a format that this release cannot decode.
+    pub fn into_entries(self) -> Result<Entries> {
+        (self.decode)()
     }
 }
 
-impl fmt::Debug for ArrivedPage {
+impl fmt::Debug for UndecodedPage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ArrivedPage")
             .field("next", &self.next)
@@ -152,23 +161,23 @@ impl fmt::Debug for ArrivedPage {
     }
 }
 
-/// A cluster and its incarnation.
+/// The ID and incarnation of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ClusterIdentity {
-    /// For ever.
+    /// The cluster's ID, which never changes.
     pub cluster: ClusterId,
-    /// Until the cluster is restored from a backup (N9).
+    /// The incarnation, which changes when the cluster is restored from a backup (N9).
     pub incarnation: Incarnation,
 }
 
-/// What came of a command.
+/// The metadata service's response to a proposed command.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CommandReply {
-    /// The same for every repeat.
+    /// The command's outcome. Every retry of the request gets the same one.
     pub outcome: Outcome,
-    /// Where it was applied.
+    /// The log index at which the command was applied.
     pub position: LogIndex,
-    /// How often it was sent: after one attempt a request of an unknown session was
-    /// certainly not applied earlier.
+    /// The number of attempts that may have reached a server. If it is 1 and the session was
+    /// unknown to the service, the command was certainly not applied earlier.
     pub attempts: u32,
 }

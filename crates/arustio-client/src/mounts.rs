@@ -166,7 +166,7 @@ impl MountTable {
     fn open_store(&self, request: &OpenRequest) -> Result<Arc<dyn UnderFileSystem>, UfsError> {
         let mapped_request = self.with_mapped_endpoint(request);
         let opened = self.registry.open(mapped_request.as_ref())?;
-        self.usage_counters.watch(opened.metrics);
+        self.usage_counters.register_store(opened.metrics);
         Ok(opened.ufs)
     }
 
@@ -266,7 +266,11 @@ impl MountTable {
         cached: Option<Arc<OpenedMount>>,
     ) -> Result<Arc<OpenedMount>> {
         let query = Query::OpenMount { mount };
-        let (entry, secrets) = match self.metadata.ask(query, Consistency::Linearizable).await {
+        let (entry, secrets) = match self
+            .metadata
+            .checked_query(query, Consistency::Linearizable)
+            .await
+        {
             Ok(QueryResponse::OpenedMount { entry, secrets }) => (entry, secrets),
             Ok(other) => return Err(unexpected("opening a mount", &other)),
             Err(error) => {

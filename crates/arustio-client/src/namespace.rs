@@ -1,7 +1,7 @@
-//! Names: looking at them, making, moving and removing them.
+//! Namespace operations: stat, mkdir, rename, delete, attributes and sync.
 //!
-//! Each operation is a command that is carried out ([`crate::commands`]) and whose
-//! effects are settled before it returns ([`crate::effects`]).
+//! Each mutation runs a command ([`crate::commands`]) and executes the command's effects before it
+//! returns ([`crate::effects`]).
 
 pub(crate) mod list;
 mod mount;
@@ -16,7 +16,7 @@ use arustio_types::{ErrorKind, FsPath, InodeId, SessionId};
 use futures::TryStreamExt as _;
 
 use crate::cache::BlockCache;
-use crate::commands::{CommandRunner, Executed};
+use crate::commands::{CommandRunner, ExecutedCommand};
 use crate::effects::EffectRunner;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result, not_found};
@@ -26,48 +26,50 @@ use crate::fs::{
 };
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::MountTable;
-use crate::ufs_sync::tree::{Depth, gone};
+use crate::ufs_sync::tree::{SyncDepth, is_not_found};
 use crate::ufs_sync::{SyncOutcome, UfsSync};
 
-/// Looks at one path before an operation gives up: every component may need some.
-const MOST_LOOKS: usize = 3;
-/// A link check is repeated if another task's check failed or the file was moved or replaced.
+/// The number of sync attempts that a stat makes for each component of its path before it gives up.
+const MAX_SYNCS_PER_COMPONENT: usize = 3;
+/// The maximum number of symbolic link checks for one stat. A check is retried if another task's
+/// check failed or the file was moved or replaced.
 const MAX_LINK_CHECKS: usize = 8;
-/// Keys that a removal names of those that stay.
-const MOST_NAMED: usize = 20;
+/// The maximum number of keys that a delete lists among those it left in the store because they are
+/// not valid paths.
+const MAX_REPORTED_UNUSABLE_KEYS: usize = 20;
 
-/// How well a name has to be known.
+/// When a lookup revalidates the namespace's metadata against the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Knowledge {
-    /// As the metadata server has it, however old.
-    Stale,
-    /// As the path's sync interval says (R3).
-    Fresh,
-    /// Looked at now.
-    Now,
+pub(crate) enum SyncPolicy {
+    /// Never sync, and accept any metadata server's state, however old.
+    StaleOk,
+    /// Sync if the metadata is older than the path's `sync.interval` (R3).
+    IfExpired,
+    /// Sync regardless of the metadata's age.
+    Always,
 }
 
-impl Knowledge {
-    /// How new the metadata service's answer has to be.
+impl SyncPolicy {
+    /// Returns the consistency that metadata queries need under this policy.
     pub(crate) fn consistency(self) -> Consistency {
         match self {
-            Self::Stale => Consistency::Stale,
-            Self::Fresh | Self::Now => Consistency::Linearizable,
+            Self::StaleOk => Consistency::Stale,
+            Self::IfExpired | Self::Always => Consistency::Linearizable,
         }
     }
 }
 
-/// What a look at a name has shown.
+/// Whether a path exists, after it was revalidated against the store.
 #[derive(Debug)]
 enum Presence {
-    Here(Box<FileStatus>),
+    Present(Box<FileStatus>),
     Missing,
-    /// The namespace still had a directory there that the store does not keep: one without a marker
-    /// goes with its last object (U2). Whoever removes it has what he wants.
+    /// The namespace had a directory at the path, but the store no longer does: a directory without
+    /// a marker disappears with its last object (U2). Deleting it counts as a success.
     WasDirectory,
 }
 
-/// Everything about names: stat, list, edit, mount, count.
+/// The client's namespace operations: stat, list, mkdir, rename, delete, mount and usage.
 #[derive(Debug)]
 pub(crate) struct NamespaceOps {
     pub(crate) metadata: Arc<dyn MetadataClient>,
@@ -80,51 +82,58 @@ pub(crate) struct NamespaceOps {
 }
 
 impl NamespaceOps {
-    /// What stands under a name.
-    pub(crate) async fn stat(&self, path: &FsPath, knowledge: Knowledge) -> Result<FileStatus> {
-        self.stat_guarded(path, knowledge, &[]).await
+    /// Returns the status of `path`, syncing with the store as `sync_policy` requires.
+    pub(crate) async fn stat(&self, path: &FsPath, sync_policy: SyncPolicy) -> Result<FileStatus> {
+        self.stat_guarded(path, sync_policy, &[]).await
     }
 
     /// Returns the status of a path. Fails with `Moved` unless all `guards` hold.
     pub(crate) async fn stat_guarded(
         &self,
         path: &FsPath,
-        knowledge: Knowledge,
+        sync_policy: SyncPolicy,
         guards: &[Guard],
     ) -> Result<FileStatus> {
         let unguarded = |error: FsError| error.unguarded(guards);
-        if knowledge == Knowledge::Stale {
+        if sync_policy == SyncPolicy::StaleOk {
             let query = Query::Stat {
                 path: path.clone(),
                 guards: guards.to_vec(),
             };
-            return match self.metadata.ask(query, Consistency::Stale).await? {
+            return match self
+                .metadata
+                .checked_query(query, Consistency::Stale)
+                .await?
+            {
                 QueryResponse::Status(status) => Ok(status),
                 QueryResponse::Absent(_) => Err(not_found(path)),
                 other => Err(unexpected("looking at a name", &other)),
             };
         }
-        let force = knowledge == Knowledge::Now;
+        let force = sync_policy == SyncPolicy::Always;
         let mut refreshed = false;
-        // The name that others have looked for since the namespace was asked.
-        let mut found_by_others = None;
-        let mut in_the_way = false;
-        for _ in 0..MOST_LOOKS * (path.depth() + 1) {
-            let noted = self.ufs_sync.freshness.noted();
-            let answer = match self.metadata.ask_stat_guarded(path, guards).await {
-                Err(error) if !in_the_way && self.gave_way(path, &error, force, guards).await? => {
-                    in_the_way = true;
+        // The missing path that another task or client has synced since the namespace was queried.
+        let mut synced_by_peer = None;
+        let mut blocker_checked = false;
+        for _ in 0..MAX_SYNCS_PER_COMPONENT * (path.depth() + 1) {
+            let generation = self.ufs_sync.freshness.generation();
+            let response = match self.metadata.query_stat_guarded(path, guards).await {
+                Err(error)
+                    if !blocker_checked
+                        && self.revalidate_blocker(path, &error, force, guards).await? =>
+                {
+                    blocker_checked = true;
                     continue;
                 }
-                answer => answer?,
+                response => response?,
             };
-            match answer {
+            match response {
                 QueryResponse::Status(status) => {
                     if refreshed {
                         return Ok(status);
                     }
                     let outcome = self.ufs_sync.refresh(&status, force).await;
-                    if outcome.map_err(unguarded)? == SyncOutcome::Nothing {
+                    if outcome.map_err(unguarded)? == SyncOutcome::Unchanged {
                         return Ok(status);
                     }
                     refreshed = true;
@@ -133,28 +142,28 @@ impl NamespaceOps {
                     let missing = absent.dir.join(&absent.name)?;
                     let outcome = self
                         .ufs_sync
-                        .discover(&absent, noted, force && !refreshed)
+                        .sync_missing(&absent, generation, force && !refreshed)
                         .await;
                     match outcome.map_err(unguarded)? {
-                        SyncOutcome::Something => {}
-                        SyncOutcome::ByOthers if found_by_others.as_ref() != Some(&missing) => {
-                            found_by_others = Some(missing);
+                        SyncOutcome::Updated => {}
+                        SyncOutcome::SyncedByPeer if synced_by_peer.as_ref() != Some(&missing) => {
+                            synced_by_peer = Some(missing);
                             continue;
                         }
-                        SyncOutcome::Nothing | SyncOutcome::ByOthers => {
+                        SyncOutcome::Unchanged | SyncOutcome::SyncedByPeer => {
                             // If the store was checked, it was checked by path. The directory may
                             // have moved away before that, together with the missing object.
                             if !guards.is_empty()
-                                && self.ufs_sync.freshness.noted() != noted
+                                && self.ufs_sync.freshness.generation() != generation
                                 && let QueryResponse::Status(status) =
-                                    self.metadata.ask_stat_guarded(path, guards).await?
+                                    self.metadata.query_stat_guarded(path, guards).await?
                             {
                                 return Ok(status);
                             }
                             return Err(not_found(path));
                         }
                     }
-                    // What was found now need not be looked at again.
+                    // If the sync has just found the path itself, it needs no further refresh.
                     refreshed |= missing == *path;
                 }
                 other => return Err(unexpected("looking at a name", &other)),
@@ -167,10 +176,10 @@ impl NamespaceOps {
     pub(crate) async fn stat_resolved(
         &self,
         path: &FsPath,
-        knowledge: Knowledge,
+        sync_policy: SyncPolicy,
         guards: &[Guard],
     ) -> Result<FileStatus> {
-        let mut status = self.stat_guarded(path, knowledge, guards).await?;
+        let mut status = self.stat_guarded(path, sync_policy, guards).await?;
         self.ufs_sync.link_checks.count_lookup(path);
         for _ in 0..MAX_LINK_CHECKS {
             if !status.maybe_link {
@@ -178,7 +187,9 @@ impl NamespaceOps {
             }
             let resolved = self.ufs_sync.resolve_link(path).await;
             resolved.map_err(|error| error.unguarded(guards))?;
-            status = self.stat_guarded(path, Knowledge::Fresh, guards).await?;
+            status = self
+                .stat_guarded(path, SyncPolicy::IfExpired, guards)
+                .await?;
         }
         Ok(status)
     }
@@ -192,15 +203,16 @@ impl NamespaceOps {
         }];
         let outcome = self.ufs_sync.refresh(&status, false).await;
         match outcome.map_err(|error| error.unguarded(&guard)) {
-            Ok(SyncOutcome::Nothing) => Ok(status),
+            Ok(SyncOutcome::Unchanged) => Ok(status),
             Err(error) if error.kind() != ErrorKind::Moved => Err(error),
             Ok(_) | Err(_) => self.metadata.locate(directory).await,
         }
     }
 
-    /// After a refusal for what stands in the way of a name: whether the store has something else
-    /// there by now. Unless that is forced, it is looked at as the path's sync interval says.
-    async fn gave_way(
+    /// Handles an `error` that an existing entry at or above `path` has caused, by syncing that
+    /// entry with the store. Returns `true` if it may have changed, so that the caller should
+    /// retry. Unless `force` is set, the sync follows the path's `sync.interval`.
+    async fn revalidate_blocker(
         &self,
         path: &FsPath,
         error: &FsError,
@@ -213,36 +225,39 @@ impl NamespaceOps {
         ) {
             return Ok(false);
         }
-        let above = path.ancestors().into_iter().rev();
-        for path in [path.clone()].into_iter().chain(above) {
-            if let Ok(QueryResponse::Status(status)) = self.metadata.ask_stat(&path).await {
+        let ancestors = path.ancestors().into_iter().rev();
+        for path in [path.clone()].into_iter().chain(ancestors) {
+            if let Ok(QueryResponse::Status(status)) = self.metadata.query_stat(&path).await {
                 let outcome = match force {
                     true => self.ufs_sync.check_version(&status).await,
                     false => self.ufs_sync.refresh(&status, false).await,
                 };
                 let outcome = outcome.map_err(|error| error.unguarded(guards))?;
-                return Ok(outcome != SyncOutcome::Nothing);
+                return Ok(outcome != SyncOutcome::Unchanged);
             }
         }
         Ok(false)
     }
 
-    /// Carries out a command that makes a name; once more where something else stood there and the
-    /// store has it no longer.
-    pub(crate) async fn execute_at(
+    /// Executes a command that creates `path`. Retries once if it was blocked by an entry that has
+    /// since changed in the store.
+    pub(crate) async fn execute_create(
         &self,
         path: &FsPath,
-        is_final: impl Fn(&PendingOn) -> bool + Send + Sync,
-        make: impl Fn(Vec<Proof>) -> Command + Send + Sync,
+        should_not_wait: impl Fn(&PendingOn) -> bool + Send + Sync,
+        build_command: impl Fn(Vec<Proof>) -> Command + Send + Sync,
     ) -> Result<(Outcome, SessionId)> {
         let execute = || {
-            self.commands
-                .execute_unless(&is_final, Depth::Entries, &make)
+            self.commands.execute_with_wait_policy(
+                &should_not_wait,
+                SyncDepth::Entries,
+                &build_command,
+            )
         };
         let executed = match execute().await {
             Err(error)
                 if self
-                    .gave_way(path, &error, true, make(Vec::new()).guards())
+                    .revalidate_blocker(path, &error, true, build_command(Vec::new()).guards())
                     .await? =>
             {
                 execute().await?
@@ -252,16 +267,18 @@ impl NamespaceOps {
         Ok((executed.outcome, executed.session))
     }
 
-    /// Like the others below it has to be seen through when its caller stops waiting
-    /// ([`ClientTasks::run_to_completion`](crate::tasks::ClientTasks::run_to_completion)): what was recorded and is owed would
-    /// otherwise be done by nobody as long as this client lives.
+    /// Creates a directory and, inside a mount, its marker.
+    ///
+    /// Like the other mutations below, this must run to completion even if its caller is canceled
+    /// ([`ClientTasks::run_to_completion`](crate::tasks::ClientTasks::run_to_completion)).
+    /// Otherwise no task would execute the recorded effects for as long as this client lives.
     pub(crate) async fn mkdir(
         self: &Arc<Self>,
         path: &FsPath,
         options: MkdirOptions,
     ) -> Result<FileStatus> {
         let write_id = self.entropy.write_id();
-        let make = |proofs| Command::Mkdir {
+        let build_command = |proofs| Command::Mkdir {
             path: path.clone(),
             parents: options.parents,
             exist_ok: options.exist_ok,
@@ -270,23 +287,25 @@ impl NamespaceOps {
             guards: options.guards.clone(),
             proofs,
         };
-        let mut executed = self.execute_at(path, |_| false, make).await?;
+        let mut executed = self.execute_create(path, |_| false, build_command).await?;
         if let (Outcome::DirectoryCreated { status, effects }, _) = &executed
             && effects.is_empty()
         {
             // The namespace already has the directory, but it may have been deleted in the store.
             let checked = self.ufs_sync.check_version(status).await;
-            if checked.map_err(|error| error.unguarded(&options.guards))? != SyncOutcome::Nothing {
-                executed = self.execute_at(path, |_| false, make).await?;
+            if checked.map_err(|error| error.unguarded(&options.guards))? != SyncOutcome::Unchanged
+            {
+                executed = self.execute_create(path, |_| false, build_command).await?;
             }
         }
         match executed {
             (Outcome::DirectoryCreated { status, effects }, session) => {
-                // One that was there keeps its own attributes. What is made in a mount owes a marker.
-                let made = !options.exist_ok || !effects.is_empty();
-                self.effects.settle(effects, session).await?;
-                match made {
-                    true => self.described(status, options.attributes).await,
+                // An existing directory keeps its attributes. A new one in a mount has a marker
+                // effect.
+                let created = !options.exist_ok || !effects.is_empty();
+                self.effects.execute(effects, session).await?;
+                match created {
+                    true => self.ensure_attributes(status, options.attributes).await,
                     false => Ok(status),
                 }
             }
@@ -301,38 +320,41 @@ impl NamespaceOps {
         options: RenameOptions,
     ) -> Result<RenameSummary> {
         let guards = &options.guards;
-        let there = matches!(self.known_now(from, guards, true).await?, Presence::Here(_));
+        let source_exists = matches!(
+            self.revalidate(from, guards, true).await?,
+            Presence::Present(_)
+        );
         let mut replaced = None;
         if options.replace
             && let Ok(QueryResponse::Status(status)) =
-                self.metadata.ask_stat_guarded(to, guards).await
+                self.metadata.query_stat_guarded(to, guards).await
         {
-            // What is replaced is the version that is there now, as when it is written anew.
+            // Replace the version that is in the store now, as an overwrite does.
             let checked = self.ufs_sync.check_version(&status).await;
             checked.map_err(|error| error.unguarded(guards))?;
             replaced = Some(status).filter(|_| from != to);
         }
-        let mut moved = self.move_once(from, to, &options).await;
+        let mut moved = self.try_rename(from, to, &options).await;
         if let Err(error) = &moved
-            && self.gave_way(to, error, true, guards).await?
+            && self.revalidate_blocker(to, error, true, guards).await?
         {
-            moved = self.move_once(from, to, &options).await;
+            moved = self.try_rename(from, to, &options).await;
         }
-        // Parents are made only where nothing else stands against the move.
+        // Create the parent directories only if nothing else prevents the rename.
         let is_missing = |error: &FsError| error.kind() == ErrorKind::NotFound;
-        if there
+        if source_exists
             && options.parents
             && moved.as_ref().is_err_and(is_missing)
             && let Some(parent) = to.parent().filter(|parent| !parent.is_root())
         {
-            let quietly = MkdirOptions {
+            let mkdir_options = MkdirOptions {
                 parents: true,
                 exist_ok: true,
                 guards: guards.clone(),
                 ..MkdirOptions::default()
             };
-            self.mkdir(&parent, quietly).await?;
-            moved = self.move_once(from, to, &options).await;
+            self.mkdir(&parent, mkdir_options).await?;
+            moved = self.try_rename(from, to, &options).await;
         }
         let moved = moved?;
         replaced
@@ -341,7 +363,7 @@ impl NamespaceOps {
         Ok(moved)
     }
 
-    async fn move_once(
+    async fn try_rename(
         self: &Arc<Self>,
         from: &FsPath,
         to: &FsPath,
@@ -349,7 +371,7 @@ impl NamespaceOps {
     ) -> Result<RenameSummary> {
         let write_id = self.entropy.write_id();
         let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
-        let make = |proofs| Command::Rename {
+        let build_command = |proofs| Command::Rename {
             guards: options.guards.clone(),
             keep_parent,
             from: from.clone(),
@@ -358,22 +380,27 @@ impl NamespaceOps {
             write_id,
             proofs,
         };
-        let Executed {
+        let ExecutedCommand {
             outcome, session, ..
-        } = self.commands.execute(Depth::Tree, make).await?;
+        } = self
+            .commands
+            .execute(SyncDepth::Tree, build_command)
+            .await?;
         match outcome {
             Outcome::Renamed { effects } => {
-                let owed = effects.len();
-                let ours = match options.objects {
+                let effect_count = effects.len();
+                let to_execute = match options.objects {
                     ObjectsMove::BeforeReturn => effects,
-                    ObjectsMove::ByServer => self.effects.hand_over(effects, session).await?,
+                    ObjectsMove::ByServer => {
+                        self.effects.hand_over_to_server(effects, session).await?
+                    }
                     ObjectsMove::ByClient => {
-                        self.effects.settle_later(effects, session);
+                        self.effects.execute_in_background(effects, session);
                         return Ok(RenameSummary::default());
                     }
                 };
-                let objects_follow = ours.len() < owed;
-                self.effects.settle(ours, session).await?;
+                let objects_follow = to_execute.len() < effect_count;
+                self.effects.execute(to_execute, session).await?;
                 Ok(RenameSummary {
                     objects_pending: objects_follow,
                 })
@@ -388,28 +415,28 @@ impl NamespaceOps {
         options: DeleteOptions,
     ) -> Result<DeleteSummary> {
         let depth = if options.recursive {
-            Depth::Tree
+            SyncDepth::Tree
         } else {
-            Depth::Any
+            SyncDepth::FirstEntry
         };
         let mut file = None;
         let guards = &options.guards;
         if !options.arustio_only {
             // With `keep_parent`, the command must remove the directory even if the store no longer
             // has it. A sync would drop it without writing the parent's marker.
-            match self.known_now(path, guards, !options.keep_parent).await? {
+            match self.revalidate(path, guards, !options.keep_parent).await? {
                 Presence::WasDirectory => {
                     return Ok(DeleteSummary {
                         entries: 1,
                         ..DeleteSummary::default()
                     });
                 }
-                Presence::Here(status) => file = Some(status),
+                Presence::Present(status) => file = Some(status),
                 Presence::Missing => {}
             }
         }
         let keep_parent = options.keep_parent.then(|| self.entropy.write_id());
-        let make = |proofs| Command::Delete {
+        let build_command = |proofs| Command::Delete {
             guards: guards.clone(),
             keep_parent,
             path: path.clone(),
@@ -417,12 +444,11 @@ impl NamespaceOps {
             arustio_only: options.arustio_only,
             proofs,
         };
-        let removed = match self.commands.execute(depth, &make).await {
+        let removed = match self.commands.execute(depth, &build_command).await {
             Err(error)
-                if error.kind() == ErrorKind::NotEmpty
-                    && self.looked_into(path, guards).await? =>
+                if error.kind() == ErrorKind::NotEmpty && self.resync_dir(path, guards).await? =>
             {
-                self.commands.execute(depth, make).await
+                self.commands.execute(depth, build_command).await
             }
             removed => removed,
         };
@@ -434,39 +460,42 @@ impl NamespaceOps {
             entries: names,
             ..DeleteSummary::default()
         };
-        // Before the objects go: a file that a directory hides looks like any other afterwards.
-        let named = match removed.saw_unusable {
-            true => self.name_unusable(path, &mut summary).await,
+        // List these before deleting the objects. Afterward, a file that a directory was hiding
+        // looks like any other file.
+        let reported = match removed.saw_unusable_keys {
+            true => self.report_unusable_keys(path, &mut summary).await,
             false => Ok(()),
         };
-        let settled = self.effects.settle(effects, removed.session).await;
-        if settled.is_err() {
-            // What the store has kept is there, and gets its name back at once.
-            let _ = self.known_now(path, &[], true).await;
+        let executed = self.effects.execute(effects, removed.session).await;
+        if executed.is_err() {
+            // Sync immediately, so that objects that the store did not delete reappear in the
+            // namespace.
+            let _ = self.revalidate(path, &[], true).await;
         }
-        settled.and(named.map_err(FsError::after_change_applied))?;
+        executed.and(reported.map_err(FsError::after_change_applied))?;
         file.iter().for_each(|file| self.cache.mark_obsolete(file));
         Ok(summary)
     }
 
-    async fn name_unusable(&self, path: &FsPath, summary: &mut DeleteSummary) -> Result<()> {
+    async fn report_unusable_keys(&self, path: &FsPath, summary: &mut DeleteSummary) -> Result<()> {
         let mut findings = Arc::clone(&self.ufs_sync).sync_report(path.clone());
         while let Some(finding) = findings.try_next().await? {
             summary.unusable += 1;
-            if summary.first_unusable.len() < MOST_NAMED {
+            if summary.first_unusable.len() < MAX_REPORTED_UNUSABLE_KEYS {
                 summary.first_unusable.push(finding);
             }
         }
         Ok(())
     }
 
-    /// Looks whether a directory still has what the namespace knows of it; `false` where no store
-    /// could say.
-    async fn looked_into(&self, path: &FsPath, guards: &[Guard]) -> Result<bool> {
-        match self.ufs_sync.look_dir(path).await {
+    /// Syncs a directory that the namespace considers non-empty, to check whether the store still
+    /// has its entries. Returns `false` if the directory cannot be synced, for example because it
+    /// is outside all mounts.
+    async fn resync_dir(&self, path: &FsPath, guards: &[Guard]) -> Result<bool> {
+        match self.ufs_sync.resolve_dir(path).await {
             Ok(_) => self
                 .ufs_sync
-                .prove_dir(path, Depth::Any)
+                .prove_dir(path, SyncDepth::FirstEntry)
                 .await
                 .map(|_| true)
                 .map_err(|error| error.unguarded(guards)),
@@ -474,38 +503,39 @@ impl NamespaceOps {
         }
     }
 
-    /// Looks at a name that is about to be removed or moved. Only the version that the
-    /// namespace knows is touched in the store (P3): one that somebody wrote there since the
-    /// last look would stay, and come back under the old name.
+    /// Revalidates a path that is about to be deleted or renamed. Effects touch only the version
+    /// that the namespace has (P3), so an object written since the last sync would stay in the
+    /// store and reappear at the old path.
     ///
-    /// What is missing the command refuses, unless something is owed there.
+    /// A missing path is not an error here: the command rejects it, unless it has a pending
+    /// operation.
     ///
     /// A known directory is checked against the store only if `check_directory` is set.
-    async fn known_now(
+    async fn revalidate(
         &self,
         path: &FsPath,
         guards: &[Guard],
         check_directory: bool,
     ) -> Result<Presence> {
         let mut directory = None;
-        match self.metadata.ask_stat_guarded(path, guards).await {
+        match self.metadata.query_stat_guarded(path, guards).await {
             Ok(QueryResponse::Status(status)) if status.is_dir() && !check_directory => {
-                return Ok(Presence::Here(Box::new(status)));
+                return Ok(Presence::Present(Box::new(status)));
             }
             Ok(QueryResponse::Status(status)) => {
                 let outcome = self.ufs_sync.check_version(&status).await;
-                if outcome.map_err(|error| error.unguarded(guards))? == SyncOutcome::Nothing {
-                    return Ok(Presence::Here(Box::new(status)));
+                if outcome.map_err(|error| error.unguarded(guards))? == SyncOutcome::Unchanged {
+                    return Ok(Presence::Present(Box::new(status)));
                 }
                 directory = status.is_dir().then_some(status.inode);
             }
-            // Asking once more would double the wait for a server that is away.
+            // Another query would double the wait for an unavailable server.
             Err(error) if error.kind() != ErrorKind::NotADirectory => return Err(error),
             Ok(_) | Err(_) => {}
         }
-        match self.stat_guarded(path, Knowledge::Now, guards).await {
+        match self.stat_guarded(path, SyncPolicy::Always, guards).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            looked => return looked.map(|status| Presence::Here(Box::new(status))),
+            result => return result.map(|status| Presence::Present(Box::new(status))),
         }
         let Some(directory) = directory else {
             return Ok(Presence::Missing);
@@ -524,32 +554,39 @@ impl NamespaceOps {
         expected: AttributeChange,
         guards: Vec<Guard>,
     ) -> Result<FileStatus> {
-        // Names of the under file system may not have been looked at yet.
-        self.stat_guarded(path, Knowledge::Fresh, &guards).await?;
-        let make = |_| Command::SetAttributes {
+        // The path may exist in the store without having been synced yet.
+        self.stat_guarded(path, SyncPolicy::IfExpired, &guards)
+            .await?;
+        let build_command = |_| Command::SetAttributes {
             path: path.clone(),
             change: change.clone(),
             expected: expected.clone(),
             guards: guards.clone(),
         };
-        match self.commands.execute(Depth::Entries, make).await?.outcome {
+        match self
+            .commands
+            .execute(SyncDepth::Entries, build_command)
+            .await?
+            .outcome
+        {
             Outcome::AttributesSet(status) => Ok(status),
             other => Err(unexpected("changing attributes", &other)),
         }
     }
 
-    /// What was made with attributes has them by now, unless a member of the group is of a release
-    /// that does not know that command: then another one gives them.
-    pub(crate) async fn described(
+    /// Sets any of the `requested` attributes that a newly created entry lacks, and returns its
+    /// status. Normally the creating command has already set them. A second command is needed only
+    /// if a metadata server runs an older release that does not support this.
+    pub(crate) async fn ensure_attributes(
         self: &Arc<Self>,
         status: FileStatus,
-        asked: AttributeChange,
+        requested: AttributeChange,
     ) -> Result<FileStatus> {
         let missing = AttributeChange {
-            mode: asked.mode.filter(|mode| *mode != status.mode),
-            owner: asked.owner.filter(|owner| *owner != status.owner),
-            group: asked.group.filter(|group| *group != status.group),
-            modified: asked.modified.filter(|at| *at != status.modified),
+            mode: requested.mode.filter(|mode| *mode != status.mode),
+            owner: requested.owner.filter(|owner| *owner != status.owner),
+            group: requested.group.filter(|group| *group != status.group),
+            modified: requested.modified.filter(|at| *at != status.modified),
         };
         if missing == AttributeChange::default() {
             return Ok(status);
@@ -579,43 +616,45 @@ impl NamespaceOps {
         set: PathConf,
         unset: Vec<String>,
     ) -> Result<()> {
-        let make = |_| Command::SetConf {
+        let build_command = |_| Command::SetConf {
             path: path.clone(),
             set: set.clone(),
             unset: unset.clone(),
         };
-        self.commands.execute(Depth::Entries, make).await?;
-        self.ufs_sync.freshness.forget();
+        self.commands
+            .execute(SyncDepth::Entries, build_command)
+            .await?;
+        self.ufs_sync.freshness.clear();
         Ok(())
     }
 
     pub(crate) async fn sync(&self, path: &FsPath, options: SyncOptions) -> Result<SyncSummary> {
-        let known = match self.metadata.ask_stat(path).await {
+        let known = match self.metadata.query_stat(path).await {
             Ok(QueryResponse::Status(known)) => Some(known),
             Ok(_) => None,
-            // The store may have something else there by now.
+            // The store may have a directory there by now.
             Err(error) if error.kind() == ErrorKind::NotADirectory => None,
             Err(error) => return Err(error),
         };
-        let status = match self.stat(path, Knowledge::Now).await {
+        let status = match self.stat(path, SyncPolicy::Always).await {
             Err(error) if known.is_some() && error.kind() == ErrorKind::NotFound => {
                 return Ok(SyncSummary {
                     removed: 1,
                     ..SyncSummary::default()
                 });
             }
-            looked => looked?,
+            result => result?,
         };
         let synced = match status.is_dir() && status.mount.is_some() {
             true if options.recursive => {
                 self.ufs_sync.load_tree(path).await.map(|tree| tree.summary)
             }
-            true => self.ufs_sync.sync_one(path).await,
+            true => self.ufs_sync.sync_dir(path).await,
             false => Ok(SyncSummary::default()),
         };
         let mut summary = match synced {
             // Another client deleted the directory during the sync.
-            Err(error) if gone(&error) => return Ok(SyncSummary::default()),
+            Err(error) if is_not_found(&error) => return Ok(SyncSummary::default()),
             synced => synced?,
         };
         match known {

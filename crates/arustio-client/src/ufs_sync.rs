@@ -1,26 +1,32 @@
-//! Bringing what an under file system says into the namespace (L1 to L4).
+//! Syncs metadata from a store into the namespace (L1 to L4).
 //!
-//! A look begins with a position of the log, asks the store, and merges what it said
-//! under that position; the namespace skips what changed later. Nothing is locked while
-//! the store is asked. Of the same name or directory one client looks at a time, by a
-//! ticket of the metadata service; losing a ticket costs time, nothing else.
+//! A sync reads the current log index, sends a listing or `HEAD` request to the store, and merges
+//! the response under that index. The namespace skips entries that have changed since that index,
+//! so it is not locked while the store is queried. A sync lock from the metadata service lets one
+//! client at a time sync a given entry or directory. Losing that lock only costs time.
 //!
-//! [`ticket`] is the turn, [`probe`] looks at one name, [`listing`] at a directory or a tree page by
-//! page, of which [`open_dir`] tells each directory; [`tree`] loads everything below one, [`many`] a
-//! directory instead of name after name; [`free`] proves that a file can be made; [`order`] holds the
-//! arithmetic of keys and names, [`freshness`] what was looked at lately; [`report`] names keys that
-//! cannot be paths (U3). [`links`] finds the symbolic links among listed files.
+//! - [`lock`] holds the sync lock.
+//! - [`probe`] checks one path in the store.
+//! - [`listing`] lists a directory or a tree page by page, and [`open_dir`] merges each of its
+//!   directories.
+//! - [`tree`] loads everything under a directory.
+//! - [`bulk_lookup`] lists a directory instead of probing many of its entries.
+//! - [`free_path`] proves that a file can be created at a path.
+//! - [`order`] converts between key order and name order.
+//! - [`freshness`] caches what was synced recently.
+//! - [`report`] finds keys that are not valid paths (U3).
+//! - [`links`] finds the symbolic links among listed files.
 
-mod free;
+mod bulk_lookup;
+mod free_path;
 pub(crate) mod freshness;
 pub(crate) mod links;
 pub(crate) mod listing;
-mod many;
+mod lock;
 mod open_dir;
 pub(crate) mod order;
 pub(crate) mod probe;
 pub(crate) mod report;
-mod ticket;
 pub(crate) mod tree;
 
 use std::sync::Arc;
@@ -46,15 +52,15 @@ use crate::mounts::{MountTable, OpenedMount};
 use crate::tasks::ClientTasks;
 use freshness::FreshnessCache;
 use links::LinkChecks;
-use probe::Found;
-pub(crate) use ticket::Ticket;
+pub(crate) use lock::SyncLock;
+use probe::ProbeResult;
 
-/// How long to wait for somebody else's look before looking as well.
-const LONGEST_TURN: Duration = Duration::from_secs(30);
-/// Any age will do.
-const ANY_AGE: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// How long to wait for another client's sync lock before syncing without the lock.
+const SYNC_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// A maximum age that accepts metadata of any age.
+const UNLIMITED_AGE: Duration = Duration::from_secs(100 * 365 * 86_400);
 
-/// Looks at under file systems for everybody who needs to know what is there.
+/// Refreshes the namespace's metadata from the stores, on behalf of the other parts of the client.
 #[derive(Debug)]
 pub(crate) struct UfsSync {
     pub(crate) metadata: Arc<dyn MetadataClient>,
@@ -68,54 +74,59 @@ pub(crate) struct UfsSync {
     pub(crate) config: SyncConfig,
 }
 
-/// A directory that is about to be looked at.
+/// A directory that is about to be synced, or that contains the entry to be synced.
 #[derive(Debug, Clone)]
-pub(crate) struct LookDir {
+pub(crate) struct SyncDir {
     pub(crate) path: FsPath,
     pub(crate) inode: InodeId,
     pub(crate) mount: MountId,
-    /// Read before the store was asked.
+    /// The log index that was read before the store was queried.
     pub(crate) seen: LogIndex,
-    /// The directory's own entry, to compare its marker and, where every name is known, its names.
+    /// The directory's own status. It is used to compare its marker and, if it is fully loaded, its
+    /// entries with the store's.
     pub(crate) status: Option<FileStatus>,
 }
 
-/// What a look at one name has shown, and what the namespace made of it.
+/// The result of syncing one directory entry: what the store has, and whether the namespace was
+/// updated.
 #[derive(Debug)]
-struct NameLook {
-    found: Found,
-    /// The namespace was told something.
-    told: bool,
-    /// It says now what was found.
-    taken: bool,
-    /// It has a directory there that is too large to go at once, and the store has none.
-    full: bool,
+struct NameSyncResult {
+    found: ProbeResult,
+    /// Whether a merge was proposed.
+    merged: bool,
+    /// Whether the namespace now matches what the store has.
+    is_current: bool,
+    /// Whether the namespace has a directory that the store does not, and that is too large to
+    /// remove in one merge.
+    needs_tree_removal: bool,
 }
 
-/// What came of making sure that a name is known well enough.
+/// The result of revalidating a path's metadata against the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncOutcome {
-    /// It was: what the namespace said holds.
-    Nothing,
-    /// The namespace was told something: ask it again.
-    Something,
-    /// Somebody else looked, maybe after the namespace was asked: ask it once more.
-    ByOthers,
+    /// The namespace's earlier response is still valid.
+    Unchanged,
+    /// The namespace may have been updated, so the caller must query it again.
+    Updated,
+    /// Another task or client synced the path, possibly after the caller's query, so the caller
+    /// should query once more.
+    SyncedByPeer,
 }
 
 impl UfsSync {
-    /// Makes sure that a name that exists is known well enough (R3).
+    /// Revalidates an existing entry against the store if its metadata is older than
+    /// `sync.interval`, or if `force` is set (R3).
     pub(crate) async fn refresh(&self, status: &FileStatus, force: bool) -> Result<SyncOutcome> {
         let (Some(mount), Some(name), Some(parent)) =
             (status.mount, status.path.name(), status.path.parent())
         else {
-            return Ok(SyncOutcome::Nothing);
+            return Ok(SyncOutcome::Unchanged);
         };
         if status.mount_point || status.persistence != Persistence::Persisted {
-            return Ok(SyncOutcome::Nothing);
+            return Ok(SyncOutcome::Unchanged);
         }
         if !force && status.freshness.is_some_and(|known| known.is_fresh()) {
-            return Ok(SyncOutcome::Nothing);
+            return Ok(SyncOutcome::Unchanged);
         }
         let mounted = self.mounts.mounted(mount).await?;
         let key = if status.is_dir() {
@@ -123,29 +134,29 @@ impl UfsSync {
         } else {
             mounted.file_key(&status.path)?
         };
-        // On its way to its key: what is owed decides, not a look.
+        // The object is still being moved to its key, so the pending effect determines its state.
         if status
             .source
             .as_ref()
             .is_some_and(|source| source.key != key)
         {
-            return Ok(SyncOutcome::Nothing);
+            return Ok(SyncOutcome::Unchanged);
         }
         let max_age = if force {
             Duration::ZERO
         } else {
-            match self.may_be_old(status).await? {
+            match self.max_age_of_entry(status).await? {
                 Some(age) => age,
-                None => return Ok(SyncOutcome::Nothing),
+                None => return Ok(SyncOutcome::Unchanged),
             }
         };
-        if self.freshness.within(mount, key.as_str(), max_age) {
-            return Ok(SyncOutcome::Nothing);
+        if self.freshness.synced_within(mount, key.as_str(), max_age) {
+            return Ok(SyncOutcome::Unchanged);
         }
-        let Some(dir) = self.holder(status, &parent).await? else {
-            return Ok(SyncOutcome::Something);
+        let Some(dir) = self.parent_inode(status, &parent).await? else {
+            return Ok(SyncOutcome::Updated);
         };
-        self.look_in(&mounted, (&parent, dir), name, Some(status), max_age)
+        self.sync_name_or_dir(&mounted, (&parent, dir), name, Some(status), max_age)
             .await
     }
 
@@ -160,43 +171,46 @@ impl UfsSync {
         self.refresh(&status, true).await
     }
 
-    /// The directory that holds a name, at `parent`; `None` when it is there no more.
-    async fn holder(&self, status: &FileStatus, parent: &FsPath) -> Result<Option<InodeId>> {
+    /// Returns the inode of the directory at `parent`, which contains the entry `status`. Returns
+    /// `None` if that directory no longer exists.
+    async fn parent_inode(&self, status: &FileStatus, parent: &FsPath) -> Result<Option<InodeId>> {
         if let Some(dir) = status.freshness.and_then(|known| known.dir) {
             return Ok(Some(dir));
         }
-        Ok(match self.metadata.ask_stat(parent).await? {
+        Ok(match self.metadata.query_stat(parent).await? {
             QueryResponse::Status(dir) => Some(dir.inode),
             _ => None,
         })
     }
 
-    /// Looks for the first missing component of a path: something was learned when it is
-    /// there now. `noted` is [`FreshnessCache::noted`] from before the namespace was asked.
-    pub(crate) async fn discover(
+    /// Checks the store for the first missing component of a path, and adds it to the namespace if
+    /// it exists. `generation` is [`FreshnessCache::generation`] from before the namespace was
+    /// queried.
+    pub(crate) async fn sync_missing(
         &self,
         absent: &Absent,
-        noted: u64,
+        generation: u64,
         force: bool,
     ) -> Result<SyncOutcome> {
         let Some(mount) = absent.mount else {
-            return Ok(SyncOutcome::Nothing);
+            return Ok(SyncOutcome::Unchanged);
         };
         let path = absent.dir.join(&absent.name)?;
-        self.freshness.note_missing(&path, absent);
+        self.freshness.record_missing(&path, absent);
         let max_age = if force {
             Duration::ZERO
         } else {
-            self.may_be_missing_for(absent, &path).await?
+            self.max_age_of_absence(absent, &path).await?
         };
         let mounted = self.mounts.mounted(mount).await?;
         mounted.check_key_len(&path)?;
         let key = mounted.file_key(&path)?;
-        if self.freshness.within(mount, key.as_str(), max_age) {
-            // Another task may have brought the name while the answer that it is missing was on its way.
-            return Ok(match self.freshness.noted() == noted {
-                true => SyncOutcome::Nothing,
-                false => SyncOutcome::ByOthers,
+        if self.freshness.synced_within(mount, key.as_str(), max_age) {
+            // Another task may have added the entry while the response that it is missing was in
+            // flight.
+            return Ok(match self.freshness.generation() == generation {
+                true => SyncOutcome::Unchanged,
+                false => SyncOutcome::SyncedByPeer,
             });
         }
         let prefix = mounted.directory_key(&absent.dir)?;
@@ -204,16 +218,16 @@ impl UfsSync {
             .freshness
             .is_being_filled(mount, prefix.as_str(), max_age)
         {
-            return Ok(SyncOutcome::Nothing);
+            return Ok(SyncOutcome::Unchanged);
         }
         let dir = (&absent.dir, absent.dir_inode);
-        self.look_in(&mounted, dir, &absent.name, None, max_age)
+        self.sync_name_or_dir(&mounted, dir, &absent.name, None, max_age)
             .await
     }
 
-    /// Looks at a name of a directory, or at all of them where that pays; unless somebody
-    /// else has within `max_age`.
-    async fn look_in(
+    /// Syncs the entry `name` of a directory, or the whole directory if that is cheaper. Does
+    /// nothing if another client has synced it within `max_age`.
+    async fn sync_name_or_dir(
         &self,
         mounted: &OpenedMount,
         (dir, inode): (&FsPath, InodeId),
@@ -221,89 +235,97 @@ impl UfsSync {
         known: Option<&FileStatus>,
         max_age: Duration,
     ) -> Result<SyncOutcome> {
-        if let Some(learned) = self.look_at_all(mounted, dir, inode, max_age).await? {
-            return Ok(learned);
+        if let Some(outcome) = self
+            .list_dir_if_cheaper(mounted, dir, inode, max_age)
+            .await?
+        {
+            return Ok(outcome);
         }
         let target = SyncTarget {
             dir: inode,
             name: Some(name.to_owned()),
         };
-        let Some(ticket) = self.turn(target, max_age).await? else {
-            return Ok(SyncOutcome::ByOthers);
+        let Some(lock) = self.acquire_lock(target, max_age).await? else {
+            return Ok(SyncOutcome::SyncedByPeer);
         };
-        let look = LookDir {
+        let target_dir = SyncDir {
             path: dir.clone(),
             inode,
             mount: mounted.id(),
-            seen: ticket.seen,
+            seen: lock.seen,
             status: None,
         };
-        let looked = self.look_and_tell(mounted, &look, name, known, ticket.began);
-        let looked = looked.await;
-        let taken = matches!(&looked, Ok(seen) if seen.taken);
-        ticket.give_back(taken).await;
-        let seen = looked?;
-        if seen.full {
-            self.forget_tree(&look, name).await?;
+        let result = self.probe_and_merge(mounted, &target_dir, name, known, lock.requested_at);
+        let result = result.await;
+        let is_current = matches!(&result, Ok(synced) if synced.is_current);
+        lock.release(is_current).await;
+        let synced = result?;
+        if synced.needs_tree_removal {
+            self.remove_stale_tree(&target_dir, name).await?;
         }
-        match seen.told {
-            // Commands have decided about this name since, or are about to: more looks change nothing.
-            true if !seen.taken && known.is_none() => Ok(SyncOutcome::ByOthers),
-            true => Ok(SyncOutcome::Something),
-            false => Ok(SyncOutcome::Nothing),
+        match synced.merged {
+            // Commands have changed this entry since, or are about to, so another sync would not
+            // help.
+            true if !synced.is_current && known.is_none() => Ok(SyncOutcome::SyncedByPeer),
+            true => Ok(SyncOutcome::Updated),
+            false => Ok(SyncOutcome::Unchanged),
         }
     }
 
-    /// Makes a name what the namespace will say after this, and proves it where that is
-    /// nothing (L3). What was found needs no proof: the namespace has it now. Of a directory
-    /// that was found it would say that nothing lies in it.
+    /// Syncs the entry `name` of `dir`, and returns a proof if the store has nothing there (L3). An
+    /// entry that was found needs no proof, because the namespace now has it. For a directory, a
+    /// proof would wrongly claim that it is empty.
     pub(crate) async fn prove_name(&self, dir: &FsPath, name: &str) -> Result<Option<Proof>> {
-        let (look, seen) = self.look_up(dir, name).await?;
-        if seen.full {
-            self.forget_tree(&look, name).await?;
+        let (target_dir, synced) = self.force_sync_name(dir, name).await?;
+        if synced.needs_tree_removal {
+            self.remove_stale_tree(&target_dir, name).await?;
         }
         let proof = || -> Result<Proof> {
             Ok(Proof {
                 path: dir.join(name)?,
-                seen: look.seen,
+                seen: target_dir.seen,
             })
         };
-        (seen.found == Found::Nothing).then(proof).transpose()
+        (synced.found == ProbeResult::Missing)
+            .then(proof)
+            .transpose()
     }
 
-    /// Looks at a name, whatever the namespace knows of it.
-    async fn look_up(&self, dir: &FsPath, name: &str) -> Result<(LookDir, NameLook)> {
+    /// Syncs the entry `name` of `dir`, regardless of how fresh its metadata is and without the
+    /// sync lock.
+    async fn force_sync_name(&self, dir: &FsPath, name: &str) -> Result<(SyncDir, NameSyncResult)> {
         let path = dir.join(name)?;
-        let (look, known) = match self.metadata.ask_stat(&path).await? {
+        let (target_dir, known) = match self.metadata.query_stat(&path).await? {
             QueryResponse::Absent(absent) if absent.dir == *dir && absent.name == name => {
-                let mount = absent.mount.ok_or_else(|| outside(&path))?;
-                let look = LookDir {
+                let mount = absent.mount.ok_or_else(|| unmounted_error(&path))?;
+                let target_dir = SyncDir {
                     path: absent.dir,
                     inode: absent.dir_inode,
                     mount,
                     seen: absent.position,
                     status: None,
                 };
-                (look, None)
+                (target_dir, None)
             }
-            QueryResponse::Status(status) => (self.look_dir(dir).await?, Some(status)),
-            _ => (self.look_dir(dir).await?, None),
+            QueryResponse::Status(status) => (self.resolve_dir(dir).await?, Some(status)),
+            _ => (self.resolve_dir(dir).await?, None),
         };
-        let began = Instant::now();
-        let mounted = self.mounts.mounted(look.mount).await?;
-        let seen = self.look_and_tell(&mounted, &look, name, known.as_ref(), began);
-        let seen = seen.await?;
-        Ok((look, seen))
+        let started = Instant::now();
+        let mounted = self.mounts.mounted(target_dir.mount).await?;
+        let synced = self.probe_and_merge(&mounted, &target_dir, name, known.as_ref(), started);
+        let synced = synced.await?;
+        Ok((target_dir, synced))
     }
 
-    /// Status and position of a directory in one question.
-    pub(crate) async fn look_dir(&self, dir: &FsPath) -> Result<LookDir> {
+    /// Fetches a directory's status and the current log index with one query, in preparation for a
+    /// sync. Fails if the directory is outside all mounts.
+    pub(crate) async fn resolve_dir(&self, dir: &FsPath) -> Result<SyncDir> {
         let page = self
             .metadata
             .page(dir, None, 1, Consistency::Linearizable)
             .await?;
-        let mount = page.dir.mount.ok_or_else(|| outside(dir))?;
-        Ok(LookDir {
+        let mount = page.dir.mount.ok_or_else(|| unmounted_error(dir))?;
+        Ok(SyncDir {
             path: dir.clone(),
             inode: page.dir.inode,
             mount,
@@ -312,70 +334,75 @@ impl UfsSync {
         })
     }
 
-    /// Proposes what a store said of a range.
+    /// Proposes a merge, which states that `entries` is everything the store has in `range` of the
+    /// directory.
     pub(crate) async fn merge(
         &self,
-        look: &LookDir,
+        target_dir: &SyncDir,
         range: KeyRange,
         entries: Vec<MergeEntry>,
     ) -> Result<MergeReport> {
         let merge = Merge {
-            dir: look.path.clone(),
-            dir_inode: look.inode,
-            mount: look.mount,
-            seen: look.seen,
+            dir: target_dir.path.clone(),
+            dir_inode: target_dir.inode,
+            mount: target_dir.mount,
+            seen: target_dir.seen,
             range,
             entries,
         };
         match self.sessions.propose(Command::Merge(merge)).await?.0 {
             Outcome::Merged(report) => Ok(report),
-            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
+            Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
             other => Err(unexpected("merging a listing", &other)),
         }
     }
 
-    /// Waits for the turn to look at something. `None`: somebody looked within `max_age`.
-    pub(crate) async fn turn(
+    /// Waits for the sync lock on `target`. Returns `None` if a client has synced it within
+    /// `max_age`, so that no sync is needed.
+    pub(crate) async fn acquire_lock(
         &self,
         target: SyncTarget,
         max_age: Duration,
-    ) -> Result<Option<Ticket>> {
-        self.turn_within(target, max_age, LONGEST_TURN).await
+    ) -> Result<Option<SyncLock>> {
+        self.acquire_lock_timeout(target, max_age, SYNC_LOCK_TIMEOUT)
+            .await
     }
 
-    /// The same; after `patience` the ticket is one that nobody waits for, beside whoever has the turn.
-    async fn turn_within(
+    /// Waits up to `max_wait` for the sync lock on `target`. After that, returns a [`SyncLock`]
+    /// without a guard, so that the caller syncs concurrently with the holder. Returns `None` if a
+    /// client has synced `target` within `max_age`.
+    async fn acquire_lock_timeout(
         &self,
         target: SyncTarget,
         max_age: Duration,
-        patience: Duration,
-    ) -> Result<Option<Ticket>> {
-        let began = Instant::now();
+        max_wait: Duration,
+    ) -> Result<Option<SyncLock>> {
+        let started = Instant::now();
         loop {
             let request = SyncRequest {
                 target: target.clone(),
-                max_age: (max_age < ANY_AGE).then_some(max_age),
+                max_age: (max_age < UNLIMITED_AGE).then_some(max_age),
                 keep: None,
                 paused: false,
             };
-            let asked = Instant::now();
+            let requested_at = Instant::now();
             match self.metadata.begin_sync(request).await? {
                 SyncLockResult::Fresh { .. } => return Ok(None),
                 SyncLockResult::Acquired { ticket, seen } => {
                     let metadata = Arc::clone(&self.metadata);
-                    let held =
-                        ticket::SyncTicketGuard::new(metadata, self.tasks.clone(), target, ticket);
-                    return Ok(Some(Ticket {
+                    let guard =
+                        lock::SyncLockGuard::new(metadata, self.tasks.clone(), target, ticket);
+                    return Ok(Some(SyncLock {
                         seen,
-                        began: asked,
-                        held: Some(held),
+                        requested_at,
+                        guard: Some(guard),
                     }));
                 }
-                SyncLockResult::Busy { .. } if began.elapsed() >= patience => {
-                    return Ok(Some(Ticket {
-                        began: Instant::now(),
-                        seen: self.metadata.position().await?,
-                        held: None,
+                SyncLockResult::Busy { .. } if started.elapsed() >= max_wait => {
+                    return Ok(Some(SyncLock {
+                        requested_at: Instant::now(),
+                        seen: self.metadata.applied_index().await?,
+                        guard: None,
                     }));
                 }
                 SyncLockResult::Busy { retry_in } => {
@@ -386,102 +413,110 @@ impl UfsSync {
         }
     }
 
-    /// How old knowledge of a path may be; `None`: any age will do.
+    /// Returns the maximum age of metadata at `path`, from its `sync.interval`. `None` means no
+    /// limit.
     pub(crate) async fn max_age(&self, path: &FsPath) -> Result<Option<Duration>> {
         let interval = match self.freshness.interval(path) {
             Some(interval) => interval,
             None => {
                 let conf = self.metadata.path_conf(path).await?;
                 let interval = conf.effective.effective_sync_interval();
-                self.freshness.learn(path, interval);
+                self.freshness.record_interval(path, interval);
                 interval
             }
         };
-        Ok(age_of(interval))
+        Ok(interval_to_max_age(interval))
     }
 
-    /// The same of a name of which the namespace has told.
-    async fn may_be_old(&self, status: &FileStatus) -> Result<Option<Duration>> {
+    /// Returns the maximum age of an existing entry's metadata, using the interval in `status` if
+    /// it has one. `None` means no limit.
+    async fn max_age_of_entry(&self, status: &FileStatus) -> Result<Option<Duration>> {
         match status.freshness {
-            Some(known) => Ok(age_of(known.interval)),
+            Some(known) => Ok(interval_to_max_age(known.interval)),
             None => self.max_age(&status.path).await,
         }
     }
 
-    /// The same of the name that it has found missing.
-    async fn may_be_missing_for(&self, absent: &Absent, missing: &FsPath) -> Result<Duration> {
+    /// Returns how long the absence of the path `missing` can be trusted, using the interval in
+    /// `absent` if it has one.
+    async fn max_age_of_absence(&self, absent: &Absent, missing: &FsPath) -> Result<Duration> {
         let age = match absent.interval {
-            Some(interval) => age_of(interval),
+            Some(interval) => interval_to_max_age(interval),
             None => self.max_age(missing).await?,
         };
-        Ok(age.unwrap_or(ANY_AGE))
+        Ok(age.unwrap_or(UNLIMITED_AGE))
     }
 
-    /// Looks at a name, and tells the namespace what it does not know yet.
-    async fn look_and_tell(
+    /// Probes the store for the entry `name`, and merges the result if it differs from `known`, the
+    /// namespace's status.
+    async fn probe_and_merge(
         &self,
         mounted: &OpenedMount,
-        look: &LookDir,
+        target_dir: &SyncDir,
         name: &str,
         mut known: Option<&FileStatus>,
-        began: Instant,
-    ) -> Result<NameLook> {
-        let path = look.path.join(name)?;
+        started: Instant,
+    ) -> Result<NameSyncResult> {
+        let path = target_dir.path.join(name)?;
         let key = match known {
             Some(status) if status.is_dir() => mounted.directory_key(&path)?,
             _ => mounted.file_key(&path)?,
         };
-        let mut look = look.clone();
-        let mut told = false;
+        let mut target_dir = target_dir.clone();
+        let mut merged = false;
         loop {
             let found = self.probe(mounted, &path).await?;
             let mut report = MergeReport::default();
-            if let Some((range, entries)) = probe::tell(name, known, &found) {
-                told = true;
-                report = self.merge(&look, range, entries).await?;
+            if let Some((range, entries)) = probe::merge_for_probe(name, known, &found) {
+                merged = true;
+                report = self.merge(&target_dir, range, entries).await?;
             }
             if let Some(file) = known.filter(|_| report.changed + report.removed > 0) {
                 self.cache.mark_obsolete(file);
             }
             let was_directory = known.is_some_and(FileStatus::is_dir);
-            if was_directory && report.removed > 0 && matches!(found, Found::File(..)) {
-                // No look that is older than the removal of a name may bring it back (L2).
-                look.seen = self.metadata.position().await?;
+            if was_directory && report.removed > 0 && matches!(found, ProbeResult::File(..)) {
+                // A sync that is older than the removal of an entry cannot recreate it (L2), so
+                // read a new index.
+                target_dir.seen = self.metadata.applied_index().await?;
                 known = None;
                 continue;
             }
-            let full = !report.full.is_empty();
-            // What is said of a name that went is known: this look was at nothing else.
+            let needs_tree_removal = !report.full.is_empty();
+            // The skip is irrelevant if the entry was removed, because this merge covered nothing
+            // else.
             let skipped = !report.skipped.is_empty() && report.removed == 0;
-            let taken = !skipped && !report.moved_on && !full;
-            if taken {
-                self.freshness.name(look.mount, key.as_str(), began);
+            let is_current = !skipped && !report.moved_on && !needs_tree_removal;
+            if is_current {
+                self.freshness
+                    .record_key(target_dir.mount, key.as_str(), started);
             }
-            if taken && found == Found::Nothing {
+            if is_current && found == ProbeResult::Missing {
                 let prefix = mounted.directory_key(&path)?;
                 let prefix = prefix.as_str();
-                self.freshness.nothing_below(look.mount, prefix, began);
+                self.freshness
+                    .record_empty_prefix(target_dir.mount, prefix, started);
             }
-            return Ok(NameLook {
+            return Ok(NameSyncResult {
                 found,
-                told,
-                taken,
-                full,
+                merged,
+                is_current,
+                needs_tree_removal,
             });
         }
     }
 }
 
-/// How old knowledge may be; `None`: any age will do.
-fn age_of(interval: SyncInterval) -> Option<Duration> {
+/// Converts a sync interval to a maximum metadata age. `None` means no limit.
+fn interval_to_max_age(interval: SyncInterval) -> Option<Duration> {
     match interval {
         SyncInterval::Every(age) => Some(age),
         SyncInterval::Never => None,
     }
 }
 
-/// The namespace asked for a proof where no store is.
-fn outside(path: &FsPath) -> FsError {
+/// Returns the error for a sync of a path that is no longer inside a mount.
+fn unmounted_error(path: &FsPath) -> FsError {
     FsError::on(
         arustio_types::ErrorKind::Conflict,
         path,

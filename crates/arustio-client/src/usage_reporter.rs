@@ -1,8 +1,9 @@
-//! What this client did, told to the metadata service now and then.
+//! Periodically reports this client's store and cache usage to the metadata service.
 //!
-//! For people and metrics: a cluster says how many requests its stores got and how much its
-//! cache spared them, although both go past the servers. Nobody waits for it, nothing is
-//! repeated for its sake, and a client that dies leaves its last seconds untold.
+//! The reports feed status output and metrics. They let a cluster show how many requests its stores
+//! received and how much the cache saved, although that traffic bypasses the metadata servers.
+//! Reporting is best effort: no operation waits for it, a failed report is dropped, and the last
+//! seconds of a client that crashes are lost.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,11 +16,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::metadata::MetadataClient;
 
-/// Time between words, and how long the last one may take when a client closes.
-const EVERY: Duration = Duration::from_secs(10);
-const LAST_WORD: Duration = Duration::from_secs(1);
+/// The interval between usage reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const FINAL_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Counters of everything that one client does.
+/// Counts one client's store requests and the bytes that it read from the cache.
 #[derive(Debug, Default)]
 pub(crate) struct UsageCounters {
     cache_bytes: AtomicU64,
@@ -29,81 +30,81 @@ pub(crate) struct UsageCounters {
 #[derive(Debug, Default)]
 struct Stores {
     open: Vec<Arc<UfsMetrics>>,
-    /// Of those that are closed.
-    past: ClientUsage,
-    /// All that was told.
-    told: ClientUsage,
+    /// The accumulated usage of stores that have been closed.
+    closed_total: ClientUsage,
+    /// The totals as of the last report.
+    reported: ClientUsage,
 }
 
 impl UsageCounters {
-    /// Bytes came from a block node.
-    pub(crate) fn cached(&self, bytes: u64) {
+    /// Counts `bytes` that were read from a block node.
+    pub(crate) fn record_cache_read(&self, bytes: u64) {
         self.cache_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts what is asked of a store, too.
-    pub(crate) fn watch(&self, store: Arc<UfsMetrics>) {
+    /// Includes a store's request metrics in future reports.
+    pub(crate) fn register_store(&self, store: Arc<UfsMetrics>) {
         self.stores.lock().open.push(store);
     }
 
-    /// Tells what is new. What does not arrive stays untold.
-    async fn tell(&self, metadata: &dyn MetadataClient) {
-        let news = self.take();
-        if news.is_zero() {
+    /// Reports the usage since the last report. If the request fails, that usage is lost.
+    async fn report(&self, metadata: &dyn MetadataClient) {
+        let delta = self.take_unreported();
+        if delta.is_zero() {
             return;
         }
-        if let Err(error) = metadata.tell_used(&news).await {
+        if let Err(error) = metadata.report_usage(&delta).await {
             tracing::debug!(%error, "what this client did is not told");
         }
     }
 
-    /// The last word of a client that closes.
-    pub(crate) async fn tell_last(&self, metadata: &dyn MetadataClient) {
-        // Nobody is kept waiting for it.
-        let _ = timeout(LAST_WORD, self.tell(metadata)).await;
+    /// Sends the last report when the client closes, waiting at most [`FINAL_REPORT_TIMEOUT`].
+    pub(crate) async fn report_final(&self, metadata: &dyn MetadataClient) {
+        // Best effort: a timeout is not an error.
+        let _ = timeout(FINAL_REPORT_TIMEOUT, self.report(metadata)).await;
     }
 
-    /// What was not told yet; from then on it counts as told.
-    fn take(&self) -> ClientUsage {
+    /// Returns the usage since the last call, and marks it as reported.
+    fn take_unreported(&self) -> ClientUsage {
         let mut stores = self.stores.lock();
-        // The store itself has the other one.
+        // An open store holds a second reference to its metrics.
         let closed = stores
             .open
             .extract_if(.., |store| Arc::strong_count(store) == 1);
         let closed: Vec<_> = closed.collect();
         for store in closed {
-            stores.past = stores.past.plus(&counts(&store));
+            stores.closed_total = stores.closed_total.plus(&store_usage(&store));
         }
-        let mut all = stores.past.clone();
-        all.cache_bytes = self.cache_bytes.load(Ordering::Relaxed);
+        let mut total = stores.closed_total.clone();
+        total.cache_bytes = self.cache_bytes.load(Ordering::Relaxed);
         for store in &stores.open {
-            all = all.plus(&counts(store));
+            total = total.plus(&store_usage(store));
         }
-        let news = all.since(&stores.told);
-        stores.told = all;
-        news
+        let delta = total.since(&stores.reported);
+        stores.reported = total;
+        delta
     }
 }
 
-fn counts(store: &UfsMetrics) -> ClientUsage {
-    let mut used = ClientUsage::default();
+fn store_usage(store: &UfsMetrics) -> ClientUsage {
+    let mut usage = ClientUsage::default();
     for operation in Operation::ALL {
-        used.ufs[ClientUsage::operation_index(operation.name())] = store.usage(operation);
+        usage.ufs[ClientUsage::operation_index(operation.name())] = store.usage(operation);
     }
-    used
+    usage
 }
 
-/// Tells as long as the client lives.
+/// Reports usage every [`REPORT_INTERVAL`] until the client is dropped.
 pub(crate) async fn report_usage(
     counters: Weak<UsageCounters>,
     metadata: Weak<dyn MetadataClient>,
 ) {
     loop {
-        sleep(EVERY).await;
+        sleep(REPORT_INTERVAL).await;
         let Some((counters, metadata)) = counters.upgrade().zip(metadata.upgrade()) else {
             return;
         };
-        counters.tell(&*metadata).await;
+        counters.report(&*metadata).await;
     }
 }
 
@@ -112,26 +113,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_operation_has_a_name_of_its_own_and_is_told_once() {
-        let tally = UsageCounters::default();
-        let places = Operation::ALL.map(|operation| ClientUsage::operation_index(operation.name()));
-        let mut sorted = places.to_vec();
+    fn operations_have_distinct_counters_and_usage_is_reported_once() {
+        let counters = UsageCounters::default();
+        let indexes =
+            Operation::ALL.map(|operation| ClientUsage::operation_index(operation.name()));
+        let mut sorted = indexes.to_vec();
         sorted.sort_unstable();
         sorted.dedup();
         assert_eq!(sorted.len(), Operation::ALL.len());
-        assert!(!places.contains(&ClientUsage::operation_index("other")));
-        tally.cached(7);
-        assert_eq!(tally.take().cache_bytes, 7);
-        assert!(tally.take().is_zero());
-        tally.cached(1);
-        assert_eq!(tally.take().cache_bytes, 1);
+        assert!(!indexes.contains(&ClientUsage::operation_index("other")));
+        counters.record_cache_read(7);
+        assert_eq!(counters.take_unreported().cache_bytes, 7);
+        assert!(counters.take_unreported().is_zero());
+        counters.record_cache_read(1);
+        assert_eq!(counters.take_unreported().cache_bytes, 1);
     }
 
     #[test]
-    fn stores_that_are_closed_count_on_and_are_let_go() {
-        let tally = UsageCounters::default();
-        tally.watch(Arc::default());
-        assert!(tally.take().is_zero());
-        assert!(tally.stores.lock().open.is_empty());
+    fn closed_stores_are_unregistered() {
+        let counters = UsageCounters::default();
+        counters.register_store(Arc::default());
+        assert!(counters.take_unreported().is_zero());
+        assert!(counters.stores.lock().open.is_empty());
     }
 }

@@ -1,11 +1,13 @@
-//! Writing through to the store (W1 to W3, W5).
+//! The write path, which writes files through to the store (W1 to W3, W5).
 //!
-//! An intent is recorded before the first request, an upload's id before its first part,
-//! and the file appears with one command at the end. `writer` is the handle and its
-//! buffer; `upload` sends parts; `commit` decides what an answer, or none, means;
-//! `commit_group` lets many writes end together; `tee` sends blocks to nodes beside.
-//! A request that got no answer is never forgotten: it is waited out, or the intent stays
-//! until it cannot be carried out any more (P5).
+//! An intent is recorded before the first store request, an upload's ID is recorded before its
+//! first part, and one command at the end publishes the file atomically. `writer` is the file
+//! handle and its buffer, `upload` sends multipart uploads, `commit` interprets the result of the
+//! final request, `commit_group` batches the commits of concurrent writes, and `tee` copies the
+//! data to block nodes.
+//!
+//! A request that got no response is always tracked: either the writer waits for it to expire, or
+//! the intent stays until it has expired (P5).
 
 pub(crate) mod commit;
 pub(crate) mod commit_group;
@@ -29,20 +31,20 @@ use tokio::time::Instant;
 use crate::cache::BlockCache;
 use crate::config::ClientConfig;
 use crate::effects::abandoned::IntentGuard;
-use crate::effects::{EffectRunner, Sent};
+use crate::effects::{EffectRunner, SentRequest};
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
 use crate::fs::{CreateOptions, FileWriter};
 use crate::metadata::session::Sessions;
 use crate::metadata::{MetadataClient, unexpected};
 use crate::mounts::{MountTable, OpenedMount};
-use crate::namespace::{Knowledge, NamespaceOps};
+use crate::namespace::{NamespaceOps, SyncPolicy};
 use crate::tasks::ClientTasks;
 use crate::ufs_sync::UfsSync;
 use commit_group::CommitGroup;
 use writer::Writer;
 
-/// A write that is announced: what every step of it needs.
+/// The state that all steps of a write share, once its intent has been recorded.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     pub(crate) write_path: Arc<WritePath>,
@@ -51,23 +53,25 @@ pub(crate) struct PendingWrite {
     pub(crate) path: FsPath,
     pub(crate) grant: WriteGrant,
     pub(crate) write_id: WriteId,
-    pub(crate) begun: Instant,
-    /// Of the file, as far as its writer was told.
+    pub(crate) started: Instant,
+    /// The expected length of the file in bytes, if the caller specified it.
     pub(crate) length: Option<u64>,
-    /// The file that it replaces, as far as it is known.
+    /// The file that this write replaces, if known.
     pub(crate) replaced: Option<FileStatus>,
-    /// Its writer has named the content that it replaces, and so can know what is in it.
+    /// Whether the caller named the content that it replaces, and so can know the old data.
     pub(crate) is_edit: bool,
-    /// When the content was last changed, where that is not now.
+    /// The modification time to record, or `None` for the time of the commit.
     pub(crate) modified: Option<Timestamp>,
-    /// It is a symbolic link, and leads here.
+    /// The link target, if the file is a symbolic link.
     pub(crate) target: Option<String>,
-    /// Other tasks of this client wait for this instead of taking the intent over.
+    /// Ownership of the intent. Other tasks of this client wait for it instead of taking the intent
+    /// over.
     pub(crate) intent: IntentGuard,
 }
 
 impl PendingWrite {
-    /// The condition under which the object takes its name (W2).
+    /// Returns the precondition for storing the object: create only, or replace exactly the
+    /// expected version (W2).
     pub(crate) fn mode(&self) -> WriteMode {
         match &self.grant.expected {
             Some(version) => WriteMode::ReplaceIf(version.clone()),
@@ -75,54 +79,55 @@ impl PendingWrite {
         }
     }
 
-    /// The intent.
-    pub(crate) fn owed(&self) -> PendingOp {
+    /// Returns this write's intent as a pending operation.
+    pub(crate) fn pending_op(&self) -> PendingOp {
         PendingOp::Intent(self.grant.intent)
     }
 
-    /// The object, for messages.
-    pub(crate) fn place(&self) -> String {
+    /// Returns the object's location in the store, for use in messages.
+    pub(crate) fn location(&self) -> String {
         let ufs = &self.mounted.ufs;
         ufs.describe().location(&self.grant.key).to_string()
     }
 
-    /// An error of the store, as the writer is told of it.
+    /// Converts a store error into the error that the caller of this write receives.
     pub(crate) fn ufs_failed(&self, error: UfsError) -> FsError {
         let mounts = &self.write_path.mounts;
         mounts.ufs_failed(&self.mounted, &self.path, error)
     }
 
-    /// Waits until a request that got no answer cannot be carried out any more.
-    pub(crate) async fn wait_until_expired(&self, sent: Sent) -> Result<()> {
-        let (effects, place) = (&self.write_path.effects, self.place());
+    /// Records that the request `sent` got no response, and waits until the store can no longer
+    /// execute it.
+    pub(crate) async fn wait_until_expired(&self, sent: SentRequest) -> Result<()> {
+        let (effects, location) = (&self.write_path.effects, self.location());
         effects
-            .wait_for_lease_expiry(self.session, self.owed(), sent, &place)
+            .wait_for_request_expiry(self.session, self.pending_op(), sent, &location)
             .await
     }
 }
 
-/// Takes so many bytes from the front of `pieces`, or all that there are.
-fn take_front(pieces: &mut Vec<Bytes>, mut left: u64) -> Vec<Bytes> {
+/// Removes and returns the first `remaining` bytes of `buffers`, or all of them if there are fewer.
+fn take_front(buffers: &mut Vec<Bytes>, mut remaining: u64) -> Vec<Bytes> {
     let mut taken = Vec::new();
-    let mut rest = std::mem::take(pieces).into_iter();
-    for mut piece in rest.by_ref() {
-        let length = piece.len() as u64;
-        if length > left {
-            let cut = usize::try_from(left).unwrap_or(usize::MAX);
-            if cut > 0 {
-                taken.push(piece.split_to(cut));
+    let mut rest = std::mem::take(buffers).into_iter();
+    for mut buffer in rest.by_ref() {
+        let length = buffer.len() as u64;
+        if length > remaining {
+            let split_at = usize::try_from(remaining).unwrap_or(usize::MAX);
+            if split_at > 0 {
+                taken.push(buffer.split_to(split_at));
             }
-            pieces.push(piece);
+            buffers.push(buffer);
             break;
         }
-        left -= length;
-        taken.push(piece);
+        remaining -= length;
+        taken.push(buffer);
     }
-    pieces.extend(rest);
+    buffers.extend(rest);
     taken
 }
 
-/// Writes files to their store, and announces and publishes them in the namespace.
+/// Writes files to their store, and records their intents and commits in the namespace.
 pub(crate) struct WritePath {
     pub(crate) namespace: Arc<NamespaceOps>,
     pub(crate) metadata: Arc<dyn MetadataClient>,
@@ -147,9 +152,10 @@ impl std::fmt::Debug for WritePath {
 }
 
 impl WritePath {
-    /// An object is written whole (W6); what is wrong with the name comes first.
+    /// Always fails, because an object cannot be modified in place (W6). An error with the path
+    /// itself takes precedence over `Unsupported`.
     pub(crate) async fn truncate(&self, path: &FsPath, length: u64) -> Result<()> {
-        let status = self.namespace.stat(path, Knowledge::Fresh).await?;
+        let status = self.namespace.stat(path, SyncPolicy::IfExpired).await?;
         if status.is_dir() {
             return Err(FsError::on(
                 ErrorKind::IsADirectory,
@@ -157,12 +163,12 @@ impl WritePath {
                 "it is a directory",
             ));
         }
-        let instead = format!("write the {length} bytes that it shall have anew, with overwrite");
-        Err(written_whole(path, &instead))
+        let advice = format!("write the {length} bytes that it shall have anew, with overwrite");
+        Err(in_place_unsupported(path, &advice))
     }
 
-    /// Announces a write. Seen through when the caller stops waiting: a writer that nobody takes
-    /// gives up what it has announced.
+    /// Records the intent for a new write and returns its writer. This runs to completion even if
+    /// the caller is canceled, in which case the dropped writer aborts the write.
     pub(crate) async fn create(
         self: &Arc<Self>,
         path: &FsPath,
@@ -171,7 +177,8 @@ impl WritePath {
         self.begin(path, options, None).await
     }
 
-    /// Makes a symbolic link: a file whose bytes are its target, and that says so.
+    /// Creates a symbolic link at `path`. It is stored as an object that is marked as a link and
+    /// whose body is `target`.
     pub(crate) async fn symlink(
         self: &Arc<Self>,
         target: &str,
@@ -179,7 +186,7 @@ impl WritePath {
         options: CreateOptions,
     ) -> Result<FileStatus> {
         check_target(target)?;
-        // Of a link they mean nothing.
+        // Permission bits have no meaning for a symbolic link.
         let options = CreateOptions {
             mode: None,
             attributes: AttributeChange {
@@ -188,8 +195,8 @@ impl WritePath {
             },
             ..options
         };
-        let begun = self.begin(path, options, Some(target.to_owned())).await;
-        let mut writer: Box<dyn FileWriter> = Box::new(begun?);
+        let result = self.begin(path, options, Some(target.to_owned())).await;
+        let mut writer: Box<dyn FileWriter> = Box::new(result?);
         writer
             .write(Bytes::copy_from_slice(target.as_bytes()))
             .await?;
@@ -203,11 +210,11 @@ impl WritePath {
         target: Option<String>,
     ) -> Result<Writer> {
         let (write_path, path) = (Arc::clone(self), path.clone());
-        let announced = self.tasks.run_to_completion(async move {
-            let announce = || write_path.announce(&path, options.clone(), target.clone());
-            write_path.effects.store_retry().run(announce).await
+        let result = self.tasks.run_to_completion(async move {
+            let attempt = || write_path.record_intent(&path, options.clone(), target.clone());
+            write_path.effects.store_retry().run(attempt).await
         });
-        announced.await.map_err(commit::not_committed)
+        result.await.map_err(commit::not_committed)
     }
 
     /// Returns whether the caller replaces exactly the version in `status` and the store enforces
@@ -217,11 +224,12 @@ impl WritePath {
         status: &FileStatus,
         options: &CreateOptions,
     ) -> Result<bool> {
-        let is_named = options.replaces.is_some() && options.replaces == status.content_id();
+        let replaces_this_version =
+            options.replaces.is_some() && options.replaces == status.content_id();
         // A caller that streams may not be able to send the data again after a late conflict.
         let Some(mount) = status
             .mount
-            .filter(|_| is_named && options.length.is_some())
+            .filter(|_| replaces_this_version && options.length.is_some())
         else {
             return Ok(false);
         };
@@ -230,7 +238,7 @@ impl WritePath {
             && capabilities.complete_if == Support::Atomic)
     }
 
-    async fn announce(
+    async fn record_intent(
         self: &Arc<Self>,
         path: &FsPath,
         options: CreateOptions,
@@ -241,33 +249,34 @@ impl WritePath {
             return Err(FsError::on(ErrorKind::IsADirectory, path, message));
         }
         if options.append {
-            let instead = "read the file and write it again with what is new, or write what is \
+            let advice = "read the file and write it again with what is new, or write what is \
                            new to a file of its own";
-            return Err(written_whole(path, instead).during("append to"));
+            return Err(in_place_unsupported(path, advice).during("append to"));
         }
         let guards = &options.guards;
         let unguarded = |error: FsError| error.unguarded(guards);
         let mut replaced = None;
         if options.overwrite
             && let Ok(QueryResponse::Status(status)) =
-                self.metadata.ask_stat_guarded(path, guards).await
+                self.metadata.query_stat_guarded(path, guards).await
             && !status.is_dir()
         {
-            // What is replaced is the version that is there now, not one of a minute ago.
+            // Replace the version that is in the store now, not a cached one that may be a minute
+            // old.
             if !self.store_checks_version(&status, &options).await? {
                 let checked = self.ufs_sync.check_version(&status).await;
                 checked.map_err(unguarded)?;
             }
             replaced = Some(status);
         }
-        if let Some(wanted) = options.replaces {
-            // The look may have found another version.
-            let there = self.metadata.ask_stat_guarded(path, guards).await?;
-            replaced = match there {
-                QueryResponse::Status(status) if status.content_id() == Some(wanted) => {
+        if let Some(expected_content) = options.replaces {
+            // The sync above may have found another version.
+            let response = self.metadata.query_stat_guarded(path, guards).await?;
+            replaced = match response {
+                QueryResponse::Status(status) if status.content_id() == Some(expected_content) => {
                     Some(status)
                 }
-                _ => return Err(replaced_by_others(path)),
+                _ => return Err(replace_conflict(path)),
             };
         }
         let begin = BeginWrite {
@@ -294,30 +303,33 @@ impl WritePath {
                 ..options.attributes.clone()
             },
         };
-        let begun = Instant::now();
-        // Whoever replaces wants the version that is there now, and so it is looked for.
-        let free = match begin.mode {
+        let started = Instant::now();
+        // An overwrite needs the current version, so it leaves the command to request a full sync.
+        let free_proofs = match begin.mode {
             CreateMode::Exclusive => self.ufs_sync.prove_free(path).await.map_err(unguarded)?,
             CreateMode::Overwrite => Vec::new(),
         };
-        let make = |mut proofs: Vec<Proof>| {
-            proofs.extend(free.iter().cloned());
+        let build_command = |mut proofs: Vec<Proof>| {
+            proofs.extend(free_proofs.iter().cloned());
             Command::BeginWrite(BeginWrite {
                 proofs,
                 ..begin.clone()
             })
         };
-        // A writer whose lease is over is none: what he left is finished first.
-        let is_taken = |on: &PendingOn| {
-            let own_writer = self.effects.running.is_writer(on.pending_op);
-            let is_written = own_writer.unwrap_or(!on.claimable_in.is_zero());
+        // A writer whose lease has expired does not count: its intent is recovered first.
+        let has_live_writer = |blocker: &PendingOn| {
+            let own_writer = self.effects.running.is_writer(blocker.pending_op);
+            let is_being_written = own_writer.unwrap_or(!blocker.claimable_in.is_zero());
             options.no_wait
-                && matches!(on.pending_op, PendingOp::Intent(_))
-                && on.on == path.as_str()
-                && is_written
+                && matches!(blocker.pending_op, PendingOp::Intent(_))
+                && blocker.on == path.as_str()
+                && is_being_written
         };
-        let answer = self.namespace.execute_at(path, is_taken, make).await?;
-        let (grant, session) = match answer {
+        let response = self
+            .namespace
+            .execute_create(path, has_live_writer, build_command)
+            .await?;
+        let (grant, session) = match response {
             (Outcome::WriteStarted(grant), session) => (grant, session),
             (Outcome::Pending(_), _) => {
                 let message =
@@ -332,14 +344,14 @@ impl WritePath {
         let changed =
             options.replaces.is_some() && expected.as_ref() != source.map(|source| &source.version);
         let mounted = self.mounts.mounted(grant.mount).await?;
-        let mut announced = PendingWrite {
+        let mut write = PendingWrite {
             write_path: Arc::clone(self),
             session,
             mounted,
             path: path.clone(),
             grant,
             write_id: begin.write_id,
-            begun,
+            started,
             length: options.length,
             replaced,
             is_edit: options.replaces.is_some(),
@@ -348,34 +360,35 @@ impl WritePath {
             intent,
         };
         if changed {
-            // A move of the file may have ended meanwhile: then the same bytes are another object.
+            // A move of the file may have completed since, which gives the same content a new
+            // object version.
             let is_moved = |status: &FileStatus| {
                 let version = status.source.as_ref().map(|source| &source.version);
                 status.content_id() == options.replaces && version == expected.as_ref()
             };
-            match self.metadata.ask_stat(path).await {
+            match self.metadata.query_stat(path).await {
                 Ok(QueryResponse::Status(status)) if is_moved(&status) => {
-                    announced.replaced = Some(status);
+                    write.replaced = Some(status);
                 }
                 _ => {
-                    announced.clear().await?;
-                    return Err(replaced_by_others(path));
+                    write.clear_intent().await?;
+                    return Err(replace_conflict(path));
                 }
             }
         }
-        Ok(Writer::new(announced))
+        Ok(Writer::new(write))
     }
 }
 
-/// The refusal of a write that was to replace another version than the one that is there (W2).
-fn replaced_by_others(path: &FsPath) -> FsError {
+/// Returns the error for a write that was to replace a version that is no longer current (W2).
+fn replace_conflict(path: &FsPath) -> FsError {
     let message = "somebody else has replaced or removed it since it was read; nothing was written: \
                    look, then write again";
     FsError::on(ErrorKind::Conflict, path, message)
 }
 
-/// The refusal of a change in place: stores have objects, and an object is written whole.
-fn written_whole(path: &FsPath, instead: &str) -> FsError {
-    let message = format!("a stored object cannot be changed in place; {instead}");
+/// Returns the error for an attempt to modify an object in place. `advice` says what to do instead.
+fn in_place_unsupported(path: &FsPath, advice: &str) -> FsError {
+    let message = format!("a stored object cannot be changed in place; {advice}");
     FsError::on(ErrorKind::Unsupported, path, message)
 }

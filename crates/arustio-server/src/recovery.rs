@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use arustio_client::{
-    ArustioFileSystem, Builder, FileSystem as _, FsError, PendingReport, PendingRounds,
+    ArustioFileSystem, Builder, FileSystem as _, FsError, PendingReport, RecoveryScanState,
 };
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,7 @@ pub(crate) async fn recover(
         address,
         lent,
         client: None,
-        rounds: PendingRounds::default(),
+        rounds: RecoveryScanState::default(),
     };
     loop {
         tokio::select! {
@@ -55,7 +55,7 @@ struct Recovery {
     address: String,
     lent: Vec<UfsUri>,
     client: Option<ArustioFileSystem>,
-    rounds: PendingRounds,
+    rounds: RecoveryScanState,
 }
 
 impl Recovery {

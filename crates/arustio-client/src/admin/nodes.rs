@@ -15,7 +15,7 @@ use arustio_types::{Classify as _, ErrorKind, NodeId};
 
 use super::{Admin, deadline_millis};
 use crate::error::{FsError, Result};
-use crate::metadata::leader_router::{Repeat, Want, request};
+use crate::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 
 /// The block nodes of a cluster, as returned by [`Admin::nodes`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -98,13 +98,14 @@ impl Admin {
     /// # Errors
     /// Returns `Unavailable` if the metadata service has no leader.
     pub async fn nodes(&self) -> Result<BlockNodes> {
-        let call = self.call(Want::Leader, Repeat::Freely);
+        let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = request(wire::ListNodesRequest {}, time_left);
             AdminClient::new(channel).list_nodes(rpc).await
         });
         let response = response.await;
-        let response = response.map_err(|failed| failed.explain().during("list the block nodes"));
+        let response =
+            response.map_err(|failed| failed.into_query_error().during("list the block nodes"));
         nodes_from_wire(response?.value)
     }
 
@@ -117,7 +118,7 @@ impl Admin {
     /// Returns `NotFound` if no node has this ID, and `Conflict` if the node has been removed.
     pub async fn change_node(&self, node: NodeId, change: NodeChange) -> Result<BlockNodes> {
         let caller = self.caller();
-        let call = self.call(Want::Leader, Repeat::Freely);
+        let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::ChangeNodeRequest {
                 caller: Some(caller),
@@ -129,7 +130,7 @@ impl Admin {
         });
         let response = response.await;
         let response =
-            response.map_err(|failed| failed.explain().during(operation_name(change)))?;
+            response.map_err(|failed| failed.into_query_error().during(operation_name(change)))?;
         match response.value.nodes {
             Some(wire_nodes) => nodes_from_wire(wire_nodes),
             // The server applied the change but then lost leadership, so query the new leader.

@@ -18,8 +18,8 @@ use tonic::Streaming;
 
 use super::Admin;
 use crate::error::{FsError, Result};
-use crate::metadata::leader_router::{Repeat, Want};
-use crate::metadata::trouble::stated;
+use crate::metadata::leader_router::{RetryPolicy, RouteTarget};
+use crate::metadata::request_error::error_from_failure;
 
 /// How long a stream may be idle before the server is considered down. A working server sends a
 /// message every second.
@@ -78,14 +78,15 @@ impl Admin {
     /// Returns `Unavailable` if no server that can confirm the latest state responds, and
     /// `Conflict` if the server is already running a backup, dump or state check.
     pub async fn back_up(&self) -> Result<BackupStream> {
-        let call = self.call(Want::Newest, Repeat::Freely);
+        let call = self.call(RouteTarget::PreferLeader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, _| async move {
             // No deadline, because the duration depends on the size of the state.
             let rpc = tonic::Request::new(wire::BackUpStateRequest::default());
             AdminClient::new(channel).back_up_state(rpc).await
         });
         let response = response.await;
-        let response = response.map_err(|failed| failed.explain().during(BACKUP_OPERATION))?;
+        let response =
+            response.map_err(|failed| failed.into_query_error().during(BACKUP_OPERATION))?;
         Ok(BackupStream {
             stream: response.value,
             server: response.server,
@@ -115,18 +116,18 @@ impl Admin {
         };
         let response = match member {
             None => {
-                let call = self.call(Want::Newest, Repeat::Freely);
+                let call = self.call(RouteTarget::PreferLeader, RetryPolicy::Always);
                 let response = self.router.call(call, send).await;
                 response.map(|response| (response.server, response.value))
             }
             Some(member) => {
                 let server = self.member(member).await?.known_address()?.to_owned();
-                let stream = self.router.one(&server, self.timeout, send).await;
+                let stream = self.router.call_server(&server, self.timeout, send).await;
                 stream.map(|stream| (server, stream))
             }
         };
         let (server, stream) =
-            response.map_err(|failed| failed.explain().during(DUMP_OPERATION))?;
+            response.map_err(|failed| failed.into_query_error().during(DUMP_OPERATION))?;
         Ok(DumpStream {
             stream,
             server,
@@ -224,7 +225,7 @@ pub(super) async fn next_message<T, K>(
 
 fn stream_error(server: &str, failure: Failure) -> FsError {
     if failure.from_service {
-        return stated(failure);
+        return error_from_failure(failure);
     }
     let reason = failure.message;
     let message = format!("the connection to {server} broke ({reason}); repeat the command");

@@ -9,7 +9,7 @@ use arustio_types::client_usage::ClientUsage;
 
 use super::Admin;
 use crate::error::{FsError, Result};
-use crate::metadata::leader_router::{Repeat, Want, request};
+use crate::metadata::leader_router::{RetryPolicy, RouteTarget, request};
 
 /// Cluster-wide statistics, as returned by [`Admin::summary`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl Admin {
     /// # Errors
     /// Returns `Unavailable` if the metadata service has no leader.
     pub async fn summary(&self) -> Result<ClusterSummary> {
-        let call = self.call(Want::Leader, Repeat::Freely);
+        let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = request(wire::GetSummaryRequest {}, time_left);
             AdminClient::new(channel).get_summary(rpc).await
@@ -44,7 +44,7 @@ impl Admin {
         let operation = "sum up what the cluster does";
         let response = response.await;
         let response = response
-            .map_err(|failed| failed.explain().during(operation))?
+            .map_err(|failed| failed.into_query_error().during(operation))?
             .value;
         let client_usage = ClientUsage::try_from(response.used.unwrap_or_default());
         let client_usage =

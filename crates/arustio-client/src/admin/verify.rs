@@ -22,8 +22,8 @@ use arustio_types::{ErrorKind, LogIndex, NodeId};
 use super::state::next_message;
 use super::{Admin, GroupMember, deadline_millis};
 use crate::error::{FsError, Result};
-use crate::metadata::leader_router::{Repeat, Want, request};
-use crate::metadata::trouble::Failed;
+use crate::metadata::leader_router::{RetryPolicy, RouteTarget, request};
+use crate::metadata::request_error::RequestFailure;
 
 const VERIFY_OPERATION: &str = "verify the metadata";
 
@@ -244,8 +244,8 @@ impl Admin {
             let rpc = tonic::Request::new(rpc);
             async move { AdminClient::new(channel).verify_state(rpc).await }
         };
-        let started = self.router.one(server, self.timeout, send).await;
-        let mut stream = started.map_err(Failed::explain)?;
+        let started = self.router.call_server(server, self.timeout, send).await;
+        let mut stream = started.map_err(RequestFailure::into_query_error)?;
         loop {
             match next_message(&mut stream, server, |message| message.kind).await? {
                 Kind::Seen(count) => on_progress(member.id, count),
@@ -289,7 +289,7 @@ impl Admin {
         let operation = "compare the metadata servers";
         let caller = self.caller();
         // A duplicate checkpoint is harmless, so the request can always be retried.
-        let call = self.call(Want::Leader, Repeat::Freely);
+        let call = self.call(RouteTarget::Leader, RetryPolicy::Always);
         let response = self.router.call(call, |channel, time_left| async move {
             let rpc = wire::TakeMarkRequest {
                 caller: Some(caller),
@@ -299,7 +299,7 @@ impl Admin {
             admin.take_mark(request(rpc, time_left)).await
         });
         let response = response.await;
-        let response = response.map_err(|failed| failed.explain().during(operation))?;
+        let response = response.map_err(|failed| failed.into_query_error().during(operation))?;
         let checkpoint = response.value.mark.unwrap_or_default();
         let index = LogIndex::new(checkpoint.index);
         let mut hashes = BTreeMap::new();
@@ -324,8 +324,11 @@ impl Admin {
             let rpc = request(rpc, time_left);
             async move { AdminClient::new(channel).get_mark(rpc).await }
         };
-        let response = self.router.one(&member.address, self.timeout, send).await;
-        let response = response.map_err(Failed::explain)?;
+        let response = self
+            .router
+            .call_server(&member.address, self.timeout, send)
+            .await;
+        let response = response.map_err(RequestFailure::into_query_error)?;
         Ok(hash_from_wire(response.mark.unwrap_or_default().sum))
     }
 }

@@ -41,7 +41,7 @@ use super::{
     ReadOrLeaseRequest, ReadOrLeaseResponse, SharedBlockFile,
 };
 use crate::metadata::ClusterIdentity;
-use crate::metadata::epoch::Epoch;
+use crate::metadata::epoch::ViewEpochHint;
 use connection::{FrameRequest, FrameResponse, NodeEndpoint};
 use fd_passing::FdPassingConfig;
 use pool::Pool;
@@ -54,7 +54,7 @@ const MAX_POOLS: usize = 256;
 /// Dropping it closes its connections.
 #[derive(Debug)]
 pub struct FramedBlocks {
-    epoch: Arc<Epoch>,
+    epoch: Arc<ViewEpochHint>,
     cluster: ClusterIdentity,
     buffers: BufferPool,
     token_file: Option<PathBuf>,
@@ -79,7 +79,7 @@ impl FramedBlocks {
 
     /// Sets the tracker that records the newest cluster view epoch reported in a node's response.
     #[must_use]
-    pub fn with_epoch_tracker(mut self, epoch: Arc<Epoch>) -> Self {
+    pub fn with_epoch_tracker(mut self, epoch: Arc<ViewEpochHint>) -> Self {
         self.epoch = epoch;
         self
     }
@@ -161,7 +161,7 @@ impl FramedBlocks {
             }
             match tokio::time::timeout_at(deadline, connection.request(&request, deadline)).await {
                 Ok(Ok(response)) => {
-                    self.epoch.heard(response.header.epoch);
+                    self.epoch.observe(response.header.epoch);
                     return Ok(Some(response));
                 }
                 Ok(Err(error)) => last_error = Some(error),

@@ -65,7 +65,7 @@ impl Lease {
         }
         let (buffer_budget, max_wait) =
             (&self.filler.buffer_budget, demand.max_buffer_wait(self.ttl));
-        let Some(permit) = buffer_budget.take_within(write.len(), max_wait).await else {
+        let Some(permit) = buffer_budget.acquire_timeout(write.len(), max_wait).await else {
             self.update(LeaseAction::Release);
             return false;
         };
@@ -190,7 +190,7 @@ impl Filler {
         if !self.enabled || write.is_empty() {
             return None;
         }
-        let permit = self.buffer_budget.take(write.len())?;
+        let permit = self.buffer_budget.try_acquire(write.len())?;
         let (result_tx, result_rx) = oneshot::channel();
         let filler = self.clone();
         self.tasks.lingering(async move {

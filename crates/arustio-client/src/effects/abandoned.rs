@@ -19,9 +19,9 @@ use arustio_types::{Backoff, EffectId, IntentId, SessionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::execute::EffectOrigin;
 use super::pending::ClaimResult;
-use super::settle::Origin;
-use super::{EffectRunner, RunningGuard, Sent};
+use super::{EffectRunner, RunningGuard, SentRequest};
 use crate::error::Result;
 use crate::fs::{LeaseHolder, PendingItem};
 use crate::metadata::{clock_skew, unexpected};
@@ -30,11 +30,12 @@ use crate::metadata::{clock_skew, unexpected};
 /// by a server or by the next client that uses the path.
 pub(crate) const MAX_BACKGROUND_CLEANUPS: usize = 1024;
 
-/// Bounds a value that was read from disk. No session lasts longer than a day.
+/// The upper bound for an exited client's `late_request`, which is read from disk. No session lasts
+/// longer than a day.
 const MAX_LATE_REQUEST: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Each attempt costs two metadata commands. An operation that needs the path does not wait for the
-/// next attempt: it claims the work itself.
+/// The backoff between background attempts, each of which costs two metadata commands. An operation
+/// that needs the path does not wait for the next attempt: it claims the work itself.
 const BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(250),
     max: Duration::from_secs(5),
@@ -43,13 +44,13 @@ const BACKOFF: Backoff = Backoff {
 /// An intent or effect that its task has stopped working on.
 #[derive(Debug)]
 pub(super) struct Abandoned {
-    pub(super) owed: PendingOp,
-    /// The session that holds it, which may have expired.
+    pub(super) pending_op: PendingOp,
+    /// The session that holds the intent or effect. It may have expired.
     pub(super) session: SessionId,
     pub(super) running: Option<RunningGuard>,
     /// The last request that got no response.
-    pub(super) in_doubt: Option<Sent>,
-    /// Shown as the last error of an effect.
+    pub(super) in_doubt: Option<SentRequest>,
+    /// Why the work was abandoned. It is shown as the last error of an effect.
     pub(super) reason: String,
 }
 
@@ -57,7 +58,7 @@ impl Abandoned {
     /// Describes an effect that has no request in doubt.
     pub(super) fn effect(id: EffectId, session: SessionId, running: Option<RunningGuard>) -> Self {
         Self {
-            owed: PendingOp::Effect(id),
+            pending_op: PendingOp::Effect(id),
             session,
             running,
             in_doubt: None,
@@ -71,21 +72,21 @@ impl Abandoned {
 #[derive(Debug)]
 pub(crate) struct IntentGuard {
     runner: Arc<EffectRunner>,
-    owed: PendingOp,
+    pending_op: PendingOp,
     session: SessionId,
     running: Option<RunningGuard>,
-    in_doubt: Mutex<Option<Sent>>,
+    in_doubt: Mutex<Option<SentRequest>>,
     ended: AtomicBool,
 }
 
 impl IntentGuard {
     /// Takes ownership of an intent that `session` has just recorded.
     pub(crate) fn new(runner: &Arc<EffectRunner>, intent: IntentId, session: SessionId) -> Self {
-        let owed = PendingOp::Intent(intent);
-        let running = runner.running.begin(owed);
+        let pending_op = PendingOp::Intent(intent);
+        let running = runner.running.try_begin(pending_op);
         Self {
             runner: Arc::clone(runner),
-            owed,
+            pending_op,
             session,
             running: running.inspect(|running| running.set_writer(true)),
             in_doubt: Mutex::new(None),
@@ -94,12 +95,12 @@ impl IntentGuard {
     }
 
     /// Records the latest request that got no response.
-    pub(crate) fn set_in_doubt(&self, sent: Sent) {
+    pub(crate) fn set_in_doubt(&self, sent: SentRequest) {
         *self.in_doubt.lock() = Some(sent);
     }
 
     /// Returns the latest request that got no response.
-    pub(crate) fn in_doubt(&self) -> Option<Sent> {
+    pub(crate) fn in_doubt(&self) -> Option<SentRequest> {
         *self.in_doubt.lock()
     }
 
@@ -121,7 +122,7 @@ impl Drop for IntentGuard {
         }
         let running = self.running.take();
         self.runner.abandon(Abandoned {
-            owed: self.owed,
+            pending_op: self.pending_op,
             session: self.session,
             running: running.inspect(|running| running.set_writer(false)),
             in_doubt: self.in_doubt(),
@@ -148,23 +149,23 @@ impl EffectRunner {
     /// [`sweep_orphans`] or the expiry of the session releases the work later.
     pub(super) async fn release(&self, work: &Abandoned) {
         if let Err(error) = self.try_release(work).await {
-            tracing::debug!(owed = ?work.owed, %error, "cannot release abandoned work yet");
+            tracing::debug!(owed = ?work.pending_op, %error, "cannot release abandoned work yet");
         }
     }
 
     async fn try_release(&self, work: &Abandoned) -> Result<()> {
-        let (owed, session) = (work.owed, work.session);
-        let command = match owed {
+        let (pending_op, session) = (work.pending_op, work.session);
+        let command = match pending_op {
             PendingOp::Intent(_) => Command::NoteInDoubt {
-                pending_op: owed,
+                pending_op,
                 in_doubt_for: work
                     .in_doubt
-                    .map_or(Duration::ZERO, |sent| self.sessions.still_open(sent)),
+                    .map_or(Duration::ZERO, |sent| self.sessions.time_until_expiry(sent)),
                 release: true,
             },
             PendingOp::Effect(effect) => {
                 if let Some(sent) = work.in_doubt {
-                    self.note_unanswered(session, owed, sent).await?;
+                    self.record_in_doubt(session, pending_op, sent).await?;
                 }
                 let error = work.reason.clone();
                 Command::EffectFailed { effect, error }
@@ -177,11 +178,13 @@ impl EffectRunner {
     /// that a retry cannot fix, and leaves the work released.
     pub(super) fn finish_in_background(self: &Arc<Self>, work: Abandoned) {
         let permit = Arc::clone(&self.cleanup_permits).try_acquire_owned();
-        // The service was given `still_open`. Until that has passed by its clock, the work would look
-        // like another client's to the operations of this one.
-        let in_doubt_for = |sent| clock_skew::extend_for_skew(self.sessions.still_open(sent));
+        // The service was told how long the request can remain in flight. Until that time has
+        // passed by its clock, this client's operations would mistake the work for another
+        // client's.
+        let in_doubt_for =
+            |sent| clock_skew::extend_for_skew(self.sessions.time_until_expiry(sent));
         let in_doubt_for = work.in_doubt.map(in_doubt_for);
-        let (runner, owed, running) = (Arc::downgrade(self), work.owed, work.running);
+        let (runner, pending_op, running) = (Arc::downgrade(self), work.pending_op, work.running);
         // Dropped here unless it is needed, so that the caller's next operation does not wait.
         let running = running.filter(|_| in_doubt_for.is_some());
         self.tasks.background(async move {
@@ -190,7 +193,7 @@ impl EffectRunner {
             }
             drop(running);
             if let Ok(_permit) = permit {
-                claim_until_ended(runner, owed).await;
+                claim_until_ended(runner, pending_op).await;
             }
         });
     }
@@ -203,10 +206,10 @@ impl EffectRunner {
         // Its connections are closed. If its `late_request` is longer than ours, add the difference.
         let late_request = exited.late_request.min(MAX_LATE_REQUEST);
         let extra = late_request.saturating_sub(self.sessions.holder().late_request);
-        let last_request = Sent::now(clock_skew::extend_for_skew(extra));
+        let last_request = SentRequest::now(clock_skew::extend_for_skew(extra));
         let revoke = Command::RevokeSessions {
             client: exited.client,
-            in_doubt_for: self.sessions.still_open(last_request),
+            in_doubt_for: self.sessions.time_until_expiry(last_request),
         };
         let revoked = match self.sessions.propose(revoke).await?.0 {
             Outcome::SessionsRevoked(sessions) => sessions,
@@ -218,10 +221,10 @@ impl EffectRunner {
         for work in self.pending_items().await? {
             if revoked.contains(&work.holder) {
                 self.finish_in_background(Abandoned {
-                    owed: work.owed,
+                    pending_op: work.pending_op,
                     session: work.holder,
                     // Operations on the path then wait for it as for this client's own work.
-                    running: self.running.begin(work.owed),
+                    running: self.running.try_begin(work.pending_op),
                     in_doubt: Some(last_request),
                     reason: String::new(),
                 });
@@ -241,7 +244,7 @@ impl EffectRunner {
         loop {
             let (items, next) = self.pending_page(after).await?;
             let items = items.into_iter().filter(|item| item.holder == session);
-            held.extend(items.map(|item| item.owed));
+            held.extend(items.map(|item| item.pending_op));
             after = next;
             if after.is_none() {
                 break;
@@ -249,10 +252,10 @@ impl EffectRunner {
         }
         // The listing can include work whose task is still waiting for its command's response.
         self.sessions.fence().await?;
-        for owed in held {
-            if let Some(running) = self.running.begin(owed) {
+        for pending_op in held {
+            if let Some(running) = self.running.try_begin(pending_op) {
                 self.abandon(Abandoned {
-                    owed,
+                    pending_op,
                     session,
                     running: Some(running),
                     in_doubt: None,
@@ -264,17 +267,17 @@ impl EffectRunner {
     }
 }
 
-async fn claim_until_ended(runner: Weak<EffectRunner>, owed: PendingOp) {
+async fn claim_until_ended(runner: Weak<EffectRunner>, pending_op: PendingOp) {
     for attempt in 0..u32::MAX {
         tokio::time::sleep(BACKOFF.delay(attempt)).await;
         let Some(runner) = runner.upgrade() else {
             return;
         };
-        match runner.take_over(Origin::LEFT, owed).await {
-            Ok(ClaimResult::Ended | ClaimResult::Refused) => return,
-            Ok(ClaimResult::NotFor(_)) => {}
+        match runner.take_over(EffectOrigin::BACKGROUND, pending_op).await {
+            Ok(ClaimResult::Completed | ClaimResult::Rejected) => return,
+            Ok(ClaimResult::RetryAfter(_)) => {}
             Err(error) if error.is_outage() => {
-                tracing::debug!(?owed, %error, "cannot finish abandoned work yet");
+                tracing::debug!(?pending_op, %error, "cannot finish abandoned work yet");
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot finish pending work; see `arustio fs pending`");

@@ -1,4 +1,4 @@
-//! Finding what is owed and nobody does, and waiting for what somebody does (P2, P4).
+//! Takes over pending operations that have no live owner, and waits for those that do (P2, P4).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -13,140 +13,147 @@ use futures::StreamExt as _;
 use tokio::time::Instant;
 
 use super::EffectRunner;
-use super::settle::{Origin, deepest_first, depth_of};
+use super::execute::{EffectOrigin, deepest_first, depth_of};
 use crate::error::{FsError, Result};
 use crate::fs::{PendingItem, PendingKind, PendingReport};
 use crate::metadata::{clock_skew, unexpected};
 
-const WAITS: Backoff = Backoff {
+const POLL_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(20),
     max: Duration::from_secs(1),
 };
-/// After a failure, before a daemon tries again; doubled with each.
-const PAUSES: Backoff = Backoff {
+/// The exponential backoff before a background scan retries a failed operation.
+const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_secs(1),
     max: Duration::from_secs(60),
 };
-/// Between two looks of a client at what others left, and the most that it does each time.
-const COME_BY: Duration = Duration::from_secs(60);
-const MOST_IN_PASSING: usize = 16;
-/// Things that are taken over at the same time.
-const AT_ONCE: usize = 32;
+/// The interval between a client's scans for operations that other clients left behind.
+const RECOVERY_SCAN_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_RECOVERIES_PER_SCAN: usize = 16;
+/// The number of pending operations that are taken over concurrently.
+const TAKEOVER_CONCURRENCY: usize = 32;
 
-/// What a daemon remembers from one round to the next: what it has seen, and when what it has tried is
-/// worth another try. Work that appears is passed by once, since its owner is most likely at it, unless
-/// it has none.
+/// The state that a recovery service keeps between scans for pending operations: which ones it has
+/// seen, and when each may be retried.
+///
+/// A new operation is skipped in the first scan that sees it, because its owner is probably still
+/// working on it. An operation without an owner is tried immediately.
 #[derive(Debug, Default)]
-pub struct PendingRounds {
-    /// Numbers rise and never come back: everything up to these was seen.
-    intents: u64,
-    effects: u64,
-    tried: HashMap<PendingOp, NextTry>,
+pub struct RecoveryScanState {
+    /// The highest intent ID seen so far. Intent and effect IDs only increase, so all lower ones
+    /// have been seen too.
+    last_seen_intent: u64,
+    last_seen_effect: u64,
+    retries: HashMap<PendingOp, RetrySchedule>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct NextTry {
+struct RetrySchedule {
     not_before: Instant,
     failures: u32,
 }
 
-impl PendingRounds {
-    /// A round begins. Of what was tried before it remembers what is still there.
-    fn begin(&mut self, now: Instant) -> PendingRound {
-        PendingRound {
+impl RecoveryScanState {
+    /// Starts a scan. A retry schedule is kept only if the scan finds its operation again.
+    fn begin_scan(&mut self, now: Instant) -> RecoveryScan {
+        RecoveryScan {
             now,
-            seen: (self.intents, self.effects),
-            before: std::mem::take(&mut self.tried),
+            last_seen: (self.last_seen_intent, self.last_seen_effect),
+            previous_retries: std::mem::take(&mut self.retries),
         }
     }
 
-    /// Whether a piece of work is worth a try in this round, which meets it now.
-    fn is_due(&mut self, round: &mut PendingRound, work: &OwedItem) -> bool {
-        let was_seen = match work.owed {
+    /// Records that `scan` has found `work`, and returns whether it should be tried in this scan.
+    fn is_due(&mut self, scan: &mut RecoveryScan, work: &PendingOpEntry) -> bool {
+        let was_seen = match work.pending_op {
             PendingOp::Intent(id) => {
-                self.intents = self.intents.max(id.get());
-                id.get() <= round.seen.0
+                self.last_seen_intent = self.last_seen_intent.max(id.get());
+                id.get() <= scan.last_seen.0
             }
             PendingOp::Effect(id) => {
-                self.effects = self.effects.max(id.get());
-                id.get() <= round.seen.1
+                self.last_seen_effect = self.last_seen_effect.max(id.get());
+                id.get() <= scan.last_seen.1
             }
         };
-        let turn = round.before.remove(&work.owed);
-        if let Some(turn) = turn {
-            self.tried.insert(work.owed, turn);
+        let schedule = scan.previous_retries.remove(&work.pending_op);
+        if let Some(schedule) = schedule {
+            self.retries.insert(work.pending_op, schedule);
         }
-        (was_seen || work.holder.get() == 0) && turn.is_none_or(|turn| turn.not_before <= round.now)
+        (was_seen || work.holder.get() == 0)
+            && schedule.is_none_or(|schedule| schedule.not_before <= scan.now)
     }
 
-    fn turn(&mut self, owed: PendingOp) -> &mut NextTry {
+    fn schedule_mut(&mut self, pending_op: PendingOp) -> &mut RetrySchedule {
         let now = Instant::now();
-        self.tried.entry(owed).or_insert(NextTry {
+        self.retries.entry(pending_op).or_insert(RetrySchedule {
             not_before: now,
             failures: 0,
         })
     }
 
-    fn later(&mut self, owed: PendingOp, pause: Duration) {
-        self.turn(owed).not_before = Instant::now() + pause.clamp(WAITS.initial, PAUSES.max);
+    fn postpone(&mut self, pending_op: PendingOp, delay: Duration) {
+        self.schedule_mut(pending_op).not_before =
+            Instant::now() + delay.clamp(POLL_BACKOFF.initial, RETRY_BACKOFF.max);
     }
 
-    fn failed(&mut self, owed: PendingOp) {
-        let turn = self.turn(owed);
-        let pause = PAUSES.delay(turn.failures);
-        turn.failures = turn.failures.saturating_add(1);
-        self.later(owed, pause);
+    fn record_failure(&mut self, pending_op: PendingOp) {
+        let schedule = self.schedule_mut(pending_op);
+        let delay = RETRY_BACKOFF.delay(schedule.failures);
+        schedule.failures = schedule.failures.saturating_add(1);
+        self.postpone(pending_op, delay);
     }
 }
 
-/// One round over what is pending.
+/// The state of one scan over all pending operations.
 #[derive(Debug)]
-struct PendingRound {
+struct RecoveryScan {
     now: Instant,
-    /// What had been seen when it began.
-    seen: (u64, u64),
-    before: HashMap<PendingOp, NextTry>,
+    /// The highest intent ID and effect ID that had been seen when the scan started.
+    last_seen: (u64, u64),
+    previous_retries: HashMap<PendingOp, RetrySchedule>,
 }
 
-/// Something owed, and how it is shown.
+/// A pending intent or effect, with its description for users.
 #[derive(Debug)]
-pub(crate) struct OwedItem {
-    pub(crate) owed: PendingOp,
+pub(crate) struct PendingOpEntry {
+    pub(crate) pending_op: PendingOp,
     pub(crate) mount: MountId,
-    /// The session that holds it; zero if it was released.
+    /// The session that holds the operation, or zero if it was released.
     pub(super) holder: SessionId,
-    /// How long a request that got no response could still arrive when this was listed.
+    /// How much longer a request in doubt could still be executed, at the time of the listing.
     in_doubt_for: Duration,
     depth: usize,
     pub(crate) item: PendingItem,
 }
 
-impl OwedItem {
+impl PendingOpEntry {
     /// Returns `false` for the report of a lost file, which has nothing to execute.
     fn is_work(&self) -> bool {
         self.item.kind != PendingKind::LostFile
     }
 }
 
-/// How taking something over went.
+/// The result of an attempt to take over a pending operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ClaimResult {
-    /// It has ended, by us or before.
-    Ended,
-    /// Its holder's lease or an unanswered request lasts so long.
-    NotFor(Duration),
-    /// The service does not let us.
-    Refused,
+    /// The operation is complete, through this attempt or earlier.
+    Completed,
+    /// The operation cannot be claimed for this long, until its holder's lease or a request in
+    /// doubt has expired.
+    RetryAfter(Duration),
+    /// The metadata service rejected the claim, or this client cannot open the store.
+    Rejected,
 }
 
-/// One operation's waiting for others: bounded, and announced once for each cause.
+/// The state of one command's wait for the pending operations that block it. The wait has a
+/// timeout, and the user is notified once for each blocking operation.
 #[derive(Debug)]
 pub(crate) struct PendingWait {
     started: Instant,
     /// Time spent waiting for other clients' write intents.
     blocked_by_writers: Duration,
     waits: u32,
-    announced: Option<PendingOp>,
+    last_reported: Option<PendingOp>,
 }
 
 impl PendingWait {
@@ -155,40 +162,50 @@ impl PendingWait {
             started: Instant::now(),
             blocked_by_writers: Duration::ZERO,
             waits: 0,
-            announced: None,
+            last_reported: None,
         }
     }
 
-    /// Finishes what is owed when nobody does, else waits a while. An error when the
-    /// time is used up.
-    pub(crate) async fn step(&mut self, runner: &Arc<EffectRunner>, on: &PendingOn) -> Result<()> {
+    /// Completes the blocking operation if it has no live owner, and otherwise waits briefly. The
+    /// caller then retries its command. Fails with a busy error once the timeout has elapsed.
+    pub(crate) async fn wait_or_take_over(
+        &mut self,
+        runner: &Arc<EffectRunner>,
+        blocker: &PendingOn,
+    ) -> Result<()> {
         let step_started = Instant::now();
-        let is_other_writer = matches!(on.pending_op, PendingOp::Intent(_))
-            && !on.claimable_in.is_zero()
-            && !runner.running.contains(on.pending_op);
+        let is_other_writer = matches!(blocker.pending_op, PendingOp::Intent(_))
+            && !blocker.claimable_in.is_zero()
+            && !runner.running.contains(blocker.pending_op);
         let (timeout, waited) = match is_other_writer {
             true => (runner.busy_timeout, self.blocked_by_writers),
             false => (runner.pending_wait, self.started.elapsed()),
         };
-        let left = timeout.saturating_sub(waited);
-        if left.is_zero() {
-            return Err(busy(on, timeout));
+        let time_left = timeout.saturating_sub(waited);
+        if time_left.is_zero() {
+            return Err(busy_error(blocker, timeout));
         }
-        if runner.running.wait(on.pending_op, left).await {
+        if runner.running.wait(blocker.pending_op, time_left).await {
             return Ok(());
         }
-        if on.claimable_in.is_zero()
-            && runner.take_over(Origin::MET, on.pending_op).await? == ClaimResult::Ended
+        if blocker.claimable_in.is_zero()
+            && runner
+                .take_over(EffectOrigin::ON_DEMAND, blocker.pending_op)
+                .await?
+                == ClaimResult::Completed
         {
             return Ok(());
         }
-        if self.announced != Some(on.pending_op) {
-            self.announced = Some(on.pending_op);
-            let seconds = left.as_secs() + 1;
-            let line = format!("waiting for {} on {}, at most {seconds} s", on.what, on.on);
+        if self.last_reported != Some(blocker.pending_op) {
+            self.last_reported = Some(blocker.pending_op);
+            let seconds = time_left.as_secs() + 1;
+            let line = format!(
+                "waiting for {} on {}, at most {seconds} s",
+                blocker.what, blocker.on
+            );
             (runner.notice)(&line);
         }
-        let wait = WAITS.delay(self.waits).min(left);
+        let wait = POLL_BACKOFF.delay(self.waits).min(time_left);
         self.waits += 1;
         tokio::time::sleep(runner.entropy.jitter(wait)).await;
         if is_other_writer {
@@ -198,75 +215,72 @@ impl PendingWait {
     }
 }
 
-fn busy(on: &PendingOn, waited: Duration) -> FsError {
+fn busy_error(blocker: &PendingOn, waited: Duration) -> FsError {
     FsError::busy(format!(
         "{} is still under way after {} s; repeat the command when it has ended (see \
              `arustio fs pending`)",
-        on.what,
+        blocker.what,
         waited.as_secs()
     ))
-    .at_text(&on.on)
+    .at_text(&blocker.on)
 }
 
 impl EffectRunner {
-    /// Takes over what is owed and brings it to its end.
+    /// Claims a pending operation and completes it.
     pub(super) async fn take_over(
         self: &Arc<Self>,
-        origin: Origin,
-        owed: PendingOp,
+        origin: EffectOrigin,
+        pending_op: PendingOp,
     ) -> Result<ClaimResult> {
-        let (outcome, session) = self
-            .sessions
-            .propose(Command::Claim { pending_op: owed })
-            .await?;
+        let (outcome, session) = self.sessions.propose(Command::Claim { pending_op }).await?;
         match outcome {
             // Another task of this client is working on it, or has just released it.
             Outcome::EffectClaimed(_) | Outcome::IntentClaimed(_)
-                if self.running.contains(owed) =>
+                if self.running.contains(pending_op) =>
             {
-                Ok(ClaimResult::NotFor(Duration::ZERO))
+                Ok(ClaimResult::RetryAfter(Duration::ZERO))
             }
             Outcome::EffectClaimed(effect) => {
-                self.settle_group(origin, vec![effect], session).await?;
-                Ok(ClaimResult::Ended)
+                self.execute_group(origin, vec![effect], session).await?;
+                Ok(ClaimResult::Completed)
             }
             Outcome::IntentClaimed(intent) => {
                 self.recover(intent, session).await?;
-                Ok(ClaimResult::Ended)
+                Ok(ClaimResult::Completed)
             }
-            // It has ended meanwhile.
-            Outcome::Superseded | Outcome::Done => Ok(ClaimResult::Ended),
-            Outcome::Pending(on) => Ok(ClaimResult::NotFor(on.claimable_in)),
-            Outcome::Rejected(_) => Ok(ClaimResult::Refused),
+            // The operation has completed in the meantime.
+            Outcome::Superseded | Outcome::Done => Ok(ClaimResult::Completed),
+            Outcome::Pending(blocker) => Ok(ClaimResult::RetryAfter(blocker.claimable_in)),
+            Outcome::Rejected(_) => Ok(ClaimResult::Rejected),
             other => Err(unexpected("taking over", &other)),
         }
     }
 
-    /// Looks for work that nobody does any more, and does at most `limit` pieces of it.
+    /// Scans for pending operations without a live owner, and takes over at most `limit` of them.
     pub(crate) async fn run_pending(
         self: &Arc<Self>,
-        rounds: &mut PendingRounds,
+        scan_state: &mut RecoveryScanState,
         limit: usize,
     ) -> Result<PendingReport> {
-        self.run_pending_on(|_| true, rounds, limit).await
+        self.run_pending_on(|_| true, scan_state, limit).await
     }
 
     async fn run_pending_on(
         self: &Arc<Self>,
-        wanted: impl Fn(MountId) -> bool,
-        rounds: &mut PendingRounds,
+        includes_mount: impl Fn(MountId) -> bool,
+        scan_state: &mut RecoveryScanState,
         limit: usize,
     ) -> Result<PendingReport> {
         let mut report = PendingReport::default();
-        let mut round = rounds.begin(Instant::now());
-        // However much is pending, what is tried now is all that is held of it.
+        let mut scan = scan_state.begin_scan(Instant::now());
+        // Keep only the entries that this scan will try, however many are pending.
         let (mut due, mut after) = (Vec::new(), None);
         loop {
             let (items, next) = self.pending_page(after).await?;
-            let is_wanted = |work: &OwedItem| work.is_work() && wanted(work.mount);
+            let is_wanted = |work: &PendingOpEntry| work.is_work() && includes_mount(work.mount);
             for work in items.into_iter().filter(is_wanted) {
                 report.seen += 1;
-                if rounds.is_due(&mut round, &work) && due.len() < limit {
+                if scan_state.is_due(&mut scan, &work) && due.len() < limit {
                     due.push(work);
                 }
             }
@@ -275,12 +289,14 @@ impl EffectRunner {
                 break;
             }
         }
-        self.take_over_all(Origin::LEFT, due, |work, result| match result {
-            Ok(ClaimResult::Ended) => report.finished += 1,
-            Ok(ClaimResult::NotFor(left)) => rounds.later(work.owed, left),
-            Ok(ClaimResult::Refused) => rounds.failed(work.owed),
+        self.take_over_all(EffectOrigin::BACKGROUND, due, |work, result| match result {
+            Ok(ClaimResult::Completed) => report.finished += 1,
+            Ok(ClaimResult::RetryAfter(time_left)) => {
+                scan_state.postpone(work.pending_op, time_left)
+            }
+            Ok(ClaimResult::Rejected) => scan_state.record_failure(work.pending_op),
             Err(error) => {
-                rounds.failed(work.owed);
+                scan_state.record_failure(work.pending_op);
                 report
                     .failed
                     .push(format!("{}: {error}", work.item.description));
@@ -290,11 +306,11 @@ impl EffectRunner {
         Ok(report)
     }
 
-    /// Ends everything that nobody does, for somebody who waits and is told what came of it: a
-    /// move that cannot be finished gives the old name back.
+    /// Completes all pending operations that have no live owner, for `fs pending --settle`. Because
+    /// the user waits for the report, a rename that cannot be finished is undone.
     pub(crate) async fn settle_pending(self: &Arc<Self>) -> Result<PendingReport> {
         let mut items = self.pending_items().await?;
-        items.retain(OwedItem::is_work);
+        items.retain(PendingOpEntry::is_work);
         let mut report = PendingReport {
             seen: items.len(),
             ..PendingReport::default()
@@ -317,21 +333,22 @@ impl EffectRunner {
     /// for a request to expire (P5) within `pending_wait`, and the longest of those waits.
     async fn settle_items(
         self: &Arc<Self>,
-        items: Vec<OwedItem>,
+        items: Vec<PendingOpEntry>,
         report: &mut PendingReport,
-    ) -> (Vec<OwedItem>, Duration) {
-        let (mut blocked, mut longest) = (Vec::new(), Duration::ZERO);
-        self.take_over_all(Origin::MANUAL, items, |work, result| match result {
-            Ok(ClaimResult::Ended) => report.finished += 1,
-            Ok(ClaimResult::NotFor(left)) => {
-                // Any more than that is the lease of a client that has claimed it since the listing.
-                let wait = left.min(work.in_doubt_for);
+    ) -> (Vec<PendingOpEntry>, Duration) {
+        let (mut blocked, mut max_wait) = (Vec::new(), Duration::ZERO);
+        self.take_over_all(EffectOrigin::MANUAL, items, |work, result| match result {
+            Ok(ClaimResult::Completed) => report.finished += 1,
+            Ok(ClaimResult::RetryAfter(time_left)) => {
+                // Any longer wait is the lease of a client that has claimed the operation since the
+                // listing.
+                let wait = time_left.min(work.in_doubt_for);
                 if work.holder.get() == 0 && !wait.is_zero() && wait <= self.pending_wait {
-                    longest = longest.max(wait);
+                    max_wait = max_wait.max(wait);
                     blocked.push(work);
                 }
             }
-            Ok(ClaimResult::Refused) => {
+            Ok(ClaimResult::Rejected) => {
                 let message = format!(
                     "{}: its store cannot be opened from here",
                     work.item.description
@@ -343,10 +360,10 @@ impl EffectRunner {
                 .push(format!("{}: {error}", work.item.description)),
         })
         .await;
-        (blocked, longest)
+        (blocked, max_wait)
     }
 
-    /// Removes the reports of lost files that are still as in `shown`.
+    /// Removes the reports of lost files that are listed in `shown` and have not changed since.
     pub(crate) async fn dismiss_lost_files(&self, shown: &[PendingItem]) -> Result<()> {
         // The text of a mount's last report changes when it counts further files.
         let shown: HashSet<_> = shown
@@ -354,7 +371,7 @@ impl EffectRunner {
             .map(|item| (item.id, &item.description))
             .collect();
         for lost in self.pending_items().await? {
-            if let PendingOp::Effect(effect) = lost.owed
+            if let PendingOp::Effect(effect) = lost.pending_op
                 && !lost.is_work()
                 && shown.contains(&(lost.item.id, &lost.item.description))
             {
@@ -366,30 +383,34 @@ impl EffectRunner {
         Ok(())
     }
 
-    /// Takes over several things at a time, what lies in a directory before the directory.
+    /// Takes over `items` concurrently, a directory's contents before the directory itself. Calls
+    /// `on_result` for each item.
     async fn take_over_all(
         self: &Arc<Self>,
-        origin: Origin,
-        items: Vec<OwedItem>,
-        mut ended: impl FnMut(OwedItem, Result<ClaimResult>),
+        origin: EffectOrigin,
+        items: Vec<PendingOpEntry>,
+        mut on_result: impl FnMut(PendingOpEntry, Result<ClaimResult>),
     ) {
         for group in deepest_first(items, |work| work.depth) {
-            let mut taken = futures::stream::iter(group)
+            let mut takeovers = futures::stream::iter(group)
                 .map(|work| async move {
                     let result = self.take_over_if_reachable(origin, &work).await;
                     (work, result)
                 })
-                .buffer_unordered(AT_ONCE);
-            while let Some((work, result)) = taken.next().await {
-                ended(work, result);
+                .buffer_unordered(TAKEOVER_CONCURRENCY);
+            while let Some((work, result)) = takeovers.next().await {
+                on_result(work, result);
             }
         }
     }
 
-    /// Gives effects of `session` back, so that a server goes on with them at once. Returns those
-    /// that stay: no server can open the store without its operator's consent, or moving takes no
-    /// longer than saying so.
-    pub(crate) async fn hand_over(
+    /// Releases effects of `session` so that a server takes them over immediately. Returns the
+    /// effects that the caller still has to execute.
+    ///
+    /// Nothing is released if the mount has no credentials of its own, because a server then needs
+    /// its operator's permission to open the store, or if the store has an atomic rename, which is
+    /// as fast as the handover.
+    pub(crate) async fn hand_over_to_server(
         &self,
         effects: Vec<Effect>,
         session: SessionId,
@@ -401,42 +422,44 @@ impl EffectRunner {
         if !mounted.has_mount_credentials() || mounted.ufs.capabilities().atomic_rename {
             return Ok(effects);
         }
-        let given = effects.into_iter().map(|effect| async move {
-            let back = Command::EffectFailed {
+        let releases = effects.into_iter().map(|effect| async move {
+            let release = Command::EffectFailed {
                 effect: effect.id,
                 error: "a server goes on with it".to_owned(),
             };
-            match self.sessions.propose_in(session, back).await {
+            match self.sessions.propose_in(session, release).await {
                 Ok(Outcome::Done) => None,
                 _ => Some(effect),
             }
         });
-        let stay = futures::future::join_all(given).await;
-        Ok(stay.into_iter().flatten().collect())
+        let retained = futures::future::join_all(releases).await;
+        Ok(retained.into_iter().flatten().collect())
     }
 
-    /// Work on a store that cannot be opened from here is left to who can.
+    /// Takes over `work` if this client can open its store, and otherwise leaves it to a client
+    /// that can.
     async fn take_over_if_reachable(
         self: &Arc<Self>,
-        origin: Origin,
-        work: &OwedItem,
+        origin: EffectOrigin,
+        work: &PendingOpEntry,
     ) -> Result<ClaimResult> {
         if let Err(error) = self.mounts.mounted(work.mount).await {
             tracing::debug!(what = work.item.description, %error, "left to others");
-            return Ok(ClaimResult::Refused);
+            return Ok(ClaimResult::Rejected);
         }
-        let (runner, owed) = (Arc::clone(self), work.owed);
-        let take_over = async move { runner.take_over(origin, owed).await };
+        let (runner, pending_op) = (Arc::clone(self), work.pending_op);
+        let take_over = async move { runner.take_over(origin, pending_op).await };
         match origin.awaited {
-            // If the caller were cancelled after the claim, this session would hold the work for as
-            // long as the client lives. Daemons are cancelled only when their client closes.
+            // If the caller were canceled after the claim, this session would hold the work for as
+            // long as the client lives. Background scans are canceled only when their client
+            // closes.
             true => self.tasks.run_to_completion(take_over).await,
             false => take_over.await,
         }
     }
 
-    /// What is announced and owed, oldest first.
-    pub(crate) async fn pending_items(&self) -> Result<Vec<OwedItem>> {
+    /// Returns all pending intents and effects, oldest first.
+    pub(crate) async fn pending_items(&self) -> Result<Vec<PendingOpEntry>> {
         let (mut all, mut after) = (Vec::new(), None);
         loop {
             let (items, next) = self.pending_page(after).await?;
@@ -446,28 +469,31 @@ impl EffectRunner {
                 break;
             }
         }
-        all.sort_by_key(|owed| std::cmp::Reverse(owed.item.age));
+        all.sort_by_key(|entry| std::cmp::Reverse(entry.item.age));
         Ok(all)
     }
 
-    /// Some of it, and after what there is more.
+    /// Returns one page of pending operations, and the cursor for the next page if there is one.
     pub(super) async fn pending_page(
         &self,
         after: Option<PendingOp>,
-    ) -> Result<(Vec<OwedItem>, Option<PendingOp>)> {
+    ) -> Result<(Vec<PendingOpEntry>, Option<PendingOp>)> {
         let query = Query::Pending {
             after,
             limit: MAX_PAGE,
         };
-        let answer = self.metadata.ask(query, Consistency::Linearizable).await?;
+        let response = self
+            .metadata
+            .checked_query(query, Consistency::Linearizable)
+            .await?;
         let QueryResponse::Pending {
             intents,
             effects,
             now,
             next,
-        } = answer
+        } = response
         else {
-            return Err(unexpected("listing what is pending", &answer));
+            return Err(unexpected("listing what is pending", &response));
         };
         let mut items = Vec::new();
         let age = |since: u64| Duration::from_millis(now.saturating_sub(since));
@@ -485,8 +511,8 @@ impl EffectRunner {
                 age: age(intent.recorded_time),
                 last_error: None,
             };
-            items.push(OwedItem {
-                owed: PendingOp::Intent(intent.id),
+            items.push(PendingOpEntry {
+                pending_op: PendingOp::Intent(intent.id),
                 mount: intent.mount,
                 holder: intent.holder,
                 in_doubt_for: time_until(intent.in_doubt_until),
@@ -495,7 +521,7 @@ impl EffectRunner {
             });
         }
         for effect in effects {
-            let (on, what) = describe(&effect.kind);
+            let (target, what) = describe(&effect.kind);
             let kind = match effect.kind {
                 EffectKind::LostFile { .. } => PendingKind::LostFile,
                 _ => PendingKind::Effect,
@@ -503,13 +529,13 @@ impl EffectRunner {
             let item = PendingItem {
                 kind,
                 id: effect.id.get(),
-                subject: on,
+                subject: target,
                 description: what,
                 age: age(effect.recorded_time),
                 last_error: effect.last_error,
             };
-            items.push(OwedItem {
-                owed: PendingOp::Effect(effect.id),
+            items.push(PendingOpEntry {
+                pending_op: PendingOp::Effect(effect.id),
                 mount: effect.mount,
                 holder: effect.executor,
                 in_doubt_for: time_until(effect.in_doubt_until),
@@ -521,12 +547,13 @@ impl EffectRunner {
     }
 }
 
-/// Finishes what dead clients left on stores that servers do not reach, since everybody uses them
-/// with rights of his own: the clients that have them open do it in passing.
-pub(crate) async fn come_by(runner: Weak<EffectRunner>) {
-    let mut rounds = PendingRounds::default();
+/// Periodically completes operations that dead clients left on the stores that this client has open
+/// with its own credentials. Servers cannot access those stores, so clients have to do the
+/// recovery.
+pub(crate) async fn recover_abandoned_work(runner: Weak<EffectRunner>) {
+    let mut scan_state = RecoveryScanState::default();
     loop {
-        tokio::time::sleep(COME_BY).await;
+        tokio::time::sleep(RECOVERY_SCAN_INTERVAL).await;
         let Some(runner) = runner.upgrade() else {
             return;
         };
@@ -534,15 +561,15 @@ pub(crate) async fn come_by(runner: Weak<EffectRunner>) {
         if open.is_empty() {
             continue;
         }
-        let ours = |mount| open.contains(&mount);
-        let done = runner.run_pending_on(ours, &mut rounds, MOST_IN_PASSING);
-        if let Err(error) = done.await {
+        let is_open = |mount| open.contains(&mount);
+        let scan = runner.run_pending_on(is_open, &mut scan_state, MAX_RECOVERIES_PER_SCAN);
+        if let Err(error) = scan.await {
             tracing::debug!(%error, "what others left is not looked for");
         }
     }
 }
 
-/// On what an effect lies, and one line for people.
+/// Returns the key or path that an effect applies to, and a one-line description for users.
 fn describe(kind: &EffectKind) -> (String, String) {
     match kind {
         EffectKind::Delete { key, .. } => (key.to_string(), format!("removal of {key}")),
@@ -579,9 +606,9 @@ mod tests {
     use super::*;
     use arustio_types::EffectId;
 
-    fn work(id: u64) -> OwedItem {
-        OwedItem {
-            owed: PendingOp::Effect(EffectId::new(id)),
+    fn work(id: u64) -> PendingOpEntry {
+        PendingOpEntry {
+            pending_op: PendingOp::Effect(EffectId::new(id)),
             mount: MountId::new(1),
             holder: SessionId::new(1),
             in_doubt_for: Duration::ZERO,
@@ -597,31 +624,31 @@ mod tests {
         }
     }
 
-    fn due(rounds: &mut PendingRounds, items: &[u64], now: Instant) -> Vec<u64> {
-        let mut round = rounds.begin(now);
+    fn due(scan_state: &mut RecoveryScanState, items: &[u64], now: Instant) -> Vec<u64> {
+        let mut scan = scan_state.begin_scan(now);
         let items = items.iter().map(|id| work(*id));
-        let due = items.filter(|work| rounds.is_due(&mut round, work));
+        let due = items.filter(|work| scan_state.is_due(&mut scan, work));
         due.map(|work| work.item.id).collect()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn p4_work_is_tried_in_its_second_round_and_after_failures_ever_more_seldom() {
-        let mut rounds = PendingRounds::default();
+    async fn p4_work_is_tried_on_the_second_scan_and_backs_off_after_failures() {
+        let mut scan_state = RecoveryScanState::default();
         let start = Instant::now();
-        assert_eq!(due(&mut rounds, &[1], start), Vec::<u64>::new());
-        assert_eq!(due(&mut rounds, &[1, 2], start), [1]);
-        rounds.failed(work(1).owed);
-        assert_eq!(due(&mut rounds, &[1, 2], start), [2]);
+        assert_eq!(due(&mut scan_state, &[1], start), Vec::<u64>::new());
+        assert_eq!(due(&mut scan_state, &[1, 2], start), [1]);
+        scan_state.record_failure(work(1).pending_op);
+        assert_eq!(due(&mut scan_state, &[1, 2], start), [2]);
         let second = start + Duration::from_secs(1);
-        assert_eq!(due(&mut rounds, &[1, 2], second), [1, 2]);
-        rounds.failed(work(1).owed);
-        assert_eq!(due(&mut rounds, &[1, 2], second), [2]);
-        rounds.later(work(2).owed, Duration::from_secs(3));
+        assert_eq!(due(&mut scan_state, &[1, 2], second), [1, 2]);
+        scan_state.record_failure(work(1).pending_op);
+        assert_eq!(due(&mut scan_state, &[1, 2], second), [2]);
+        scan_state.postpone(work(2).pending_op, Duration::from_secs(3));
         let third = start + Duration::from_secs(2);
-        assert_eq!(due(&mut rounds, &[1, 2], third), [1]);
-        // What has ended is forgotten, and what is new is passed by.
-        assert_eq!(due(&mut rounds, &[3], third), Vec::<u64>::new());
-        assert!(rounds.tried.is_empty());
-        assert_eq!(due(&mut rounds, &[3], third), [3]);
+        assert_eq!(due(&mut scan_state, &[1, 2], third), [1]);
+        // Completed operations are dropped from the state, and a new one is skipped once.
+        assert_eq!(due(&mut scan_state, &[3], third), Vec::<u64>::new());
+        assert!(scan_state.retries.is_empty());
+        assert_eq!(due(&mut scan_state, &[3], third), [3]);
     }
 }

@@ -1,7 +1,7 @@
-//! Ending what a dead writer left (W3).
+//! Recovers the write intents of writers that died (W3).
 //!
-//! Uploads are aborted before the object is looked for: an upload that could still be
-//! completed would make the look worthless. The object is recognised by its write id.
+//! Uploads are aborted before the store is checked for the object, because an upload that could
+//! still complete would invalidate the check. The object is recognized by its write id.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,26 +14,27 @@ use arustio_ufs::{AbortOptions, UploadId};
 use futures::StreamExt as _;
 
 use super::abandoned::Abandoned;
-use super::{EffectRunner, SMALL_REQUEST};
+use super::{EffectRunner, SMALL_REQUEST_DEADLINE};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
 use crate::ufs_sync::probe::link_target;
 
-/// How much earlier than by our reckoning an upload may have begun and still be the dead
-/// writer's: replicated time stands still without a leader.
-const UPLOAD_SLACK: Duration = Duration::from_secs(15 * 60);
+/// The margin added to the age of an intent or effect when deciding whether an upload belongs to
+/// it. The computed age can be too low, because replicated time does not advance while there is no
+/// leader.
+const UPLOAD_AGE_MARGIN: Duration = Duration::from_secs(15 * 60);
 
 impl EffectRunner {
-    /// Ends an intent that `session` has taken over: the whole file, or nothing. Releases the
-    /// intent again if that fails.
+    /// Completes an intent that `session` has taken over: publishes the file if the store has it,
+    /// and otherwise clears the intent. Releases the intent again if that fails.
     pub(crate) async fn recover(
         self: &Arc<Self>,
         intent: Intent,
         session: SessionId,
     ) -> Result<()> {
-        let owed = PendingOp::Intent(intent.id);
-        let Some(running) = self.running.begin(owed) else {
+        let pending_op = PendingOp::Intent(intent.id);
+        let Some(running) = self.running.try_begin(pending_op) else {
             return Ok(());
         };
         let recovered = self.publish_or_clear(intent, session).await;
@@ -42,7 +43,7 @@ impl EffectRunner {
             .is_err_and(|error| error.kind() != ErrorKind::Unknown)
         {
             let work = Abandoned {
-                owed,
+                pending_op,
                 session,
                 running: Some(running),
                 in_doubt: None,
@@ -55,14 +56,14 @@ impl EffectRunner {
 
     async fn publish_or_clear(&self, intent: Intent, session: SessionId) -> Result<()> {
         let mounted = self.mounts.mounted(intent.mount).await?;
-        let younger = self.age(intent.recorded_time).await?;
-        self.abort_uploads(&mounted, &intent.key, &intent.upload_ids, younger, session)
+        let max_age = self.max_upload_age(intent.recorded_time).await?;
+        self.abort_uploads(&mounted, &intent.key, &intent.upload_ids, max_age, session)
             .await?;
         let found = mounted.ufs.head(&intent.key).await;
         let found = found.map_err(|error| self.mounts.ufs_failed(&mounted, &intent.path, error))?;
-        let ours = found.filter(|object| object.write_id == Some(intent.write_id));
-        // A published write only waited for a request without an answer.
-        if let Some(object) = ours.filter(|_| !intent.published) {
+        let own_object = found.filter(|object| object.write_id == Some(intent.write_id));
+        // The intent of a published write was kept only to outlast a request in doubt.
+        if let Some(object) = own_object.filter(|_| !intent.published) {
             let target = link_target(&*mounted.ufs, &object).await;
             let target =
                 target.map_err(|error| self.mounts.ufs_failed(&mounted, &intent.path, error))?;
@@ -77,9 +78,10 @@ impl EffectRunner {
             });
             match self.retry_until_quiesced(session, commit).await? {
                 Outcome::Committed(_) | Outcome::Done | Outcome::Superseded => return Ok(()),
-                // The name changed meanwhile: the object stays, the next sync shows it.
-                Outcome::Rejected(refusal) if refusal.kind == ErrorKind::Conflict => {}
-                Outcome::Rejected(refusal) => return Err(FsError::from_rejection(refusal)),
+                // The path has changed since. The object stays in the store, and the next sync
+                // finds it.
+                Outcome::Rejected(rejection) if rejection.kind == ErrorKind::Conflict => {}
+                Outcome::Rejected(rejection) => return Err(FsError::from_rejection(rejection)),
                 other => return Err(unexpected("publishing a write", &other)),
             }
         }
@@ -90,52 +92,59 @@ impl EffectRunner {
         let abort = Command::AbortWrite { intent: intent.id };
         match self.retry_until_quiesced(session, abort).await? {
             Outcome::Done | Outcome::Superseded => Ok(()),
-            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
+            Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
             other => Err(unexpected("clearing an intent", &other)),
         }
     }
 
-    /// Aborts the recorded uploads and every other one of this very key that is younger, by the
-    /// clock of its store.
+    /// Aborts the `recorded` multipart uploads, and every other upload to exactly this key that is
+    /// at most `max_age` old by the store's clock.
     pub(crate) async fn abort_uploads(
         &self,
         mounted: &Arc<OpenedMount>,
         key: &UfsKey,
         recorded: &[String],
-        younger: Duration,
+        max_age: Duration,
         session: SessionId,
     ) -> Result<()> {
-        let failed = |error| self.mounts.store_failed(mounted, error);
+        let to_fs_error = |error| self.mounts.store_failed(mounted, error);
         let mut ids: Vec<UploadId> = recorded.iter().map(|id| UploadId::new(id)).collect();
         let mut listed = mounted.ufs.list_uploads(key);
         while let Some(upload) = listed.next().await {
-            let upload = upload.map_err(failed)?;
-            if upload.key == *key && upload.age <= younger && !ids.contains(&upload.id) {
+            let upload = upload.map_err(to_fs_error)?;
+            if upload.key == *key && upload.age <= max_age && !ids.contains(&upload.id) {
                 ids.push(upload.id);
             }
         }
         for id in ids {
-            let deadline = self.sessions.deadline(session, SMALL_REQUEST).await?;
+            let deadline = self
+                .sessions
+                .deadline(session, SMALL_REQUEST_DEADLINE)
+                .await?;
             let aborted = mounted
                 .ufs
                 .abort_upload(key, &id, AbortOptions { deadline })
                 .await;
-            aborted.map_err(failed)?;
+            aborted.map_err(to_fs_error)?;
         }
         Ok(())
     }
 
-    /// How old something is that is owed since this replicated time, rather too old than too
-    /// young.
-    pub(crate) async fn age(&self, time: u64) -> Result<Duration> {
+    /// Returns an upper bound on the age of an upload that belongs to an operation recorded at
+    /// `recorded_at`, in milliseconds of replicated time.
+    pub(crate) async fn max_upload_age(&self, recorded_at: u64) -> Result<Duration> {
         let query = Query::Pending {
             after: None,
             limit: 1,
         };
-        let now = match self.metadata.ask(query, Consistency::Linearizable).await? {
+        let now = match self
+            .metadata
+            .checked_query(query, Consistency::Linearizable)
+            .await?
+        {
             QueryResponse::Pending { now, .. } => now,
             other => return Err(unexpected("asking for the time", &other)),
         };
-        Ok(Duration::from_millis(now.saturating_sub(time)) + UPLOAD_SLACK)
+        Ok(Duration::from_millis(now.saturating_sub(recorded_at)) + UPLOAD_AGE_MARGIN)
     }
 }

@@ -1,54 +1,55 @@
-//! Clocks that run at different rates.
+//! Safety margins for clocks that run at different rates (clock drift).
 //!
-//! A lease is counted by its holder and by the service, the end of a request by its sender,
-//! by the store and by the service. None of them shows its clock to another: each counts a
-//! span from a moment that both know, and on another clock that span is a little longer
-//! or shorter. The bound: while one clock advances by sixteen, no other advances by less
-//! than fifteen (P5). Quartz is wrong by one in ten thousand; the rest is for clocks that
-//! are being slewed and for virtual machines.
+//! A lease is timed by its holder and by the metadata service. The expiry of a request is timed by
+//! its sender, the store and the service. They never compare absolute times: each measures a
+//! duration from an event that both sides know, and that duration is slightly longer or shorter on
+//! another clock. The assumed bound is that while one clock advances by 16, every other clock
+//! advances by at least 15 (P5). Quartz drifts by about 1 in 10,000; the rest of the margin is for
+//! clocks that are being slewed and for virtual machines.
 //!
-//! What is rounded is rounded to the safe side: the service counts whole milliseconds, and
-//! may begin and end with a part of one.
+//! Rounding errs on the safe side: the service counts whole milliseconds, so it can lose a fraction
+//! of one at each end of a duration.
 
 use std::time::Duration;
 
-/// Of so many parts of a span, clocks may disagree about one.
-const PARTS: u32 = 16;
-/// What both ends of a span may lose where milliseconds are counted.
-const ROUNDED: Duration = Duration::from_millis(2);
+/// Two clocks may disagree about a duration by one part in this many.
+const SKEW_DIVISOR: u32 = 16;
+/// The time that can be lost at both ends of a duration by counting whole milliseconds.
+const ROUNDING_MARGIN: Duration = Duration::from_millis(2);
 
-/// What our clock may show so that another one has certainly not shown `span` yet.
+/// Returns how much time may pass on this clock while `span` has certainly not yet passed on any
+/// other.
 pub(crate) fn shrink_for_skew(span: Duration) -> Duration {
-    (span - span / PARTS).saturating_sub(ROUNDED)
+    (span - span / SKEW_DIVISOR).saturating_sub(ROUNDING_MARGIN)
 }
 
-/// What another clock has to show so that ours has certainly shown `span`; and the other
-/// way round. Nothing stays nothing.
+/// Returns how much time must pass on one clock so that `span` has certainly passed on any other.
+/// Zero stays zero.
 pub(crate) fn extend_for_skew(span: Duration) -> Duration {
     if span.is_zero() {
         return span;
     }
-    let nanos = span.as_nanos().div_ceil(u128::from(PARTS) - 1);
-    let more = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
-    span.saturating_add(more).saturating_add(ROUNDED)
+    let nanos = span.as_nanos().div_ceil(u128::from(SKEW_DIVISOR) - 1);
+    let margin = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+    span.saturating_add(margin).saturating_add(ROUNDING_MARGIN)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// What a clock shows that runs at sixteen to fifteen of another one.
-    fn fast(span: Duration) -> Duration {
+    /// Returns `span` as measured by a clock that runs at 16/15 of the reference rate.
+    fn on_fast_clock(span: Duration) -> Duration {
         span * 16 / 15
     }
 
     #[test]
-    fn p5_a_span_is_never_shorter_on_the_clock_that_has_to_wait_for_it() {
+    fn p5_adjusted_durations_cover_the_maximum_clock_skew() {
         for millis in [0, 1, 2, 7, 50, 999, 20_000, 60_000, 960_000] {
             let span = Duration::from_millis(millis);
-            // The fast clock counts for the slow one, and the slow one for the fast one.
-            assert!(extend_for_skew(span) >= fast(span), "{span:?}");
-            assert!(fast(shrink_for_skew(span)) <= span, "{span:?}");
+            // Check both directions: the fast clock timing for the slow one, and the reverse.
+            assert!(extend_for_skew(span) >= on_fast_clock(span), "{span:?}");
+            assert!(on_fast_clock(shrink_for_skew(span)) <= span, "{span:?}");
             assert!(
                 shrink_for_skew(span) <= span && extend_for_skew(span) >= span,
                 "{span:?}"

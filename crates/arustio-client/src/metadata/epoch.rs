@@ -1,31 +1,33 @@
-//! The newest view of the cluster that a block node told of.
+//! Tracks the newest cluster view epoch that any block node has reported.
 //!
-//! Nodes name the epoch of the view that they know in their answers. A client whose view is
-//! older asks for a new one before that would be due anyway. A hint and no more: with an old
-//! view, and with one that a node made up, reads are as correct.
+//! Block nodes include the epoch of their cluster view in their responses. A client with an older
+//! view refreshes it early. This is only a hint: reads are correct with a stale view, and also if a
+//! node reports a bogus epoch.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Written by connections to block nodes, read by whoever keeps the view.
+/// The highest cluster view epoch that block nodes have reported. Connections to block nodes update
+/// it, and the metadata client reads it to decide when to refresh its view.
 #[derive(Debug, Default)]
-pub struct Epoch(AtomicU64);
+pub struct ViewEpochHint(AtomicU64);
 
-impl Epoch {
-    /// A node answered that it knows of a view of this epoch; 0 says nothing.
-    pub fn heard(&self, epoch: u64) {
-        // Looked at first: nearly always it is no news, and a shared line is left alone.
+impl ViewEpochHint {
+    /// Records an epoch that a block node reported. An epoch of 0 has no effect.
+    pub fn observe(&self, epoch: u64) {
+        // Load first: the epoch is almost never new, and a write would contend for the cache line.
         if epoch > self.0.load(Ordering::Relaxed) {
             self.0.fetch_max(epoch, Ordering::Relaxed);
         }
     }
 
-    /// Whether a newer view was heard of than this.
-    pub fn is_after(&self, epoch: u64) -> bool {
+    /// Returns whether a block node has reported an epoch greater than `epoch`.
+    pub fn is_newer_than(&self, epoch: u64) -> bool {
         self.0.load(Ordering::Relaxed) > epoch
     }
 
-    /// The cluster was asked, and this is its view: what was heard before counts no more.
-    pub fn settle(&self, epoch: u64) {
+    /// Sets the epoch to that of a view just fetched from the metadata service, discarding earlier
+    /// reports from block nodes.
+    pub fn reset(&self, epoch: u64) {
         self.0.store(epoch, Ordering::Relaxed);
     }
 }
@@ -35,15 +37,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_makes_up_an_epoch_is_believed_until_the_cluster_was_asked() {
-        let epoch = Epoch::default();
-        assert!(!epoch.is_after(0));
-        epoch.heard(5);
-        epoch.heard(3);
-        assert!(epoch.is_after(4) && !epoch.is_after(5));
-        epoch.heard(u64::MAX);
-        assert!(epoch.is_after(6));
-        epoch.settle(6);
-        assert!(!epoch.is_after(6));
+    fn a_bogus_epoch_is_trusted_only_until_the_view_is_refreshed() {
+        let epoch = ViewEpochHint::default();
+        assert!(!epoch.is_newer_than(0));
+        epoch.observe(5);
+        epoch.observe(3);
+        assert!(epoch.is_newer_than(4) && !epoch.is_newer_than(5));
+        epoch.observe(u64::MAX);
+        assert!(epoch.is_newer_than(6));
+        epoch.reset(6);
+        assert!(!epoch.is_newer_than(6));
     }
 }

@@ -1,22 +1,22 @@
-//! The way of a request to the server that can answer it.
+//! Routes each request to a metadata server that can serve it.
 //!
-//! Three things are decided here: whom to ask ([`Want`]), how long to wait for one server
-//! before another is tried, and when to give up. What repeating means for the request is
-//! the caller's: most may be repeated freely, because they ask or carry an id under which
-//! they are applied once; some ([`Repeat::Undone`]) only after a server has said that
-//! nothing was done.
+//! This module decides which server to use ([`RouteTarget`]), how long to wait for it before trying
+//! another, and when to give up. The caller decides whether a retry is safe. Most requests can
+//! always be retried, because they are read-only or carry an ID under which they are applied once.
+//! Others ([`RetryPolicy::IfNotExecuted`]) are retried only if the earlier attempts certainly had
+//! no effect.
 //!
-//! Nobody knows who leads: all servers are asked at once, and the first that says it does
-//! is taken, so that one that is switched off costs no time. Those who ask meanwhile share
-//! that look. A leader that does not answer is given longer each time, because it may be
-//! slow and not gone.
+//! If the leader is unknown, all servers are probed concurrently and the first that claims to be
+//! the leader is used, so a server that is down causes no delay. Concurrent requests share one such
+//! discovery (single-flight). A leader that does not respond gets a longer timeout on each attempt,
+//! because it may only be slow.
 //!
 //! If the leader is unreachable, requests go to a follower that forwards them (ADR 0044). A
 //! forwarded response starts a background probe, so the client returns to the direct route as soon
 //! as there is one, and no request waits for that check.
 //!
-//! Invariant: a request is *undecided* from the first try that may have reached a server
-//! and was not answered with a plain no; nothing that comes later undoes that.
+//! Invariant: a request is *in doubt* from the first attempt that may have reached a server and was
+//! not clearly rejected. No later failure changes that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,158 +35,160 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ClusterIdentity;
+use super::request_error::{RequestFailure, ServerError, ServerErrors, clean_message};
 use super::server_directory::ServerDirectory;
-use super::trouble::{ConnectError, Failed, Troubles, plain};
 use crate::config::ClientConfig;
 use crate::entropy::Entropy;
 use crate::error::Result as FsResult;
 use crate::net::{Channel, is_connect_error};
 
-const PAUSES: Backoff = Backoff {
+const RETRY_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(50),
     max: Duration::from_secs(1),
 };
-/// How long a server that has answered before is waited for at first: longer than an
-/// election takes, so that there is somebody else to ask then.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// What a server that has not answered yet may take beside making the connection.
-const FIRST_ANSWER: Duration = Duration::from_millis(300);
-/// How long the others are waited for once one has answered that it does not lead.
-const GRACE: Duration = Duration::from_millis(500);
-/// Tries in a row without a pause: hints may lead in a circle.
-const MOST_HOPS: u32 = 3;
+/// The timeout of the first attempt at a server that has responded before. It is longer than an
+/// election, so that a new leader exists by the time it expires.
+const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time allowed for a server's first response, in addition to the connect timeout.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long discovery waits for the other servers after one has responded that it is not the
+/// leader.
+const DISCOVERY_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// The maximum number of consecutive retries without backoff. Leader hints can form a cycle.
+const MAX_IMMEDIATE_RETRIES: u32 = 3;
 
-/// Which server will do.
+/// Which servers can serve a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Want {
+pub(crate) enum RouteTarget {
     /// The leader, directly or through a follower.
     Leader,
-    /// The one that leads, or else any that can find out what is newest.
-    Newest,
-    /// Any.
+    /// The leader if it is known, or else any server, which has to find out the latest state.
+    PreferLeader,
+    /// Any server.
     Any,
 }
 
-/// Whether a request may be sent again.
+/// When a failed request may be sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Repeat {
-    /// Always.
-    Freely,
-    /// After a server has said that it did nothing.
-    Undone,
+pub(crate) enum RetryPolicy {
+    /// The request is idempotent and can always be retried.
+    Always,
+    /// The request is retried only if no earlier attempt can have been executed.
+    IfNotExecuted,
 }
 
-/// How a request is carried out.
+/// The routing and retry options of one request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Call {
-    pub(crate) want: Want,
-    pub(crate) repeat: Repeat,
-    /// Repeats included.
+pub(crate) struct CallOptions {
+    pub(crate) target: RouteTarget,
+    pub(crate) retry: RetryPolicy,
+    /// The total timeout, including retries.
     pub(crate) timeout: Duration,
-    /// How often it may have reached a server before.
-    pub(crate) sent: u32,
+    /// The number of earlier attempts that may have reached a server.
+    pub(crate) prior_attempts: u32,
 }
 
-impl Call {
-    /// A request that was never sent before.
-    pub(crate) fn new(want: Want, repeat: Repeat, timeout: Duration) -> Self {
+impl CallOptions {
+    /// Creates the options for a request that has not been sent before.
+    pub(crate) fn new(target: RouteTarget, retry: RetryPolicy, timeout: Duration) -> Self {
         Self {
-            want,
-            repeat,
+            target,
+            retry,
             timeout,
-            sent: 0,
+            prior_attempts: 0,
         }
     }
 }
 
-/// An answer.
+/// A successful response, and how it was obtained.
 #[derive(Debug)]
-pub(crate) struct Answered<T> {
+pub(crate) struct RoutedResponse<T> {
     pub(crate) value: T,
-    /// How often it may have reached a server, this time included.
+    /// The number of attempts that may have reached a server, including the successful one.
     pub(crate) attempts: u32,
-    /// Whose answer it is.
+    /// The address of the server that responded.
     pub(crate) server: String,
 }
 
-/// The servers, and how they are asked.
+/// Sends requests to the metadata servers, with leader discovery and retries.
 #[derive(Debug)]
 pub(crate) struct LeaderRouter {
     servers: Mutex<ServerDirectory>,
     connect_timeout: Duration,
     entropy: Arc<Entropy>,
-    /// Tries that were not the first of their request.
-    repeats: AtomicU64,
-    /// The last look, and when it ended. Locked by whoever looks around: the others wait for
-    /// what is seen.
-    looked: tokio::sync::Mutex<Option<(Instant, Arc<Seen>)>>,
+    /// The total number of retries of all requests.
+    retries: AtomicU64,
+    /// The end time and result of the last discovery. The task that runs a discovery holds the
+    /// lock, and the others wait and share its result.
+    last_discovery: tokio::sync::Mutex<Option<(Instant, Arc<Discovery>)>>,
     /// The background probe for a direct route to the leader. It ends within the connect timeout.
     probe: Mutex<JoinSet<()>>,
 }
 
-/// In the transport's words about an answer of something that does not speak gRPC.
-const NO_GRPC: &str = "mapped from HTTP status";
+/// The text in the transport's error message when the peer does not use gRPC.
+const NOT_GRPC_MARKER: &str = "mapped from HTTP status";
 
-/// What a look around has shown.
+/// The result of probing all servers to find the leader.
 #[derive(Debug, Default)]
-struct Seen {
+struct Discovery {
     leader: Option<String>,
-    /// Answered, and do not lead.
-    others: Vec<String>,
-    /// Those of `others` that know a leader and forward requests to it.
+    /// The servers that responded and are not the leader.
+    followers: Vec<String>,
+    /// The `followers` that know a leader and forward requests to it.
     relays: Vec<String>,
-    /// Does not answer whoever this is.
-    refusal: Option<Failure>,
-    troubles: Troubles,
+    /// The error from a server that rejected this client's credentials.
+    auth_failure: Option<Failure>,
+    server_errors: ServerErrors,
 }
 
-/// A try that failed.
+/// One failed attempt of a request.
 #[derive(Debug)]
-struct FailedTry {
+struct FailedAttempt {
     failure: Failure,
-    /// It certainly did not reach the server.
+    /// Whether the request certainly did not reach the server.
     unsent: bool,
 }
 
-impl FailedTry {
-    fn trouble(&self) -> ConnectError {
+impl FailedAttempt {
+    fn to_server_error(&self) -> ServerError {
         let failure = &self.failure;
         if self.unsent {
-            return ConnectError::Unreachable(plain(&failure.message));
+            return ServerError::Unreachable(clean_message(&failure.message));
         }
-        if failure.message.contains(NO_GRPC) {
-            let words = "what answers there is not the gRPC port of an arustio-server, whose \
+        if failure.message.contains(NOT_GRPC_MARKER) {
+            let message = "what answers there is not the gRPC port of an arustio-server, whose \
                          first line says where that is (`ready: grpc ...`)";
-            return ConnectError::Silent(words.to_owned());
+            return ServerError::NoResponse(message.to_owned());
         }
         if !failure.from_service {
-            return ConnectError::Silent(plain(&failure.message));
+            return ServerError::NoResponse(clean_message(&failure.message));
         }
         if failure.not_leader {
-            return ConnectError::Follows(failure.leader.clone());
+            return ServerError::NotLeader(failure.leader.clone());
         }
-        ConnectError::Unable(failure.message.clone())
+        ServerError::Unavailable(failure.message.clone())
     }
 
-    /// The server does not answer whoever this is, and did nothing.
-    fn is_refusal(&self) -> bool {
+    /// Returns whether the server rejected this client's credentials, and so executed nothing.
+    fn is_auth_failure(&self) -> bool {
         self.failure.from_service && self.failure.kind == ErrorKind::Unauthenticated
     }
 
-    /// Repeating it does not change the answer.
-    fn is_last_word(&self) -> bool {
+    /// Returns whether the server responded with an error that a retry cannot fix.
+    fn is_final(&self) -> bool {
         let kind = self.failure.kind();
         self.failure.from_service && !matches!(kind, ErrorKind::Unavailable | ErrorKind::Timeout)
     }
 
-    /// What a server said that should have done it, and cannot for now.
-    fn unable(self) -> Option<Failure> {
+    /// Returns the failure if the right server responded that it is temporarily unable to execute
+    /// the request.
+    fn into_transient_failure(self) -> Option<Failure> {
         let failure = self.failure;
         (failure.from_service && !failure.not_leader && !failure.undecided).then_some(failure)
     }
 
-    /// What was asked for may have been done, or may yet be.
-    fn is_undecided(&self) -> bool {
+    /// Returns whether the request may have been executed, or may still be.
+    fn is_in_doubt(&self) -> bool {
         let failure = &self.failure;
         if !failure.from_service {
             return !self.unsent;
@@ -195,221 +197,254 @@ impl FailedTry {
     }
 }
 
-/// One request on its way.
+/// The retry state of one request.
 #[derive(Debug)]
-struct Run {
-    call: Call,
-    began: Instant,
-    /// Pauses that there were.
-    pauses: u32,
-    hops: u32,
-    late: u32,
-    undecided: u32,
-    unable: Option<Failure>,
-    /// What a server said that does not answer us, when nobody else did.
-    refusal: Option<Failure>,
-    troubles: Troubles,
-    /// Servers that were asked since the last pause.
-    asked: Vec<String>,
+struct CallState {
+    call: CallOptions,
+    started: Instant,
+    /// The number of backoff delays so far.
+    backoffs: u32,
+    immediate_retries: u32,
+    timeouts: u32,
+    attempts_in_doubt: u32,
+    transient_failure: Option<Failure>,
+    /// An authentication failure from the last discovery, if no server accepted this client.
+    auth_failure: Option<Failure>,
+    server_errors: ServerErrors,
+    /// The servers that this request has already tried, so that the others are tried first.
+    tried_servers: Vec<String>,
 }
 
-impl Run {
-    fn new(call: Call) -> Self {
+impl CallState {
+    fn new(call: CallOptions) -> Self {
         Self {
             call,
-            began: Instant::now(),
-            pauses: 0,
-            hops: 0,
-            late: 0,
-            undecided: call.sent,
-            unable: None,
-            refusal: None,
-            troubles: Troubles::default(),
-            asked: Vec::new(),
+            started: Instant::now(),
+            backoffs: 0,
+            immediate_retries: 0,
+            timeouts: 0,
+            attempts_in_doubt: call.prior_attempts,
+            transient_failure: None,
+            auth_failure: None,
+            server_errors: ServerErrors::default(),
+            tried_servers: Vec::new(),
         }
     }
 
-    fn left(&self) -> Duration {
-        self.call.timeout.saturating_sub(self.began.elapsed())
+    fn time_left(&self) -> Duration {
+        self.call.timeout.saturating_sub(self.started.elapsed())
     }
 
-    /// How long to wait for one server: a slow one gets longer each time.
-    fn limit(&self, at_first: Duration) -> Duration {
-        match self.call.repeat {
-            Repeat::Freely => self.left().min(at_first * (1 << self.late.min(4))),
-            Repeat::Undone => self.left(),
+    /// Returns the timeout for the next attempt. For an idempotent request, `base_timeout` doubles
+    /// after each timeout, up to 16 times its value. Any other request gets all the remaining time.
+    fn attempt_timeout(&self, base_timeout: Duration) -> Duration {
+        match self.call.retry {
+            RetryPolicy::Always => self
+                .time_left()
+                .min(base_timeout * (1 << self.timeouts.min(4))),
+            RetryPolicy::IfNotExecuted => self.time_left(),
         }
     }
 
-    /// How it ended; nothing is left to tell after this.
-    fn failed(&mut self, last_word: Option<Failure>) -> Failed {
-        Failed {
-            last_word,
-            unable: self.unable.take(),
-            undecided: self.undecided > 0,
-            troubles: std::mem::take(&mut self.troubles),
-            waited: self.began.elapsed(),
+    /// Builds the request's final error, moving the collected errors out of this state.
+    fn to_failure(&mut self, final_failure: Option<Failure>) -> RequestFailure {
+        RequestFailure {
+            final_failure,
+            transient_failure: self.transient_failure.take(),
+            in_doubt: self.attempts_in_doubt > 0,
+            server_errors: std::mem::take(&mut self.server_errors),
+            waited: self.started.elapsed(),
         }
     }
 }
 
 impl LeaderRouter {
-    /// Connects to nobody yet.
+    /// Creates a router. It connects to servers lazily.
     ///
     /// # Errors
-    /// `InvalidArgument` for an address that cannot be one.
+    /// `InvalidArgument` if an address is malformed or none is configured.
     pub(crate) fn new(config: &ClientConfig, entropy: Arc<Entropy>) -> FsResult<Arc<Self>> {
-        let chance = usize::try_from(entropy.bits() >> 96).unwrap_or_default();
+        let random = usize::try_from(entropy.bits() >> 96).unwrap_or_default();
         Ok(Arc::new(Self {
-            servers: Mutex::new(ServerDirectory::new(config, chance)?),
+            servers: Mutex::new(ServerDirectory::new(config, random)?),
             connect_timeout: config.connect_timeout,
             entropy,
-            repeats: AtomicU64::new(0),
-            looked: tokio::sync::Mutex::default(),
+            retries: AtomicU64::new(0),
+            last_discovery: tokio::sync::Mutex::default(),
             probe: Mutex::default(),
         }))
     }
 
-    /// How often a request was tried again, since a server did not answer or was not able to.
-    pub(crate) fn repeats(&self) -> u64 {
-        self.repeats.load(Ordering::Relaxed)
+    /// Returns the total number of retries after a server did not respond or could not serve a
+    /// request.
+    pub(crate) fn retry_count(&self) -> u64 {
+        self.retries.load(Ordering::Relaxed)
     }
 
-    /// Which cluster the first server belongs to that answered.
-    pub(crate) async fn identity(&self, timeout: Duration) -> Result<ClusterIdentity, Failed> {
-        let mut run = Run::new(Call::new(Want::Any, Repeat::Freely, timeout));
+    /// Returns the cluster identity of the first server that responded, probing for up to
+    /// `timeout`.
+    pub(crate) async fn identity(
+        &self,
+        timeout: Duration,
+    ) -> Result<ClusterIdentity, RequestFailure> {
+        let mut state = CallState::new(CallOptions::new(
+            RouteTarget::Any,
+            RetryPolicy::Always,
+            timeout,
+        ));
         let known = || self.servers.lock().identity();
         loop {
             if known().is_none() {
-                self.look(&mut run).await;
+                self.discover(&mut state).await;
             }
             match known() {
                 Some(identity) => return Ok(identity),
-                None => self.rest(&mut run).await?,
+                None => self.back_off(&mut state).await?,
             }
         }
     }
 
-    /// Asks until there is an answer that repeating does not change, or the time is over.
+    /// Sends `request` to a suitable server, and retries until it succeeds, fails permanently or
+    /// times out. `request` receives the channel and the timeout of one attempt.
     pub(crate) async fn call<T, F>(
         self: &Arc<Self>,
-        call: Call,
+        call: CallOptions,
         request: impl Fn(Channel, Duration) -> F + Send + Sync,
-    ) -> Result<Answered<T>, Failed>
+    ) -> Result<RoutedResponse<T>, RequestFailure>
     where
         T: Send,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
-        let mut run = Run::new(call);
+        let mut state = CallState::new(call);
         loop {
-            let remembered = self.remembered(call.want);
-            let from_memory = remembered.is_some();
-            let found = match remembered {
-                None => self.found(&mut run).await,
-                remembered => remembered,
+            let cached = self.cached_server(call.target);
+            let was_cached = cached.is_some();
+            let candidate = match cached {
+                None => self.discover_server(&mut state).await,
+                cached => cached,
             };
-            let Some(server) = found else {
-                self.rest(&mut run).await?;
+            let Some(server) = candidate else {
+                self.back_off(&mut state).await?;
                 continue;
             };
-            let limit = run.limit(self.patience(&server));
-            match self.attempt(&server, limit, &request).await {
+            let attempt_timeout = state.attempt_timeout(self.base_timeout(&server));
+            match self.attempt(&server, attempt_timeout, &request).await {
                 Ok(response) => {
-                    self.served(call.want, &server, forwarded_to(&response));
-                    return Ok(Answered {
+                    self.record_success(call.target, &server, forwarded_to(&response));
+                    return Ok(RoutedResponse {
                         value: response.into_inner(),
-                        attempts: run.undecided + 1,
+                        attempts: state.attempts_in_doubt + 1,
                         server,
                     });
                 }
-                Err(tried) => self.next(&mut run, server, from_memory, tried).await?,
+                Err(failed) => {
+                    self.prepare_retry(&mut state, server, was_cached, failed)
+                        .await?
+                }
             }
         }
     }
 
     /// Sends a request that only `server` can execute, without retries. If that server is
     /// unreachable, sends the request to another one, which forwards it by its member ID.
-    pub(crate) async fn one<T, F>(
+    pub(crate) async fn call_server<T, F>(
         &self,
         server: &str,
         timeout: Duration,
         request: impl Fn(Channel, Duration) -> F + Send + Sync,
-    ) -> Result<T, Failed>
+    ) -> Result<T, RequestFailure>
     where
         T: Send,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
-        let mut run = Run::new(Call::new(Want::Any, Repeat::Undone, timeout));
-        let mut tried = match self.attempt(server, timeout, &request).await {
+        let mut state = CallState::new(CallOptions::new(
+            RouteTarget::Any,
+            RetryPolicy::IfNotExecuted,
+            timeout,
+        ));
+        let mut failed = match self.attempt(server, timeout, &request).await {
             Ok(response) => return Ok(response.into_inner()),
-            Err(tried) => tried,
+            Err(failed) => failed,
         };
-        let relay = self.remembered(Want::Leader);
-        if let Some(relay) = relay.filter(|relay| tried.unsent && relay != server) {
-            match self.attempt(&relay, run.left(), &request).await {
+        let relay = self.cached_server(RouteTarget::Leader);
+        if let Some(relay) = relay.filter(|relay| failed.unsent && relay != server) {
+            match self.attempt(&relay, state.time_left(), &request).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(relayed) if relayed.is_last_word() => tried = relayed,
+                Err(relayed) if relayed.is_final() => failed = relayed,
                 // The direct error is more useful: it names the server that is unreachable.
                 Err(_) => {}
             }
         }
-        run.undecided = u32::from(tried.is_undecided());
-        run.troubles.note(server, tried.trouble());
-        let answered = tried.failure.from_service.then_some(tried.failure);
-        Err(run.failed(answered))
+        state.attempts_in_doubt = u32::from(failed.is_in_doubt());
+        state.server_errors.record(server, failed.to_server_error());
+        let final_failure = failed.failure.from_service.then_some(failed.failure);
+        Err(state.to_failure(final_failure))
     }
 
-    /// What follows from a try that failed; on return the next one may be made.
-    async fn next(
+    /// Records a failed attempt and backs off if necessary. Returns `Ok` when the next attempt may
+    /// start, or an error if the request must not be retried.
+    async fn prepare_retry(
         &self,
-        run: &mut Run,
+        state: &mut CallState,
         server: String,
-        from_memory: bool,
-        tried: FailedTry,
-    ) -> Result<(), Failed> {
-        let late = !tried.failure.from_service && tried.failure.kind == ErrorKind::Timeout;
-        run.late += u32::from(late);
-        run.undecided += u32::from(tried.is_undecided());
-        run.troubles.note(&server, tried.trouble());
-        if tried.is_last_word() {
-            return Err(run.failed(Some(tried.failure)));
+        was_cached: bool,
+        failed: FailedAttempt,
+    ) -> Result<(), RequestFailure> {
+        let timed_out = !failed.failure.from_service && failed.failure.kind == ErrorKind::Timeout;
+        state.timeouts += u32::from(timed_out);
+        state.attempts_in_doubt += u32::from(failed.is_in_doubt());
+        state
+            .server_errors
+            .record(&server, failed.to_server_error());
+        if failed.is_final() {
+            return Err(state.to_failure(Some(failed.failure)));
         }
-        if run.call.repeat == Repeat::Undone && run.undecided > 0 {
-            return Err(run.failed(None));
+        if state.call.retry == RetryPolicy::IfNotExecuted && state.attempts_in_doubt > 0 {
+            return Err(state.to_failure(None));
         }
-        let hinted = self.learn(&server, &tried.failure);
-        run.unable = tried.unable();
-        run.asked.push(server);
-        run.hops += 1;
-        if (hinted || from_memory) && run.hops <= MOST_HOPS && !run.left().is_zero() {
-            self.repeats.fetch_add(1, Ordering::Relaxed);
+        let hinted = self.record_failure(&server, &failed.failure);
+        state.transient_failure = failed.into_transient_failure();
+        state.tried_servers.push(server);
+        state.immediate_retries += 1;
+        if (hinted || was_cached)
+            && state.immediate_retries <= MAX_IMMEDIATE_RETRIES
+            && !state.time_left().is_zero()
+        {
+            self.retries.fetch_add(1, Ordering::Relaxed);
             return Ok(());
         }
-        self.rest(run).await
+        self.back_off(state).await
     }
 
-    /// Takes down what a failed try says about the servers; says whether it names a leader
-    /// that is worth following.
-    fn learn(&self, server: &str, failure: &Failure) -> bool {
+    /// Updates the server directory after a failed attempt. Returns `true` if the failure has a
+    /// leader hint that is worth following.
+    fn record_failure(&self, server: &str, failure: &Failure) -> bool {
         let (mut servers, now) = (self.servers.lock(), Instant::now());
         if !failure.from_service {
-            servers.failed(server, now);
+            servers.record_failure(server, now);
             return false;
         }
-        servers.follows(server);
+        servers.clear_leader(server);
         servers.drop_relay(server);
         let leader = failure.leader.as_deref();
-        let worth = leader.filter(|leader| servers.hint(server, leader, now));
-        worth.inspect(|leader| servers.leads(leader)).is_some()
+        let usable = leader.filter(|leader| servers.accept_hint(server, leader, now));
+        usable
+            .inspect(|leader| servers.set_leader(leader))
+            .is_some()
     }
 
     /// Records a successful response from `server`, which may have forwarded the request.
-    fn served(self: &Arc<Self>, want: Want, server: &str, forwarded_to: Option<NodeId>) {
+    fn record_success(
+        self: &Arc<Self>,
+        target: RouteTarget,
+        server: &str,
+        forwarded_to: Option<NodeId>,
+    ) {
         let mut servers = self.servers.lock();
-        servers.answered(server);
+        servers.record_response(server);
         let Some(leader) = forwarded_to else {
-            if want == Want::Leader {
-                servers.leads(server);
+            if target == RouteTarget::Leader {
+                servers.set_leader(server);
             }
             return;
         };
@@ -425,180 +460,193 @@ impl LeaderRouter {
         let mut probe = JoinSet::new();
         probe.spawn(async move {
             router
-                .look_around(router.connect_timeout + FIRST_ANSWER)
+                .probe_servers(router.connect_timeout + FIRST_RESPONSE_TIMEOUT)
                 .await;
         });
         *self.probe.lock() = probe;
     }
 
-    fn patience(&self, server: &str) -> Duration {
-        match self.servers.lock().is_proven(server) {
-            true => PATIENCE,
-            false => self.connect_timeout + FIRST_ANSWER,
+    fn base_timeout(&self, server: &str) -> Duration {
+        match self.servers.lock().is_responsive(server) {
+            true => INITIAL_ATTEMPT_TIMEOUT,
+            false => self.connect_timeout + FIRST_RESPONSE_TIMEOUT,
         }
     }
 
-    /// Waits before the next try, or ends. Where no server was ever reached, nobody is
-    /// waited for longer than a connection may take. A try for which no time is left is not
-    /// begun: cut off, it would make an unknown of what was a plain no.
-    async fn rest(&self, run: &mut Run) -> Result<(), Failed> {
-        if let Some(refusal) = run.refusal.take() {
-            return Err(run.failed(Some(refusal)));
+    /// Sleeps before the next attempt, or fails the request if too little time is left.
+    ///
+    /// If no server was ever reached, the request waits no longer than the connect timeout. An
+    /// attempt is not started just before the deadline, because a timeout would turn a certain
+    /// failure into an unknown outcome.
+    async fn back_off(&self, state: &mut CallState) -> Result<(), RequestFailure> {
+        if let Some(auth_failure) = state.auth_failure.take() {
+            return Err(state.to_failure(Some(auth_failure)));
         }
         let known = self.servers.lock().identity().is_some();
-        let reached = known || run.undecided > 0 || run.troubles.anybody_answered();
-        let most = match reached {
-            true => run.call.timeout,
-            false => self.connect_timeout.min(run.call.timeout),
+        let reached = known || state.attempts_in_doubt > 0 || state.server_errors.any_responded();
+        let max_wait = match reached {
+            true => state.call.timeout,
+            false => self.connect_timeout.min(state.call.timeout),
         };
-        let pause = PAUSES.delay(run.pauses);
-        if most.saturating_sub(run.began.elapsed()) <= pause + FIRST_ANSWER {
-            return Err(run.failed(None));
+        let delay = RETRY_BACKOFF.delay(state.backoffs);
+        if max_wait.saturating_sub(state.started.elapsed()) <= delay + FIRST_RESPONSE_TIMEOUT {
+            return Err(state.to_failure(None));
         }
-        self.repeats.fetch_add(1, Ordering::Relaxed);
-        tokio::time::sleep(self.entropy.jitter(pause)).await;
-        run.pauses += 1;
-        run.hops = 0;
+        self.retries.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(self.entropy.jitter(delay)).await;
+        state.backoffs += 1;
+        state.immediate_retries = 0;
         Ok(())
     }
 
-    fn remembered(&self, want: Want) -> Option<String> {
+    fn cached_server(&self, target: RouteTarget) -> Option<String> {
         let servers = self.servers.lock();
-        match want {
-            Want::Leader | Want::Newest => servers.leader_or_relay(),
-            Want::Any => servers.usual(),
+        match target {
+            RouteTarget::Leader | RouteTarget::PreferLeader => servers.leader_or_relay(),
+            RouteTarget::Any => servers.preferred(),
         }
     }
 
-    /// Looks around for a server that will do.
-    async fn found(&self, run: &mut Run) -> Option<String> {
-        let seen = self.look(run).await?;
-        if seen.leader.is_some() {
-            return seen.leader.clone();
+    /// Runs a discovery and returns a server that can serve the request, if there is one.
+    async fn discover_server(&self, state: &mut CallState) -> Option<String> {
+        let discovery = self.discover(state).await?;
+        if discovery.leader.is_some() {
+            return discovery.leader.clone();
         }
-        let candidates = match run.call.want {
+        let candidates = match state.call.target {
             // A mutation that times out is in doubt, so do not send one just before the deadline.
-            Want::Leader if run.left() <= FIRST_ANSWER => return None,
-            Want::Leader => &seen.relays,
-            Want::Newest | Want::Any => &seen.others,
+            RouteTarget::Leader if state.time_left() <= FIRST_RESPONSE_TIMEOUT => return None,
+            RouteTarget::Leader => &discovery.relays,
+            RouteTarget::PreferLeader | RouteTarget::Any => &discovery.followers,
         };
-        // Each of them once, then all again.
-        let fresh = candidates.iter().find(|other| !run.asked.contains(other));
-        if fresh.is_none() {
-            run.asked.clear();
+        // Try each candidate once, and then start over.
+        let untried = candidates
+            .iter()
+            .find(|other| !state.tried_servers.contains(other));
+        if untried.is_none() {
+            state.tried_servers.clear();
         }
-        fresh.or_else(|| candidates.first()).cloned()
+        untried.or_else(|| candidates.first()).cloned()
     }
 
-    /// Asks every server who it is; one look serves everybody who waits for it.
-    async fn look(&self, run: &mut Run) -> Option<Arc<Seen>> {
-        let came = Instant::now();
-        let limit = run.left().min(self.connect_timeout + FIRST_ANSWER);
-        let mut looked = timeout(limit, self.looked.lock()).await.ok()?;
-        let shared = looked.as_ref().filter(|(ended, _)| *ended >= came);
-        let seen = match shared {
-            Some((_, seen)) => Arc::clone(seen),
+    /// Probes all servers for their roles. Concurrent callers share one discovery. Returns `None`
+    /// if waiting for another caller's discovery times out.
+    async fn discover(&self, state: &mut CallState) -> Option<Arc<Discovery>> {
+        let requested_at = Instant::now();
+        let time_limit = state
+            .time_left()
+            .min(self.connect_timeout + FIRST_RESPONSE_TIMEOUT);
+        let mut last_discovery = timeout(time_limit, self.last_discovery.lock()).await.ok()?;
+        let shared = last_discovery
+            .as_ref()
+            .filter(|(ended, _)| *ended >= requested_at);
+        let discovery = match shared {
+            Some((_, discovery)) => Arc::clone(discovery),
             None => {
-                let seen = Arc::new(self.look_around(limit).await);
-                *looked = Some((Instant::now(), Arc::clone(&seen)));
-                seen
+                let discovery = Arc::new(self.probe_servers(time_limit).await);
+                *last_discovery = Some((Instant::now(), Arc::clone(&discovery)));
+                discovery
             }
         };
-        run.troubles.extend(&seen.troubles);
-        run.refusal.clone_from(&seen.refusal);
-        Some(seen)
+        state.server_errors.extend(&discovery.server_errors);
+        state.auth_failure.clone_from(&discovery.auth_failure);
+        Some(discovery)
     }
 
-    async fn look_around(&self, limit: Duration) -> Seen {
-        let mut asked = self.servers.lock().all();
-        let hello = |server: &String| self.hello(server.clone(), limit);
-        let mut hellos: FuturesUnordered<_> = asked.iter().map(hello).collect();
-        let mut until = Instant::now() + limit;
-        let mut seen = Seen::default();
-        while let Ok(Some((server, said))) = timeout_at(until, hellos.next()).await {
-            let trouble = match said {
+    async fn probe_servers(&self, time_limit: Duration) -> Discovery {
+        let mut probed = self.servers.lock().all();
+        let hello = |server: &String| self.hello(server.clone(), time_limit);
+        let mut hellos: FuturesUnordered<_> = probed.iter().map(hello).collect();
+        let mut deadline = Instant::now() + time_limit;
+        let mut discovery = Discovery::default();
+        while let Ok(Some((server, result))) = timeout_at(deadline, hellos.next()).await {
+            let error = match result {
                 Ok(hello) if hello.leading => {
-                    seen.leader = Some(server);
-                    return seen;
+                    discovery.leader = Some(server);
+                    return discovery;
                 }
                 Ok(wire::HelloResponse {
                     leader, forwards, ..
                 }) => {
-                    until = until.min(Instant::now() + GRACE);
-                    seen.others.push(server.clone());
+                    deadline = deadline.min(Instant::now() + DISCOVERY_GRACE_PERIOD);
+                    discovery.followers.push(server.clone());
                     if forwards && !leader.is_empty() {
-                        seen.relays.push(server.clone());
+                        discovery.relays.push(server.clone());
                     }
-                    let hinted = || self.servers.lock().hint(&server, &leader, Instant::now());
-                    if !asked.contains(&leader) && hinted() {
-                        hellos.push(self.hello(leader.clone(), limit));
-                        asked.push(leader.clone());
+                    let hinted = || {
+                        self.servers
+                            .lock()
+                            .accept_hint(&server, &leader, Instant::now())
+                    };
+                    if !probed.contains(&leader) && hinted() {
+                        hellos.push(self.hello(leader.clone(), time_limit));
+                        probed.push(leader.clone());
                     }
-                    ConnectError::Follows(Some(leader).filter(|leader| !leader.is_empty()))
+                    ServerError::NotLeader(Some(leader).filter(|leader| !leader.is_empty()))
                 }
-                Err(tried) => {
-                    let trouble = tried.trouble();
-                    if tried.is_refusal() {
-                        seen.refusal = Some(tried.failure);
+                Err(failed) => {
+                    let error = failed.to_server_error();
+                    if failed.is_auth_failure() {
+                        discovery.auth_failure = Some(failed.failure);
                     }
-                    trouble
+                    error
                 }
             };
-            seen.troubles.note(&server, trouble);
+            discovery.server_errors.record(&server, error);
         }
-        if !seen.others.is_empty() {
-            seen.refusal = None;
+        if !discovery.followers.is_empty() {
+            discovery.auth_failure = None;
         }
-        if let Some(relay) = seen.relays.first() {
+        if let Some(relay) = discovery.relays.first() {
             self.servers.lock().offer_relay(relay);
         }
-        seen
+        discovery
     }
 
-    /// Asks a server who it is, and takes that down.
+    /// Sends a `Hello` RPC to `server` and records the result in the server directory.
     async fn hello(
         &self,
         server: String,
-        limit: Duration,
-    ) -> (String, Result<wire::HelloResponse, FailedTry>) {
-        let say = |channel, left| async move {
+        time_limit: Duration,
+    ) -> (String, Result<wire::HelloResponse, FailedAttempt>) {
+        let send = |channel, time_left| async move {
             let hello = wire::HelloRequest {
                 software: concat!("arustio-client ", env!("CARGO_PKG_VERSION")).to_owned(),
                 command_format: COMMAND_FORMAT,
             };
             let mut service = MetadataServiceClient::new(channel);
-            service.hello(request(hello, left)).await
+            service.hello(request(hello, time_left)).await
         };
-        let said = self.attempt(&server, limit, &say).await;
-        let said = said.and_then(|hello| self.greeted(&server, hello.into_inner()));
-        if said.is_err() {
-            self.servers.lock().failed(&server, Instant::now());
+        let result = self.attempt(&server, time_limit, &send).await;
+        let result = result.and_then(|hello| self.record_hello(&server, hello.into_inner()));
+        if result.is_err() {
+            self.servers.lock().record_failure(&server, Instant::now());
         }
-        (server, said)
+        (server, result)
     }
 
-    /// Takes down who answered; refuses one that belongs elsewhere.
-    fn greeted(
+    /// Records the role that `server` reported. Fails if it belongs to another cluster.
+    fn record_hello(
         &self,
         server: &str,
         hello: wire::HelloResponse,
-    ) -> Result<wire::HelloResponse, FailedTry> {
+    ) -> Result<wire::HelloResponse, FailedAttempt> {
         let cluster = ClusterId::new(hello.cluster.map(u128::from).unwrap_or_default());
         let incarnation = Incarnation::new(hello.incarnation);
         let mut servers = self.servers.lock();
-        if !servers.belongs(ClusterIdentity {
+        if !servers.check_cluster(ClusterIdentity {
             cluster,
             incarnation,
         }) {
             let message = format!("belongs to another cluster, {cluster}");
             let failure = Failure::new(ErrorKind::Conflict, message);
             let unsent = false;
-            return Err(FailedTry { failure, unsent });
+            return Err(FailedAttempt { failure, unsent });
         }
-        servers.answered(server);
+        servers.record_response(server);
         match hello.leading {
-            true => servers.leads(server),
-            false => servers.follows(server),
+            true => servers.set_leader(server),
+            false => servers.clear_leader(server),
         }
         Ok(hello)
     }
@@ -606,40 +654,43 @@ impl LeaderRouter {
     async fn attempt<T, F>(
         &self,
         server: &str,
-        limit: Duration,
+        time_limit: Duration,
         request: &(impl Fn(Channel, Duration) -> F + Send + Sync),
-    ) -> Result<tonic::Response<T>, FailedTry>
+    ) -> Result<tonic::Response<T>, FailedAttempt>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>> + Send,
     {
         let channel = self.servers.lock().channel(server);
-        let channel = channel.map_err(|error| FailedTry {
+        let channel = channel.map_err(|error| FailedAttempt {
             failure: Failure::of(&error),
             unsent: true,
         })?;
-        let once = async || match timeout(limit, request(channel.clone(), limit)).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(status)) => Err(FailedTry {
-                unsent: is_connect_error(&status),
-                failure: Failure::from(&status),
-            }),
-            Err(_) => {
-                let message = format!("no answer within {:.1} s", limit.as_secs_f64());
-                let mut failure = Failure::new(ErrorKind::Timeout, message);
-                failure.from_service = false;
-                let unsent = false;
-                Err(FailedTry { failure, unsent })
-            }
-        };
-        match once().await {
-            // A server that has just started anew asks for a token that was not there yet.
-            Err(tried) if tried.is_refusal() => once().await,
-            said => said,
+        let try_once =
+            async || match timeout(time_limit, request(channel.clone(), time_limit)).await {
+                Ok(Ok(response)) => Ok(response),
+                Ok(Err(status)) => Err(FailedAttempt {
+                    unsent: is_connect_error(&status),
+                    failure: Failure::from(&status),
+                }),
+                Err(_) => {
+                    let message = format!("no answer within {:.1} s", time_limit.as_secs_f64());
+                    let mut failure = Failure::new(ErrorKind::Timeout, message);
+                    failure.from_service = false;
+                    let unsent = false;
+                    Err(FailedAttempt { failure, unsent })
+                }
+            };
+        match try_once().await {
+            // A server that has just restarted requires a new token, which the first attempt did
+            // not have.
+            Err(failed) if failed.is_auth_failure() => try_once().await,
+            result => result,
         }
     }
 }
 
-/// A message that the server need not work on for longer than it is waited for.
+/// Wraps `message` in a request with a gRPC timeout, so that the server stops working on it when
+/// the client stops waiting.
 pub(crate) fn request<T>(message: T, deadline: Duration) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(deadline);

@@ -1,22 +1,22 @@
-//! Questions to the metadata service that more than one part of the client asks.
+//! Metadata queries that several parts of the client use.
 
 use arustio_types::meta::guard::MAX_GUARDS;
 use arustio_types::meta::query::{MAX_LIST_ENTRIES, Page};
 use arustio_types::meta::{Consistency, FileStatus, Guard, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath, InodeId, LogIndex};
 
-use super::{ArrivedPage, MetadataClient, PageAnswer, unexpected};
+use super::{MetadataClient, PageResponse, UndecodedPage, unexpected};
 use crate::error::{FsError, Result};
 use crate::fs::PathConfView;
 
 impl dyn MetadataClient {
-    /// Asks the namespace alone.
-    pub(crate) async fn ask_stat(&self, path: &FsPath) -> Result<QueryResponse> {
-        self.ask_stat_guarded(path, &[]).await
+    /// Queries the namespace for one path, without checking the store.
+    pub(crate) async fn query_stat(&self, path: &FsPath) -> Result<QueryResponse> {
+        self.query_stat_guarded(path, &[]).await
     }
 
     /// Queries the namespace for one path. Fails with `Moved` unless all `guards` hold.
-    pub(crate) async fn ask_stat_guarded(
+    pub(crate) async fn query_stat_guarded(
         &self,
         path: &FsPath,
         guards: &[Guard],
@@ -30,13 +30,13 @@ impl dyn MetadataClient {
             path: path.clone(),
             guards: guards.to_vec(),
         };
-        self.ask(query, Consistency::Linearizable).await
+        self.checked_query(query, Consistency::Linearizable).await
     }
 
     /// Queries the namespace for the current status of a directory.
     pub(crate) async fn locate(&self, directory: InodeId) -> Result<FileStatus> {
         match self
-            .ask(Query::Locate { directory }, Consistency::Linearizable)
+            .checked_query(Query::Locate { directory }, Consistency::Linearizable)
             .await?
         {
             QueryResponse::Status(status) => Ok(status),
@@ -46,7 +46,7 @@ impl dyn MetadataClient {
 
     pub(crate) async fn path_conf(&self, path: &FsPath) -> Result<PathConfView> {
         let query = Query::Conf { path: path.clone() };
-        match self.ask(query, Consistency::Linearizable).await? {
+        match self.checked_query(query, Consistency::Linearizable).await? {
             QueryResponse::Conf {
                 own,
                 effective,
@@ -60,7 +60,8 @@ impl dyn MetadataClient {
         }
     }
 
-    /// One page of a directory of the namespace.
+    /// Reads up to `limit` entries of a directory from the namespace, starting after the name
+    /// `after`.
     pub(crate) async fn page(
         &self,
         dir: &FsPath,
@@ -86,20 +87,21 @@ impl dyn MetadataClient {
             after,
             limit,
         };
-        match self.ask(query, consistency).await? {
+        match self.checked_query(query, consistency).await? {
             QueryResponse::Page(page) => Ok(page),
-            other => Err(no_page(dir, other)),
+            other => Err(page_error(dir, other)),
         }
     }
 
-    /// A page behind a name as it came: its entries are still to be read.
-    pub(crate) async fn arrived_page(
+    /// Reads the page of a directory that starts after the name `after`, without decoding its
+    /// entries.
+    pub(crate) async fn undecoded_page(
         &self,
         dir: &FsPath,
         after: Option<String>,
         consistency: Consistency,
         guards: Vec<Guard>,
-    ) -> Result<ArrivedPage> {
+    ) -> Result<UndecodedPage> {
         let query = Query::List {
             path: dir.clone(),
             after,
@@ -107,24 +109,28 @@ impl dyn MetadataClient {
             guards,
         };
         match self.query_page(query, consistency).await? {
-            PageAnswer::Page(page) => Ok(page),
-            PageAnswer::Other(other) => Err(no_page(dir, *other)),
+            PageResponse::Page(page) => Ok(page),
+            PageResponse::Other(other) => Err(page_error(dir, *other)),
         }
     }
 
-    /// The position of the log that a look which begins now is merged under.
-    pub(crate) async fn position(&self) -> Result<LogIndex> {
-        match self.ask(Query::Identity, Consistency::Linearizable).await? {
+    /// Returns the current applied log index. A sync reads it before contacting the store, and
+    /// merges its results under that index.
+    pub(crate) async fn applied_index(&self) -> Result<LogIndex> {
+        match self
+            .checked_query(Query::Identity, Consistency::Linearizable)
+            .await?
+        {
             QueryResponse::Identity { applied, .. } => Ok(applied),
             other => Err(unexpected("asking for the position", &other)),
         }
     }
 }
 
-/// What was said instead of a page.
-fn no_page(dir: &FsPath, answer: QueryResponse) -> FsError {
-    match answer {
-        QueryResponse::Rejected(refusal) => FsError::from_rejection(refusal),
+/// Converts a response that is not a page into an error.
+fn page_error(dir: &FsPath, response: QueryResponse) -> FsError {
+    match response {
+        QueryResponse::Rejected(rejection) => FsError::from_rejection(rejection),
         QueryResponse::Absent(_) => crate::error::not_found(dir),
         other => unexpected("listing a directory", &other),
     }

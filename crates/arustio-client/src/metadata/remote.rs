@@ -1,9 +1,9 @@
-//! The metadata service over gRPC.
+//! The gRPC client of the metadata service.
 //!
-//! Messages are made and read here; which server gets them, and how often, is decided in
-//! `leader_router`. A change is repeated under the same id until its deadline: whoever applied it
-//! gives the same outcome again. What never reached a server is told from what may have
-//! been applied.
+//! This module encodes requests and decodes responses; `leader_router` selects the server and
+//! retries. A command is retried under the same request ID until its deadline, and a server that
+//! has already applied it returns the same outcome. Errors distinguish a command that never reached
+//! a server from one that may have been applied.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
@@ -25,60 +25,62 @@ use async_trait::async_trait;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use super::leader_router::{Call, LeaderRouter, Repeat, Want, request};
-use super::request_batcher::{Answers, RequestBatcher};
-use super::trouble::Failed;
-use super::{ArrivedPage, ClusterIdentity, CommandReply, MetadataClient, PageAnswer};
+use super::leader_router::{CallOptions, LeaderRouter, RetryPolicy, RouteTarget, request};
+use super::request_batcher::{BatchFuture, RequestBatcher};
+use super::request_error::RequestFailure;
+use super::{ClusterIdentity, CommandReply, MetadataClient, PageResponse, UndecodedPage};
 use crate::config::ClientConfig;
 use crate::entropy::Entropy;
 use crate::error::{FsError, Result};
-use crate::metadata::epoch::Epoch;
+use crate::metadata::epoch::ViewEpochHint;
 use crate::net::Channel;
 
-/// How old the view of the block nodes may be.
-const VIEW_AGE: Duration = Duration::from_secs(5);
-/// How old it may be although a node told of a newer one: whatever nodes say, the leader is
-/// not asked more often.
-const VIEW_REST: Duration = Duration::from_millis(500);
-/// How long it is asked for at least: reading must not wait long for what it can do without, and
-/// for this as long as for a block node.
+/// How long the cached cluster view is used before it is refreshed.
+const MAX_VIEW_AGE: Duration = Duration::from_secs(5);
+/// The minimum age at which the cluster view is refreshed after a block node has reported a newer
+/// epoch. It limits the load that block nodes can cause on the leader.
+const MIN_VIEW_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// The timeout for fetching the cluster view, unless `read.node_timeout` is longer. It is short
+/// because reads can proceed without a view.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(3);
-/// Largest answer that is taken: an outcome with its bounds, and some envelope.
-const MOST_BYTES: usize = arustio_proto::convert::MAX_OUTCOME_BYTES + (1 << 20);
+/// The maximum size of a response in bytes: the largest possible outcome, plus framing overhead.
+const MAX_RESPONSE_BYTES: usize = arustio_proto::convert::MAX_OUTCOME_BYTES + (1 << 20);
 
-/// Requests with questions under way at a time: one is read while the next one is answered.
-const MOST_QUESTIONS_UNDER_WAY: usize = 2;
-/// Requests with commands: they wait for a disk, and those that wait there share one sync of it.
-const MOST_COMMANDS_UNDER_WAY: usize = 4;
-/// How long after its deadline a command waits for what is said of it.
-const LAST_WORD: Duration = Duration::from_millis(500);
-/// Largest command that travels with others.
-const SMALL_COMMAND: usize = 4 << 10;
+/// The maximum number of stat batches in flight. With two, the client decodes one response while
+/// the server works on the next.
+const MAX_STAT_BATCHES_IN_FLIGHT: usize = 2;
+/// The maximum number of command batches in flight. Commands wait for the server's disk, and those
+/// that wait at the same time share one `fsync`.
+const MAX_COMMAND_BATCHES_IN_FLIGHT: usize = 4;
+/// How long a batched command keeps waiting for its result after its deadline.
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// The maximum encoded size, in bytes, of a command that is batched with others.
+const MAX_BATCHED_COMMAND_BYTES: usize = 4 << 10;
 
-/// A command that may travel with others.
+/// An encoded command that may be batched with others.
 #[derive(Debug, Clone)]
 struct Proposal {
     request: wire::ProposeRequest,
-    until: Instant,
-    /// How often it has left, and may have been applied.
-    sent: Arc<AtomicU32>,
+    deadline: Instant,
+    /// The number of times the command was sent and may have been applied.
+    attempts: Arc<AtomicU32>,
 }
 
-/// A metadata service at one or several addresses.
+/// A [`MetadataClient`] that connects to one or more metadata servers over gRPC.
 #[derive(Debug)]
 pub struct RemoteMetadata {
-    /// For what goes on when nobody waits.
+    /// A reference to this client for background tasks.
     this: Weak<Self>,
-    route: Arc<LeaderRouter>,
-    /// Questions about names, each with its deadline.
+    router: Arc<LeaderRouter>,
+    /// Batches stat queries, each with its deadline.
     stats: RequestBatcher<(Query, Instant), QueryResponse>,
-    /// Commands of the session.
+    /// Batches the session's commands.
     proposals: RequestBatcher<Proposal, Option<CommandReply>>,
     view: Mutex<Option<(Instant, Arc<ClusterView>)>>,
-    /// Somebody asks for a newer one.
-    renewing: AtomicBool,
-    /// What block nodes tell of newer views.
-    epoch: Arc<Epoch>,
+    /// Whether a background refresh of the cluster view is in progress.
+    refreshing_view: AtomicBool,
+    /// The newest cluster view epoch that block nodes have reported.
+    epoch: Arc<ViewEpochHint>,
     principal: Principal,
     client: u128,
     entropy: Arc<Entropy>,
@@ -87,33 +89,33 @@ pub struct RemoteMetadata {
 }
 
 impl RemoteMetadata {
-    /// Connects when it is first asked.
+    /// Creates a client. It connects on the first request.
     ///
     /// # Errors
-    /// `InvalidArgument` for an address that cannot be one.
+    /// `InvalidArgument` if an address is malformed or none is configured.
     pub fn new(
         config: &ClientConfig,
         principal: Principal,
         entropy: Arc<Entropy>,
     ) -> Result<Arc<Self>> {
-        let route = LeaderRouter::new(config, Arc::clone(&entropy))?;
+        let router = LeaderRouter::new(config, Arc::clone(&entropy))?;
         Ok(Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
-            route,
+            router,
             stats: RequestBatcher::new(
-                MOST_QUESTIONS_UNDER_WAY,
-                sent_by(this, |this, all| {
-                    Box::pin(async move { this.stat_all(all).await })
+                MAX_STAT_BATCHES_IN_FLIGHT,
+                batch_sender(this, |this, batch| {
+                    Box::pin(async move { this.stat_batch(batch).await })
                 }),
             ),
             proposals: RequestBatcher::new(
-                MOST_COMMANDS_UNDER_WAY,
-                sent_by(this, |this, all| {
-                    Box::pin(async move { this.propose_all(all).await })
+                MAX_COMMAND_BATCHES_IN_FLIGHT,
+                batch_sender(this, |this, batch| {
+                    Box::pin(async move { this.propose_batch(batch).await })
                 }),
             ),
             view: Mutex::default(),
-            renewing: AtomicBool::new(false),
+            refreshing_view: AtomicBool::new(false),
             epoch: Arc::default(),
             principal,
             client: entropy.bits(),
@@ -123,95 +125,113 @@ impl RemoteMetadata {
         }))
     }
 
-    /// Where connections to block nodes say which views those know of.
-    pub fn epoch(&self) -> Arc<Epoch> {
+    /// Returns the shared cell in which block node connections record the cluster view epochs that
+    /// nodes report.
+    pub fn epoch(&self) -> Arc<ViewEpochHint> {
         Arc::clone(&self.epoch)
     }
 
-    async fn ask(
+    async fn query_one(
         &self,
-        want: Want,
+        target: RouteTarget,
         timeout: Duration,
         query: Query,
         consistency: Consistency,
     ) -> Result<QueryResponse> {
-        let (answer, _) = self.ask_all(want, timeout, &[query], consistency).await?;
-        QueryResponse::try_from(answer).map_err(unreadable)
+        let (response, _) = self
+            .query_batch(target, timeout, &[query], consistency)
+            .await?;
+        QueryResponse::try_from(response).map_err(invalid_response)
     }
 
-    /// Asks about names, until the deadline of the first.
-    async fn stat_all(
+    /// Sends a batch of stat queries with the deadline of the first. Returns the first response and
+    /// the remaining ones.
+    async fn stat_batch(
         &self,
-        all: Vec<(Query, Instant)>,
+        batch: Vec<(Query, Instant)>,
     ) -> Result<(QueryResponse, Vec<QueryResponse>)> {
-        let left = all.first().map(|(_, until)| *until - Instant::now());
-        let queries: Vec<_> = all.into_iter().map(|(query, _)| query).collect();
-        let (left, consistency) = (left.unwrap_or_default(), Consistency::Linearizable);
-        let asked = self.ask_all(wanted(consistency), left, &queries, consistency);
-        let (own, others) = asked.await?;
+        let time_left = batch
+            .first()
+            .map(|(_, deadline)| *deadline - Instant::now());
+        let queries: Vec<_> = batch.into_iter().map(|(query, _)| query).collect();
+        let (time_left, consistency) = (time_left.unwrap_or_default(), Consistency::Linearizable);
+        let rpc = self.query_batch(route_target(consistency), time_left, &queries, consistency);
+        let (first, others) = rpc.await?;
         let others: Result<_, _> = others.into_iter().map(QueryResponse::try_from).collect();
-        let own = QueryResponse::try_from(own).map_err(unreadable)?;
-        Ok((own, others.map_err(unreadable)?))
+        let first = QueryResponse::try_from(first).map_err(invalid_response)?;
+        Ok((first, others.map_err(invalid_response)?))
     }
 
-    /// Asks the first of the queries, and the others with it.
-    async fn ask_all(
+    /// Sends `queries` in one RPC. Returns the response to the first, and the responses to the
+    /// others.
+    async fn query_batch(
         &self,
-        want: Want,
+        target: RouteTarget,
         timeout: Duration,
         queries: &[Query],
         consistency: Consistency,
     ) -> Result<(wire::Answer, Vec<wire::Answer>)> {
-        let call = Call::new(want, Repeat::Freely, timeout);
-        let answered = self.route.call(call, |channel, left| async move {
-            let asked = wire::QueryRequest {
+        let call = CallOptions::new(target, RetryPolicy::Always, timeout);
+        let result = self.router.call(call, |channel, time_left| async move {
+            let message = wire::QueryRequest {
                 consistency: Some((&consistency).into()),
                 query: queries.first().map(Into::into),
                 principal: Some((&self.principal).into()),
-                deadline_millis: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
+                deadline_millis: u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX),
                 more: queries.iter().skip(1).map(Into::into).collect(),
             };
-            service(channel).query(request(asked, left)).await
+            service(channel).query(request(message, time_left)).await
         });
-        let answers = answered.await.map_err(Failed::explain)?.value;
-        let first = answers.answer.ok_or_else(|| unreadable("it is empty"))?;
-        Ok((first, answers.more))
+        let responses = result
+            .await
+            .map_err(RequestFailure::into_query_error)?
+            .value;
+        let first_response = responses
+            .answer
+            .ok_or_else(|| invalid_response("it is empty"))?;
+        Ok((first_response, responses.more))
     }
 
-    /// Proposes the first, and the others with it. `None`: it was refused, and alone it is told why.
-    async fn propose_all(
+    /// Sends `proposals` in one RPC. Returns the reply to the first, and the replies to the others.
+    /// A reply of `None` means that the server did not accept the command, which must be resent by
+    /// itself to get the reason.
+    async fn propose_batch(
         &self,
         proposals: Vec<Proposal>,
     ) -> Result<(Option<CommandReply>, Vec<Option<CommandReply>>)> {
         let mut proposals = proposals.into_iter();
-        let own = proposals.next().ok_or_else(|| unreadable("it is empty"))?;
-        let sent = own.sent.fetch_add(1, Ordering::Relaxed);
-        let together = |other: Proposal| {
-            other.sent.fetch_add(1, Ordering::Relaxed);
+        let first = proposals
+            .next()
+            .ok_or_else(|| invalid_response("it is empty"))?;
+        let prior_attempts = first.attempts.fetch_add(1, Ordering::Relaxed);
+        let into_request = |other: Proposal| {
+            other.attempts.fetch_add(1, Ordering::Relaxed);
             other.request
         };
         let propose = wire::ProposeRequest {
-            more: proposals.map(together).collect(),
-            ..own.request
+            more: proposals.map(into_request).collect(),
+            ..first.request
         };
         let propose = &propose;
-        let left = own.until.saturating_duration_since(Instant::now());
-        let call = Call {
-            sent,
-            ..Call::new(Want::Leader, Repeat::Freely, left)
+        let time_left = first.deadline.saturating_duration_since(Instant::now());
+        let call = CallOptions {
+            prior_attempts,
+            ..CallOptions::new(RouteTarget::Leader, RetryPolicy::Always, time_left)
         };
-        let proposed = self.route.call(call, |channel, left| async move {
+        let proposed = self.router.call(call, |channel, time_left| async move {
             service(channel)
-                .propose(request(propose.clone(), left))
+                .propose(request(propose.clone(), time_left))
                 .await
         });
-        let proposed = proposed.await.map_err(|failed| failed.lost("look"))?;
+        let proposed = proposed
+            .await
+            .map_err(|failed| failed.into_mutation_error("look"))?;
         let reply = |response: &wire::ProposeResponse| -> Result<Option<CommandReply>> {
             if response.refused {
                 return Ok(None);
             }
             Ok(Some(CommandReply {
-                outcome: decode_outcome(&response.outcome).map_err(unreadable)?,
+                outcome: decode_outcome(&response.outcome).map_err(invalid_response)?,
                 position: LogIndex::new(response.position),
                 attempts: proposed.attempts,
             }))
@@ -220,8 +240,12 @@ impl RemoteMetadata {
         Ok((reply(&proposed.value)?, others.collect::<Result<_>>()?))
     }
 
-    fn to_leader(&self) -> Call {
-        Call::new(Want::Leader, Repeat::Freely, self.request_timeout)
+    fn leader_call(&self) -> CallOptions {
+        CallOptions::new(
+            RouteTarget::Leader,
+            RetryPolicy::Always,
+            self.request_timeout,
+        )
     }
 
     fn caller(&self) -> Caller {
@@ -231,48 +255,50 @@ impl RemoteMetadata {
         }
     }
 
-    fn known_view(&self, at_most: Duration) -> Option<Arc<ClusterView>> {
+    fn cached_view(&self, max_age: Duration) -> Option<Arc<ClusterView>> {
         let view = self.view.lock();
         let (at, view) = view.as_ref()?;
-        (at.elapsed() < at_most).then(|| Arc::clone(view))
+        (at.elapsed() < max_age).then(|| Arc::clone(view))
     }
 
-    /// The view, while it is young, and the newest that anybody told of or very young.
-    fn good_view(&self) -> Option<Arc<ClusterView>> {
-        let view = self.known_view(VIEW_AGE)?;
-        match self.epoch.is_after(view.epoch) {
-            true => self.known_view(VIEW_REST),
+    /// Returns the cached cluster view, unless it has to be refreshed. That is the case after
+    /// [`MAX_VIEW_AGE`], or after [`MIN_VIEW_REFRESH_INTERVAL`] if a block node has reported a
+    /// newer epoch.
+    fn fresh_view(&self) -> Option<Arc<ClusterView>> {
+        let view = self.cached_view(MAX_VIEW_AGE)?;
+        match self.epoch.is_newer_than(view.epoch) {
+            true => self.cached_view(MIN_VIEW_REFRESH_INTERVAL),
             false => Some(view),
         }
     }
 }
 
-/// How a batcher sends its requests, without keeping its owner alive.
-fn sent_by<Q, A>(
+/// Builds the send function of a [`RequestBatcher`]. It holds only a weak reference to `owner`.
+fn batch_sender<Q, A>(
     owner: &Weak<RemoteMetadata>,
-    send: fn(Arc<RemoteMetadata>, Vec<Q>) -> Answers<A>,
-) -> impl Fn(Vec<Q>) -> Answers<A> + use<Q, A> {
+    send: fn(Arc<RemoteMetadata>, Vec<Q>) -> BatchFuture<A>,
+) -> impl Fn(Vec<Q>) -> BatchFuture<A> + use<Q, A> {
     let owner = Weak::clone(owner);
-    move |questions| match owner.upgrade() {
-        Some(owner) => send(owner, questions),
+    move |requests| match owner.upgrade() {
+        Some(owner) => send(owner, requests),
         None => Box::pin(async { Err(FsError::new(ErrorKind::Internal, "the client has gone")) }),
     }
 }
 
-/// Whom a read may be asked of.
-fn wanted(consistency: Consistency) -> Want {
+/// Returns which servers can serve a query with the given consistency.
+fn route_target(consistency: Consistency) -> RouteTarget {
     match consistency {
-        Consistency::Linearizable | Consistency::AtLeast(_) => Want::Newest,
-        Consistency::Stale => Want::Any,
+        Consistency::Linearizable | Consistency::AtLeast(_) => RouteTarget::PreferLeader,
+        Consistency::Stale => RouteTarget::Any,
     }
 }
 
 fn service(channel: Channel) -> MetadataServiceClient<Channel> {
-    MetadataServiceClient::new(channel).max_decoding_message_size(MOST_BYTES)
+    MetadataServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
-/// An answer that this release cannot read.
-fn unreadable(error: impl std::fmt::Display) -> FsError {
+/// Returns the error for a response that this release cannot decode.
+fn invalid_response(error: impl std::fmt::Display) -> FsError {
     FsError::new(
         ErrorKind::Internal,
         format!("the metadata service's answer cannot be read: {error}"),
@@ -282,171 +308,186 @@ fn unreadable(error: impl std::fmt::Display) -> FsError {
 #[async_trait]
 impl MetadataClient for RemoteMetadata {
     async fn identity(&self) -> Result<ClusterIdentity> {
-        let identity = self.route.identity(self.request_timeout).await;
-        identity.map_err(Failed::explain)
+        let identity = self.router.identity(self.request_timeout).await;
+        identity.map_err(RequestFailure::into_query_error)
     }
 
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply> {
         let command = bytes::Bytes::from(encode_command_with_secrets(command));
-        let alone = context.id.sequence == 0 || command.len() > SMALL_COMMAND;
+        let unbatched = context.id.sequence == 0 || command.len() > MAX_BATCHED_COMMAND_BYTES;
         let proposal = Proposal {
             request: wire::ProposeRequest {
                 context: Some(context.into()),
                 command,
                 more: Vec::new(),
             },
-            until: Instant::now() + context.deadline,
-            sent: Arc::default(),
+            deadline: Instant::now() + context.deadline,
+            attempts: Arc::default(),
         };
-        if !alone {
-            let asked = self.proposals.ask(proposal.clone());
-            // The first of its request may have more time than this one.
-            let late = || Failed {
-                undecided: proposal.sent.load(Ordering::Relaxed) > 0,
+        if !unbatched {
+            let rpc = self.proposals.submit(proposal.clone());
+            // The batch uses the deadline of its first command, which may be later than this one's.
+            let timeout_failure = || RequestFailure {
+                in_doubt: proposal.attempts.load(Ordering::Relaxed) > 0,
                 waited: context.deadline,
-                ..Failed::default()
+                ..RequestFailure::default()
             };
-            let answered = timeout_at(proposal.until + LAST_WORD, asked).await;
-            if let Some(reply) = answered.unwrap_or_else(|_| Err(late().lost("look")))? {
+            let result = timeout_at(proposal.deadline + RESPONSE_GRACE_PERIOD, rpc).await;
+            if let Some(reply) =
+                result.unwrap_or_else(|_| Err(timeout_failure().into_mutation_error("look")))?
+            {
                 return Ok(reply);
             }
-            // It was refused, so nothing was done that time. Alone it is told why.
-            proposal.sent.fetch_sub(1, Ordering::Relaxed);
+            // The server did not accept the command, so that attempt had no effect. Resend it by
+            // itself to get the reason.
+            proposal.attempts.fetch_sub(1, Ordering::Relaxed);
         }
-        let (reply, _) = self.propose_all(vec![proposal]).await?;
-        reply.ok_or_else(|| unreadable("it gives no reason"))
+        let (reply, _) = self.propose_batch(vec![proposal]).await?;
+        reply.ok_or_else(|| invalid_response("it gives no reason"))
     }
 
     async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse> {
         if matches!(query, Query::Stat { .. }) && consistency == Consistency::Linearizable {
-            let until = Instant::now() + self.request_timeout;
-            return self.stats.ask((query, until)).await;
+            let deadline = Instant::now() + self.request_timeout;
+            return self.stats.submit((query, deadline)).await;
         }
-        let (want, timeout) = (wanted(consistency), self.request_timeout);
-        self.ask(want, timeout, query, consistency).await
+        let (target, timeout) = (route_target(consistency), self.request_timeout);
+        self.query_one(target, timeout, query, consistency).await
     }
 
-    async fn query_page(&self, query: Query, consistency: Consistency) -> Result<PageAnswer> {
-        let (want, queries) = (wanted(consistency), [query]);
-        let asked = self.ask_all(want, self.request_timeout, &queries, consistency);
-        let (answer, _) = asked.await?;
-        if let Some(Kind::PackedPage(page)) = answer.kind {
-            return Ok(PageAnswer::Page(ArrivedPage {
+    async fn query_page(&self, query: Query, consistency: Consistency) -> Result<PageResponse> {
+        let (target, queries) = (route_target(consistency), [query]);
+        let rpc = self.query_batch(target, self.request_timeout, &queries, consistency);
+        let (response, _) = rpc.await?;
+        if let Some(Kind::PackedPage(page)) = response.kind {
+            return Ok(PageResponse::Page(UndecodedPage {
                 next: page.next.clone(),
-                entries: Box::new(|| Ok(Page::try_from(page).map_err(unreadable)?.entries)),
+                decode: Box::new(|| Ok(Page::try_from(page).map_err(invalid_response)?.entries)),
             }));
         }
-        let answer = QueryResponse::try_from(answer).map_err(unreadable)?;
-        Ok(answer.into())
+        let response = QueryResponse::try_from(response).map_err(invalid_response)?;
+        Ok(response.into())
     }
 
-    async fn begin_sync(&self, asked: SyncRequest) -> Result<SyncLockResult> {
-        let (caller, asked) = (self.caller(), &asked);
-        let begun = self
-            .route
-            .call(self.to_leader(), |channel, left| async move {
+    async fn begin_sync(&self, sync_request: SyncRequest) -> Result<SyncLockResult> {
+        let (caller, sync_request) = (self.caller(), &sync_request);
+        let result = self
+            .router
+            .call(self.leader_call(), |channel, time_left| async move {
                 let begin = wire::BeginSyncRequest {
                     caller: Some(caller),
-                    request: Some(asked.into()),
+                    request: Some(sync_request.into()),
                 };
-                service(channel).begin_sync(request(begin, left)).await
+                service(channel).begin_sync(request(begin, time_left)).await
             });
-        let turn = begun.await.map_err(Failed::explain)?.value.turn;
-        let turn = turn.ok_or_else(|| unreadable("it is empty"))?;
-        SyncLockResult::try_from(turn).map_err(unreadable)
+        let lock = result
+            .await
+            .map_err(RequestFailure::into_query_error)?
+            .value
+            .turn;
+        let lock = lock.ok_or_else(|| invalid_response("it is empty"))?;
+        SyncLockResult::try_from(lock).map_err(invalid_response)
     }
 
     async fn end_sync(
         &self,
         target: SyncTarget,
         ticket: u64,
-        looked: SyncCompletion,
+        coverage: SyncCompletion,
     ) -> Result<()> {
         let (caller, target) = (self.caller(), &target);
-        let below: Vec<u64> = looked.below.into_iter().map(InodeId::get).collect();
+        let below: Vec<u64> = coverage.below.into_iter().map(InodeId::get).collect();
         let below = &below;
-        let ended = self
-            .route
-            .call(self.to_leader(), |channel, left| async move {
+        let result = self
+            .router
+            .call(self.leader_call(), |channel, time_left| async move {
                 let end = wire::EndSyncRequest {
                     caller: Some(caller),
                     target: Some(target.into()),
                     ticket,
-                    looked: looked.complete,
+                    looked: coverage.complete,
                     below: below.clone(),
                 };
-                service(channel).end_sync(request(end, left)).await
+                service(channel).end_sync(request(end, time_left)).await
             });
-        ended.await.map(drop).map_err(Failed::explain)
+        result
+            .await
+            .map(drop)
+            .map_err(RequestFailure::into_query_error)
     }
 
-    async fn tell_used(&self, used: &ClientUsage) -> Result<()> {
+    async fn report_usage(&self, usage: &ClientUsage) -> Result<()> {
         let caller = self.caller();
-        let told = self
-            .route
-            .call(self.to_leader(), |channel, left| async move {
-                let tell = wire::TellUsedRequest {
+        let result = self
+            .router
+            .call(self.leader_call(), |channel, time_left| async move {
+                let message = wire::TellUsedRequest {
                     caller: Some(caller),
-                    used: Some(used.into()),
+                    used: Some(usage.into()),
                 };
-                service(channel).tell_used(request(tell, left)).await
+                service(channel)
+                    .tell_used(request(message, time_left))
+                    .await
             });
-        told.await.map(drop).map_err(Failed::explain)
+        result
+            .await
+            .map(drop)
+            .map_err(RequestFailure::into_query_error)
     }
 
-    /// Only the leader hears the signs of life of block nodes. Who is not told of them goes
-    /// on with those that it knew.
+    /// Fetches the cluster view from the leader, the only server that receives block node
+    /// heartbeats. Falls back to the cached view if the leader does not respond.
     async fn cluster_view(&self) -> Result<Arc<ClusterView>> {
-        if let Some(view) = self.good_view() {
+        if let Some(view) = self.fresh_view() {
             return Ok(view);
         }
-        // Old, but as far as anybody has told nothing has changed: reading goes on with it, and
-        // does not stand still while there is no leader.
-        if let Some(known) = self.known_view(Duration::MAX)
-            && !self.epoch.is_after(known.epoch)
+        // The view is old, but no block node has reported a change. Keep using it, so that reads do
+        // not stall while there is no leader.
+        if let Some(cached) = self.cached_view(Duration::MAX)
+            && !self.epoch.is_newer_than(cached.epoch)
         {
-            self.renew_view();
-            return Ok(known);
+            self.refresh_view_in_background();
+            return Ok(cached);
         }
-        self.ask_for_view().await
+        self.fetch_view().await
     }
 
-    fn repeats(&self) -> u64 {
-        self.route.repeats()
+    fn retry_count(&self) -> u64 {
+        self.router.retry_count()
     }
 }
 
 impl RemoteMetadata {
-    /// Asks for a newer view beside whoever reads; one at a time.
-    fn renew_view(&self) {
+    /// Refreshes the cluster view in a background task, unless a refresh is already in progress.
+    fn refresh_view_in_background(&self) {
         let Some(this) = self.this.upgrade() else {
             return;
         };
-        if this.renewing.swap(true, Ordering::AcqRel) {
+        if this.refreshing_view.swap(true, Ordering::AcqRel) {
             return;
         }
         tokio::spawn(async move {
-            if let Err(error) = this.ask_for_view().await {
+            if let Err(error) = this.fetch_view().await {
                 tracing::debug!(%error, "the view of the block nodes stays as old as it is");
             }
-            this.renewing.store(false, Ordering::Release);
+            this.refreshing_view.store(false, Ordering::Release);
         });
     }
 
-    async fn ask_for_view(&self) -> Result<Arc<ClusterView>> {
+    async fn fetch_view(&self) -> Result<Arc<ClusterView>> {
         let timeout = self.view_timeout.min(self.request_timeout);
         let query = Query::ClusterView;
-        let asked = self.ask(Want::Leader, timeout, query, Consistency::Stale);
-        let view = match (asked.await, self.known_view(Duration::MAX)) {
+        let rpc = self.query_one(RouteTarget::Leader, timeout, query, Consistency::Stale);
+        let view = match (rpc.await, self.cached_view(Duration::MAX)) {
             (Ok(QueryResponse::ClusterView(view)), _) => {
-                self.epoch.settle(view.epoch);
+                self.epoch.reset(view.epoch);
                 Arc::new(view)
             }
             (Ok(other), _) => {
-                let doing = "asking for the block nodes";
-                return Err(super::unexpected(doing, &other));
+                let operation = "asking for the block nodes";
+                return Err(super::unexpected(operation, &other));
             }
-            (Err(_), Some(known)) => known,
+            (Err(_), Some(cached)) => cached,
             (Err(error), None) => return Err(error),
         };
         *self.view.lock() = Some((Instant::now(), Arc::clone(&view)));
@@ -459,26 +500,26 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_view_is_asked_for_again_when_a_node_tells_of_a_newer_one_but_not_all_the_time() {
+    async fn a_newer_epoch_triggers_a_rate_limited_view_refresh() {
         let entropy = Arc::new(Entropy::from_seed(1));
         let config = ClientConfig::default();
         let remote = RemoteMetadata::new(&config, Principal::default(), entropy).unwrap();
-        assert!(remote.good_view().is_none(), "there is none yet");
+        assert!(remote.fresh_view().is_none(), "there is none yet");
         let view = ClusterView {
             epoch: 3,
             nodes: Vec::new(),
         };
         *remote.view.lock() = Some((Instant::now(), Arc::new(view)));
         let epoch = remote.epoch();
-        epoch.heard(4);
+        epoch.observe(4);
         tokio::time::advance(Duration::from_millis(400)).await;
-        assert!(remote.good_view().is_some(), "it has just been asked for");
+        assert!(remote.fresh_view().is_some(), "it has just been asked for");
         tokio::time::advance(Duration::from_millis(200)).await;
-        assert!(remote.good_view().is_none());
-        // The leader knows of nothing newer.
-        epoch.settle(3);
-        assert!(remote.good_view().is_some());
-        tokio::time::advance(VIEW_AGE).await;
-        assert!(remote.good_view().is_none());
+        assert!(remote.fresh_view().is_none());
+        // The leader has no newer view.
+        epoch.reset(3);
+        assert!(remote.fresh_view().is_some());
+        tokio::time::advance(MAX_VIEW_AGE).await;
+        assert!(remote.fresh_view().is_none());
     }
 }

@@ -1,14 +1,15 @@
-//! Questions that would wait are asked together.
+//! Batches concurrent requests into a single RPC.
 //!
-//! A question about a name costs the servers little and the way to them much, and so does a command.
-//! So only a few requests are under way at a time; whoever asks meanwhile waits, and
-//! when one comes back, all who wait ask with one request. So do those who ask in the same
-//! moment, as everybody does whose answers came together. Who is alone never waits, and what
-//! is asked together was asked by everybody before it was sent, so an answer is as new as it
-//! would have been (linearizable).
+//! For a stat or a command, the round trip costs much more than the work on the server. So only a
+//! few RPCs are in flight at a time. Requests that arrive while all are busy are queued, and are
+//! sent as one batch when an RPC completes. Requests that arrive at the same moment are batched
+//! too, which is common after their callers were woken by the same response. A lone request never
+//! waits. Every request in a batch was issued before the batch was sent, so batching preserves
+//! linearizability.
 //!
-//! Requests are sent by tasks of their own. One of those who wait could do it for all, but nobody knows
-//! when he is polled: he may be a listing that goes on only when one of the others has his answer.
+//! Batches are sent by dedicated tasks. A waiting caller could send the batch instead, but there is
+//! no guarantee that it is polled: it may be a listing that resumes only after another caller has
+//! received its response.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -23,53 +24,55 @@ use tokio::sync::oneshot;
 
 use crate::error::{FsError, Result};
 
-/// The answer to the first question of a request, and those to the others in their order. Whose answer
-/// is missing asks again, and an error is that of the first alone.
-pub(super) type Answers<A> = BoxFuture<'static, Result<(A, Vec<A>)>>;
+/// The result of one batch: the response to its first request, and the responses to the others in
+/// order. A request without a response is resubmitted. An error is delivered only to the first
+/// request.
+pub(super) type BatchFuture<A> = BoxFuture<'static, Result<(A, Vec<A>)>>;
 
-/// Who waits, and who asks for them. `Q`: a question; `A`: its answer.
+/// Queues requests of type `Q`, sends them in batches, and returns responses of type `A`.
 pub(super) struct RequestBatcher<Q, A>(Arc<Shared<Q, A>>);
 
 struct Shared<Q, A> {
-    send: Box<dyn Fn(Vec<Q>) -> Answers<A> + Send + Sync>,
-    most_senders: usize,
+    send: Box<dyn Fn(Vec<Q>) -> BatchFuture<A> + Send + Sync>,
+    max_senders: usize,
     state: Mutex<State<Q, A>>,
 }
 
 struct State<Q, A> {
     senders: usize,
-    /// Of these, how many are about to take what waits.
-    gathering: usize,
+    /// The number of `senders` that are about to take a batch from the queue.
+    collecting: usize,
     waiting: VecDeque<(Q, oneshot::Sender<Result<A>>)>,
 }
 
 impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
-    /// With so many requests under way at a time, each of which is made by `send`.
+    /// Creates a batcher that sends each batch with `send`, with at most `max_in_flight` batches in
+    /// flight.
     pub(super) fn new(
-        most_under_way: usize,
-        send: impl Fn(Vec<Q>) -> Answers<A> + Send + Sync + 'static,
+        max_in_flight: usize,
+        send: impl Fn(Vec<Q>) -> BatchFuture<A> + Send + Sync + 'static,
     ) -> Self {
         Self(Arc::new(Shared {
             send: Box::new(send),
-            most_senders: most_under_way,
+            max_senders: max_in_flight,
             state: Mutex::new(State {
                 senders: 0,
-                gathering: 0,
+                collecting: 0,
                 waiting: VecDeque::new(),
             }),
         }))
     }
 
-    /// Asks one question.
-    pub(super) async fn ask(&self, question: Q) -> Result<A> {
+    /// Submits one request and waits for its response.
+    pub(super) async fn submit(&self, request: Q) -> Result<A> {
         loop {
-            let (word, heard) = oneshot::channel();
-            let sender = self.enqueue(question.clone(), word);
+            let (reply_tx, reply_rx) = oneshot::channel();
+            let sender = self.enqueue(request.clone(), reply_tx);
             let task = sender.map(|sender| tokio::spawn(sender.run()));
-            if let Ok(answer) = heard.await {
-                return answer;
+            if let Ok(response) = reply_rx.await {
+                return response;
             }
-            // On a runtime that has ended, the next task would not run either.
+            // If the runtime has shut down, another task would not run either.
             if let Some(Err(error)) = task.and_then(|task| task.now_or_never()) {
                 let message = format!("the metadata service cannot be asked: {error}");
                 return Err(FsError::new(ErrorKind::Internal, message));
@@ -77,19 +80,24 @@ impl<Q: Clone + Send + 'static, A: Send + 'static> RequestBatcher<Q, A> {
         }
     }
 
-    /// Returns one more sender where those that gather have no room for the question.
-    fn enqueue(&self, question: Q, word: oneshot::Sender<Result<A>>) -> Option<Sender<Q, A>> {
+    /// Queues a request. Returns a new sender for the caller to spawn if the collecting senders
+    /// have no capacity for it and the limit allows another.
+    fn enqueue(
+        &self,
+        request: Q,
+        reply_tx: oneshot::Sender<Result<A>>,
+    ) -> Option<BatchSender<Q, A>> {
         let mut state = self.0.state.lock();
-        state.waiting.push_back((question, word));
-        let has_room = state.waiting.len() <= state.gathering * MAX_REQUESTS_PER_BATCH;
-        if has_room || state.senders == self.0.most_senders {
+        state.waiting.push_back((request, reply_tx));
+        let has_capacity = state.waiting.len() <= state.collecting * MAX_REQUESTS_PER_BATCH;
+        if has_capacity || state.senders == self.0.max_senders {
             return None;
         }
         state.senders += 1;
-        state.gathering += 1;
-        Some(Sender {
+        state.collecting += 1;
+        Some(BatchSender {
             shared: Arc::clone(&self.0),
-            gathers: true,
+            is_collecting: true,
         })
     }
 }
@@ -100,64 +108,64 @@ impl<Q, A> fmt::Debug for RequestBatcher<Q, A> {
     }
 }
 
-/// Sends one request after the other, as long as somebody waits.
-struct Sender<Q, A> {
+/// A task that sends one batch after another for as long as requests are queued.
+struct BatchSender<Q, A> {
     shared: Arc<Shared<Q, A>>,
-    gathers: bool,
+    is_collecting: bool,
 }
 
-impl<Q, A> Sender<Q, A> {
+impl<Q, A> BatchSender<Q, A> {
     async fn run(mut self) {
         loop {
-            // Lets those ask who can at this moment, as after an answer to all of them.
+            // Let ready callers queue their requests first, such as those woken by the last batch.
             tokio::task::yield_now().await;
             self.send_next().await;
             let mut state = self.shared.state.lock();
-            if state.waiting.len() <= state.gathering * MAX_REQUESTS_PER_BATCH {
+            if state.waiting.len() <= state.collecting * MAX_REQUESTS_PER_BATCH {
                 return;
             }
-            state.gathering += 1;
-            self.gathers = true;
+            state.collecting += 1;
+            self.is_collecting = true;
         }
     }
 
     async fn send_next(&mut self) {
-        let (questions, mut words): (Vec<_>, VecDeque<_>) = {
+        let (requests, mut reply_txs): (Vec<_>, VecDeque<_>) = {
             let mut state = self.shared.state.lock();
-            state.gathering -= 1;
-            self.gathers = false;
+            state.collecting -= 1;
+            self.is_collecting = false;
             let waiting = std::iter::from_fn(|| state.waiting.pop_front());
-            let wanted = waiting.filter(|(_, word)| !word.is_closed());
-            wanted.take(MAX_REQUESTS_PER_BATCH).unzip()
+            let live = waiting.filter(|(_, reply_tx)| !reply_tx.is_closed());
+            live.take(MAX_REQUESTS_PER_BATCH).unzip()
         };
-        let Some(mut first) = words.pop_front() else {
+        let Some(mut first) = reply_txs.pop_front() else {
             return;
         };
-        let answers = tokio::select! {
+        let responses = tokio::select! {
             biased;
-            // The request has his deadline, and ends with him.
+            // The RPC has the first caller's deadline, so it is canceled together with that caller.
             () = first.closed() => return,
-            answers = (self.shared.send)(questions) => answers,
+            responses = (self.shared.send)(requests) => responses,
         };
-        // Any of them may have stopped waiting.
-        let own = answers.map(|(own, others)| {
-            for (word, answer) in words.into_iter().zip(others) {
-                let _ = word.send(Ok(answer));
+        // Any of the callers may have stopped waiting.
+        let first_response = responses.map(|(first_response, others)| {
+            for (reply_tx, response) in reply_txs.into_iter().zip(others) {
+                let _ = reply_tx.send(Ok(response));
             }
-            own
+            first_response
         });
-        let _ = first.send(own);
+        let _ = first.send(first_response);
     }
 }
 
-impl<Q, A> Drop for Sender<Q, A> {
+impl<Q, A> Drop for BatchSender<Q, A> {
     fn drop(&mut self) {
         let mut state = self.shared.state.lock();
         state.senders -= 1;
-        state.gathering -= usize::from(self.gathers);
-        // Whoever counted on this one asks again.
-        let room = state.gathering * MAX_REQUESTS_PER_BATCH;
-        state.waiting.truncate(room);
+        state.collecting -= usize::from(self.is_collecting);
+        // Drop the requests that were waiting for this sender, so that their callers resubmit them.
+        let capacity = state.collecting * MAX_REQUESTS_PER_BATCH;
+        state.waiting.truncate(capacity);
     }
 }
 
@@ -171,79 +179,84 @@ mod tests {
 
     use super::*;
 
-    /// On a paused clock: until nothing can go on.
+    /// With a paused clock, this timeout expires once no task can make progress.
     const IDLE: Duration = Duration::from_secs(1);
-    /// A request that begins with this question fails.
-    const BAD: u32 = 999;
+    /// A batch that starts with this request fails.
+    const FAILING_REQUEST: u32 = 999;
 
-    /// Answers ten times the question, when it may, and notes what was asked together.
+    /// A fake server that records each batch, waits for a permit, and responds with ten times each
+    /// request.
     #[derive(Debug)]
     struct Server {
-        may: Semaphore,
+        permits: Semaphore,
         seen: Mutex<Vec<Vec<u32>>>,
-        /// How many of the questions it answers.
-        answers: usize,
+        /// The maximum number of requests per batch that get a response.
+        max_responses: usize,
     }
 
     impl Server {
-        async fn ask(self: Arc<Self>, questions: Vec<u32>) -> Result<(u32, Vec<u32>)> {
-            self.seen.lock().push(questions.clone());
-            self.may.acquire().await.unwrap().forget();
-            if questions[0] == BAD {
+        async fn handle(self: Arc<Self>, requests: Vec<u32>) -> Result<(u32, Vec<u32>)> {
+            self.seen.lock().push(requests.clone());
+            self.permits.acquire().await.unwrap().forget();
+            if requests[0] == FAILING_REQUEST {
                 return Err(FsError::new(ErrorKind::Timeout, "no answer"));
             }
-            let mut answers = questions.iter().map(|question| question * 10);
-            let first = answers.next().unwrap();
-            Ok((first, answers.take(self.answers - 1).collect()))
+            let mut responses = requests.iter().map(|request| request * 10);
+            let first = responses.next().unwrap();
+            Ok((first, responses.take(self.max_responses - 1).collect()))
         }
     }
 
-    fn served(may: usize, answers: usize) -> (Arc<Server>, RequestBatcher<u32, u32>) {
+    fn setup(permits: usize, max_responses: usize) -> (Arc<Server>, RequestBatcher<u32, u32>) {
         let server = Arc::new(Server {
-            may: Semaphore::new(may),
+            permits: Semaphore::new(permits),
             seen: Mutex::default(),
-            answers,
+            max_responses,
         });
-        let asked = Arc::clone(&server);
-        let send = move |questions| Arc::clone(&asked).ask(questions).boxed();
+        let handle = Arc::clone(&server);
+        let send = move |requests| Arc::clone(&handle).handle(requests).boxed();
         (server, RequestBatcher::new(2, send))
     }
 
-    async fn all(together: &RequestBatcher<u32, u32>, count: u32) -> Vec<u32> {
-        let answers = join_all((0..count).map(|question| together.ask(question))).await;
-        answers.into_iter().map(|answer| answer.unwrap()).collect()
+    async fn submit_all(batcher: &RequestBatcher<u32, u32>, count: u32) -> Vec<u32> {
+        let responses = join_all((0..count).map(|request| batcher.submit(request))).await;
+        responses
+            .into_iter()
+            .map(|response| response.unwrap())
+            .collect()
     }
 
     #[test]
-    fn a_question_fails_where_the_runtime_has_ended() {
+    fn a_request_fails_after_the_runtime_has_shut_down() {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
             .unwrap();
         let handle = runtime.handle().clone();
         drop(runtime);
-        let (_, together) = served(1, 1);
-        let answer = handle.block_on(async { together.ask(1).now_or_never() });
-        assert_eq!(answer.unwrap().unwrap_err().kind(), ErrorKind::Internal);
+        let (_, batcher) = setup(1, 1);
+        let response = handle.block_on(async { batcher.submit(1).now_or_never() });
+        assert_eq!(response.unwrap().unwrap_err().kind(), ErrorKind::Internal);
     }
 
-    /// Questions that come one after the other, and have no answer yet.
-    async fn begun(
-        together: &RequestBatcher<u32, u32>,
+    /// Submits `count` requests one after another, and returns their futures, which are still
+    /// pending.
+    async fn start_requests(
+        batcher: &RequestBatcher<u32, u32>,
         count: u32,
     ) -> Vec<BoxFuture<'_, Result<u32>>> {
-        let mut all: Vec<_> = (0..count).map(|it| together.ask(it).boxed()).collect();
-        for asking in &mut all {
-            timeout(IDLE, asking).await.unwrap_err();
+        let mut futures: Vec<_> = (0..count).map(|it| batcher.submit(it).boxed()).collect();
+        for pending in &mut futures {
+            timeout(IDLE, pending).await.unwrap_err();
         }
-        all
+        futures
     }
 
     #[tokio::test]
-    async fn who_asks_in_one_moment_asks_with_as_few_requests_as_carry_them() {
-        let (server, together) = served(100, 100);
+    async fn simultaneous_requests_use_as_few_batches_as_possible() {
+        let (server, batcher) = setup(100, 100);
         let count = u32::try_from(MAX_REQUESTS_PER_BATCH).unwrap() * 3 + 5;
-        let expected: Vec<_> = (0..count).map(|question| question * 10).collect();
-        assert_eq!(all(&together, count).await, expected);
+        let expected: Vec<_> = (0..count).map(|request| request * 10).collect();
+        assert_eq!(submit_all(&batcher, count).await, expected);
         let sizes: Vec<usize> = server.seen.lock().iter().map(Vec::len).collect();
         assert_eq!(
             sizes,
@@ -254,40 +267,40 @@ mod tests {
                 5
             ]
         );
-        assert_eq!(together.0.state.lock().senders, 0);
+        assert_eq!(batcher.0.state.lock().senders, 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_while_two_are_under_way_asks_together() {
-        let (server, together) = served(0, 100);
-        let asking = begun(&together, 5).await;
-        server.may.add_permits(3);
-        assert!(join_all(asking).await.iter().all(Result::is_ok));
+    async fn requests_are_batched_while_all_senders_are_busy() {
+        let (server, batcher) = setup(0, 100);
+        let pending = start_requests(&batcher, 5).await;
+        server.permits.add_permits(3);
+        assert!(join_all(pending).await.iter().all(Result::is_ok));
         assert_eq!(*server.seen.lock(), [vec![0], vec![1], vec![2, 3, 4]]);
     }
 
     #[tokio::test]
-    async fn who_is_not_answered_asks_again() {
-        let (_, together) = served(100, 1);
-        assert_eq!(all(&together, 5).await, [0, 10, 20, 30, 40]);
-        let (bad, good) = tokio::join!(biased; together.ask(BAD), together.ask(1));
+    async fn a_request_without_a_response_is_resubmitted() {
+        let (_, batcher) = setup(100, 1);
+        assert_eq!(submit_all(&batcher, 5).await, [0, 10, 20, 30, 40]);
+        let (bad, good) = tokio::join!(biased; batcher.submit(FAILING_REQUEST), batcher.submit(1));
         assert_eq!((bad.ok(), good.ok()), (None, Some(10)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_stops_holds_nobody_up_and_is_not_asked_for() {
-        let (server, together) = served(0, 100);
-        let late = begun(&together, 4).await.pop().unwrap();
-        server.may.add_permits(1);
-        assert_eq!(timeout(IDLE, late).await.unwrap().unwrap(), 30);
+    async fn a_canceled_request_is_not_sent_and_blocks_no_other() {
+        let (server, batcher) = setup(0, 100);
+        let last = start_requests(&batcher, 4).await.pop().unwrap();
+        server.permits.add_permits(1);
+        assert_eq!(timeout(IDLE, last).await.unwrap().unwrap(), 30);
         assert_eq!(*server.seen.lock(), [[0], [1], [3]]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_not_polled_holds_nobody_up() {
-        let (server, together) = served(0, 100);
-        let _resting = begun(&together, 3).await;
-        server.may.add_permits(100);
-        assert_eq!(timeout(IDLE, together.ask(7)).await.unwrap().unwrap(), 70);
+    async fn a_caller_that_is_not_polled_blocks_no_other() {
+        let (server, batcher) = setup(0, 100);
+        let _unpolled = start_requests(&batcher, 3).await;
+        server.permits.add_permits(100);
+        assert_eq!(timeout(IDLE, batcher.submit(7)).await.unwrap().unwrap(), 70);
     }
 }

@@ -1,13 +1,12 @@
-//! Which metadata servers there are, and which of them to ask next.
+//! Tracks the known metadata servers and which one to use next.
 //!
-//! A [`ServerDirectory`] knows the configured servers, those that hints have named, who
-//! leads, whose address led nowhere lately, and the connections. It sends nothing itself.
-//! A hint is advice and not a fact: the address of a leader may mean nothing on
-//! this network, so an address that led nowhere is not followed again for a while, and
-//! looking around always asks every configured server itself.
+//! A [`ServerDirectory`] holds the configured servers, those learned from leader hints, the current
+//! leader, the addresses that failed recently, and the connections. It sends no requests itself. A
+//! leader hint is only advice, because the leader's address may be unreachable from this network.
+//! Hints to an address that failed are therefore ignored for a while, and discovery always probes
+//! every configured server directly.
 //!
-//! A server that belongs to another cluster than the first one that answered is never
-//! asked for anything.
+//! A server that belongs to a different cluster than the first one that responded is never used.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::path::PathBuf;
@@ -22,29 +21,30 @@ use crate::config::ClientConfig;
 use crate::error::{FsError, Result};
 use crate::net::{self, Channel};
 
-/// Servers that are known beside the configured ones, from hints; the oldest are forgotten.
-const MOST_LEARNT: usize = 16;
-/// How long an address that led nowhere is not followed when a hint names it.
-const DOUBT: Duration = Duration::from_secs(5);
+/// The maximum number of servers learned from leader hints, in addition to the configured ones. The
+/// oldest is evicted first.
+const MAX_HINTED_SERVERS: usize = 16;
+/// How long leader hints to an address are ignored after a request to it has failed.
+const FAILED_ADDRESS_COOLDOWN: Duration = Duration::from_secs(5);
 /// How often a client whose requests are forwarded checks whether it can reach the leader directly.
 const LEADER_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What is known of the servers, and the connections to them.
+/// The known metadata servers, their state, and the connections to them.
 #[derive(Debug, Default)]
 pub(super) struct ServerDirectory {
     configured: Vec<String>,
-    learnt: VecDeque<String>,
+    hinted: VecDeque<String>,
     leader: Option<String>,
     /// A follower that forwards requests to the leader. It is used only while `leader` is unknown.
     relay: Option<String>,
     /// The member ID of the leader that the last probe was for, and when that probe started.
     last_probe: Option<(NodeId, Instant)>,
-    /// Answers whoever accepts old answers, until it fails.
-    usual: Option<String>,
-    doubted: HashMap<String, Instant>,
-    /// Have answered since they last failed.
-    proven: HashSet<String>,
-    /// The cluster of the first server that ever answered.
+    /// The server for requests that accept stale data. It is kept until it fails.
+    preferred: Option<String>,
+    cooldown_until: HashMap<String, Instant>,
+    /// The servers that have responded since their last failure.
+    responsive: HashSet<String>,
+    /// The cluster identity of the first server that responded.
     identity: Option<ClusterIdentity>,
     channels: HashMap<String, Channel>,
     connect_timeout: Duration,
@@ -52,8 +52,9 @@ pub(super) struct ServerDirectory {
 }
 
 impl ServerDirectory {
-    /// Connects to nobody yet; `chance` spreads clients over the servers.
-    pub(super) fn new(config: &ClientConfig, chance: usize) -> Result<Self> {
+    /// Creates a directory without connecting. `random` selects the preferred server, which spreads
+    /// clients across the servers.
+    pub(super) fn new(config: &ClientConfig, random: usize) -> Result<Self> {
         let mut configured: Vec<String> = Vec::new();
         for address in &config.addresses {
             endpoint(address, config.connect_timeout)?;
@@ -66,7 +67,7 @@ impl ServerDirectory {
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
         Ok(Self {
-            usual: configured.get(chance % configured.len()).cloned(),
+            preferred: configured.get(random % configured.len()).cloned(),
             configured,
             connect_timeout: config.connect_timeout,
             token_file: config.token_file.clone(),
@@ -74,13 +75,13 @@ impl ServerDirectory {
         })
     }
 
-    /// Everybody who may be asked, the configured ones first.
+    /// Returns the addresses of all known servers, configured ones first.
     pub(super) fn all(&self) -> Vec<String> {
-        let all = self.configured.iter().chain(&self.learnt);
+        let all = self.configured.iter().chain(&self.hinted);
         all.cloned().collect()
     }
 
-    /// Who is thought to lead.
+    /// Returns the address of the presumed leader.
     pub(super) fn leader(&self) -> Option<String> {
         self.leader.clone()
     }
@@ -104,7 +105,7 @@ impl ServerDirectory {
     /// Records that the server at `address` forwarded a request to `leader`. Returns `true` if the
     /// caller should probe for a direct route: immediately for a new leader, and then periodically.
     pub(super) fn record_forwarded(&mut self, address: &str, leader: NodeId, now: Instant) -> bool {
-        self.follows(address);
+        self.clear_leader(address);
         self.relay = Some(address.to_owned());
         let probed_recently = self
             .last_probe
@@ -115,72 +116,77 @@ impl ServerDirectory {
         !probed_recently
     }
 
-    /// Whom to ask where any server will do: always the same one while it answers, and
-    /// not the same one for all clients.
-    pub(super) fn usual(&self) -> Option<String> {
-        self.usual.clone().or_else(|| self.leader.clone())
+    /// Returns the server for requests that any server can serve. A client keeps the same one while
+    /// it responds, and different clients use different ones.
+    pub(super) fn preferred(&self) -> Option<String> {
+        self.preferred.clone().or_else(|| self.leader.clone())
     }
 
-    /// A server says that it leads, or did what only a leader does.
-    pub(super) fn leads(&mut self, address: &str) {
+    /// Records that the server at `address` is the leader.
+    pub(super) fn set_leader(&mut self, address: &str) {
         self.leader = Some(address.to_owned());
     }
 
-    /// A server has answered.
-    pub(super) fn answered(&mut self, address: &str) {
-        self.proven.insert(address.to_owned());
-        self.doubted.remove(address);
-        self.usual.get_or_insert_with(|| address.to_owned());
+    /// Records that the server at `address` has responded.
+    pub(super) fn record_response(&mut self, address: &str) {
+        self.responsive.insert(address.to_owned());
+        self.cooldown_until.remove(address);
+        self.preferred.get_or_insert_with(|| address.to_owned());
     }
 
-    /// A server does not lead.
-    pub(super) fn follows(&mut self, address: &str) {
+    /// Records that the server at `address` is not the leader.
+    pub(super) fn clear_leader(&mut self, address: &str) {
         self.leader.take_if(|leader| leader == address);
     }
 
-    /// A server could not be reached, or did not answer in time.
-    pub(super) fn failed(&mut self, address: &str, now: Instant) {
-        self.follows(address);
+    /// Records that the server at `address` was unreachable or timed out.
+    pub(super) fn record_failure(&mut self, address: &str, now: Instant) {
+        self.clear_leader(address);
         self.drop_relay(address);
-        self.usual.take_if(|usual| usual == address);
-        self.proven.remove(address);
-        self.doubted.retain(|_, until| *until > now);
-        self.doubted.insert(address.to_owned(), now + DOUBT);
+        self.preferred.take_if(|preferred| preferred == address);
+        self.responsive.remove(address);
+        self.cooldown_until.retain(|_, until| *until > now);
+        self.cooldown_until
+            .insert(address.to_owned(), now + FAILED_ADDRESS_COOLDOWN);
     }
 
-    /// A server names another one as the leader; says whether that can be an address, and is
-    /// worth a try.
-    pub(super) fn hint(&mut self, from: &str, leader: &str, now: Instant) -> bool {
-        let doubted = self.doubted.get(leader).is_some_and(|until| *until > now);
-        if leader == from || doubted || endpoint(leader, self.connect_timeout).is_err() {
+    /// Processes a hint from the server `from` that `leader` is the leader. Returns `true`, and
+    /// remembers the address, if it is valid, differs from `from` and has not failed recently.
+    pub(super) fn accept_hint(&mut self, from: &str, leader: &str, now: Instant) -> bool {
+        let in_cooldown = self
+            .cooldown_until
+            .get(leader)
+            .is_some_and(|until| *until > now);
+        if leader == from || in_cooldown || endpoint(leader, self.connect_timeout).is_err() {
             return false;
         }
         if !self.all().iter().any(|known| known == leader) {
-            if self.learnt.len() == MOST_LEARNT {
-                self.learnt.pop_front();
+            if self.hinted.len() == MAX_HINTED_SERVERS {
+                self.hinted.pop_front();
             }
-            self.learnt.push_back(leader.to_owned());
+            self.hinted.push_back(leader.to_owned());
         }
         true
     }
 
-    /// Whether a server has answered since it last failed.
-    pub(super) fn is_proven(&self, address: &str) -> bool {
-        self.proven.contains(address)
+    /// Returns whether the server at `address` has responded since its last failure.
+    pub(super) fn is_responsive(&self, address: &str) -> bool {
+        self.responsive.contains(address)
     }
 
-    /// The cluster, once any server of it has answered.
+    /// Returns the cluster's identity, or `None` if no server has responded yet.
     pub(super) fn identity(&self) -> Option<ClusterIdentity> {
         self.identity
     }
 
-    /// A server says which cluster it belongs to; says whether it is ours. Another incarnation
-    /// is the same cluster after a restore; requests of the earlier one are refused by the service.
-    pub(super) fn belongs(&mut self, identity: ClusterIdentity) -> bool {
+    /// Returns whether a server with this `identity` belongs to this client's cluster, which the
+    /// first call determines. A different incarnation is the same cluster after a restore; the
+    /// service itself rejects requests from the earlier incarnation.
+    pub(super) fn check_cluster(&mut self, identity: ClusterIdentity) -> bool {
         self.identity.get_or_insert(identity).cluster == identity.cluster
     }
 
-    /// The connection to a server, made when it is first used.
+    /// Returns the channel to the server at `address`, creating it on first use.
     pub(super) fn channel(&mut self, address: &str) -> Result<Channel> {
         if let Some(channel) = self.channels.get(address) {
             return Ok(channel.clone());
@@ -189,7 +195,7 @@ impl ServerDirectory {
             &endpoint(address, self.connect_timeout)?,
             self.token_file.as_deref(),
         );
-        // Connections to servers that were forgotten go with them.
+        // Drop the channels of evicted servers.
         let known = self.all();
         self.channels.retain(|address, _| known.contains(address));
         self.channels.insert(address.to_owned(), channel.clone());
@@ -197,9 +203,9 @@ impl ServerDirectory {
     }
 }
 
-/// What an address stands for.
+/// Parses a `host:port` address into a gRPC endpoint.
 fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint> {
-    let refuse = || {
+    let invalid_address = || {
         let message =
             format!("{address:?} is not an address; write host:port, such as 127.0.0.1:7411");
         FsError::new(ErrorKind::InvalidArgument, message)
@@ -208,9 +214,10 @@ fn endpoint(address: &str, connect_timeout: Duration) -> Result<Endpoint> {
         .rsplit_once(':')
         .map(|(_, port)| port.parse::<u16>());
     if address.contains('/') || !matches!(port, Some(Ok(_))) {
-        return Err(refuse());
+        return Err(invalid_address());
     }
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|_| refuse())?;
+    let endpoint =
+        Endpoint::from_shared(format!("http://{address}")).map_err(|_| invalid_address())?;
     Ok(endpoint
         .connect_timeout(connect_timeout)
         .http2_keep_alive_interval(Duration::from_secs(10))
@@ -222,7 +229,7 @@ mod tests {
     use super::*;
     use arustio_types::{ClusterId, Incarnation};
 
-    fn book() -> ServerDirectory {
+    fn new_directory() -> ServerDirectory {
         let config = ClientConfig {
             addresses: ["a:1", "b:1", "a:1", "c:1"].map(str::to_owned).to_vec(),
             ..ClientConfig::default()
@@ -231,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_cannot_be_one_are_refused_at_once() {
+    fn malformed_addresses_are_rejected() {
         for bad in ["", "localhost", "http://x:1", "host:99999", "host:"] {
             let error = endpoint(bad, Duration::from_secs(1)).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidArgument, "{bad}");
@@ -241,81 +248,84 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_is_given_twice_is_asked_once() {
-        assert_eq!(book().all(), ["a:1", "b:1", "c:1"]);
+    async fn duplicate_addresses_are_listed_once() {
+        assert_eq!(new_directory().all(), ["a:1", "b:1", "c:1"]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hint_to_an_address_that_led_nowhere_is_not_followed_for_a_while() {
-        let mut book = book();
-        assert!(book.hint("a:1", "inside:1", Instant::now()));
-        book.leads("inside:1");
-        book.failed("inside:1", Instant::now());
-        assert_eq!(book.leader(), None);
-        assert!(!book.hint("b:1", "inside:1", Instant::now()));
-        tokio::time::advance(DOUBT).await;
-        assert!(book.hint("b:1", "inside:1", Instant::now()));
+    async fn a_hint_to_a_failed_address_is_ignored_during_the_cooldown() {
+        let mut directory = new_directory();
+        assert!(directory.accept_hint("a:1", "inside:1", Instant::now()));
+        directory.set_leader("inside:1");
+        directory.record_failure("inside:1", Instant::now());
+        assert_eq!(directory.leader(), None);
+        assert!(!directory.accept_hint("b:1", "inside:1", Instant::now()));
+        tokio::time::advance(FAILED_ADDRESS_COOLDOWN).await;
+        assert!(directory.accept_hint("b:1", "inside:1", Instant::now()));
     }
 
     #[test]
     fn a_relay_is_used_only_until_the_leader_is_reachable() {
-        let (mut directory, now) = (book(), Instant::now());
+        let (mut directory, now) = (new_directory(), Instant::now());
         let [old, new] = [1, 2].map(NodeId::new);
-        directory.leads("c:1");
+        directory.set_leader("c:1");
         assert!(directory.record_forwarded("c:1", old, now));
         assert_eq!(directory.leader(), None);
         assert_eq!(directory.leader_or_relay().as_deref(), Some("c:1"));
         assert!(!directory.record_forwarded("c:1", old, now));
         assert!(directory.record_forwarded("c:1", new, now));
         assert!(directory.record_forwarded("c:1", new, now + LEADER_PROBE_INTERVAL));
-        directory.leads("b:1");
+        directory.set_leader("b:1");
         assert_eq!(directory.leader_or_relay().as_deref(), Some("b:1"));
-        directory.failed("b:1", now);
-        directory.failed("c:1", now);
+        directory.record_failure("b:1", now);
+        directory.record_failure("c:1", now);
         assert_eq!(directory.leader_or_relay(), None);
     }
 
     #[tokio::test]
-    async fn a_server_that_names_itself_while_it_refuses_is_not_believed() {
-        assert!(!book().hint("a:1", "a:1", Instant::now()));
+    async fn a_server_that_hints_at_itself_is_ignored() {
+        assert!(!new_directory().accept_hint("a:1", "a:1", Instant::now()));
     }
 
     #[tokio::test]
-    async fn hints_without_end_are_forgotten_again() {
-        let mut book = book();
+    async fn the_oldest_hinted_servers_are_evicted() {
+        let mut directory = new_directory();
         for number in 0..100 {
-            book.hint("a:1", &format!("h{number}:1"), Instant::now());
+            directory.accept_hint("a:1", &format!("h{number}:1"), Instant::now());
         }
-        let all = book.all();
-        assert_eq!(all.len(), 3 + MOST_LEARNT);
+        let all = directory.all();
+        assert_eq!(all.len(), 3 + MAX_HINTED_SERVERS);
         assert_eq!(all[0], "a:1");
         assert_eq!(all.last().map(String::as_str), Some("h99:1"));
     }
 
     #[test]
-    fn the_first_server_that_answers_says_which_cluster_it_is() {
+    fn the_first_response_determines_the_cluster() {
         let identity = |cluster, incarnation| ClusterIdentity {
             cluster: ClusterId::new(cluster),
             incarnation: Incarnation::new(incarnation),
         };
-        let mut book = book();
-        assert!(book.belongs(identity(7, 1)));
-        assert!(!book.belongs(identity(8, 1)));
-        assert!(book.belongs(identity(7, 2)), "it was restored meanwhile");
-        assert_eq!(book.identity(), Some(identity(7, 1)));
+        let mut directory = new_directory();
+        assert!(directory.check_cluster(identity(7, 1)));
+        assert!(!directory.check_cluster(identity(8, 1)));
+        assert!(
+            directory.check_cluster(identity(7, 2)),
+            "it was restored meanwhile"
+        );
+        assert_eq!(directory.identity(), Some(identity(7, 1)));
     }
 
     #[tokio::test]
-    async fn whoever_fails_is_no_longer_asked_first() {
-        let mut book = book();
-        assert_eq!(book.usual().as_deref(), Some("c:1"));
-        book.failed("c:1", Instant::now());
-        book.answered("b:1");
-        book.leads("b:1");
-        assert_eq!(book.usual().as_deref(), Some("b:1"));
-        assert!(book.is_proven("b:1"));
-        book.failed("b:1", Instant::now());
-        assert_eq!((book.leader(), book.usual()), (None, None));
-        assert!(!book.is_proven("b:1"));
+    async fn a_failed_server_is_no_longer_preferred() {
+        let mut directory = new_directory();
+        assert_eq!(directory.preferred().as_deref(), Some("c:1"));
+        directory.record_failure("c:1", Instant::now());
+        directory.record_response("b:1");
+        directory.set_leader("b:1");
+        assert_eq!(directory.preferred().as_deref(), Some("b:1"));
+        assert!(directory.is_responsive("b:1"));
+        directory.record_failure("b:1", Instant::now());
+        assert_eq!((directory.leader(), directory.preferred()), (None, None));
+        assert!(!directory.is_responsive("b:1"));
     }
 }

@@ -1,14 +1,16 @@
-//! The client's session: exactly-once requests and the lease of everything it holds.
+//! The client's session, which provides exactly-once commands and the lease on its intents and
+//! effects.
 //!
-//! Opened by the first mutation, renewed in the background at a third of its time,
-//! closed with the client. Intents and effects belong to the session; its lease is
-//! theirs, and no mutating request to an under file system may outlive it (P5).
+//! The first mutation opens the session. A background task renews it after each third of its TTL,
+//! and it is closed with the client. Intents and effects belong to the session and share its lease,
+//! and no mutating store request may outlive that lease (P5).
 //!
-//! Invariants: the local end of the lease is never later than the service's (it is
-//! counted from before a renewal was sent, less what clocks may run apart, see [`clock_skew`]); a
-//! follow-up of an intent is never sent under another session than the one that holds
-//! the intent. A request under an expired session is *unknown*, except when it was sent
-//! once and answered: then it certainly was not applied.
+//! Invariants:
+//! - The lease never ends later on the client than on the service. The client counts it from before
+//!   the renewal was sent, and subtracts a margin for clock drift (see [`clock_skew`]).
+//! - A follow-up command for an intent is sent only under the session that holds the intent.
+//! - The outcome of a request under an expired session is *unknown*, unless the request was sent
+//!   only once and got a response. In that case it was certainly not applied.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -27,14 +29,14 @@ use crate::error::{FsError, Result};
 use crate::fs::LeaseHolder;
 use crate::tasks::ClientTasks;
 
-/// How long closing a session may take.
-const CLOSING: Duration = Duration::from_secs(2);
+/// The timeout for closing a session.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often [`Sessions::fence`] checks for requests that are still in flight.
 const FENCE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What a session is made of.
+/// The dependencies and settings of [`Sessions`].
 #[derive(Debug)]
-pub(crate) struct SessionParts {
+pub(crate) struct SessionConfig {
     pub(crate) metadata: Arc<dyn MetadataClient>,
     pub(crate) identity: ClusterIdentity,
     pub(crate) principal: Principal,
@@ -46,37 +48,38 @@ pub(crate) struct SessionParts {
     pub(crate) late_request: Duration,
 }
 
-/// One session after another, as few as possible. Cheap to clone.
+/// Manages the client's current session, and opens a new one only when there is none or it has
+/// expired. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Sessions(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    parts: SessionParts,
+    config: SessionConfig,
     client: ClientId,
     /// Held while a session is being opened, so that only one is.
     opening: tokio::sync::Mutex<()>,
-    current: Mutex<Option<Current>>,
+    current: Mutex<Option<CurrentSession>>,
     /// Signaled whenever a command fails without an outcome.
     failed_commands: watch::Sender<()>,
 }
 
 #[derive(Debug)]
-struct Current {
+struct CurrentSession {
     id: SessionId,
-    requests: Requests,
+    requests: RequestTracker,
     lease_until: Instant,
 }
 
-/// The last moment at which a request that was sent may still be carried out.
+/// The send time and deadline of a store request, which bound how long it can still be executed.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sent {
+pub(crate) struct SentRequest {
     pub(crate) at: Instant,
     pub(crate) deadline: Duration,
 }
 
-impl Sent {
-    /// A request that is sent now.
+impl SentRequest {
+    /// Describes a request that is sent now with the given `deadline`.
     pub(crate) fn now(deadline: Duration) -> Self {
         Self {
             at: Instant::now(),
@@ -94,17 +97,17 @@ impl Sent {
     }
 }
 
-/// Which requests are under way: numbers and the first one that still matters.
+/// Assigns sequence numbers to a session's requests, and tracks which are still in flight.
 #[derive(Debug, Default)]
-struct Requests {
+struct RequestTracker {
     last: u64,
-    open: BTreeSet<u64>,
+    in_flight: BTreeSet<u64>,
 }
 
-impl Requests {
+impl RequestTracker {
     fn begin(&mut self, session: SessionId) -> RequestId {
         self.last += 1;
-        self.open.insert(self.last);
+        self.in_flight.insert(self.last);
         RequestId {
             session,
             sequence: self.last,
@@ -113,21 +116,22 @@ impl Requests {
     }
 
     fn end(&mut self, sequence: u64) {
-        self.open.remove(&sequence);
+        self.in_flight.remove(&sequence);
     }
 
     fn first_unacked(&self) -> u64 {
-        self.open.first().copied().unwrap_or(self.last + 1)
+        self.in_flight.first().copied().unwrap_or(self.last + 1)
     }
 }
 
-/// Ends a request also when its future is dropped: nobody will ask for it again.
-struct OpenRequest<'a> {
+/// Marks a request as finished when dropped. That includes a canceled request, which is never
+/// retried.
+struct InFlightRequestGuard<'a> {
     sessions: &'a Sessions,
     id: RequestId,
 }
 
-impl Drop for OpenRequest<'_> {
+impl Drop for InFlightRequestGuard<'_> {
     fn drop(&mut self) {
         if let Some(current) = &mut *self.sessions.0.current.lock()
             && current.id == self.id.session
@@ -138,18 +142,18 @@ impl Drop for OpenRequest<'_> {
 }
 
 impl Sessions {
-    pub(crate) fn new(parts: SessionParts) -> Self {
+    pub(crate) fn new(config: SessionConfig) -> Self {
         Self(Arc::new(Inner {
-            client: ClientId::new(parts.entropy.bits() as u64),
-            parts,
+            client: ClientId::new(config.entropy.bits() as u64),
+            config,
             opening: tokio::sync::Mutex::new(()),
             current: Mutex::new(None),
             failed_commands: watch::Sender::new(()),
         }))
     }
 
-    /// Proposes under the current session, opening one where there is none. Returns the
-    /// session that now holds whatever the command made.
+    /// Proposes a command under the current session, opening one if necessary. Returns the outcome
+    /// and the session, which holds any intent or effect that the command created.
     pub(crate) async fn propose(&self, command: Command) -> Result<(Outcome, SessionId)> {
         let mut reopened = false;
         loop {
@@ -160,69 +164,76 @@ impl Sessions {
             if outcome != Outcome::SessionExpired {
                 return Ok((outcome, session));
             }
-            self.forget(session);
+            self.discard(session);
             if attempts > 1 || reopened {
-                return Err(expired());
+                return Err(session_expired());
             }
             reopened = true;
         }
     }
 
-    /// Proposes a follow-up under the session that holds the intent or effect.
+    /// Proposes a follow-up command for an intent or effect under `session`, which holds it. Fails
+    /// with `Unknown` if that session has expired.
     pub(crate) async fn propose_in(&self, session: SessionId, command: Command) -> Result<Outcome> {
         let proposed = self.send(session, &command).await?;
         if proposed.outcome == Outcome::SessionExpired {
-            self.forget(session);
-            return Err(expired());
+            self.discard(session);
+            return Err(session_expired());
         }
         Ok(proposed.outcome)
     }
 
-    /// How long a mutating request to an under file system may live that is sent now
-    /// under `session`: at most `wanted`, and less than the lease. Renews when little of
-    /// the lease is left.
-    pub(crate) async fn deadline(&self, session: SessionId, wanted: Duration) -> Result<Duration> {
-        let low = wanted.min(self.0.parts.ttl / 2);
-        if self.usable_lease(session)? < low {
-            // Whether it worked shows in the lease.
+    /// Returns the deadline for a mutating store request sent now under `session`: at most
+    /// `max_deadline`, and within the lease. Renews the lease first if it is running low, and fails
+    /// if it has expired.
+    pub(crate) async fn deadline(
+        &self,
+        session: SessionId,
+        max_deadline: Duration,
+    ) -> Result<Duration> {
+        let renew_below = max_deadline.min(self.0.config.ttl / 2);
+        if self.usable_lease(session)? < renew_below {
+            // A failed renewal shows up in the lease check below.
             let _ = self.renew(session).await;
         }
-        let left = self.usable_lease(session)?;
-        if left < Duration::from_millis(50) {
-            return Err(lease_over());
+        let time_left = self.usable_lease(session)?;
+        if time_left < Duration::from_millis(50) {
+            return Err(lease_expired());
         }
-        Ok(wanted.min(left))
+        Ok(max_deadline.min(time_left))
     }
 
-    /// Does work that must not go on after the lease of `session`, which is renewed meanwhile.
-    pub(crate) async fn while_held<T>(
+    /// Runs `work` for as long as the lease of `session` keeps being renewed. If the lease expires,
+    /// cancels `work` and fails.
+    pub(crate) async fn run_under_lease<T>(
         &self,
         session: SessionId,
         work: impl Future<Output = T>,
     ) -> Result<T> {
         let mut work = std::pin::pin!(work);
         loop {
-            let left = self.usable_lease(session)?;
-            if left.is_zero() {
-                return Err(lease_over());
+            let time_left = self.usable_lease(session)?;
+            if time_left.is_zero() {
+                return Err(lease_expired());
             }
-            if let Ok(done) = tokio::time::timeout(left, &mut work).await {
-                return Ok(done);
+            if let Ok(output) = tokio::time::timeout(time_left, &mut work).await {
+                return Ok(output);
             }
         }
     }
 
-    /// When a request that was sent can no longer be carried out. Its deadline is counted
-    /// here, what comes on top by the store.
-    pub(crate) fn expired_at(&self, sent: Sent) -> Instant {
-        sent.at + sent.deadline + clock_skew::extend_for_skew(self.0.parts.late_request)
+    /// Returns the time after which the store can no longer execute the request `sent`. Its
+    /// deadline is measured by this client's clock, and the additional `late_request` by the
+    /// store's.
+    pub(crate) fn expires_at(&self, sent: SentRequest) -> Instant {
+        sent.at + sent.deadline + clock_skew::extend_for_skew(self.0.config.late_request)
     }
 
-    /// How long a request that was sent may still be carried out, by the clock of the
-    /// service.
-    pub(crate) fn still_open(&self, sent: Sent) -> Duration {
+    /// Returns how much longer the store can execute the request `sent`, with a margin that makes
+    /// it valid on the metadata service's clock.
+    pub(crate) fn time_until_expiry(&self, sent: SentRequest) -> Duration {
         clock_skew::extend_for_skew(
-            self.expired_at(sent)
+            self.expires_at(sent)
                 .saturating_duration_since(Instant::now()),
         )
     }
@@ -237,7 +248,7 @@ impl Sessions {
     pub(crate) async fn fence(&self) -> Result<Option<SessionId>> {
         let progress = || {
             let current = self.0.current.lock();
-            let Current { id, requests, .. } = current.as_ref()?;
+            let CurrentSession { id, requests, .. } = current.as_ref()?;
             Some((*id, requests.last, requests.first_unacked()))
         };
         let Some((session, last, _)) = progress() else {
@@ -255,49 +266,49 @@ impl Sessions {
     pub(crate) fn holder(&self) -> LeaseHolder {
         LeaseHolder {
             client: self.0.client,
-            late_request: self.0.parts.late_request,
+            late_request: self.0.config.late_request,
         }
     }
 
-    /// Ends the session; later proposals open another.
+    /// Closes the current session. A later proposal opens a new one.
     pub(crate) async fn close(&self) {
         let Some(session) = self.0.current.lock().as_ref().map(|current| current.id) else {
             return;
         };
-        // Best effort: it ends by itself, so nobody waits long for a service that is away.
+        // Best effort: the session expires anyway, so do not wait long for an unavailable service.
         let closing = self.send(session, &Command::CloseSession);
-        let _ = tokio::time::timeout(CLOSING, closing).await;
-        self.forget(session);
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, closing).await;
+        self.discard(session);
     }
 
     async fn open(&self) -> Result<SessionId> {
         if let Some(id) = self.current() {
             return Ok(id);
         }
-        let _alone = self.0.opening.lock().await;
+        let _opening = self.0.opening.lock().await;
         if let Some(id) = self.current() {
             return Ok(id);
         }
-        let parts = &self.0.parts;
+        let config = &self.0.config;
         let command = Command::OpenSession {
-            nonce: u128::from(self.0.client.get()) << 64 | parts.entropy.bits() >> 64,
-            ttl: parts.ttl + parts.late_request,
+            nonce: u128::from(self.0.client.get()) << 64 | config.entropy.bits() >> 64,
+            ttl: config.ttl + config.late_request,
         };
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         let context = self.context(RequestId::default());
-        let proposed = parts.metadata.propose(&context, &command).await?;
+        let proposed = config.metadata.propose(&context, &command).await?;
         let id = match proposed.outcome {
             Outcome::SessionOpened { session } => session,
-            Outcome::Rejected(refusal) => return Err(FsError::from_rejection(refusal)),
+            Outcome::Rejected(rejection) => return Err(FsError::from_rejection(rejection)),
             other => return Err(unexpected("opening a session", &other)),
         };
-        *self.0.current.lock() = Some(Current {
+        *self.0.current.lock() = Some(CurrentSession {
             id,
-            requests: Requests::default(),
-            lease_until: sent + self.lease(),
+            requests: RequestTracker::default(),
+            lease_until: sent_at + self.lease_duration(),
         });
-        let keeper = keep(Arc::downgrade(&self.0), id, parts.ttl / 3);
-        parts.tasks.background(keeper);
+        let keep_alive_task = keep_alive(Arc::downgrade(&self.0), id, config.ttl / 3);
+        config.tasks.background(keep_alive_task);
         Ok(id)
     }
 
@@ -312,13 +323,13 @@ impl Sessions {
     }
 
     async fn renew(&self, session: SessionId) -> Result<()> {
-        let sent = Instant::now();
+        let sent_at = Instant::now();
         let proposed = self.send(session, &Command::KeepSession).await?;
         if proposed.outcome != Outcome::Done {
-            self.forget(session);
-            return Err(expired());
+            self.discard(session);
+            return Err(session_expired());
         }
-        let until = sent + self.lease();
+        let until = sent_at + self.lease_duration();
         if let Some(current) = &mut *self.0.current.lock()
             && current.id == session
         {
@@ -330,44 +341,45 @@ impl Sessions {
     async fn send(&self, session: SessionId, command: &Command) -> Result<CommandReply> {
         let id = match &mut *self.0.current.lock() {
             Some(current) if current.id == session => current.requests.begin(session),
-            _ => return Err(lease_over()),
+            _ => return Err(lease_expired()),
         };
-        let _under = OpenRequest { sessions: self, id };
+        let _in_flight = InFlightRequestGuard { sessions: self, id };
         let context = self.context(id);
-        let reply = self.0.parts.metadata.propose(&context, command).await;
+        let reply = self.0.config.metadata.propose(&context, command).await;
         reply.inspect_err(|_| self.0.failed_commands.send_replace(()))
     }
 
     fn context(&self, id: RequestId) -> RequestContext {
-        let parts = &self.0.parts;
+        let config = &self.0.config;
         RequestContext {
-            cluster: parts.identity.cluster,
-            incarnation: parts.identity.incarnation,
+            cluster: config.identity.cluster,
+            incarnation: config.identity.incarnation,
             group: 0,
             id,
-            deadline: parts.request_timeout,
-            principal: parts.principal.clone(),
-            now: parts.clock.now(),
+            deadline: config.request_timeout,
+            principal: config.principal.clone(),
+            now: config.clock.now(),
         }
     }
 
-    /// The lease as we count it: when it is over here, it still lasts with the service.
-    fn lease(&self) -> Duration {
-        let parts = &self.0.parts;
-        clock_skew::shrink_for_skew(parts.ttl + parts.late_request)
+    /// Returns the lease duration on the client's clock, shortened so that it ends before the
+    /// service's.
+    fn lease_duration(&self) -> Duration {
+        let config = &self.0.config;
+        clock_skew::shrink_for_skew(config.ttl + config.late_request)
     }
 
     fn usable_lease(&self, session: SessionId) -> Result<Duration> {
-        let left = match &*self.0.current.lock() {
+        let time_left = match &*self.0.current.lock() {
             Some(current) if current.id == session => current
                 .lease_until
                 .saturating_duration_since(Instant::now()),
-            _ => return Err(lease_over()),
+            _ => return Err(lease_expired()),
         };
-        Ok(left.saturating_sub(clock_skew::extend_for_skew(self.0.parts.late_request)))
+        Ok(time_left.saturating_sub(clock_skew::extend_for_skew(self.0.config.late_request)))
     }
 
-    fn forget(&self, session: SessionId) {
+    fn discard(&self, session: SessionId) {
         let mut current = self.0.current.lock();
         if current.as_ref().is_some_and(|open| open.id == session) {
             *current = None;
@@ -375,10 +387,10 @@ impl Sessions {
     }
 }
 
-/// Renews until the session or its client is gone.
-async fn keep(sessions: Weak<Inner>, session: SessionId, every: Duration) {
+/// Renews `session` every `interval` until the session ends or the client is dropped.
+async fn keep_alive(sessions: Weak<Inner>, session: SessionId, interval: Duration) {
     loop {
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(interval).await;
         let Some(sessions) = sessions.upgrade().map(Sessions) else {
             return;
         };
@@ -391,7 +403,7 @@ async fn keep(sessions: Weak<Inner>, session: SessionId, every: Duration) {
     }
 }
 
-fn expired() -> FsError {
+fn session_expired() -> FsError {
     FsError::new(
         ErrorKind::Unknown,
         "the session of this client expired while the answer was awaited, and the change may \
@@ -399,7 +411,7 @@ fn expired() -> FsError {
     )
 }
 
-fn lease_over() -> FsError {
+fn lease_expired() -> FsError {
     FsError::new(
         ErrorKind::Unknown,
         "this client lost contact with the metadata service for longer than its lease, and \

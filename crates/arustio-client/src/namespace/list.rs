@@ -1,21 +1,23 @@
-//! Listing that streams: the first entries come while the store is still being asked.
+//! Streaming directory listings, which return the first entries while the store is still being
+//! listed.
 //!
-//! A directory that has to be looked at is walked page by page; after each page the
-//! names that are settled by it are read from the namespace and handed on, in name
-//! order. One task does it all, at the pace of whoever takes the entries; dropping the
-//! stream ends it. Memory is a few pages for each directory on the way down.
+//! A directory that needs a sync is listed from the store page by page. After each page, the
+//! entries that it has made final are read from the namespace and sent in name order. One task does
+//! all the work, with backpressure from the consumer, and dropping the stream cancels it. Memory
+//! use is a few pages for each open directory.
 //!
-//! Where all below is listed and the store tells a tree with fewer requests than its directories,
-//! one walk serves them all: each directory takes it as far as its own names need. Of directories
-//! that it has told the first pages are asked for before their turn. Where a directory is known and
-//! those in it are not, or not any more, some are looked at by themselves, and then all together.
+//! If the listing is recursive and the store can list a whole tree with fewer requests than its
+//! directories, one store listing serves all of them, and each directory advances it as far as its
+//! own entries need. The first pages of directories that it has already covered are prefetched. If
+//! a directory is fresh but its subdirectories are not, the first few are synced individually, and
+//! then all of them together.
 //!
-//! The task hands on what it has in parts, not entry by entry, and asks for the next page
-//! before it reads the one that came: the service makes it while this one is read and
-//! taken. A whole page stays packed until then: its entries become statuses one by one,
-//! where they are used.
+//! The task sends entries in batches, and requests the next page before decoding the current one,
+//! so the service builds it while the current one is consumed. A whole page stays packed until
+//! then, and its entries are converted to statuses one at a time by the consumer.
 //!
-//! Open directories are stored in a `Vec`, so that stack use does not depend on the depth of the tree.
+//! Open directories are stored in a `Vec`, so that stack use does not depend on the depth of the
+//! tree.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,88 +36,90 @@ use tokio::task::JoinError;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Knowledge, NamespaceOps};
+use super::{NamespaceOps, SyncPolicy};
 use crate::error::{FsError, Result};
 use crate::fs::ListOptions;
-use crate::metadata::ArrivedPage;
-use crate::ufs_sync::listing::{DirWalk, Reach};
-use crate::ufs_sync::tree::gone;
-use crate::ufs_sync::{LookDir, Ticket};
+use crate::metadata::UndecodedPage;
+use crate::ufs_sync::listing::{DirWalk, WalkScope};
+use crate::ufs_sync::tree::is_not_found;
+use crate::ufs_sync::{SyncDir, SyncLock};
 
-/// Parts between the task that lists and whoever takes them: one is enough to ask for the
-/// next page while the one before is being taken.
-const AHEAD: usize = 1;
-/// Entries that are looked at before their turn, for directories among them.
-const LOOKED_AHEAD: usize = 8;
-/// So many looks at directories of one that is known itself, each of which is waited for; the last is
-/// one at all of them.
-const BY_THEMSELVES: usize = 8;
-/// Most entries of a part that is no page.
-const FEW: usize = 256;
+/// The number of batches buffered between the listing task and its consumer. One is enough to fetch
+/// the next page while the previous one is consumed.
+const CHANNEL_CAPACITY: usize = 1;
+/// The number of upcoming entries that are checked for subdirectories whose first page can be
+/// prefetched.
+const LOOKAHEAD_ENTRIES: usize = 8;
+/// The number of subdirectories of a fresh directory that are synced one at a time. The last of
+/// these syncs covers the whole parent tree instead.
+const MAX_INDIVIDUAL_SYNCS: usize = 8;
+/// The maximum number of entries in a batch that is not a whole page.
+const MAX_ENTRIES_PER_BATCH: usize = 256;
 
 impl NamespaceOps {
-    /// Entries of a directory, or of everything below it; of a file, itself.
+    /// Streams the entries of a directory, or of its whole tree if `options.recursive` is set. For
+    /// a file, returns the file's own status.
     pub(crate) fn list(
         self: &Arc<Self>,
         path: FsPath,
         options: ListOptions,
     ) -> BoxStream<'static, Result<FileStatus>> {
-        let (sender, mut receiver) = mpsc::channel(AHEAD);
+        let (sender, mut receiver) = mpsc::channel(CHANNEL_CAPACITY);
         let namespace = Arc::clone(self);
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             let mut lister = Lister {
                 start_after: options.start_after,
                 guards: options.guards,
                 namespace: &namespace,
-                began: Instant::now(),
+                started: Instant::now(),
                 sender,
                 paused: Arc::default(),
                 recursive: options.recursive,
                 skip_mounts: options.skip_mounts,
-                knowledge: match options.stale_ok {
-                    true => Knowledge::Stale,
-                    false => Knowledge::Fresh,
+                sync_policy: match options.stale_ok {
+                    true => SyncPolicy::StaleOk,
+                    false => SyncPolicy::IfExpired,
                 },
             };
             if let Err(error) = lister.run(&path).await {
                 let error = error.at(&path).during("list");
-                // Nobody listens any more: then nobody misses it.
+                // The send fails only if the consumer has dropped the stream.
                 let _ = lister.sender.send(Err(error)).await;
             }
         }));
-        let parts = futures::stream::poll_fn(move |context| {
-            // Whoever drops the entries ends the task.
+        let batches = futures::stream::poll_fn(move |context| {
+            // The stream owns the task, so dropping the stream aborts it.
             let _ = &task;
             receiver.poll_recv(context)
         });
-        let entries = |part: Part| futures::stream::iter(part).map(Ok);
-        parts.map_ok(entries).try_flatten().boxed()
+        let entries = |batch: EntryBatch| futures::stream::iter(batch).map(Ok);
+        batches.map_ok(entries).try_flatten().boxed()
     }
 }
 
-/// A page that is on its way.
-type ComingPage = AbortOnDropHandle<Result<ArrivedPage>>;
+/// A request for a page that is in flight. Dropping it cancels the request.
+type PageFuture = AbortOnDropHandle<Result<UndecodedPage>>;
 
-/// Some entries, in order.
-type Part = Box<dyn Iterator<Item = FileStatus> + Send>;
+/// A batch of consecutive entries of a listing.
+type EntryBatch = Box<dyn Iterator<Item = FileStatus> + Send>;
 
 struct Lister<'a> {
     namespace: &'a Arc<NamespaceOps>,
-    began: Instant,
-    sender: mpsc::Sender<Result<Part>>,
+    started: Instant,
+    sender: mpsc::Sender<Result<EntryBatch>>,
     /// Set while the listing waits for its consumer, which must not block other clients (L4).
     paused: Arc<AtomicBool>,
     recursive: bool,
     skip_mounts: bool,
-    knowledge: Knowledge,
-    /// Only set if the listing is not recursive.
+    sync_policy: SyncPolicy,
+    /// The name after which the listing starts. Only set if the listing is not recursive.
     start_after: Option<String>,
-    /// Sent with the request for every page.
+    /// The guards that are sent with the request for every page.
     guards: Vec<Guard>,
 }
 
 /// A directory that is being listed.
-struct Frame {
+struct DirFrame {
     path: FsPath,
     cursor: Cursor,
     /// The index in [`Traversal::walks`] of the store listing that covers this directory.
@@ -123,11 +127,11 @@ struct Frame {
     /// Whether that listing was started for this directory and ends with it.
     owns_walk: bool,
     /// The sync lock, until the listing that this directory owns is complete.
-    ticket: Option<Ticket>,
+    lock: Option<SyncLock>,
     /// The rest of the current page.
-    entries: Part,
+    entries: EntryBatch,
     /// The next entries, each with its first page if that was requested early.
-    ahead: VecDeque<(FileStatus, Option<ComingPage>)>,
+    lookahead: VecDeque<(FileStatus, Option<PageFuture>)>,
     /// The number of subdirectories that needed a store listing of their own.
     synced_children: usize,
 }
@@ -138,11 +142,12 @@ enum Cursor {
     Syncing {
         /// The last name that was returned.
         after: Option<String>,
-        /// All names below this one were returned.
+        /// All names that sort before this one were returned.
         done_below: String,
     },
-    /// The namespace has all entries. `None` after the last page.
-    Pages(Option<ComingPage>),
+    /// The namespace has all entries. Holds the request for the next page, or `None` after the last
+    /// page.
+    Pages(Option<PageFuture>),
 }
 
 impl Cursor {
@@ -152,16 +157,16 @@ impl Cursor {
     }
 }
 
-impl Frame {
+impl DirFrame {
     fn new(path: FsPath, cursor: Cursor, walk: Option<usize>) -> Self {
         Self {
             path,
             cursor,
             walk,
             owns_walk: false,
-            ticket: None,
+            lock: None,
             entries: Box::new(std::iter::empty()),
-            ahead: VecDeque::new(),
+            lookahead: VecDeque::new(),
             synced_children: 0,
         }
     }
@@ -170,7 +175,7 @@ impl Frame {
 /// The open directories and store listings, outermost first.
 #[derive(Default)]
 struct Traversal<'a> {
-    frames: Vec<Frame>,
+    frames: Vec<DirFrame>,
     walks: Vec<DirWalk<'a>>,
 }
 
@@ -183,8 +188,8 @@ impl Traversal<'_> {
         if frame.owns_walk {
             self.walks.pop();
         }
-        if let Some(ticket) = frame.ticket {
-            ticket.give_back(false).await;
+        if let Some(lock) = frame.lock {
+            lock.release(false).await;
         }
     }
 
@@ -193,7 +198,7 @@ impl Traversal<'_> {
     async fn skip_deleted(&mut self, error: FsError) -> Result<()> {
         while let Some(parent) = self.frames.last() {
             let walk_failed = parent.walk.is_some_and(|at| self.walks[at].has_failed());
-            if gone(&error) && !walk_failed {
+            if is_not_found(&error) && !walk_failed {
                 return Ok(());
             }
             self.pop().await;
@@ -210,10 +215,10 @@ impl<'a> Lister<'a> {
         }
         let status = self
             .namespace
-            .stat_guarded(path, self.knowledge, &self.guards)
+            .stat_guarded(path, self.sync_policy, &self.guards)
             .await?;
         if !status.is_dir() {
-            return self.hand_on_few(vec![status]).await;
+            return self.send_entries(vec![status]).await;
         }
         let own = Guard {
             path: path.clone(),
@@ -228,15 +233,15 @@ impl<'a> Lister<'a> {
 
     async fn traverse(&self, top: FileStatus) -> Result<()> {
         let mut open = Traversal::default();
-        let sync = self.turn(&top, false).await?;
+        let sync = self.lock_for_sync(&top, false).await?;
         self.push(&mut open, top.path, sync).await?;
         while let Some(frame) = open.frames.last_mut() {
             let walk = frame.walk.map(|at| &mut open.walks[at]);
             let result = match self.next_directory(frame, walk).await {
-                Ok(Some((dir, first))) => self.enter(&mut open, dir, first).await,
-                ended => {
+                Ok(Some((dir, first_page))) => self.enter(&mut open, dir, first_page).await,
+                result => {
                     open.pop().await;
-                    ended.map(drop)
+                    result.map(drop)
                 }
             };
             if let Err(error) = result {
@@ -251,27 +256,29 @@ impl<'a> Lister<'a> {
         &self,
         open: &mut Traversal<'a>,
         dir: FileStatus,
-        first: Option<ComingPage>,
+        first_page: Option<PageFuture>,
     ) -> Result<()> {
         let Some(parent) = open.frames.last_mut() else {
             return Ok(());
         };
         let walk = parent.walk;
-        let cursor = match (first, walk) {
-            (Some(first), _) => Cursor::Pages(Some(first)),
-            (None, Some(at)) if open.walks[at].settled(&dir.path).is_some() => {
+        let cursor = match (first_page, walk) {
+            (Some(first_page), _) => Cursor::Pages(Some(first_page)),
+            (None, Some(at)) if open.walks[at].final_bound(&dir.path).is_some() => {
                 Cursor::syncing(None)
             }
             (None, Some(_)) => {
-                let sync = self.turn(&dir, false).await?;
+                let sync = self.lock_for_sync(&dir, false).await?;
                 return self.push(open, dir.path, sync).await;
             }
             (None, None) => {
-                let sync = self.sibling_turn(&dir, &mut parent.synced_children).await?;
+                let sync = self
+                    .lock_subdir_for_sync(&dir, &mut parent.synced_children)
+                    .await?;
                 return self.push(open, dir.path, sync).await;
             }
         };
-        open.frames.push(Frame::new(dir.path, cursor, walk));
+        open.frames.push(DirFrame::new(dir.path, cursor, walk));
         Ok(())
     }
 
@@ -280,129 +287,140 @@ impl<'a> Lister<'a> {
         &self,
         open: &mut Traversal<'a>,
         path: FsPath,
-        sync: Option<(LookDir, Ticket)>,
+        sync: Option<(SyncDir, SyncLock)>,
     ) -> Result<()> {
         let after = self.start_after.clone();
-        let Some((look, ticket)) = sync else {
-            let cursor = Cursor::Pages(Some(self.ask(&path, after)));
-            open.frames.push(Frame::new(path, cursor, None));
+        let Some((target_dir, lock)) = sync else {
+            let cursor = Cursor::Pages(Some(self.request_page(&path, after)));
+            open.frames.push(DirFrame::new(path, cursor, None));
             return Ok(());
         };
-        let reach = match self.recursive {
-            true => Reach::Tree,
-            false => Reach::Entries,
+        let scope = match self.recursive {
+            true => WalkScope::Tree,
+            false => WalkScope::Entries,
         };
-        let mut walk = DirWalk::begin(&self.namespace.ufs_sync, look, reach).await?;
-        walk.renewal = ticket.renewal();
-        open.frames.push(Frame {
+        let mut walk = DirWalk::begin(&self.namespace.ufs_sync, target_dir, scope).await?;
+        walk.renewal = lock.renewal();
+        open.frames.push(DirFrame {
             owns_walk: true,
-            ticket: Some(ticket),
-            ..Frame::new(path, Cursor::syncing(after), Some(open.walks.len()))
+            lock: Some(lock),
+            ..DirFrame::new(path, Cursor::syncing(after), Some(open.walks.len()))
         });
         open.walks.push(walk);
         Ok(())
     }
 
-    /// Like [`turn`](Self::turn), for a subdirectory of a directory that needs no sync. `looks`
-    /// counts the siblings that needed one. At [`BY_THEMSELVES`], the parent is synced as a tree.
-    async fn sibling_turn(
+    /// Acquires the sync lock like [`lock_for_sync`](Self::lock_for_sync), for a subdirectory of a
+    /// directory that needs no sync. `synced_siblings` counts the siblings that needed one. At
+    /// [`MAX_INDIVIDUAL_SYNCS`], the parent is synced as a tree.
+    async fn lock_subdir_for_sync(
         &self,
         dir: &FileStatus,
-        looks: &mut usize,
-    ) -> Result<Option<(LookDir, Ticket)>> {
-        let together = *looks >= BY_THEMSELVES;
-        let Some((look, ticket)) = self.turn(dir, together).await? else {
+        synced_siblings: &mut usize,
+    ) -> Result<Option<(SyncDir, SyncLock)>> {
+        let parent_synced = *synced_siblings >= MAX_INDIVIDUAL_SYNCS;
+        let Some((target_dir, lock)) = self.lock_for_sync(dir, parent_synced).await? else {
             return Ok(None);
         };
-        // Another mount is no part of the tree around it.
-        *looks += usize::from(!together && !dir.mount_point);
-        let enough = !together && *looks == BY_THEMSELVES;
-        let Some(parent) = dir.path.parent().filter(|_| enough) else {
-            return Ok(Some((look, ticket)));
+        // A nested mount is not covered by a sync of the surrounding tree.
+        *synced_siblings += usize::from(!parent_synced && !dir.mount_point);
+        let limit_reached = !parent_synced && *synced_siblings == MAX_INDIVIDUAL_SYNCS;
+        let Some(parent) = dir.path.parent().filter(|_| limit_reached) else {
+            return Ok(Some((target_dir, lock)));
         };
-        ticket.give_back(false).await;
+        lock.release(false).await;
         self.namespace.ufs_sync.load_tree(&parent).await?;
         Ok(None)
     }
 
-    /// Whether the store has to be asked, and whether that is up to us. What was known well enough
-    /// when the listing began still is. `together`: it may have been looked at since `dir` was read.
-    async fn turn(&self, dir: &FileStatus, together: bool) -> Result<Option<(LookDir, Ticket)>> {
-        if self.knowledge == Knowledge::Stale {
+    /// Acquires the sync lock for `dir` if this listing has to sync it. Returns `None` if its
+    /// metadata was fresh when the listing started, or another client has synced it.
+    /// `parent_synced` means that a tree sync may have loaded `dir` since its status was read.
+    async fn lock_for_sync(
+        &self,
+        dir: &FileStatus,
+        parent_synced: bool,
+    ) -> Result<Option<(SyncDir, SyncLock)>> {
+        if self.sync_policy == SyncPolicy::StaleOk {
             return Ok(None);
         }
         let Some(mount) = dir.mount else {
             return Ok(None);
         };
-        let since = self.began.elapsed();
+        let elapsed = self.started.elapsed();
         let max_age = match self.namespace.ufs_sync.max_age(&dir.path).await? {
-            _ if !dir.loaded && together => since,
+            _ if !dir.loaded && parent_synced => elapsed,
             _ if !dir.loaded => Duration::ZERO,
-            Some(age) => age.saturating_add(since),
+            Some(age) => age.saturating_add(elapsed),
             None => return Ok(None),
         };
         let mounted = self.namespace.mounts.mounted(mount).await?;
         let prefix = mounted.directory_key(&dir.path)?;
-        let looked = &self.namespace.ufs_sync.freshness;
-        // Another directory may have the name since then: that one has another number.
-        if dir.loaded && looked.listed_within(mount, prefix.as_str(), max_age) {
+        let freshness = &self.namespace.ufs_sync.freshness;
+        // If it is not loaded, the cached listing may be of an earlier directory at the same path.
+        if dir.loaded && freshness.listed_within(mount, prefix.as_str(), max_age) {
             return Ok(None);
         }
         let target = SyncTarget {
             dir: dir.inode,
             name: None,
         };
-        let Some(ticket) = self.namespace.ufs_sync.turn(target, max_age).await? else {
+        let Some(lock) = self
+            .namespace
+            .ufs_sync
+            .acquire_lock(target, max_age)
+            .await?
+        else {
             return Ok(None);
         };
-        ticket.yield_while(&self.paused);
-        let look = LookDir {
+        lock.yield_while(&self.paused);
+        let target_dir = SyncDir {
             path: dir.path.clone(),
             inode: dir.inode,
             mount,
-            seen: ticket.seen,
+            seen: lock.seen,
             status: Some(dir.clone()),
         };
-        Ok(Some((look, ticket)))
+        Ok(Some((target_dir, lock)))
     }
 
     /// Sends entries up to and including the next subdirectory to enter, and returns that. Returns
     /// `None` at the end of the directory.
     async fn next_directory(
         &self,
-        frame: &mut Frame,
+        frame: &mut DirFrame,
         mut walk: Option<&mut DirWalk<'a>>,
-    ) -> Result<Option<(FileStatus, Option<ComingPage>)>> {
-        let mut few = Vec::new();
+    ) -> Result<Option<(FileStatus, Option<PageFuture>)>> {
+        let mut batch = Vec::new();
         loop {
-            while frame.ahead.len() < LOOKED_AHEAD
+            while frame.lookahead.len() < LOOKAHEAD_ENTRIES
                 && let Some(entry) = frame.entries.next()
             {
-                let told = walk.as_deref().is_some_and(|walk| walk.has_told(&entry));
-                let first = told.then(|| self.ask(&entry.path, None));
-                frame.ahead.push_back((entry, first));
+                let is_synced = walk.as_deref().is_some_and(|walk| walk.has_merged(&entry));
+                let first_page = is_synced.then(|| self.request_page(&entry.path, None));
+                frame.lookahead.push_back((entry, first_page));
             }
-            let Some((entry, first)) = frame.ahead.pop_front() else {
-                if !few.is_empty() {
-                    self.hand_on_few(std::mem::take(&mut few)).await?;
+            let Some((entry, first_page)) = frame.lookahead.pop_front() else {
+                if !batch.is_empty() {
+                    self.send_entries(std::mem::take(&mut batch)).await?;
                 }
                 match self.next_page(frame, walk.as_deref_mut()).await? {
                     None => return Ok(None),
                     Some(page) if self.recursive && page.has_directories() => {
                         frame.entries = Box::new(page.into_iter());
                     }
-                    Some(page) => self.hand_on(Box::new(page.into_iter())).await?,
+                    Some(page) => self.send_batch(Box::new(page.into_iter())).await?,
                 }
                 continue;
             };
             let is_skipped = self.skip_mounts && entry.mount_point;
             let dir = (entry.is_dir() && !is_skipped).then(|| entry.clone());
-            few.push(entry);
-            if dir.is_some() || few.len() == FEW {
-                self.hand_on_few(std::mem::take(&mut few)).await?;
+            batch.push(entry);
+            if dir.is_some() || batch.len() == MAX_ENTRIES_PER_BATCH {
+                self.send_entries(std::mem::take(&mut batch)).await?;
             }
             if let Some(dir) = dir {
-                return Ok(Some((dir, first)));
+                return Ok(Some((dir, first_page)));
             }
         }
     }
@@ -410,12 +428,12 @@ impl<'a> Lister<'a> {
     /// Returns the next entries of a directory, or `None` at its end.
     async fn next_page(
         &self,
-        frame: &mut Frame,
+        frame: &mut DirFrame,
         walk: Option<&mut DirWalk<'a>>,
     ) -> Result<Option<Entries>> {
         let dir = &frame.path;
         if let (Cursor::Syncing { after, done_below }, Some(walk)) = (&mut frame.cursor, walk) {
-            while let Some(below) = walk.settled(dir).map(str::to_owned) {
+            while let Some(below) = walk.final_bound(dir).map(str::to_owned) {
                 if *done_below < below && after.as_ref().is_none_or(|after| *after < below) {
                     let (entries, is_last) = self.page_below(dir, after, &below).await?;
                     if is_last {
@@ -429,32 +447,35 @@ impl<'a> Lister<'a> {
             }
             if frame.owns_walk {
                 let walked = walk.finish().await?;
-                if let Some(ticket) = frame.ticket.take() {
-                    ticket.give_back_after(walked.looked()).await;
+                if let Some(lock) = frame.lock.take() {
+                    lock.release_with(walked.coverage()).await;
                 }
             }
-            frame.cursor = Cursor::Pages(Some(self.ask(dir, after.take())));
+            frame.cursor = Cursor::Pages(Some(self.request_page(dir, after.take())));
         }
-        let Cursor::Pages(coming) = &mut frame.cursor else {
+        let Cursor::Pages(next_page) = &mut frame.cursor else {
             return Ok(None);
         };
-        let Some(page) = coming.take() else {
+        let Some(page) = next_page.take() else {
             return Ok(None);
         };
-        let page = page.await.map_err(|error| ended(&error))??;
-        *coming = page.next.clone().map(|after| self.ask(dir, Some(after)));
-        page.entries().map(Some)
+        let page = page.await.map_err(|error| join_error(&error))??;
+        *next_page = page
+            .next
+            .clone()
+            .map(|after| self.request_page(dir, Some(after)));
+        page.into_entries().map(Some)
     }
 
-    /// Asks for a page beside this task.
-    fn ask(&self, dir: &FsPath, after: Option<String>) -> ComingPage {
+    /// Requests a page of `dir` in a separate task.
+    fn request_page(&self, dir: &FsPath, after: Option<String>) -> PageFuture {
         let (namespace, dir) = (Arc::clone(self.namespace), dir.clone());
-        let consistency = self.knowledge.consistency();
+        let consistency = self.sync_policy.consistency();
         let guards = self.guards.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             namespace
                 .metadata
-                .arrived_page(&dir, after, consistency, guards)
+                .undecoded_page(&dir, after, consistency, guards)
                 .await
         }))
     }
@@ -467,7 +488,7 @@ impl<'a> Lister<'a> {
         after: &mut Option<String>,
         below: &str,
     ) -> Result<(Entries, bool)> {
-        let consistency = self.knowledge.consistency();
+        let consistency = self.sync_policy.consistency();
         let metadata = &self.namespace.metadata;
         let page = metadata.page_guarded(
             dir,
@@ -477,29 +498,29 @@ impl<'a> Lister<'a> {
             &self.guards,
         );
         let mut page = page.await?;
-        let settled = page.entries.iter().take_while(|e| e.name < below).count();
-        let is_last = settled < page.entries.len() || page.next.is_none();
-        page.entries.truncate(settled);
+        let final_count = page.entries.iter().take_while(|e| e.name < below).count();
+        let is_last = final_count < page.entries.len() || page.next.is_none();
+        page.entries.truncate(final_count);
         if let Some(entry) = page.entries.iter().next_back() {
             *after = Some(entry.name.to_owned());
         }
         Ok((page.entries, is_last))
     }
 
-    async fn hand_on_few(&self, few: Vec<FileStatus>) -> Result<()> {
-        self.hand_on(Box::new(few.into_iter())).await
+    async fn send_entries(&self, batch: Vec<FileStatus>) -> Result<()> {
+        self.send_batch(Box::new(batch.into_iter())).await
     }
 
-    async fn hand_on(&self, part: Part) -> Result<()> {
+    async fn send_batch(&self, batch: EntryBatch) -> Result<()> {
         self.paused.store(true, Ordering::Relaxed);
-        let sent = self.sender.send(Ok(part)).await;
+        let sent = self.sender.send(Ok(batch)).await;
         self.paused.store(false, Ordering::Relaxed);
         sent.map_err(|_| FsError::new(ErrorKind::Internal, "nobody takes the entries"))
     }
 }
 
-/// The task that asked for a page ended without an answer.
-fn ended(error: &JoinError) -> FsError {
+/// Returns the error for a page request whose task panicked or was canceled.
+fn join_error(error: &JoinError) -> FsError {
     FsError::new(
         ErrorKind::Internal,
         format!("asking for a page ended: {error}"),

@@ -1,7 +1,9 @@
-//! Mounting: options first, then the namespace, then overlaps, then the store itself.
+//! Mounts and unmounts stores. A new mount is validated in this order: its options, its path in the
+//! namespace, overlaps with other mounts, and the store itself.
 //!
-//! What a store obeys is measured on an object of our own before the mount is recorded
-//! (U7). Secrets go to the metadata service in clear once, and are sealed there (C1).
+//! Before the mount is recorded, a temporary object is used to probe which preconditions the store
+//! enforces (U7). Secrets are sent to the metadata service once in plaintext, and are encrypted
+//! there (C1).
 
 use std::sync::Arc;
 
@@ -17,19 +19,19 @@ use arustio_ufs::uri::Scheme;
 
 use super::NamespaceOps;
 use crate::block::BlockSelector;
-use crate::effects::SMALL_REQUEST;
+use crate::effects::SMALL_REQUEST_DEADLINE;
 use crate::error::{FsError, Result};
 use crate::fs::{MountCheck, MountOutcome, MountRequest, UnmountSummary};
 use crate::metadata::unexpected;
 use crate::mounts::ENDPOINT;
-use crate::namespace::Knowledge;
-use crate::ufs_sync::tree::Depth;
+use crate::namespace::SyncPolicy;
+use crate::ufs_sync::tree::SyncDepth;
 
 impl NamespaceOps {
     pub(crate) async fn mounts(&self) -> Result<Vec<MountEntry>> {
         match self
             .metadata
-            .ask(Query::Mounts, Consistency::Linearizable)
+            .checked_query(Query::Mounts, Consistency::Linearizable)
             .await?
         {
             QueryResponse::Mounts(mounts) => Ok(mounts),
@@ -38,24 +40,28 @@ impl NamespaceOps {
     }
 
     pub(crate) async fn mount(self: &Arc<Self>, request: MountRequest) -> Result<MountOutcome> {
-        let mut open = self.parse_mount(&request)?;
+        let mut open_request = self.parse_mount(&request)?;
         let mounts = self.mounts().await?;
         let existing = mounts.iter().find(|entry| entry.spec.path == request.path);
-        // A mount of an earlier release may not say where it is: the same one, mounted again, is
-        // still the same.
+        // A mount created by an earlier release may have no endpoint. Do not add one, so that
+        // mounting it again still matches the existing mount.
         if existing.is_none_or(|entry| entry.spec.options.contains_key(ENDPOINT)) {
             self.mounts
-                .pin_location(&mut open, existing.map(|entry| &entry.spec))?;
+                .pin_location(&mut open_request, existing.map(|entry| &entry.spec))?;
         }
-        let mut spec = self.spec(&request, &open);
+        let mut spec = self.spec(&request, &open_request);
         match existing {
-            // Whether it is the same is the namespace's to say.
+            // The metadata service decides whether this is the same mount.
             Some(existing) => spec.capabilities = existing.spec.capabilities.clone(),
             None => {
-                self.check_place(&request.path).await?;
+                self.check_mount_path(&request.path).await?;
                 check_overlap(&spec, &mounts)?;
-                spec.capabilities = self.measure(&open, request.readonly).await?.capabilities;
-                self.check_names_of_one_store(&spec, &open, &mounts).await?;
+                spec.capabilities = self
+                    .probe_store(&open_request, request.readonly)
+                    .await?
+                    .capabilities;
+                self.check_endpoint_aliases(&spec, &open_request, &mounts)
+                    .await?;
             }
         }
         self.record_mount(Command::Mount(spec)).await
@@ -65,35 +71,48 @@ impl NamespaceOps {
         self: &Arc<Self>,
         request: MountRequest,
     ) -> Result<MountOutcome> {
-        let mut open = self.parse_mount(&request)?;
-        self.keep_secrets(&request.path, &mut open).await?;
-        self.mounts.pin_location(&mut open, None)?;
-        let mut spec = self.spec(&request, &open);
-        spec.capabilities = self.measure(&open, request.readonly).await?.capabilities;
+        let mut open_request = self.parse_mount(&request)?;
+        self.merge_existing_secrets(&request.path, &mut open_request)
+            .await?;
+        self.mounts.pin_location(&mut open_request, None)?;
+        let mut spec = self.spec(&request, &open_request);
+        spec.capabilities = self
+            .probe_store(&open_request, request.readonly)
+            .await?
+            .capabilities;
         let outcome = self.record_mount(Command::UpdateMount(spec)).await?;
         self.mounts.invalidate(outcome.entry.id);
-        self.ufs_sync.freshness.forget();
+        self.ufs_sync.freshness.clear();
         Ok(outcome)
     }
 
-    /// Secrets that are not given anew stay as they are.
-    async fn keep_secrets(&self, path: &FsPath, open: &mut OpenRequest) -> Result<()> {
+    /// Adds the existing secrets of the mount at `path` to `open_request`, except for those that
+    /// the request replaces.
+    async fn merge_existing_secrets(
+        &self,
+        path: &FsPath,
+        open_request: &mut OpenRequest,
+    ) -> Result<()> {
         let mounts = self.mounts().await?;
         let Some(existing) = mounts.iter().find(|entry| entry.spec.path == *path) else {
             return Ok(());
         };
         let query = Query::OpenMount { mount: existing.id };
-        let opened = match self.metadata.ask(query, Consistency::Linearizable).await {
-            // They cannot be opened any more (another cluster key, a restored cluster):
-            // whoever updates the mount gives all of them.
+        let opened = match self
+            .metadata
+            .checked_query(query, Consistency::Linearizable)
+            .await
+        {
+            // The old secrets cannot be decrypted (a different cluster key, or a restored cluster),
+            // so the update has to provide all of them.
             Err(error) if error.kind() == ErrorKind::Unauthenticated => return Ok(()),
             opened => opened?,
         };
         match opened {
             QueryResponse::OpenedMount { secrets, .. } => {
-                let mut kept = secrets.reveal().clone();
-                kept.extend(open.options.secret.reveal().clone());
-                open.options.secret = SecretOptions::new(kept);
+                let mut merged = secrets.reveal().clone();
+                merged.extend(open_request.options.secret.reveal().clone());
+                open_request.options.secret = SecretOptions::new(merged);
                 Ok(())
             }
             other => Err(unexpected("opening a mount", &other)),
@@ -101,8 +120,8 @@ impl NamespaceOps {
     }
 
     pub(crate) async fn check_mount(&self, request: MountRequest) -> Result<MountCheck> {
-        let open = self.parse_mount(&request)?;
-        self.measure(&open, request.readonly).await
+        let open_request = self.parse_mount(&request)?;
+        self.probe_store(&open_request, request.readonly).await
     }
 
     pub(crate) async fn unmount(
@@ -110,17 +129,22 @@ impl NamespaceOps {
         path: &FsPath,
         force: bool,
     ) -> Result<UnmountSummary> {
-        let make = |_| Command::Unmount {
+        let build_command = |_| Command::Unmount {
             path: path.clone(),
             force,
         };
-        let (mount, abandoned) = match self.commands.execute(Depth::Entries, make).await?.outcome {
+        let (mount, abandoned) = match self
+            .commands
+            .execute(SyncDepth::Entries, build_command)
+            .await?
+            .outcome
+        {
             Outcome::Unmounted { mount, abandoned } => (mount, abandoned),
             other => return Err(unexpected("unmounting", &other)),
         };
         self.mounts.invalidate(mount);
-        self.ufs_sync.freshness.forget();
-        // Best effort: the blocks can never be taken for anything else.
+        self.ufs_sync.freshness.clear();
+        // Best effort: leftover blocks can never be mistaken for other content.
         self.cache.remove(BlockSelector::Mount(mount)).await;
         Ok(UnmountSummary { abandoned })
     }
@@ -131,17 +155,17 @@ impl NamespaceOps {
         self.mounts.parse(&request.uri, options)
     }
 
-    fn spec(&self, request: &MountRequest, open: &OpenRequest) -> MountSpec {
-        let secret = &open.options.secret;
-        let bound_to = match open.uri.scheme() {
+    fn spec(&self, request: &MountRequest, open_request: &OpenRequest) -> MountSpec {
+        let secret = &open_request.options.secret;
+        let bound_to = match open_request.uri.scheme() {
             Scheme::File => Some(self.mounts.host.clone()),
             Scheme::Mem => Some(self.mounts.process.clone()),
             Scheme::S3 | Scheme::Gcs | Scheme::Azure => None,
         };
         MountSpec {
             path: request.path.clone(),
-            uri: open.uri.to_string(),
-            options: open.options.plain.clone(),
+            uri: open_request.uri.to_string(),
+            options: open_request.options.plain.clone(),
             credential: if secret.is_empty() {
                 Credential::Provider
             } else {
@@ -154,10 +178,10 @@ impl NamespaceOps {
         }
     }
 
-    /// A path below a file cannot be mounted on; the store need not be asked for that.
-    async fn check_place(&self, path: &FsPath) -> Result<()> {
-        // Looked at now: a file that nobody has looked at yet would be hidden (L3).
-        match self.stat(path, Knowledge::Now).await {
+    /// Fails if `path` is a file or is under one. This needs no request to the store being mounted.
+    async fn check_mount_path(&self, path: &FsPath) -> Result<()> {
+        // Force a sync, or the mount could hide a file that has not been synced yet (L3).
+        match self.stat(path, SyncPolicy::Always).await {
             Ok(status) if !status.is_dir() => Err(FsError::on(
                 ErrorKind::NotADirectory,
                 path,
@@ -168,12 +192,12 @@ impl NamespaceOps {
         }
     }
 
-    /// A store may answer under several endpoints. Where the URIs of two writable mounts overlap
-    /// and only their endpoints differ, what is seen through both says whether they are one (N7).
-    async fn check_names_of_one_store(
+    /// Fails if a new writable mount overlaps another one through a different endpoint of the same
+    /// store (N7). If the URIs overlap, it compares what is visible through both endpoints.
+    async fn check_endpoint_aliases(
         &self,
         spec: &MountSpec,
-        open: &OpenRequest,
+        open_request: &OpenRequest,
         mounts: &[MountEntry],
     ) -> Result<()> {
         let other_endpoint = |other: &&MountEntry| {
@@ -182,48 +206,54 @@ impl NamespaceOps {
             writable && other.bound_to == spec.bound_to && uris_overlap(spec, other)
         };
         for other in mounts.iter().filter(other_endpoint) {
-            // A store that this client cannot reach cannot be compared; nor can it write there.
+            // If this client cannot open the other store, it can neither compare it nor write to
+            // it.
             let Ok(mounted) = self.mounts.mounted(other.id).await else {
                 continue;
             };
-            let ours = (self.mounts.open(open)?, spec.uri.as_str());
+            let ours = (self.mounts.open(open_request)?, spec.uri.as_str());
             let theirs = (Arc::clone(&mounted.ufs), other.spec.uri.as_str());
-            let (deeper, higher) = match below(ours.1, theirs.1) {
+            let (deeper, shallower) = match is_under(ours.1, theirs.1) {
                 true => (ours, theirs),
                 false => (theirs, ours),
             };
-            let way = deeper.1.strip_prefix(higher.1.trim_end_matches('/'));
-            let way = way.unwrap_or_default().trim_matches('/');
-            let ways = StorePair {
+            let relative = deeper.1.strip_prefix(shallower.1.trim_end_matches('/'));
+            let relative = relative.unwrap_or_default().trim_matches('/');
+            let comparison = StorePair {
                 nested: deeper.0,
-                enclosing: higher.0,
-                prefix: directory_key(way).as_str().to_owned(),
+                enclosing: shallower.0,
+                prefix: directory_key(relative).as_str().to_owned(),
             };
-            let found = ways
-                .compare_stores(self.entropy.bits(), SMALL_REQUEST)
+            let found = comparison
+                .compare_stores(self.entropy.bits(), SMALL_REQUEST_DEADLINE)
                 .await;
             match found.map_err(FsError::caused_by)? {
                 StoreComparison::Different => {}
-                StoreComparison::Same => return Err(overlap(spec, &other.spec)),
-                StoreComparison::Unknown => return Err(may_overlap(spec, &other.spec)),
+                StoreComparison::Same => return Err(overlap_error(spec, &other.spec)),
+                StoreComparison::Unknown => return Err(possible_overlap_error(spec, &other.spec)),
             }
         }
         Ok(())
     }
 
-    /// Tries a store: a listing, and where it may be written, what it obeys (U7).
-    async fn measure(&self, open: &OpenRequest, readonly: bool) -> Result<MountCheck> {
-        let ufs = self.mounts.open(open)?;
+    /// Checks that the store can be listed and, for a writable mount, probes which preconditions it
+    /// enforces (U7).
+    async fn probe_store(&self, open_request: &OpenRequest, readonly: bool) -> Result<MountCheck> {
+        let ufs = self.mounts.open(open_request)?;
         check_list_permission(&*ufs)
             .await
             .map_err(FsError::caused_by)?;
         let mut tried = vec!["list: yes".to_owned()];
-        let off = open.options.flag("probe").map_err(FsError::caused_by)? == Some(false);
-        let capabilities = if readonly || off {
+        let probe_disabled = open_request
+            .options
+            .flag("probe")
+            .map_err(FsError::caused_by)?
+            == Some(false);
+        let capabilities = if readonly || probe_disabled {
             tried.push("write: not tried".to_owned());
             ufs.capabilities().to_mount()
         } else {
-            let probed = probe(&*ufs, self.entropy.bits(), SMALL_REQUEST).await;
+            let probed = probe(&*ufs, self.entropy.bits(), SMALL_REQUEST_DEADLINE).await;
             let probed = probed.map_err(FsError::caused_by)?;
             tried.push(match probed.capabilities.measured {
                 true => "write, read, copy and delete of an object of its own: yes".to_owned(),
@@ -232,7 +262,7 @@ impl NamespaceOps {
             probed.to_mount()
         };
         Ok(MountCheck {
-            uri: open.uri.to_string(),
+            uri: open_request.uri.to_string(),
             capabilities,
             checks: tried,
         })
@@ -241,7 +271,7 @@ impl NamespaceOps {
     async fn record_mount(self: &Arc<Self>, command: Command) -> Result<MountOutcome> {
         match self
             .commands
-            .execute(Depth::Entries, |_| command.clone())
+            .execute(SyncDepth::Entries, |_| command.clone())
             .await?
             .outcome
         {
@@ -254,7 +284,8 @@ impl NamespaceOps {
     }
 }
 
-/// What the namespace will say of overlaps, before a store is asked that may not answer.
+/// Fails if `spec` overlaps another writable mount. The metadata service checks this too; doing it
+/// first avoids waiting for a store that may not respond.
 fn check_overlap(spec: &MountSpec, mounts: &[MountEntry]) -> Result<()> {
     let same_store = |other: &MountSpec| {
         other.options.get("endpoint") == spec.options.get("endpoint")
@@ -263,14 +294,14 @@ fn check_overlap(spec: &MountSpec, mounts: &[MountEntry]) -> Result<()> {
     let clash = mounts.iter().map(|entry| &entry.spec).find(|other| {
         !(other.readonly || spec.readonly) && same_store(other) && uris_overlap(spec, other)
     });
-    clash.map_or(Ok(()), |other| Err(overlap(spec, other)))
+    clash.map_or(Ok(()), |other| Err(overlap_error(spec, other)))
 }
 
 fn uris_overlap(spec: &MountSpec, other: &MountSpec) -> bool {
-    below(&spec.uri, &other.uri) || below(&other.uri, &spec.uri)
+    is_under(&spec.uri, &other.uri) || is_under(&other.uri, &spec.uri)
 }
 
-fn overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
+fn overlap_error(spec: &MountSpec, other: &MountSpec) -> FsError {
     let message = format!(
         "{} overlaps {}, which is mounted writable at {}; mount one of them with --readonly",
         spec.uri, other.uri, other.path
@@ -278,7 +309,7 @@ fn overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
     FsError::from_rejection(Rejection::on(ErrorKind::Conflict, &spec.path, message))
 }
 
-fn may_overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
+fn possible_overlap_error(spec: &MountSpec, other: &MountSpec) -> FsError {
     let message = format!(
         "{} may be what is mounted writable at {} by another endpoint: both are empty, and the \
          credentials may not delete what would tell. Put an object into one of them, or mount one \
@@ -288,7 +319,7 @@ fn may_overlap(spec: &MountSpec, other: &MountSpec) -> FsError {
     FsError::from_rejection(Rejection::on(ErrorKind::Conflict, &spec.path, message))
 }
 
-fn below(uri: &str, ancestor: &str) -> bool {
+fn is_under(uri: &str, ancestor: &str) -> bool {
     let ancestor = ancestor.trim_end_matches('/');
     uri.strip_prefix(ancestor)
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

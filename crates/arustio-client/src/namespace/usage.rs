@@ -1,8 +1,8 @@
-//! What lies below a path: the metadata service adds it up, part by part.
+//! Computes the number of files, directories and bytes under a path. The metadata service adds them
+//! up, one page at a time.
 //!
-//! Only what it cannot know is looked at here: directories of an under file system that
-//! nobody has listed yet are loaded first. What is loaded is counted as it is known;
-//! `sync` looks again.
+//! Directories that have never been listed are loaded from the store first. Those that are already
+//! loaded are counted without revalidation; `sync` refreshes them.
 
 use std::sync::Arc;
 
@@ -10,27 +10,28 @@ use arustio_types::meta::query::UsagePart;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use arustio_types::{ErrorKind, FsPath};
 
-use super::{Knowledge, NamespaceOps};
+use super::{NamespaceOps, SyncPolicy};
 use crate::error::{FsError, Result, not_found};
 use crate::fs::{Usage, UsageOptions};
 use crate::metadata::unexpected;
-use crate::ufs_sync::tree::gone;
+use crate::ufs_sync::tree::is_not_found;
 
-/// Times that directories are loaded: mounts nest, and names come while others go.
-const MOST_ROUNDS: usize = 16;
+/// The maximum number of rounds of loading directories. Several can be needed, because mounts nest
+/// and directories are created and deleted concurrently.
+const MAX_LOAD_ROUNDS: usize = 16;
 
 impl NamespaceOps {
-    /// Files, directories and bytes at and below a path.
+    /// Returns the number of files, directories and bytes at and under `path`.
     pub(crate) async fn usage(
         self: &Arc<Self>,
         path: &FsPath,
         options: UsageOptions,
     ) -> Result<Usage> {
         if !options.stale_ok {
-            self.stat(path, Knowledge::Fresh).await?;
+            self.stat(path, SyncPolicy::IfExpired).await?;
         }
-        for _ in 0..MOST_ROUNDS {
-            match self.summed(path, options.stale_ok).await? {
+        for _ in 0..MAX_LOAD_ROUNDS {
+            match self.sum_usage(path, options.stale_ok).await? {
                 Ok(usage) => return Ok(usage),
                 Err(unloaded) => self.load_all(&unloaded).await?,
             }
@@ -43,9 +44,9 @@ impl NamespaceOps {
         ))
     }
 
-    /// The sum, or directories that have to be loaded first. With `stale_ok` it is the sum of what
-    /// the nearest server knows.
-    async fn summed(&self, path: &FsPath, stale_ok: bool) -> Result<Result<Usage, Vec<FsPath>>> {
+    /// Returns the totals for `path`, or an inner `Err` with the directories that have to be loaded
+    /// first. With `stale_ok`, returns the totals of whatever metadata any server has.
+    async fn sum_usage(&self, path: &FsPath, stale_ok: bool) -> Result<Result<Usage, Vec<FsPath>>> {
         let consistency = match stale_ok {
             true => Consistency::Stale,
             false => Consistency::Linearizable,
@@ -77,19 +78,19 @@ impl NamespaceOps {
             path: path.clone(),
             after,
         };
-        match self.metadata.ask(query, consistency).await? {
+        match self.metadata.checked_query(query, consistency).await? {
             QueryResponse::Usage(part) => Ok(part),
             QueryResponse::Absent(_) => Err(not_found(path)),
             other => Err(unexpected("counting", &other)),
         }
     }
 
-    /// Loads everything below these; what went meanwhile need not be loaded.
+    /// Loads the trees under `directories` from the store, and skips any that have been deleted.
     async fn load_all(&self, directories: &[FsPath]) -> Result<()> {
         for dir in directories {
             match self.ufs_sync.load_tree(dir).await {
                 Ok(_) => {}
-                Err(error) if gone(&error) => {}
+                Err(error) if is_not_found(&error) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -344,7 +344,10 @@ impl Fetcher {
                 .store(0, Ordering::Relaxed);
         }
         Counters::add(&self.counters.cache_bytes, bytes);
-        self.read_path.mounts.usage_counters.cached(bytes);
+        self.read_path
+            .mounts
+            .usage_counters
+            .record_cache_read(bytes);
     }
 
     /// Streams `range` from the store without a lease, and fills the cache with it in the

@@ -177,7 +177,10 @@ impl LoadJob {
 
     /// Waits until `bytes` fit in the budget for data in flight (backpressure), and reserves them.
     async fn reserve_buffer(&self, bytes: u64) -> Result<OwnedSemaphorePermit> {
-        let permit = self.buffer_budget.take_within(bytes, Duration::MAX).await;
+        let permit = self
+            .buffer_budget
+            .acquire_timeout(bytes, Duration::MAX)
+            .await;
         // The semaphore is never closed.
         permit.ok_or_else(task_panicked_error)
     }

@@ -72,7 +72,7 @@ impl OpenContent {
     pub(crate) async fn follow_rename(&self, read_path: &ReadPath, old_source: &Source) -> bool {
         let path = &self.status.path;
         for attempt in 0..MAX_RENAME_POLLS {
-            let current = match read_path.namespace.metadata.ask_stat(path).await {
+            let current = match read_path.namespace.metadata.query_stat(path).await {
                 Ok(QueryResponse::Status(current))
                     if current.content_id() == Some(self.content_id) =>
                 {

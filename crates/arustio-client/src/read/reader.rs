@@ -19,7 +19,7 @@ use super::plan::{self, AccessPattern};
 use super::stream;
 use crate::error::{FsError, Result};
 use crate::fs::{FileReader, OpenOptions, ReadStats};
-use crate::namespace::Knowledge;
+use crate::namespace::SyncPolicy;
 use crate::read::ReadPath;
 
 /// The maximum number of concurrent store requests for one `read_at` call.
@@ -36,9 +36,9 @@ impl ReadPath {
         options: OpenOptions,
     ) -> Result<Reader> {
         let freshness = if options.stale_ok {
-            Knowledge::Stale
+            SyncPolicy::StaleOk
         } else {
-            Knowledge::Fresh
+            SyncPolicy::IfExpired
         };
         let has_explicit_version = options.version.is_some();
         let status = match options.version {
@@ -147,7 +147,7 @@ impl Handle {
         let status = self
             .read_path
             .namespace
-            .stat(&content.status.path, Knowledge::Now)
+            .stat(&content.status.path, SyncPolicy::Always)
             .await?;
         let content = Arc::new(OpenContent::new(&self.read_path, status).await?);
         let mut pinned = self.pinned.lock();
@@ -208,7 +208,12 @@ impl Handle {
             .get()
             .max(fetcher.content.block_size.bytes().min(MAX_PREFETCH_BYTES));
         let permit = is_sequential
-            .then(|| self.read_path.cache.prefetch_budget.take(prefetch_bytes))
+            .then(|| {
+                self.read_path
+                    .cache
+                    .prefetch_budget
+                    .try_acquire(prefetch_bytes)
+            })
             .flatten();
         let alignment = match permit {
             Some(_) => prefetch_bytes,

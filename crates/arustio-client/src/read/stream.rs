@@ -125,7 +125,7 @@ impl PrefetchStream {
                 .read_path
                 .cache
                 .prefetch_budget
-                .take(range.end - range.start);
+                .try_acquire(range.end - range.start);
             if permit.is_none() && !self.active.is_empty() {
                 return;
             }

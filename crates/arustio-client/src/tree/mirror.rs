@@ -35,7 +35,7 @@ use super::plan::copy_error;
 use super::{JobOutcome, TreeEvent, TreeRunner, TreeSummary};
 use crate::error::{FsError, Result};
 use crate::fs::{DeleteOptions, SyncOptions};
-use crate::ufs_sync::tree::gone;
+use crate::ufs_sync::tree::is_not_found;
 
 /// Options for [`TreeRunner::mirror`]. The default copies all new and changed files and deletes
 /// nothing.
@@ -543,7 +543,7 @@ impl TreeRunner<'_> {
     /// Syncs a tree with its store, regardless of `sync.interval`. The path need not exist.
     async fn refresh(&self, path: &FsPath) -> Result<()> {
         match self.fs.sync(path, SyncOptions { recursive: true }).await {
-            Err(error) if !gone(&error) => Err(error),
+            Err(error) if !is_not_found(&error) => Err(error),
             _ => Ok(()),
         }
     }

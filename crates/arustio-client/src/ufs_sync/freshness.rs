@@ -1,7 +1,8 @@
-//! What this client has looked at lately, so that it need not ask whose turn it is.
+//! Caches what this client has synced recently, so that it can skip the request for the sync lock.
 //!
-//! By key and not by path or inode: the promise (R3) is about what stands under a key of
-//! an under file system. Losing an entry costs a request, never an answer.
+//! Entries are indexed by store key rather than by path or inode, because the guarantee (R3) is
+//! about the object at a key. Losing an entry costs an extra request, and never causes a wrong
+//! result.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -15,121 +16,133 @@ use arustio_types::{FsPath, MountId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Entries of each kind; beyond it everything is forgotten and learnt anew.
-const MOST: usize = 8_192;
-/// How long a setting of a path is taken as known.
-const SETTING_AGE: Duration = Duration::from_secs(1);
-/// The longest pause of somebody who fills a directory.
-const A_MOMENT: Duration = Duration::from_secs(1);
-/// Names of a directory that are looked at by themselves before it is listed.
-const FEW: usize = 8;
-/// How many times as many, when it was too large for that.
-const THEN: usize = 4;
+/// The maximum number of entries in each map. A map that is full is cleared.
+const MAX_ENTRIES: usize = 8_192;
+/// How long a path's cached settings are trusted.
+const SETTINGS_TTL: Duration = Duration::from_secs(1);
+/// The longest gap between file creations for which a directory still counts as being filled.
+const MAX_FILL_PAUSE: Duration = Duration::from_secs(1);
+/// The number of a directory's entries that are probed individually before the directory is listed
+/// instead.
+const PROBES_BEFORE_LISTING: usize = 8;
+/// The factor by which the probe threshold grows when a directory was too large to list completely.
+const THRESHOLD_GROWTH_FACTOR: usize = 4;
 
-/// Soft memory of looks and of sync intervals.
+/// An in-memory cache of recent syncs and of each path's `sync.interval`.
 #[derive(Debug, Default)]
 pub(crate) struct FreshnessCache {
     keys: Mutex<HashMap<(MountId, String), Instant>>,
     intervals: Mutex<HashMap<FsPath, (Instant, SyncInterval)>>,
-    /// By the prefix of the directory.
-    singles: Mutex<HashMap<(MountId, String), Singles>>,
-    /// Listings under way, by prefix: when they began, and the name below which they have told all.
-    partial: Mutex<HashMap<(MountId, String), (Instant, String)>>,
-    /// What the namespace has said of names that it does not have.
+    /// The number of individual probes in each directory, by its key prefix.
+    probe_counts: Mutex<HashMap<(MountId, String), ProbeCount>>,
+    /// Listings in progress, by prefix: the start time, and the name before which all entries are
+    /// merged.
+    partial_listings: Mutex<HashMap<(MountId, String), (Instant, String)>>,
+    /// Recent responses from the namespace that a path does not exist.
     missing: Mutex<HashMap<FsPath, (Instant, Absent)>>,
-    /// Counts the looks that were noted.
-    noted: AtomicU64,
-    turns: Turns,
+    /// The number of syncs recorded so far.
+    generation: AtomicU64,
+    key_locks: StripedLocks,
 }
 
-/// Looks at the same name wait for one another; those at others hardly ever do.
+/// Locks striped by key. Syncs of the same key wait for each other, and syncs of different keys
+/// rarely do.
 #[derive(Debug)]
-struct Turns([tokio::sync::Mutex<()>; 64]);
+struct StripedLocks([tokio::sync::Mutex<()>; 64]);
 
-impl Default for Turns {
+impl Default for StripedLocks {
     fn default() -> Self {
         Self(std::array::from_fn(|_| tokio::sync::Mutex::default()))
     }
 }
 
-/// Names of a directory that were looked at by themselves.
+/// Counts the entries of one directory that were probed individually.
 #[derive(Debug)]
-struct Singles {
-    /// Held by whoever lists the directory instead.
-    listing: Arc<tokio::sync::Mutex<()>>,
+struct ProbeCount {
+    /// Held by the task that lists the directory instead of probing an entry.
+    listing_lock: Arc<tokio::sync::Mutex<()>>,
     since: Instant,
     count: usize,
-    most: usize,
+    threshold: usize,
 }
 
 impl FreshnessCache {
-    /// Changes before any look shows in [`within`](Self::within).
-    pub(crate) fn noted(&self) -> u64 {
-        self.noted.load(Ordering::SeqCst)
+    /// Returns a counter that increases before any new sync becomes visible to
+    /// [`synced_within`](Self::synced_within).
+    pub(crate) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::SeqCst)
     }
 
-    /// Whether `key`, or the whole listing that it belongs to, was looked at within
-    /// `age`.
-    pub(crate) fn within(&self, mount: MountId, key: &str, age: Duration) -> bool {
+    /// Returns whether `key` was synced within `max_age`, individually or by a listing of its
+    /// directory.
+    pub(crate) fn synced_within(&self, mount: MountId, key: &str, max_age: Duration) -> bool {
         let now = Instant::now();
         let keys = self.keys.lock();
         let fresh = |key: &str| {
-            let looked = keys.get(&(mount, key.to_owned()));
-            looked.is_some_and(|at| now.duration_since(*at) < age)
+            let synced_at = keys.get(&(mount, key.to_owned()));
+            synced_at.is_some_and(|at| now.duration_since(*at) < max_age)
         };
         let bare = key.strip_suffix('/').unwrap_or(key);
-        let listing = bare.rfind('/').map_or("", |slash| &bare[..=slash]);
-        let is_told = || {
-            let partial = self.partial.lock();
-            let told = partial.get(&(mount, listing.to_owned()));
-            told.is_some_and(|(at, below)| {
-                now.duration_since(*at) < age && bare[listing.len()..] < **below
+        let dir_prefix = bare.rfind('/').map_or("", |slash| &bare[..=slash]);
+        let in_partial_listing = || {
+            let partial_listings = self.partial_listings.lock();
+            let progress = partial_listings.get(&(mount, dir_prefix.to_owned()));
+            progress.is_some_and(|(at, below)| {
+                now.duration_since(*at) < max_age && bare[dir_prefix.len()..] < **below
             })
         };
-        fresh(key) || fresh(&listing_of(listing)) || is_told()
+        fresh(key) || fresh(&listing_key(dir_prefix)) || in_partial_listing()
     }
 
-    /// Whether a file can be made at a key that the namespace does not have: its directory was listed
-    /// within `age`, or nothing was found below it, or below something above it.
-    pub(crate) fn is_free(&self, mount: MountId, key: &str, age: Duration) -> bool {
+    /// Returns whether a file can be created at `key`, which the namespace does not have. That
+    /// holds if, within `max_age`, its directory was listed, or the store had nothing under the key
+    /// or under one of its ancestors.
+    pub(crate) fn is_free(&self, mount: MountId, key: &str, max_age: Duration) -> bool {
         let keys = self.keys.lock();
         let fresh = |text: String| {
-            let looked = keys.get(&(mount, text));
-            looked.is_some_and(|at| at.elapsed() < age)
+            let synced_at = keys.get(&(mount, text));
+            synced_at.is_some_and(|at| at.elapsed() < max_age)
         };
-        let above = key.match_indices('/').map(|(at, _)| &key[..=at]);
-        let listing = above.clone().next_back().unwrap_or_default();
-        fresh(listing_of(listing))
-            || fresh(nothing_below(&format!("{key}/")))
-            || above.into_iter().any(|prefix| fresh(nothing_below(prefix)))
+        let prefixes = key.match_indices('/').map(|(at, _)| &key[..=at]);
+        let dir_prefix = prefixes.clone().next_back().unwrap_or_default();
+        fresh(listing_key(dir_prefix))
+            || fresh(empty_prefix_key(&format!("{key}/")))
+            || prefixes
+                .into_iter()
+                .any(|prefix| fresh(empty_prefix_key(prefix)))
     }
 
-    /// Whether nothing was found below a prefix within `age`, and this client is making files there.
-    /// Programs make a directory, and look for each name in it before they make that: the look that has
-    /// proven the directory missing answers them. Who comes later may wait for the files of others.
-    pub(crate) fn is_being_filled(&self, mount: MountId, prefix: &str, age: Duration) -> bool {
+    /// Returns whether `prefix` was found empty within `max_age` and this client is now creating
+    /// files under it.
+    ///
+    /// Applications create a directory and then stat each file before creating it. The sync that
+    /// proved the directory missing also serves those lookups. It does not serve later ones, which
+    /// may be polling for another client's files.
+    pub(crate) fn is_being_filled(&self, mount: MountId, prefix: &str, max_age: Duration) -> bool {
         let keys = self.keys.lock();
-        let within = |text, age| {
+        let within = |text, max_age| {
             keys.get(&(mount, text))
-                .is_some_and(|at| at.elapsed() < age)
+                .is_some_and(|at| at.elapsed() < max_age)
         };
-        within(nothing_below(prefix), age)
-            && (within(made_in(prefix), A_MOMENT) || within(nothing_below(prefix), A_MOMENT))
+        within(empty_prefix_key(prefix), max_age)
+            && (within(created_in_key(prefix), MAX_FILL_PAUSE)
+                || within(empty_prefix_key(prefix), MAX_FILL_PAUSE))
     }
 
-    /// This client makes a file at a key.
-    pub(crate) fn note_made(&self, mount: MountId, key: &str) {
+    /// Records that this client is creating a file at `key`.
+    pub(crate) fn record_created(&self, mount: MountId, key: &str) {
         let prefix = key.rfind('/').map_or("", |slash| &key[..=slash]);
-        insert(&self.keys, (mount, made_in(prefix)), Instant::now());
+        insert(&self.keys, (mount, created_in_key(prefix)), Instant::now());
     }
 
-    /// Nothing was found below a prefix, which ends in `/`.
-    pub(crate) fn nothing_below(&self, mount: MountId, prefix: &str, began: Instant) {
-        insert(&self.keys, (mount, nothing_below(prefix)), began);
+    /// Records that a sync that began at `started` found nothing under `prefix`, which ends in `/`.
+    pub(crate) fn record_empty_prefix(&self, mount: MountId, prefix: &str, started: Instant) {
+        insert(&self.keys, (mount, empty_prefix_key(prefix)), started);
     }
 
-    /// The namespace does not have a name. Programs ask for one before they make it.
-    pub(crate) fn note_missing(&self, path: &FsPath, absent: &Absent) {
+    /// Caches the namespace's response that `path` does not exist. Applications often stat a file
+    /// just before creating it.
+    pub(crate) fn record_missing(&self, path: &FsPath, absent: &Absent) {
         insert(
             &self.missing,
             path.clone(),
@@ -137,127 +150,143 @@ impl FreshnessCache {
         );
     }
 
-    /// That answer, once, while the settings in it are taken as known.
+    /// Removes and returns the cached response that `path` does not exist, unless the settings in
+    /// it have expired.
     pub(crate) fn take_missing(&self, path: &FsPath) -> Option<Absent> {
         let (at, absent) = self.missing.lock().remove(path)?;
-        (at.elapsed() < SETTING_AGE).then_some(absent)
+        (at.elapsed() < SETTINGS_TTL).then_some(absent)
     }
 
-    /// The turn to look at a key.
-    pub(crate) fn one_at_a_time(&self, key: &str) -> &tokio::sync::Mutex<()> {
+    /// Returns the lock that serializes this client's syncs of `key`.
+    pub(crate) fn key_lock(&self, key: &str) -> &tokio::sync::Mutex<()> {
         let mut hasher = DefaultHasher::new();
         key.hash(&mut hasher);
-        let turns = &self.turns.0;
-        &turns[hasher.finish() as usize % turns.len()]
+        let key_locks = &self.key_locks.0;
+        &key_locks[hasher.finish() as usize % key_locks.len()]
     }
 
-    /// The name was looked at; `began` is when the look began.
-    pub(crate) fn name(&self, mount: MountId, key: &str, began: Instant) {
-        self.noted.fetch_add(1, Ordering::SeqCst);
-        insert(&self.keys, (mount, key.to_owned()), began);
+    /// Records that `key` was checked by a sync that began at `started`.
+    pub(crate) fn record_key(&self, mount: MountId, key: &str, started: Instant) {
+        self.generation.fetch_add(1, Ordering::SeqCst);
+        insert(&self.keys, (mount, key.to_owned()), started);
     }
 
-    /// A name of this directory is about to be looked at. `Some`: enough of them were within
-    /// `age`, so list the directory, of so many pages at most.
-    pub(crate) fn one_of(&self, mount: MountId, prefix: &str, age: Duration) -> Option<usize> {
+    /// Counts an upcoming probe of an entry in the directory `prefix`. If there have been enough
+    /// probes within `max_age`, returns `Some(pages)`: the caller should list up to that many pages
+    /// of the directory instead.
+    pub(crate) fn count_probe(
+        &self,
+        mount: MountId,
+        prefix: &str,
+        max_age: Duration,
+    ) -> Option<usize> {
         let now = Instant::now();
-        let mut all = self.singles.lock();
-        if all.len() >= MOST {
+        let mut all = self.probe_counts.lock();
+        if all.len() >= MAX_ENTRIES {
             all.clear();
         }
-        let singles = all
+        let probes = all
             .entry((mount, prefix.to_owned()))
-            .or_insert_with(|| Singles {
-                listing: Arc::default(),
+            .or_insert_with(|| ProbeCount {
+                listing_lock: Arc::default(),
                 since: now,
                 count: 0,
-                most: FEW,
+                threshold: PROBES_BEFORE_LISTING,
             });
-        if now.duration_since(singles.since) > age {
-            (singles.since, singles.count) = (now, 0);
+        if now.duration_since(probes.since) > max_age {
+            (probes.since, probes.count) = (now, 0);
         }
-        if singles.count < singles.most {
-            singles.count += 1;
+        if probes.count < probes.threshold {
+            probes.count += 1;
             return None;
         }
-        singles.most = singles.most.saturating_mul(THEN);
-        Some(std::mem::take(&mut singles.count))
+        probes.threshold = probes.threshold.saturating_mul(THRESHOLD_GROWTH_FACTOR);
+        Some(std::mem::take(&mut probes.count))
     }
 
-    /// The turn to decide whether a directory is listed instead of one of its names, and to do so.
-    pub(crate) fn turn_to_list(&self, mount: MountId, prefix: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let all = self.singles.lock();
-        let singles = all.get(&(mount, prefix.to_owned()));
-        singles
-            .map(|singles| Arc::clone(&singles.listing))
+    /// Returns the lock to hold while deciding whether to list the directory `prefix` instead of
+    /// probing an entry, and while listing it.
+    pub(crate) fn listing_lock(&self, mount: MountId, prefix: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let all = self.probe_counts.lock();
+        let probes = all.get(&(mount, prefix.to_owned()));
+        probes
+            .map(|probes| Arc::clone(&probes.listing_lock))
             .unwrap_or_default()
     }
 
-    /// A listing has told all names below this one. It goes on as fast as its names are taken, and who
-    /// takes them often opens each.
-    pub(crate) fn listed_below(&self, mount: MountId, prefix: &str, name: &str, began: Instant) {
-        self.noted.fetch_add(1, Ordering::SeqCst);
+    /// Records that a listing in progress has merged all entries before `name`. A listing advances
+    /// only as fast as its consumer, which often opens each entry.
+    pub(crate) fn record_partial_listing(
+        &self,
+        mount: MountId,
+        prefix: &str,
+        name: &str,
+        started: Instant,
+    ) {
+        self.generation.fetch_add(1, Ordering::SeqCst);
         insert(
-            &self.partial,
+            &self.partial_listings,
             (mount, prefix.to_owned()),
-            (began, name.to_owned()),
+            (started, name.to_owned()),
         );
     }
 
-    /// The whole directory was listed; its prefix is empty or ends in `/`.
-    pub(crate) fn listing(&self, mount: MountId, prefix: &str, began: Instant) {
-        self.noted.fetch_add(1, Ordering::SeqCst);
-        self.singles.lock().remove(&(mount, prefix.to_owned()));
-        insert(&self.keys, (mount, listing_of(prefix)), began);
+    /// Records that the directory `prefix` was listed completely. The prefix is empty or ends in
+    /// `/`.
+    pub(crate) fn record_listing(&self, mount: MountId, prefix: &str, started: Instant) {
+        self.generation.fetch_add(1, Ordering::SeqCst);
+        self.probe_counts.lock().remove(&(mount, prefix.to_owned()));
+        insert(&self.keys, (mount, listing_key(prefix)), started);
     }
 
-    /// Whether the directory of this prefix was listed within `age`.
-    pub(crate) fn listed_within(&self, mount: MountId, prefix: &str, age: Duration) -> bool {
+    /// Returns whether the directory `prefix` was listed completely within `max_age`.
+    pub(crate) fn listed_within(&self, mount: MountId, prefix: &str, max_age: Duration) -> bool {
         let keys = self.keys.lock();
-        let looked = keys.get(&(mount, listing_of(prefix)));
-        looked.is_some_and(|at| at.elapsed() < age)
+        let synced_at = keys.get(&(mount, listing_key(prefix)));
+        synced_at.is_some_and(|at| at.elapsed() < max_age)
     }
 
-    /// The interval of a path, where it was asked for a moment ago.
+    /// Returns the cached `sync.interval` of `path`, unless it has expired.
     pub(crate) fn interval(&self, path: &FsPath) -> Option<SyncInterval> {
         let intervals = self.intervals.lock();
         let (at, interval) = intervals.get(path)?;
-        (at.elapsed() < SETTING_AGE).then_some(*interval)
+        (at.elapsed() < SETTINGS_TTL).then_some(*interval)
     }
 
-    /// Remembers the interval of a path.
-    pub(crate) fn learn(&self, path: &FsPath, interval: SyncInterval) {
+    /// Caches the `sync.interval` of `path`.
+    pub(crate) fn record_interval(&self, path: &FsPath, interval: SyncInterval) {
         insert(&self.intervals, path.clone(), (Instant::now(), interval));
     }
 
-    /// Settings changed, or a mount did.
-    pub(crate) fn forget(&self) {
+    /// Clears the cache. Called after a change of settings or mounts.
+    pub(crate) fn clear(&self) {
         self.keys.lock().clear();
         self.intervals.lock().clear();
-        self.singles.lock().clear();
-        self.partial.lock().clear();
+        self.probe_counts.lock().clear();
+        self.partial_listings.lock().clear();
         self.missing.lock().clear();
     }
 }
 
-/// A listing is remembered under a text that no key has.
-fn listing_of(prefix: &str) -> String {
+/// Returns the cache key for a complete listing of `prefix`. The NUL suffix keeps it distinct from
+/// object keys.
+fn listing_key(prefix: &str) -> String {
     format!("{prefix}\0")
 }
 
-/// The same for a prefix below which nothing was found.
-fn nothing_below(prefix: &str) -> String {
+/// Returns the cache key that records that the store had nothing under `prefix`.
+fn empty_prefix_key(prefix: &str) -> String {
     format!("{prefix}\0\0")
 }
 
-/// The same for a directory in which a file was made.
-fn made_in(prefix: &str) -> String {
+/// Returns the cache key that records the creation of a file in the directory `prefix`.
+fn created_in_key(prefix: &str) -> String {
     format!("{prefix}\0\0\0")
 }
 
 fn insert<K: Hash + Eq, V>(map: &Mutex<HashMap<K, V>>, key: K, value: V) {
     let mut map = map.lock();
-    if map.len() >= MOST {
+    if map.len() >= MAX_ENTRIES {
         map.clear();
     }
     map.insert(key, value);
@@ -268,88 +297,102 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_listed_after_some_names_and_later_if_that_was_in_vain() {
-        let (looked, mount, long) = (
+    fn the_listing_threshold_grows_after_an_incomplete_listing() {
+        let (cache, mount, max_age) = (
             FreshnessCache::default(),
             MountId::new(1),
             Duration::from_secs(60),
         );
         let until_listed = || {
-            let looks = (0..100).map(|_| looked.one_of(mount, "d/", long));
-            let singles = looks.enumerate().find_map(|(n, pages)| Some((n, pages?)));
-            singles.unwrap()
+            let probes = (0..100).map(|_| cache.count_probe(mount, "d/", max_age));
+            let first_listing = probes.enumerate().find_map(|(n, pages)| Some((n, pages?)));
+            first_listing.unwrap()
         };
-        assert_eq!(until_listed(), (FEW, FEW));
-        assert_eq!(looked.one_of(mount, "e/", long), None);
-        let next = FEW * THEN;
+        assert_eq!(
+            until_listed(),
+            (PROBES_BEFORE_LISTING, PROBES_BEFORE_LISTING)
+        );
+        assert_eq!(cache.count_probe(mount, "e/", max_age), None);
+        let next = PROBES_BEFORE_LISTING * THRESHOLD_GROWTH_FACTOR;
         assert_eq!(until_listed(), (next, next), "it was too large");
-        looked.listing(mount, "d/", Instant::now());
-        assert_eq!(until_listed(), (FEW, FEW));
+        cache.record_listing(mount, "d/", Instant::now());
+        assert_eq!(
+            until_listed(),
+            (PROBES_BEFORE_LISTING, PROBES_BEFORE_LISTING)
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_looked_at_long_ago_does_not_count() {
-        let (looked, mount, age) = (
+    async fn old_probes_do_not_count_toward_a_listing() {
+        let (cache, mount, max_age) = (
             FreshnessCache::default(),
             MountId::new(1),
             Duration::from_secs(60),
         );
-        for _ in 0..3 * FEW {
-            assert_eq!(looked.one_of(mount, "d/", age), None);
-            tokio::time::advance(age / 4).await;
+        for _ in 0..3 * PROBES_BEFORE_LISTING {
+            assert_eq!(cache.count_probe(mount, "d/", max_age), None);
+            tokio::time::advance(max_age / 4).await;
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn r3_a_new_directory_is_not_looked_at_while_it_is_filled_within_the_interval() {
-        let (looked, mount, age) = (FreshnessCache::default(), MountId::new(1), A_MOMENT * 5);
+    async fn r3_a_new_directory_needs_no_sync_while_being_filled_within_the_interval() {
+        let (cache, mount, max_age) = (
+            FreshnessCache::default(),
+            MountId::new(1),
+            MAX_FILL_PAUSE * 5,
+        );
         for prefix in ["busy/", "idle/"] {
-            looked.nothing_below(mount, prefix, Instant::now());
+            cache.record_empty_prefix(mount, prefix, Instant::now());
         }
-        for halves in 0..12 {
+        for half_pauses in 0..12 {
             let filled =
-                ["busy/", "idle/", "old/"].map(|it| looked.is_being_filled(mount, it, age));
-            assert_eq!(filled, [halves < 10, halves < 2, false], "{halves}");
-            looked.note_made(mount, "busy/f");
-            looked.note_made(mount, "old/f");
-            tokio::time::advance(A_MOMENT / 2).await;
+                ["busy/", "idle/", "old/"].map(|it| cache.is_being_filled(mount, it, max_age));
+            assert_eq!(
+                filled,
+                [half_pauses < 10, half_pauses < 2, false],
+                "{half_pauses}"
+            );
+            cache.record_created(mount, "busy/f");
+            cache.record_created(mount, "old/f");
+            tokio::time::advance(MAX_FILL_PAUSE / 2).await;
         }
     }
 
     #[test]
-    fn r3_a_listing_covers_its_names_for_its_age_and_no_deeper() {
-        let (looked, mount, long) = (
+    fn r3_a_listing_covers_only_direct_entries_and_only_until_it_expires() {
+        let (cache, mount, max_age) = (
             FreshnessCache::default(),
             MountId::new(1),
             Duration::from_secs(60),
         );
-        looked.listing(mount, "d/", Instant::now());
-        assert!(looked.within(mount, "d/f", long));
-        assert!(looked.within(mount, "d/sub/", long));
-        assert!(!looked.within(mount, "d/sub/f", long));
-        assert!(!looked.within(mount, "d", long));
-        assert!(!looked.within(MountId::new(2), "d/f", long));
-        assert!(!looked.within(mount, "d/f", Duration::ZERO));
-        looked.name(mount, "x", Instant::now());
-        assert!(looked.within(mount, "x", long));
-        assert!(!looked.listed_within(mount, "", long));
-        looked.forget();
-        assert!(!looked.within(mount, "x", long));
+        cache.record_listing(mount, "d/", Instant::now());
+        assert!(cache.synced_within(mount, "d/f", max_age));
+        assert!(cache.synced_within(mount, "d/sub/", max_age));
+        assert!(!cache.synced_within(mount, "d/sub/f", max_age));
+        assert!(!cache.synced_within(mount, "d", max_age));
+        assert!(!cache.synced_within(MountId::new(2), "d/f", max_age));
+        assert!(!cache.synced_within(mount, "d/f", Duration::ZERO));
+        cache.record_key(mount, "x", Instant::now());
+        assert!(cache.synced_within(mount, "x", max_age));
+        assert!(!cache.listed_within(mount, "", max_age));
+        cache.clear();
+        assert!(!cache.synced_within(mount, "x", max_age));
     }
 
     #[test]
-    fn l3_a_name_is_free_where_its_directory_or_something_above_it_is_known_to_be() {
-        let (looked, mount, long) = (
+    fn l3_a_key_is_free_under_a_listed_parent_or_an_empty_prefix() {
+        let (cache, mount, max_age) = (
             FreshnessCache::default(),
             MountId::new(1),
             Duration::from_secs(60),
         );
-        let free = |key: &str| looked.is_free(mount, key, long);
-        looked.listing(mount, "d/", Instant::now());
+        let free = |key: &str| cache.is_free(mount, key, max_age);
+        cache.record_listing(mount, "d/", Instant::now());
         assert!(free("d/f") && !free("d/sub/f") && !free("d") && !free("e"));
-        looked.nothing_below(mount, "new/", Instant::now());
+        cache.record_empty_prefix(mount, "new/", Instant::now());
         assert!(free("new") && free("new/f") && free("new/deep/er/f") && !free("newer"));
-        assert!(!looked.is_free(MountId::new(2), "new/f", long));
-        assert!(!looked.is_free(mount, "new/f", Duration::ZERO));
+        assert!(!cache.is_free(MountId::new(2), "new/f", max_age));
+        assert!(!cache.is_free(mount, "new/f", Duration::ZERO));
     }
 }

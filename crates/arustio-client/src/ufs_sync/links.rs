@@ -19,18 +19,19 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::probe::link_target;
-use super::{LookDir, UfsSync};
+use super::{SyncDir, UfsSync};
 use crate::error::Result;
 use crate::mounts::OpenedMount;
 
-/// Files of a directory that are checked one at a time before batching starts.
+/// The number of a directory's files that are checked one at a time before batching starts.
 const SINGLE_CHECKS: usize = 3;
-/// Extra `HEAD` requests that each lookup earns.
+/// The number of extra `HEAD` requests that each lookup earns.
 const CREDITS_PER_LOOKUP: usize = 8;
-/// The caller waits for its whole batch: at most four round trips to the store.
+/// The maximum number of extra files in a batch. The caller waits for the whole batch, which takes
+/// at most four round trips to the store.
 const MAX_BATCH: usize = 256;
 const MAX_CONCURRENT_HEADS: usize = 64;
-/// Idle directories are evicted beyond this many.
+/// The number of tracked directories at which idle ones are evicted.
 const MAX_DIRECTORIES: usize = 1024;
 
 /// The state of link checks, by directory. Losing an entry only costs requests.
@@ -39,9 +40,9 @@ pub(crate) struct LinkChecks(Mutex<HashMap<FsPath, Arc<Directory>>>);
 
 #[derive(Debug, Default)]
 struct Directory {
-    /// Files that callers have had to wait for.
+    /// The number of link checks that callers have had to wait for.
     misses: AtomicUsize,
-    /// Extra requests that the next batch may send.
+    /// The number of extra requests that the next batch may send.
     credits: AtomicUsize,
     /// Held while a batch is chosen. Locked before `in_flight`.
     choosing: tokio::sync::Mutex<()>,
@@ -114,7 +115,7 @@ impl UfsSync {
             return Ok(());
         }
         // Another batch may have ended since the caller's query.
-        let status = match self.metadata.ask_stat(path).await {
+        let status = match self.metadata.query_stat(path).await {
             Ok(QueryResponse::Status(status)) if status.maybe_link => status,
             Err(error) if error.kind() != ErrorKind::NotADirectory => return Err(error),
             Ok(_) | Err(_) => return Ok(()),
@@ -169,7 +170,8 @@ impl UfsSync {
         requested: &FileStatus,
         following: Vec<FileStatus>,
     ) -> Result<()> {
-        let (Some(mount), Some(inode)) = (requested.mount, self.holder(requested, parent).await?)
+        let (Some(mount), Some(inode)) =
+            (requested.mount, self.parent_inode(requested, parent).await?)
         else {
             return Ok(());
         };
@@ -184,7 +186,7 @@ impl UfsSync {
         let (own, mut entries) = tokio::try_join!(own, async { Ok(others.await) })?;
         let mut resolved = own.is_some();
         entries.extend(own);
-        let dir = LookDir {
+        let dir = SyncDir {
             path: parent.clone(),
             inode,
             mount,

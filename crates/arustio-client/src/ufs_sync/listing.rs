@@ -1,21 +1,21 @@
-//! Listing a directory of a store, or all that lies below one, page by page into the namespace.
+//! Lists a directory or a whole tree from a store, and merges it into the namespace page by page.
 //!
-//! A [`DirWalk`] takes one page at a time while the next one is fetched, tells the
-//! namespace what differs, and says how far it has come, so that entries can be shown
-//! long before the end. Memory: a few pages, whatever the size of the directory.
+//! A [`DirWalk`] processes one page while the next is prefetched, merges the differences, and
+//! reports its progress, so that entries can be returned long before the listing ends. It holds
+//! only a few pages in memory, regardless of the directory's size.
 //!
-//! Without a delimiter a page holds a thousand keys however deep they lie. It is folded into the
-//! pages that each of its directories would have had ([`order::fold`]), and these are told level by
-//! level: the namespace has to have a directory before it can be told what lies in it. Between two
-//! pages only the directories on the way to the last key are open.
+//! Without a delimiter, a page has up to 1,000 keys of any depth. It is split into the pages that
+//! each of its directories would have had ([`order::split_by_dir`]). These are merged level by
+//! level, because a directory must exist in the namespace before its entries can be merged. Between
+//! pages, only the ancestors of the last key stay open.
 //!
-//! A directory that changed hands since the store was asked, or that cannot be told for another
-//! reason, is left out with all that lies in it, and named in [`Walked::left`]: it needs a look
-//! of its own.
+//! A directory that was created, deleted or moved since the store was queried, or that cannot be
+//! merged for another reason, is skipped with all its contents. It is listed in
+//! [`WalkResult::deferred`] and needs a separate sync.
 //!
-//! What a page says is merged under a position that was read before the store was asked, and
-//! the namespace believes no position for ever. A long listing therefore goes in stages: each
-//! asks the store anew, from where the one before ended, under a position of its own.
+//! Each page is merged under a log index that was read before the store was queried, and the
+//! namespace accepts an index only for a limited time. A long listing therefore runs in stages.
+//! Each stage reads a new index and restarts the store listing where the previous one ended.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -31,68 +31,69 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::open_dir::{CoveredRange, OpenDir};
-use super::order::{self, Folded};
-use super::tree::gone;
-use super::{LookDir, UfsSync};
+use super::order::{self, DirPage};
+use super::tree::is_not_found;
+use super::{SyncDir, UfsSync};
 use crate::error::{FsError, Result};
 use crate::fs::SyncSummary;
 use crate::mounts::OpenedMount;
 
-/// Pages fetched ahead.
-const AHEAD: usize = 2;
-/// How long pages are merged under one position.
-const STAGE: Duration = Duration::from_secs(60);
-/// After a longer time for one page, the walk checks that it still has its sync lock.
+/// The number of store pages that are prefetched.
+const PREFETCH_PAGES: usize = 2;
+/// How long pages are merged under one log index before the listing restarts with a new one.
+const MAX_STAGE_DURATION: Duration = Duration::from_secs(60);
+/// If one page takes longer than this, the walk checks that it still holds its sync lock.
 const MAX_UNCHECKED_PAUSE: Duration = Duration::from_millis(100);
-/// Stages that brought nothing new, one after the other, before a listing gives up.
-const MOST_IN_VAIN: usize = 8;
-/// Directories that are told at once.
-const TOLD_AT_ONCE: usize = 256;
+/// The number of consecutive stages without progress after which a listing fails.
+const MAX_STAGES_WITHOUT_PROGRESS: usize = 8;
+/// The number of directories that are merged concurrently.
+const MERGE_CONCURRENCY: usize = 256;
 
-/// How deep a walk goes.
+/// How much of a directory a [`DirWalk`] lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
-    /// The entries of one directory.
+pub(crate) enum WalkScope {
+    /// Only the directory's own entries.
     Entries,
-    /// Everything below it, where the store lists that with fewer requests.
+    /// The whole tree under the directory, if the store can list trees efficiently.
     Tree,
 }
 
-/// One listing under way.
+/// A store listing in progress, which is merged into the namespace one page at a time.
 #[derive(Debug)]
 pub(crate) struct DirWalk<'a> {
     sync: &'a UfsSync,
     mounted: Arc<OpenedMount>,
-    pub(super) reach: Reach,
-    /// When the whole look began.
-    began: Instant,
-    /// Read before the store was asked, and when.
+    pub(super) scope: WalkScope,
+    /// When the overall sync started.
+    started: Instant,
+    /// The log index that was read before the store was queried, and when it was read.
     seen: (LogIndex, Instant),
-    /// `None`: the store is still to be asked.
+    /// The current store listing, or `None` if it has yet to be started.
     stage: Option<Stage>,
-    /// What is left of a page that touches very many directories.
-    rest: Option<ListPage>,
-    /// The last name of the store that was told.
-    behind: Option<UfsKey>,
-    /// A directory that ends before the walk begins, or that it has left out.
-    passed: Option<UfsKey>,
-    /// The walk ends with this directory.
-    last: Option<UfsKey>,
-    /// Directories that were not told to their end, the outermost first.
+    /// The unprocessed part of a page that spans too many directories to merge in one step.
+    page_remainder: Option<ListPage>,
+    /// The last key that was merged. A new stage starts after it.
+    start_after: Option<UfsKey>,
+    /// A directory whose keys are ignored, because it precedes the walk's range or was skipped.
+    skipped_dir: Option<UfsKey>,
+    /// The last directory of the walk's range, or `None` to continue to the end.
+    last_dir: Option<UfsKey>,
+    /// The directories that are only partly merged, outermost first.
     open: Vec<OpenDir>,
-    /// Pages since it began, or since a part was split off.
+    /// The number of pages merged since the walk started or was last split.
     pub(super) pages: usize,
-    /// The store has been asked for all that is wanted.
-    ended: bool,
+    /// Whether the last page has been fetched from the store.
+    exhausted: bool,
     failed: bool,
-    walked: Walked,
-    /// Renews the sync lock, if another client may take it over while the walk is paused (L4).
+    result: WalkResult,
+    /// The request that renews the sync lock, if another client may take it over while the walk is
+    /// paused (L4).
     pub(crate) renewal: Option<SyncRequest>,
     /// When the work on the last page started.
     page_started: Instant,
 }
 
-/// Pages that are merged under one position.
+/// One store listing whose pages are all merged under the same log index.
 #[derive(Debug)]
 struct Stage {
     pages: mpsc::Receiver<arustio_ufs::Result<ListPage>>,
@@ -100,17 +101,17 @@ struct Stage {
 }
 
 impl Stage {
-    /// Asks for pages until one of them goes on behind the directory `last`.
-    fn begin(mounted: &OpenedMount, options: UfsListOptions, last: Option<UfsKey>) -> Self {
+    /// Starts prefetching pages, up to the first one that extends past the directory `last_dir`.
+    fn begin(mounted: &OpenedMount, options: UfsListOptions, last_dir: Option<UfsKey>) -> Self {
         let mut listing = mounted.ufs.list(options);
-        let (sender, pages) = mpsc::channel(AHEAD);
+        let (sender, pages) = mpsc::channel(PREFETCH_PAGES);
         let fetch = tokio::spawn(async move {
             while let Some(page) = listing.next().await {
                 let end = page.as_ref().ok().and_then(|page| page.entries.last());
-                let is_over = end
-                    .zip(last.as_ref())
-                    .is_some_and(|(end, last)| !is_up_to(&end.key, last));
-                if sender.send(page).await.is_err() || is_over {
+                let is_past_end = end
+                    .zip(last_dir.as_ref())
+                    .is_some_and(|(end, last_dir)| !is_before_or_under(&end.key, last_dir));
+                if sender.send(page).await.is_err() || is_past_end {
                     return;
                 }
             }
@@ -122,117 +123,121 @@ impl Stage {
     }
 }
 
-/// What a listing has brought.
+/// The result of a finished [`DirWalk`].
 #[derive(Debug)]
-pub(crate) struct Walked {
+pub(crate) struct WalkResult {
     pub(crate) summary: SyncSummary,
-    /// Everything was taken, but for what was left out.
+    /// Whether everything was merged, except for the `deferred` directories.
     pub(crate) complete: bool,
-    /// Directories of which every name was told; as many as others can be told of.
-    pub(crate) below: Vec<InodeId>,
-    /// Directories that need a look of their own, since they changed hands while the store was asked.
-    pub(crate) left: HashSet<FsPath>,
+    /// The directories that were merged completely, up to the number that can be reported when the
+    /// sync lock is released.
+    pub(crate) synced_dirs: Vec<InodeId>,
+    /// The directories that need a separate sync, because they were created, deleted or moved while
+    /// the store was being listed.
+    pub(crate) deferred: HashSet<FsPath>,
     /// The length of the longest listed key, in bytes.
     pub(crate) max_key_len: usize,
 }
 
-impl Default for Walked {
+impl Default for WalkResult {
     fn default() -> Self {
         Self {
             summary: SyncSummary::default(),
             complete: true,
-            below: Vec::new(),
-            left: HashSet::new(),
+            synced_dirs: Vec::new(),
+            deferred: HashSet::new(),
             max_key_len: 0,
         }
     }
 }
 
-impl Walked {
-    /// What the turn to look ends with.
-    pub(crate) fn looked(&self) -> SyncCompletion {
+impl WalkResult {
+    /// Returns what the walk covered, to be reported when the sync lock is released.
+    pub(crate) fn coverage(&self) -> SyncCompletion {
         SyncCompletion {
             complete: self.complete,
-            below: self.below.clone(),
+            below: self.synced_dirs.clone(),
         }
     }
 
-    /// Adds what another listing has brought, but for what it has left out.
-    pub(crate) fn add(&mut self, more: &Self) {
-        self.add_summary(&more.summary);
-        self.complete &= more.complete;
-        self.max_key_len = self.max_key_len.max(more.max_key_len);
-        let room = MAX_SYNCED_SUBDIRS.saturating_sub(self.below.len());
-        self.below.extend(more.below.iter().take(room));
+    /// Adds the result of another walk, except for its `deferred` directories.
+    pub(crate) fn add(&mut self, other: &Self) {
+        self.add_summary(&other.summary);
+        self.complete &= other.complete;
+        self.max_key_len = self.max_key_len.max(other.max_key_len);
+        let capacity = MAX_SYNCED_SUBDIRS.saturating_sub(self.synced_dirs.len());
+        self.synced_dirs
+            .extend(other.synced_dirs.iter().take(capacity));
     }
 
-    fn add_summary(&mut self, more: &SyncSummary) {
-        let sum = &mut self.summary;
-        sum.added += more.added;
-        sum.changed += more.changed;
-        sum.removed += more.removed;
-        sum.directories += more.directories;
-        sum.unusable += more.unusable;
+    fn add_summary(&mut self, other: &SyncSummary) {
+        let total = &mut self.summary;
+        total.added += other.added;
+        total.changed += other.changed;
+        total.removed += other.removed;
+        total.directories += other.directories;
+        total.unusable += other.unusable;
     }
 }
 
 impl<'a> DirWalk<'a> {
     pub(crate) async fn begin(
         sync: &'a UfsSync,
-        look: LookDir,
-        reach: Reach,
+        target_dir: SyncDir,
+        scope: WalkScope,
     ) -> Result<DirWalk<'a>> {
-        let mounted = sync.mounts.mounted(look.mount).await?;
-        let prefix = mounted.directory_key(&look.path)?;
-        let reach = match mounted.ufs.capabilities().lists_trees {
-            true => reach,
-            false => Reach::Entries,
+        let mounted = sync.mounts.mounted(target_dir.mount).await?;
+        let prefix = mounted.directory_key(&target_dir.path)?;
+        let scope = match mounted.ufs.capabilities().lists_trees {
+            true => scope,
+            false => WalkScope::Entries,
         };
         let now = Instant::now();
-        let seen = (look.seen, now);
-        let open = OpenDir::new(look, prefix, now);
-        Ok(Self::through(sync, mounted, reach, seen, open))
+        let seen = (target_dir.seen, now);
+        let open = OpenDir::new(target_dir, prefix, now);
+        Ok(Self::new(sync, mounted, scope, seen, open))
     }
 
-    fn through(
+    fn new(
         sync: &'a UfsSync,
         mounted: Arc<OpenedMount>,
-        reach: Reach,
+        scope: WalkScope,
         seen: (LogIndex, Instant),
         open: OpenDir,
     ) -> DirWalk<'a> {
         DirWalk {
             sync,
             mounted,
-            reach,
-            began: open.began,
+            scope,
+            started: open.started,
             seen,
             stage: None,
-            rest: None,
-            behind: None,
-            passed: None,
-            last: None,
+            page_remainder: None,
+            start_after: None,
+            skipped_dir: None,
+            last_dir: None,
             open: vec![open],
             pages: 0,
-            ended: false,
+            exhausted: false,
             failed: false,
-            walked: Walked::default(),
+            result: WalkResult::default(),
             renewal: None,
             page_started: Instant::now(),
         }
     }
 
-    /// Another walk of the same look.
-    fn beside(&self, reach: Reach, open: OpenDir) -> DirWalk<'a> {
+    /// Creates another walk that belongs to the same sync and uses the same log index.
+    fn fork(&self, scope: WalkScope, open: OpenDir) -> DirWalk<'a> {
         let mounted = Arc::clone(&self.mounted);
-        Self::through(self.sync, mounted, reach, self.seen, open)
+        Self::new(self.sync, mounted, scope, self.seen, open)
     }
 
-    /// Tells the next page, and says what that was of the outermost directory; `None` at the end.
+    /// Merges the next page, and returns the range of the outermost directory that it covered.
+    /// Returns `None` at the end of the listing.
     pub(crate) async fn next(&mut self) -> Result<Option<CoveredRange>> {
         self.failed = true;
         self.resume().await?;
-        let covered = self.tell_next().await?;
+        let covered = self.merge_next_page().await?;
         self.failed = false;
         Ok(covered)
     }
@@ -240,7 +245,7 @@ impl<'a> DirWalk<'a> {
     /// Discards the prefetched pages if another client took over the sync lock during a pause. Its sync
     /// is newer than those pages, and leaves no trace on the names that it found unchanged (L2).
     async fn resume(&mut self) -> Result<()> {
-        let has_pages = !self.ended || self.rest.is_some();
+        let has_pages = !self.exhausted || self.page_remainder.is_some();
         let was_paused = has_pages && self.page_started.elapsed() > MAX_UNCHECKED_PAUSE;
         self.page_started = Instant::now();
         let Some(renewal) = self.renewal.clone().filter(|_| was_paused) else {
@@ -252,26 +257,26 @@ impl<'a> DirWalk<'a> {
         }
     }
 
-    /// Whether the listing itself has failed, so that the rest of it will never come.
+    /// Returns whether the listing has failed, so that its remaining pages will never arrive.
     pub(crate) fn has_failed(&self) -> bool {
         self.failed
     }
 
-    async fn tell_next(&mut self) -> Result<Option<CoveredRange>> {
-        for _ in 0..MOST_IN_VAIN {
-            if self.open.first().is_none_or(|dir| dir.moved_on) {
+    async fn merge_next_page(&mut self) -> Result<Option<CoveredRange>> {
+        for _ in 0..MAX_STAGES_WITHOUT_PROGRESS {
+            if self.open.first().is_none_or(|dir| dir.replaced) {
                 return Ok(None);
             }
-            let Some(page) = self.page().await? else {
+            let Some(page) = self.next_page().await? else {
                 return Ok(None);
             };
-            let told = match self.reach {
-                Reach::Entries => self.tell_entries(page).await?,
-                Reach::Tree => self.tell_tree(page).await?,
+            let merged = match self.scope {
+                WalkScope::Entries => self.merge_entries(page).await?,
+                WalkScope::Tree => self.merge_tree(page).await?,
             };
-            if told.is_some() {
+            if merged.is_some() {
                 self.pages += 1;
-                return Ok(told);
+                return Ok(merged);
             }
             self.next_stage().await?;
         }
@@ -283,46 +288,46 @@ impl<'a> DirWalk<'a> {
         ))
     }
 
-    /// Of the outermost directory.
+    /// Returns the path of the outermost open directory.
     pub(super) fn path(&self) -> FsPath {
-        let outermost = self.open.first().map(|dir| dir.look.path.clone());
+        let outermost = self.open.first().map(|dir| dir.target.path.clone());
         outermost.unwrap_or_else(FsPath::root)
     }
 
-    /// The next page, as far as it is ours.
-    async fn page(&mut self) -> Result<Option<ListPage>> {
+    /// Returns the next page from the store, trimmed to this walk's range, or `None` at the end.
+    async fn next_page(&mut self) -> Result<Option<ListPage>> {
         loop {
-            let mut page = match self.rest.take() {
+            let mut page = match self.page_remainder.take() {
                 Some(rest) => rest,
-                None if self.ended => return Ok(None),
-                None => match self.fetched().await? {
+                None if self.exhausted => return Ok(None),
+                None => match self.fetch_page().await? {
                     Some(page) => page,
                     None => return Ok(None),
                 },
             };
-            self.keep_own(&mut page);
+            self.trim_to_range(&mut page);
             let lengths = page.entries.iter().map(|entry| entry.key.as_str().len());
-            self.walked.max_key_len = lengths.fold(self.walked.max_key_len, usize::max);
+            self.result.max_key_len = lengths.fold(self.result.max_key_len, usize::max);
             if page.key_count() > 0 || page.next.is_none() {
-                self.ended = page.next.is_none();
+                self.exhausted = page.next.is_none();
                 return Ok(Some(page));
             }
         }
     }
 
-    async fn fetched(&mut self) -> Result<Option<ListPage>> {
-        if self.seen.1.elapsed() > STAGE {
+    async fn fetch_page(&mut self) -> Result<Option<ListPage>> {
+        if self.seen.1.elapsed() > MAX_STAGE_DURATION {
             self.next_stage().await?;
         }
         let begin = || {
             let outermost = self.open.first();
             let options = UfsListOptions {
                 prefix: outermost.map_or_else(UfsKey::default, |dir| dir.prefix.clone()),
-                delimiter: self.reach == Reach::Entries,
-                start_after: self.behind.clone(),
+                delimiter: self.scope == WalkScope::Entries,
+                start_after: self.start_after.clone(),
                 limit: None,
             };
-            Stage::begin(&self.mounted, options, self.last.clone())
+            Stage::begin(&self.mounted, options, self.last_dir.clone())
         };
         let stage = self.stage.get_or_insert_with(begin);
         let page = stage.pages.recv().await.transpose();
@@ -332,14 +337,15 @@ impl<'a> DirWalk<'a> {
         })
     }
 
-    /// Drops what lies before and behind the part of the tree that this walk tells.
-    fn keep_own(&self, page: &mut ListPage) {
-        if let Some(passed) = &self.passed {
-            page.entries.retain(|entry| !lies_in(&entry.key, passed));
+    /// Removes the entries before and after this walk's range from `page`.
+    fn trim_to_range(&self, page: &mut ListPage) {
+        if let Some(skipped_dir) = &self.skipped_dir {
+            page.entries
+                .retain(|entry| !is_under(&entry.key, skipped_dir));
         }
-        if let Some(last) = &self.last {
-            let own = |entry: &ObjectEntry| is_up_to(&entry.key, last);
-            let count = page.entries.partition_point(own);
+        if let Some(last_dir) = &self.last_dir {
+            let in_range = |entry: &ObjectEntry| is_before_or_under(&entry.key, last_dir);
+            let count = page.entries.partition_point(in_range);
             if count < page.entries.len() {
                 page.entries.truncate(count);
                 page.next = None;
@@ -347,318 +353,336 @@ impl<'a> DirWalk<'a> {
         }
     }
 
-    /// Asks the store anew for what was not told yet, under a position of now.
+    /// Reads a new log index and restarts the store listing after the last merged key.
     async fn next_stage(&mut self) -> Result<()> {
         let now = Instant::now();
-        let seen = self.sync.metadata.position().await?;
+        let seen = self.sync.metadata.applied_index().await?;
         self.seen = (seen, now);
-        self.open.iter_mut().for_each(|dir| dir.look.seen = seen);
-        self.ask_anew();
+        self.open.iter_mut().for_each(|dir| dir.target.seen = seen);
+        self.restart_listing();
         Ok(())
     }
 
-    fn ask_anew(&mut self) {
-        (self.stage, self.rest, self.ended) = (None, None, false);
+    fn restart_listing(&mut self) {
+        (self.stage, self.page_remainder, self.exhausted) = (None, None, false);
     }
 
-    async fn tell_entries(&mut self, page: ListPage) -> Result<Option<CoveredRange>> {
-        let behind = page.next.clone();
+    async fn merge_entries(&mut self, page: ListPage) -> Result<Option<CoveredRange>> {
+        let start_after = page.next.clone();
         let Some(dir) = self.open.first_mut() else {
             return Ok(None);
         };
-        let covered = dir.take(self.sync, page).await?;
+        let covered = dir.merge_page(self.sync, page).await?;
         if covered.is_some() {
-            self.behind = behind;
+            self.start_after = start_after;
         }
         Ok(covered)
     }
 
-    async fn tell_tree(&mut self, mut page: ListPage) -> Result<Option<CoveredRange>> {
+    async fn merge_tree(&mut self, mut page: ListPage) -> Result<Option<CoveredRange>> {
         let open = self.open.iter().map(|dir| dir.prefix.clone()).collect();
-        let (levels, behind) = order::fold(open, &mut page);
+        let (levels, start_after) = order::split_by_dir(open, &mut page);
         let mut levels = levels.into_iter();
         let outermost = levels.next().and_then(|mut level| level.pop());
         let (Some(dir), Some(outermost)) = (self.open.first_mut(), outermost) else {
             return Ok(None);
         };
-        let Some(covered) = dir.take(self.sync, outermost.page).await? else {
+        let Some(covered) = dir.merge_page(self.sync, outermost.page).await? else {
             return Ok(None);
         };
-        if dir.moved_on {
+        if dir.replaced {
             return Ok(Some(covered));
         }
-        self.behind = behind;
-        self.rest = (!page.entries.is_empty()).then_some(page);
-        let mut holders = vec![Some(Holder::of(&dir.look))];
+        self.start_after = start_after;
+        self.page_remainder = (!page.entries.is_empty()).then_some(page);
+        let mut parents = vec![Some(ParentDir::new(&dir.target))];
         let mut open = self.open.split_off(1).into_iter();
-        let mut left_out = None;
+        let mut skipped_dir = None;
         for level in levels {
-            // At most one of them goes on behind this page.
-            let goes_on = level.last().filter(|last| last.page.next.is_some());
-            let goes_on = goes_on.map(|last| last.prefix.clone());
-            let told = self.tell_level(&holders, level, open.next()).await?;
+            // Only the last directory of a level can continue on the next page.
+            let continues = level.last().filter(|last| last.page.next.is_some());
+            let continues = continues.map(|last_dir| last_dir.prefix.clone());
+            let merged = self.merge_level(&parents, level, open.next()).await?;
             let mut stays_open = false;
-            holders.clear();
-            for one in told {
-                holders.push(one.holder);
-                stays_open |= one.open.is_some();
-                self.open.extend(one.open);
-                self.walked.left.extend(one.left);
-                if let Some((dir, summary)) = one.finished {
-                    self.walked.add_summary(&summary);
-                    if self.walked.below.len() < MAX_SYNCED_SUBDIRS {
-                        self.walked.below.push(dir);
+            parents.clear();
+            for subdir in merged {
+                parents.push(subdir.parent);
+                stays_open |= subdir.open.is_some();
+                self.open.extend(subdir.open);
+                self.result.deferred.extend(subdir.deferred);
+                if let Some((dir, summary)) = subdir.finished {
+                    self.result.add_summary(&summary);
+                    if self.result.synced_dirs.len() < MAX_SYNCED_SUBDIRS {
+                        self.result.synced_dirs.push(dir);
                     }
                 }
             }
             if !stays_open {
-                left_out = left_out.or(goes_on);
+                skipped_dir = skipped_dir.or(continues);
             }
         }
-        if let Some(left_out) = left_out {
-            // What else lies in it would be fetched in vain.
-            self.pass(left_out);
+        if let Some(skipped_dir) = skipped_dir {
+            // Do not fetch the rest of a directory that cannot be merged.
+            self.skip_dir(skipped_dir);
         }
         Ok(Some(covered))
     }
 
-    /// Tells the directories of one level, the first of which may be `open` already.
-    async fn tell_level(
+    /// Merges the directories of one tree level concurrently. `open` is the first of them, if it is
+    /// still open from the previous page.
+    async fn merge_level(
         &self,
-        holders: &[Option<Holder>],
-        level: Vec<Folded>,
+        parents: &[Option<ParentDir>],
+        level: Vec<DirPage>,
         mut open: Option<OpenDir>,
-    ) -> Result<Vec<Told>> {
-        let telling = level.into_iter().map(|folded| {
-            let holder = holders.get(folded.holder).and_then(Option::as_ref);
-            self.tell_below(holder, folded, open.take())
+    ) -> Result<Vec<SubdirMerge>> {
+        let merges = level.into_iter().map(|folded| {
+            let parent = parents.get(folded.parent_index).and_then(Option::as_ref);
+            self.merge_subdir(parent, folded, open.take())
         });
-        let telling = futures::stream::iter(telling);
-        telling.buffered(TOLD_AT_ONCE).try_collect().await
+        let merges = futures::stream::iter(merges);
+        merges.buffered(MERGE_CONCURRENCY).try_collect().await
     }
 
-    async fn tell_below(
+    async fn merge_subdir(
         &self,
-        holder: Option<&Holder>,
-        folded: Folded,
+        parent: Option<&ParentDir>,
+        folded: DirPage,
         open: Option<OpenDir>,
-    ) -> Result<Told> {
-        // What lies in a directory that was left out is left out with it. A path that is too long is
-        // none: what lies there is for `sync --report` to name.
-        let Some((holder, path)) = holder.and_then(|dir| Some((dir, dir.path_of(&folded.prefix)?)))
+    ) -> Result<SubdirMerge> {
+        // The contents of a skipped directory are skipped too. So is a directory whose path is too
+        // long; `sync --report` lists its keys.
+        let Some((parent, path)) = parent.and_then(|dir| Some((dir, dir.path_of(&folded.prefix)?)))
         else {
-            return Ok(Told::default());
+            return Ok(SubdirMerge::default());
         };
         let opened = match open {
-            Some(dir) => Ok(Opened::Dir(Box::new(dir))),
-            None => self.open_dir(holder, &path, folded.prefix).await,
+            Some(dir) => Ok(OpenResult::Dir(Box::new(dir))),
+            None => self.open_dir(parent, &path, folded.prefix).await,
         };
-        let told = match opened {
-            Ok(Opened::Dir(dir)) => self.tell_dir(*dir, folded.page).await,
-            Ok(Opened::NotOurs) => return Ok(Told::default()),
-            Ok(Opened::Changed) => Ok(None),
+        let merged = match opened {
+            Ok(OpenResult::Dir(dir)) => self.merge_dir(*dir, folded.page).await,
+            Ok(OpenResult::OtherMount) => return Ok(SubdirMerge::default()),
+            Ok(OpenResult::Changed) => Ok(None),
             Err(error) => Err(error),
         };
-        match told {
-            Ok(Some(told)) => Ok(told),
-            Err(error) if !gone(&error) => Err(error),
-            _ => Ok(Told {
-                left: Some(path),
-                ..Told::default()
+        match merged {
+            Ok(Some(merged)) => Ok(merged),
+            Err(error) if !is_not_found(&error) => Err(error),
+            _ => Ok(SubdirMerge {
+                deferred: Some(path),
+                ..SubdirMerge::default()
             }),
         }
     }
 
-    /// `None`: it needs a look of its own.
-    async fn tell_dir(&self, mut dir: OpenDir, page: ListPage) -> Result<Option<Told>> {
-        let goes_on = page.next.is_some();
-        if dir.take(self.sync, page).await?.is_none() || dir.moved_on {
+    /// Merges one page into `dir`, and finishes the directory if that was its last. Returns `None`
+    /// if the directory needs a separate sync.
+    async fn merge_dir(&self, mut dir: OpenDir, page: ListPage) -> Result<Option<SubdirMerge>> {
+        let continues = page.next.is_some();
+        if dir.merge_page(self.sync, page).await?.is_none() || dir.replaced {
             return Ok(None);
         }
-        let mut told = Told {
-            holder: Some(Holder::of(&dir.look)),
-            ..Told::default()
+        let mut merged = SubdirMerge {
+            parent: Some(ParentDir::new(&dir.target)),
+            ..SubdirMerge::default()
         };
-        match goes_on {
-            true => told.open = Some(dir),
-            false => told.finished = Some((dir.look.inode, dir.finish(self.sync).await?)),
+        match continues {
+            true => merged.open = Some(dir),
+            false => merged.finished = Some((dir.target.inode, dir.finish(self.sync).await?)),
         }
-        Ok(Some(told))
+        Ok(Some(merged))
     }
 
-    /// The directory of a prefix, which the namespace was told of when its holder was.
-    async fn open_dir(&self, holder: &Holder, path: &FsPath, prefix: UfsKey) -> Result<Opened> {
-        let QueryResponse::Status(status) = self.sync.metadata.ask_stat(path).await? else {
-            return Ok(Opened::Changed);
+    /// Looks up the directory for `prefix` in the namespace, which received it with the merge of
+    /// its parent.
+    async fn open_dir(
+        &self,
+        parent: &ParentDir,
+        path: &FsPath,
+        prefix: UfsKey,
+    ) -> Result<OpenResult> {
+        let QueryResponse::Status(status) = self.sync.metadata.query_stat(path).await? else {
+            return Ok(OpenResult::Changed);
         };
         let mount = self.mounted.id();
         if status.mount_point || status.mount != Some(mount) {
-            return Ok(Opened::NotOurs);
+            return Ok(OpenResult::OtherMount);
         }
-        // One that came here since the store was asked may hold other names than the store had then.
+        // A directory that was created or moved here since the store was queried may have other
+        // entries than the listing shows.
         let dir = status.freshness.and_then(|known| known.dir);
-        let same = dir == Some(holder.inode) && status.changed_at <= self.seen.0;
+        let same = dir == Some(parent.inode) && status.changed_at <= self.seen.0;
         if !status.is_dir() || !same {
-            return Ok(Opened::Changed);
+            return Ok(OpenResult::Changed);
         }
-        let look = LookDir {
+        let target_dir = SyncDir {
             path: path.clone(),
             inode: status.inode,
             mount,
             seen: self.seen.0,
             status: Some(status),
         };
-        let dir = OpenDir::new(look, prefix, self.began);
-        Ok(Opened::Dir(Box::new(dir)))
+        let dir = OpenDir::new(target_dir, prefix, self.started);
+        Ok(OpenResult::Dir(Box::new(dir)))
     }
 
-    /// Goes on behind everything that lies in a directory.
-    fn pass(&mut self, dir: UfsKey) {
-        self.behind = Some(UfsKey::new(&format!("{dir}{}", char::MAX)));
-        self.passed = Some(dir);
-        self.ask_anew();
+    /// Restarts the listing after the last key under `dir`.
+    fn skip_dir(&mut self, dir: UfsKey) {
+        self.start_after = Some(UfsKey::new(&format!("{dir}{}", char::MAX)));
+        self.skipped_dir = Some(dir);
+        self.restart_listing();
     }
 
-    /// Splits off what lies behind the directory that this walk is in, for another one beside it.
+    /// Splits off the keys after the subdirectory that this walk is in, and returns a new walk for
+    /// them that can run concurrently. Returns `None` if there is nothing to split off.
     pub(super) fn split(&mut self) -> Option<DirWalk<'a>> {
         while self.open.len() > 1 {
             let outer = self.open.remove(0);
             let inner = self.open.first().map(|dir| dir.prefix.clone());
-            let last = std::mem::replace(&mut self.last, inner.clone());
-            if outer.told_elsewhere && last == inner {
+            let last_dir = std::mem::replace(&mut self.last_dir, inner.clone());
+            if outer.merged_elsewhere && last_dir == inner {
                 continue;
             }
-            // Its own names have to be told in their order: by a listing of it alone, which is also
-            // what finds the directories that can be walked side by side.
-            let reach = match outer.told_elsewhere {
-                true => Reach::Tree,
-                false => Reach::Entries,
+            // The directory's own entries must be merged in order, so they need a non-recursive
+            // listing. That listing also finds the subdirectories that can be walked concurrently.
+            let scope = match outer.merged_elsewhere {
+                true => WalkScope::Tree,
+                false => WalkScope::Entries,
             };
-            let mut rest = self.beside(reach, outer);
-            rest.last = last;
+            let mut sibling = self.fork(scope, outer);
+            sibling.last_dir = last_dir;
             if let Some(inner) = inner {
-                rest.pass(inner);
+                sibling.skip_dir(inner);
             }
             self.pages = 0;
-            return Some(rest);
+            return Some(sibling);
         }
         None
     }
 
-    /// Whether the store lists a tree with fewer requests than its directories.
+    /// Returns whether the store can list a tree with fewer requests than one per directory.
     pub(super) fn lists_trees(&self) -> bool {
         self.mounted.ufs.capabilities().lists_trees
     }
 
-    /// Walks through directories that were told just now, so many side by side at most. They are
-    /// in key order.
-    pub(super) fn side_by_side(&self, names: &[String], most: usize) -> Vec<DirWalk<'a>> {
+    /// Divides the subdirectories `names`, which were just merged and are in key order, among at
+    /// most `max_walks` walks that can run concurrently.
+    pub(super) fn parallel_walks(&self, names: &[String], max_walks: usize) -> Vec<DirWalk<'a>> {
         let Some(dir) = self.open.first() else {
             return Vec::new();
         };
-        let size = names.len().div_ceil(most.max(1)).max(1);
+        let size = names.len().div_ceil(max_walks.max(1)).max(1);
         let mut walks = Vec::new();
         for names in names.chunks(size) {
             if let [first, ..] = names
-                && let [.., last] = names
+                && let [.., last_dir] = names
             {
-                let mut walk = self.beside(Reach::Tree, dir.for_below());
-                // Behind whatever comes before the first one: `/` follows `.`.
+                let mut walk = self.fork(WalkScope::Tree, dir.for_subdirs());
+                // Start just before the first directory's prefix: `/` is the character after `.`.
                 let before = format!("{}{first}.{}", dir.prefix, char::MAX);
-                walk.behind = Some(UfsKey::new(&before));
-                walk.last = Some(UfsKey::new(&format!("{}{last}/", dir.prefix)));
+                walk.start_after = Some(UfsKey::new(&before));
+                walk.last_dir = Some(UfsKey::new(&format!("{}{last_dir}/", dir.prefix)));
                 walks.push(walk);
             }
         }
         walks
     }
 
-    /// Of a directory that is being listed: names strictly below this one can be shown.
-    pub(crate) fn settled(&self, path: &FsPath) -> Option<&str> {
-        let dir = self.open.iter().find(|dir| dir.look.path == *path)?;
-        Some(dir.settled())
+    /// Returns the name before which the entries of the directory `path` are final and can be
+    /// returned. Returns `None` if this walk does not have that directory open.
+    pub(crate) fn final_bound(&self, path: &FsPath) -> Option<&str> {
+        let dir = self.open.iter().find(|dir| dir.target.path == *path)?;
+        Some(dir.final_bound())
     }
 
-    /// Whether this walk has told all that lies in a directory, which was shown since.
-    pub(crate) fn has_told(&self, dir: &FileStatus) -> bool {
-        let ours = dir.mount == Some(self.mounted.id()) && !dir.mount_point;
-        let whole = dir.is_dir() && dir.loaded && self.settled(&dir.path).is_none();
-        self.reach == Reach::Tree && ours && whole && !self.walked.left.contains(&dir.path)
+    /// Returns whether this walk has merged all entries of `dir`, whose status was read after its
+    /// parent was merged.
+    pub(crate) fn has_merged(&self, dir: &FileStatus) -> bool {
+        let same_mount = dir.mount == Some(self.mounted.id()) && !dir.mount_point;
+        let is_complete = dir.is_dir() && dir.loaded && self.final_bound(&dir.path).is_none();
+        self.scope == WalkScope::Tree
+            && same_mount
+            && is_complete
+            && !self.result.deferred.contains(&dir.path)
     }
 
-    /// Goes on to the end, and returns the directories that are too large to go at once.
-    pub(crate) async fn full(mut self) -> Result<Vec<String>> {
+    /// Runs the walk to its end, and returns the subdirectories that the store no longer has and
+    /// that are too large to remove in one merge.
+    pub(crate) async fn oversized_dirs(mut self) -> Result<Vec<String>> {
         while self.next().await?.is_some() {}
         let dir = self.open.into_iter().next();
-        Ok(dir.map(|dir| dir.full).unwrap_or_default())
+        Ok(dir.map(|dir| dir.oversized_dirs).unwrap_or_default())
     }
 
-    /// After the last page: looks again at what was skipped, and remembers the look.
-    pub(crate) async fn finish(&mut self) -> Result<Walked> {
-        let left = self.walked.left.clone();
-        let mut walked = std::mem::take(&mut self.walked);
-        self.walked.left = left;
-        // Others are open only where this one has moved on.
+    /// Finishes the walk after its last page: syncs the skipped entries again, and records the
+    /// listing in the freshness cache.
+    pub(crate) async fn finish(&mut self) -> Result<WalkResult> {
+        let deferred = self.result.deferred.clone();
+        let mut result = std::mem::take(&mut self.result);
+        self.result.deferred = deferred;
+        // Inner directories are still open only if the outermost one was deleted or replaced.
         if let Some(dir) = self.open.drain(..).next()
-            && !dir.told_elsewhere
+            && !dir.merged_elsewhere
         {
-            walked.complete = !dir.moved_on;
-            if walked.complete {
-                walked.below.push(dir.look.inode);
+            result.complete = !dir.replaced;
+            if result.complete {
+                result.synced_dirs.push(dir.target.inode);
             }
-            walked.add_summary(&dir.finish(self.sync).await?);
+            result.add_summary(&dir.finish(self.sync).await?);
         }
-        Ok(walked)
+        Ok(result)
     }
 }
 
-/// A directory in which others are told.
+/// A directory whose subdirectories are being merged.
 #[derive(Debug)]
-struct Holder {
+struct ParentDir {
     path: FsPath,
     inode: InodeId,
 }
 
-impl Holder {
-    fn of(look: &LookDir) -> Self {
+impl ParentDir {
+    fn new(target_dir: &SyncDir) -> Self {
         Self {
-            path: look.path.clone(),
-            inode: look.inode,
+            path: target_dir.path.clone(),
+            inode: target_dir.inode,
         }
     }
 
-    /// The path of a directory in it, by the prefix of its keys.
+    /// Returns the path of the subdirectory with the key prefix `prefix`, or `None` if that is not
+    /// a valid path.
     fn path_of(&self, prefix: &UfsKey) -> Option<FsPath> {
         let name = prefix.as_str().trim_end_matches('/').rsplit('/').next()?;
         self.path.join(name).ok()
     }
 }
 
-/// What came of telling a directory that lies below another one.
+/// The result of merging one page into a subdirectory.
 #[derive(Debug, Default)]
-struct Told {
-    /// Set where something can be told of its directories.
-    holder: Option<Holder>,
+struct SubdirMerge {
+    /// Set if the merge succeeded, so that the directory's own subdirectories can be merged.
+    parent: Option<ParentDir>,
     open: Option<OpenDir>,
     finished: Option<(InodeId, SyncSummary)>,
-    left: Option<FsPath>,
+    deferred: Option<FsPath>,
 }
 
-/// A directory that the store has, as the namespace has it.
-enum Opened {
+/// The result of looking up a listed directory in the namespace.
+enum OpenResult {
     Dir(Box<OpenDir>),
-    /// Another mount stands there, or nothing can.
-    NotOurs,
-    /// It came, went or moved since the store was asked.
+    /// The path belongs to another mount, or to none.
+    OtherMount,
+    /// The directory was created, deleted or moved since the store was queried.
     Changed,
 }
 
-/// Whether a key comes before the end of a directory.
-fn is_up_to(key: &UfsKey, dir: &UfsKey) -> bool {
-    key <= dir || lies_in(key, dir)
+/// Returns whether `key` sorts before the directory `dir` or is under it.
+fn is_before_or_under(key: &UfsKey, dir: &UfsKey) -> bool {
+    key <= dir || is_under(key, dir)
 }
 
-/// Whether a key lies in the directory of a prefix.
-fn lies_in(key: &UfsKey, prefix: &UfsKey) -> bool {
+/// Returns whether `key` starts with the directory prefix `prefix`.
+fn is_under(key: &UfsKey, prefix: &UfsKey) -> bool {
     key.as_str().starts_with(prefix.as_str())
 }

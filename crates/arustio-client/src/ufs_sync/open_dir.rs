@@ -1,7 +1,8 @@
-//! One directory of a listing, told to the namespace part by part.
+//! Merges one directory of a store listing into the namespace, page by page.
 //!
-//! Each page of a store is complete for a range of the directory's keys (L1). Where the namespace
-//! knows every name of the directory they are compared first, and only what differs is merged.
+//! Each store page is complete for a range of the directory's keys (L1). If the directory is
+//! already fully loaded, the page is compared with the namespace first, and is merged only if it
+//! differs.
 
 use arustio_types::meta::Consistency;
 use arustio_types::meta::merge::{MergeEntry, MergeKind};
@@ -12,76 +13,81 @@ use arustio_ufs::ListPage;
 use futures::future::try_join_all;
 use tokio::time::Instant;
 
-use super::order::{self, Known, Slice};
-use super::probe::Found;
-use super::report::Shadows;
-use super::{LookDir, UfsSync};
+use super::order::{self, KnownEntries, ListingSlice};
+use super::probe::ProbeResult;
+use super::report::ShadowTracker;
+use super::{SyncDir, UfsSync};
 use crate::error::Result;
 use crate::fs::SyncSummary;
 
-/// Skipped names that one listing looks at again. They changed by commands meanwhile, so the
-/// namespace knows them better than the listing; what is looked for is what others did to them.
-const MOST_AGAIN: usize = 16;
+/// The maximum number of skipped entries that a listing syncs again individually. They were skipped
+/// because commands changed them during the listing, so the namespace is newer than the listing.
+/// The second sync only looks for external changes to them.
+const MAX_RESYNCED_ENTRIES: usize = 16;
 
 /// A directory that is being listed.
 #[derive(Debug)]
 pub(super) struct OpenDir {
-    pub(super) look: LookDir,
-    /// What its keys start with.
+    pub(super) target: SyncDir,
+    /// The prefix of all keys in the directory.
     pub(super) prefix: UfsKey,
-    /// Another walk tells its names; here only what lies in its directories is told.
-    pub(super) told_elsewhere: bool,
-    pub(super) moved_on: bool,
-    /// Directories that are too large to go at once.
-    pub(super) full: Vec<String>,
-    /// When the look began.
-    pub(super) began: Instant,
-    /// Where the next range begins, in key order.
+    /// Whether another walk merges this directory's entries, so that this one merges only the
+    /// contents of its subdirectories.
+    pub(super) merged_elsewhere: bool,
+    pub(super) replaced: bool,
+    /// Subdirectories that the store no longer has and that are too large to remove in one merge.
+    pub(super) oversized_dirs: Vec<String>,
+    /// When the sync started.
+    pub(super) started: Instant,
+    /// The child key at which the next page's range starts.
     from: String,
-    known: Option<KnownNames>,
-    /// With the position under which it was seen.
+    known: Option<NamespaceCursor>,
+    /// The version of the directory's marker, and the log index under which it was listed.
     marker: Option<(ObjectVersion, LogIndex)>,
-    /// Names to look at again: the first ones, [`MOST_AGAIN`] at most.
+    /// The first [`MAX_RESYNCED_ENTRIES`] names that merges have skipped, to be synced again at the
+    /// end.
     skipped: Vec<String>,
-    shadows: Shadows,
+    shadows: ShadowTracker,
     summary: SyncSummary,
 }
 
-/// The namespace's own names of a loaded directory, read along.
+/// The namespace's entries of a fully loaded directory, read in step with the store listing.
 #[derive(Debug, Default)]
-struct KnownNames {
-    names: Known,
+struct NamespaceCursor {
+    names: KnownEntries,
     after: Option<String>,
-    end: bool,
+    exhausted: bool,
 }
 
-/// A part of a directory that the namespace knows now.
+/// The key range of a directory that one page has synced.
 #[derive(Debug, Default)]
 pub(crate) struct CoveredRange {
-    /// Exclusive end in key order; `None`: the whole directory.
+    /// The exclusive end of the range in key order, or `None` if it extends to the end of the
+    /// directory.
     pub(crate) to: Option<String>,
-    /// Directories in it, in key order.
+    /// The names of the subdirectories in the range, in key order.
     pub(crate) directories: Vec<String>,
-    /// It holds at least one name.
-    pub(crate) any: bool,
+    /// Whether the range has at least one entry.
+    pub(crate) has_entries: bool,
 }
 
 impl OpenDir {
-    /// A directory of which nothing was told yet, by a look that began then.
-    pub(super) fn new(look: LookDir, prefix: UfsKey, began: Instant) -> Self {
-        let loaded = look.status.as_ref().is_some_and(|dir| dir.loaded);
+    /// Creates the state for a directory that has no merged pages yet. `started` is when the sync
+    /// began.
+    pub(super) fn new(target: SyncDir, prefix: UfsKey, started: Instant) -> Self {
+        let loaded = target.status.as_ref().is_some_and(|dir| dir.loaded);
         Self {
-            known: loaded.then(KnownNames::default),
-            look,
+            known: loaded.then(NamespaceCursor::default),
+            target,
             prefix,
-            told_elsewhere: false,
-            moved_on: false,
-            full: Vec::new(),
-            began,
+            merged_elsewhere: false,
+            replaced: false,
+            oversized_dirs: Vec::new(),
+            started,
             from: String::new(),
             marker: None,
             skipped: Vec::new(),
-            shadows: Shadows::default(),
+            shadows: ShadowTracker::default(),
             summary: SyncSummary {
                 directories: 1,
                 ..SyncSummary::default()
@@ -89,43 +95,51 @@ impl OpenDir {
         }
     }
 
-    /// The same directory for a walk that tells only what lies in its directories.
-    pub(super) fn for_below(&self) -> Self {
-        let (look, prefix) = (self.look.clone(), self.prefix.clone());
+    /// Returns a new state for the same directory, for a walk that merges only the contents of its
+    /// subdirectories.
+    pub(super) fn for_subdirs(&self) -> Self {
+        let (target, prefix) = (self.target.clone(), self.prefix.clone());
         Self {
-            told_elsewhere: true,
-            ..Self::new(look, prefix, self.began)
+            merged_elsewhere: true,
+            ..Self::new(target, prefix, self.started)
         }
     }
 
-    /// Tells what a page says of this directory; `None` when the look is too old for new names.
-    pub(super) async fn take(
+    /// Merges one store page of this directory, and returns the range that it covered. Returns
+    /// `None` if the sync's log index is too old to add new entries.
+    pub(super) async fn merge_page(
         &mut self,
         sync: &UfsSync,
         page: ListPage,
     ) -> Result<Option<CoveredRange>> {
-        if self.told_elsewhere {
+        if self.merged_elsewhere {
             return Ok(Some(CoveredRange::default()));
         }
         let slice = order::slice(&self.prefix, self.from.clone(), page)?;
         let covered = CoveredRange {
             to: slice.range.to.clone(),
             directories: directories(&slice.entries),
-            any: !slice.entries.is_empty(),
+            has_entries: !slice.entries.is_empty(),
         };
         let mut shadows = self.shadows.clone();
-        let unusable = slice.unusable + self.unusable_here(&slice.entries, &mut shadows);
-        let marker = slice.marker.clone().map(|marker| (marker, self.look.seen));
-        // A page may lie within one of the directories that were told before.
-        let nothing = slice.range.to.as_ref() == Some(&slice.range.from);
-        if !nothing && self.differs(sync, &slice).await? && !self.tell(sync, slice).await? {
+        let unusable = slice.unusable + self.count_unusable_keys(&slice.entries, &mut shadows);
+        let marker = slice
+            .marker
+            .clone()
+            .map(|marker| (marker, self.target.seen));
+        // The range is empty if the page is entirely inside a subdirectory that was already merged.
+        let is_empty_range = slice.range.to.as_ref() == Some(&slice.range.from);
+        if !is_empty_range
+            && self.differs(sync, &slice).await?
+            && !self.merge_slice(sync, slice).await?
+        {
             return Ok(None);
         }
         self.from = covered.to.clone().unwrap_or_default();
-        if covered.to.is_some() && !self.moved_on {
-            let (mount, prefix) = (self.look.mount, self.prefix.as_str());
+        if covered.to.is_some() && !self.replaced {
+            let (mount, prefix) = (self.target.mount, self.prefix.as_str());
             sync.freshness
-                .listed_below(mount, prefix, self.settled(), self.began);
+                .record_partial_listing(mount, prefix, self.final_bound(), self.started);
         }
         self.summary.unusable += unusable;
         self.shadows = shadows;
@@ -133,95 +147,101 @@ impl OpenDir {
         Ok(Some(covered))
     }
 
-    /// Counts what a page does not show by itself: names whose path is too long, and files of earlier
-    /// pages that a directory hides.
-    fn unusable_here(&self, entries: &[MergeEntry], shadows: &mut Shadows) -> u64 {
+    /// Counts the unusable keys that cannot be detected from the page alone: entries whose full
+    /// path is too long, and files from earlier pages that a directory hides.
+    fn count_unusable_keys(&self, entries: &[MergeEntry], shadows: &mut ShadowTracker) -> u64 {
         let mut count = 0;
         for entry in entries {
             let key = order::child_key(entry);
-            count += shadows.pass(&key).len() as u64;
-            if self.look.path.as_str().len() + 1 + entry.name.len() > MAX_PATH {
+            count += shadows.advance(&key).len() as u64;
+            if self.target.path.as_str().len() + 1 + entry.name.len() > MAX_PATH {
                 count += 1;
             } else if !key.ends_with('/') {
-                shadows.file(key);
+                shadows.add_file(key);
             }
         }
         count
     }
 
-    /// Names strictly below this one can be shown: nothing that is still to come changes them.
-    pub(super) fn settled(&self) -> &str {
-        // Until the listing has ended nobody can say whether these are there.
-        let again = self.skipped.iter().chain(&self.full);
-        let settled = order::settled_below(&self.from);
-        again.map(String::as_str).fold(settled, Ord::min)
+    /// Returns the name before which all entries are final: the rest of the listing cannot change
+    /// them.
+    pub(super) fn final_bound(&self) -> &str {
+        // Whether these entries exist is not known until the listing has finished.
+        let unresolved = self.skipped.iter().chain(&self.oversized_dirs);
+        let bound = order::final_name_bound(&self.from);
+        unresolved.map(String::as_str).fold(bound, Ord::min)
     }
 
-    /// After the last page: looks again at what was skipped, and remembers the look.
+    /// Finishes the directory after its last page: syncs the skipped entries again, removes
+    /// oversized subdirectories, merges the marker, and records the listing in the freshness cache.
     pub(super) async fn finish(mut self, sync: &UfsSync) -> Result<SyncSummary> {
-        let looks = self
+        let syncs = self
             .skipped
             .iter()
-            .map(|name| sync.look_up(&self.look.path, name));
-        // A file that is skipped once more is one that a command is making or removing right now.
-        let mut is_known = self.skipped.len() < MOST_AGAIN;
-        for ((_, seen), name) in try_join_all(looks).await?.into_iter().zip(&self.skipped) {
-            is_known &= seen.taken || !matches!(seen.found, Found::Directory(_));
-            if seen.full && !self.full.contains(name) {
-                self.full.push(name.clone());
+            .map(|name| sync.force_sync_name(&self.target.path, name));
+        // A file that is skipped again is being created or deleted by a command right now.
+        let mut is_complete = self.skipped.len() < MAX_RESYNCED_ENTRIES;
+        for ((_, synced), name) in try_join_all(syncs).await?.into_iter().zip(&self.skipped) {
+            is_complete &= synced.is_current || !matches!(synced.found, ProbeResult::Directory(_));
+            if synced.needs_tree_removal && !self.oversized_dirs.contains(name) {
+                self.oversized_dirs.push(name.clone());
             }
         }
-        for name in std::mem::take(&mut self.full) {
-            sync.forget_tree(&self.look, &name).await?;
+        for name in std::mem::take(&mut self.oversized_dirs) {
+            sync.remove_stale_tree(&self.target, &name).await?;
         }
-        self.tell_marker(sync).await?;
-        if !self.moved_on && is_known {
-            let looked = &sync.freshness;
-            looked.listing(self.look.mount, self.prefix.as_str(), self.began);
+        self.merge_marker(sync).await?;
+        if !self.replaced && is_complete {
+            let freshness = &sync.freshness;
+            freshness.record_listing(self.target.mount, self.prefix.as_str(), self.started);
         }
         Ok(self.summary)
     }
 
-    async fn differs(&mut self, sync: &UfsSync, slice: &Slice) -> Result<bool> {
+    async fn differs(&mut self, sync: &UfsSync, slice: &ListingSlice) -> Result<bool> {
         let Some(known) = &mut self.known else {
             return Ok(true);
         };
         let to = slice.range.to.as_deref();
-        while !known.end && to.is_none_or(|to| known.after.as_deref().is_none_or(|at| at < to)) {
+        while !known.exhausted
+            && to.is_none_or(|to| known.after.as_deref().is_none_or(|at| at < to))
+        {
             let after = known.after.take();
             let consistency = Consistency::Linearizable;
             let page = sync
                 .metadata
-                .page(&self.look.path, after, MAX_PAGE, consistency)
+                .page(&self.target.path, after, MAX_PAGE, consistency)
                 .await?;
-            known.end = page.next.is_none();
+            known.exhausted = page.next.is_none();
             known.after = page.next;
             known.names.extend(page.entries);
             if to.is_none() && known.names.len() > slice.entries.len() {
-                // Behind the last page nothing is compared, so that all the rest is not read.
+                // The namespace has more entries than the store's last page, so do not read the
+                // rest.
                 return Ok(true);
             }
         }
         let difference = known.names.compare(slice);
-        let gone = &difference.gone;
-        gone.iter().for_each(|file| sync.cache.mark_obsolete(file));
-        Ok(difference.new || !gone.is_empty())
+        let stale = &difference.stale;
+        stale.iter().for_each(|file| sync.cache.mark_obsolete(file));
+        Ok(difference.has_new || !stale.is_empty())
     }
 
-    /// Tells what the store says of a range; `false` when the look is too old for new names.
-    async fn tell(&mut self, sync: &UfsSync, slice: Slice) -> Result<bool> {
-        for (mut range, mut entries) in order::cut(slice) {
+    /// Merges `slice` into the namespace. Returns `false` if the sync's log index is too old to add
+    /// new entries.
+    async fn merge_slice(&mut self, sync: &UfsSync, slice: ListingSlice) -> Result<bool> {
+        for (mut range, mut entries) in order::split_for_merge(slice) {
             loop {
-                let told = (range.clone(), entries.clone());
-                let report = sync.merge(&self.look, told.0, told.1).await?;
+                let request = (range.clone(), entries.clone());
+                let report = sync.merge(&self.target, request.0, request.1).await?;
                 self.summary.added += report.added;
                 self.summary.changed += report.changed;
                 self.summary.removed += report.removed;
                 self.skipped.extend(report.skipped);
                 self.skipped.sort_unstable();
-                self.skipped.truncate(MOST_AGAIN);
-                self.full.extend(report.full);
-                self.moved_on |= report.moved_on;
+                self.skipped.truncate(MAX_RESYNCED_ENTRIES);
+                self.oversized_dirs.extend(report.full);
+                self.replaced |= report.moved_on;
                 if report.stale {
                     return Ok(false);
                 }
@@ -235,10 +255,11 @@ impl OpenDir {
         Ok(true)
     }
 
-    /// The marker stands in the listing of the directory itself, the namespace keeps it
-    /// with the name in the parent: it has to be known before the directory is removed.
-    async fn tell_marker(&mut self, sync: &UfsSync) -> Result<()> {
-        let (Some((marker, seen)), Some(status)) = (self.marker.take(), &self.look.status) else {
+    /// Merges the directory's marker into its entry in the parent directory. The store lists the
+    /// marker inside the directory itself, but the namespace keeps it with that entry, and needs it
+    /// before the directory can be deleted.
+    async fn merge_marker(&mut self, sync: &UfsSync) -> Result<()> {
+        let (Some((marker, seen)), Some(status)) = (self.marker.take(), &self.target.status) else {
             return Ok(());
         };
         let (Some(name), Some(parent)) = (status.path.name(), status.path.parent()) else {
@@ -250,14 +271,14 @@ impl OpenDir {
                 marker: Some(marker),
             },
         };
-        if status.mount_point || order::agrees(status, &entry) {
+        if status.mount_point || order::matches_entry(status, &entry) {
             return Ok(());
         }
-        let parent = LookDir {
+        let parent = SyncDir {
             seen,
-            ..sync.look_dir(&parent).await?
+            ..sync.resolve_dir(&parent).await?
         };
-        let range = order::only(&order::child_key(&entry));
+        let range = order::single_key_range(&order::child_key(&entry));
         sync.merge(&parent, range, vec![entry]).await?;
         Ok(())
     }

@@ -1,9 +1,10 @@
-//! Key order against name order, and what one page of a listing says (L1). Pure.
+//! Pure functions that interpret the pages of a store listing, and convert between key order and
+//! name order (L1).
 //!
-//! A store orders the children of a directory by key, where a file is `name` and a
-//! directory is `name/`: `a.txt` comes before `a/`. The namespace orders them by name:
-//! `a` before `a.txt`. A page is complete for a range of *keys*; a name may be shown
-//! only when both its keys lie below the bound.
+//! A store sorts a directory's children by key, where a file is `name` and a directory is `name/`,
+//! so `a.txt` comes before `a/`. The namespace sorts them by name, so `a` comes before `a.txt`. A
+//! page is complete for a range of *keys*, and an entry is final only when both of its possible
+//! keys sort before the end of that range.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,41 +17,42 @@ use arustio_ufs::{ListPage, ObjectEntry};
 
 use crate::error::{FsError, Result};
 
-/// What one page says about a directory.
+/// The entries of one directory that one page of a store listing contains.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Slice {
-    /// Complete for these child keys.
+pub(crate) struct ListingSlice {
+    /// The range of child keys for which `entries` is complete.
     pub(crate) range: KeyRange,
-    /// In key order, each name once.
+    /// The entries in key order, with each name at most once.
     pub(crate) entries: Vec<MergeEntry>,
-    /// Keys that cannot be a name.
+    /// The number of keys that cannot be represented as entries.
     pub(crate) unusable: u64,
-    /// The marker of the listed directory, where the page has it.
+    /// The version of the listed directory's marker, if the page contains it.
     pub(crate) marker: Option<ObjectVersion>,
 }
 
-/// Turns a page of the listing of `prefix` that continues at `from` into a slice.
-pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Slice> {
+/// Converts one page of the listing of `prefix` into a slice whose range starts at the child key
+/// `from`.
+pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<ListingSlice> {
     let to = page
         .next
         .as_ref()
-        .map(|next| bound(prefix, next))
+        .map(|next| exclusive_end(prefix, next))
         .transpose()?;
-    let mut slice = Slice {
+    let mut slice = ListingSlice {
         range: KeyRange { from, to },
         entries: Vec::with_capacity(page.key_count()),
         unusable: page.skipped.len() as u64,
         marker: None,
     };
-    // With their markers, where those are told.
+    // Subdirectory names, each with its marker if the page contains one.
     let mut directories = HashMap::new();
     for common in &page.common_prefixes {
         match classify_child(prefix, common, 0) {
             Ok(Child::Directory(name)) => {
                 directories.insert(name.to_owned(), None);
             }
-            // One that goes on from the page before was counted there.
-            _ if is_behind(prefix, common, &slice.range.from) => slice.unusable += 1,
+            // A prefix that continues from the previous page was already counted there.
+            _ if is_at_or_after(prefix, common, &slice.range.from) => slice.unusable += 1,
             _ => {}
         }
     }
@@ -63,7 +65,7 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Sli
         match classify_child(prefix, &entry.key, entry.size) {
             Ok(Child::OwnMarker) => slice.marker = Some(entry.version.clone()),
             Ok(Child::Directory(_)) => {}
-            // The directory wins over the file of the same name (U3).
+            // A directory takes precedence over a file with the same name (U3).
             Ok(Child::File(name)) if directories.contains_key(name) => slice.unusable += 1,
             Ok(Child::File(name)) => slice.entries.push(file_entry(name, entry)),
             Err(_) => slice.unusable += 1,
@@ -75,127 +77,137 @@ pub(crate) fn slice(prefix: &UfsKey, from: String, page: ListPage) -> Result<Sli
     };
     slice.entries.extend(directories.into_iter().map(directory));
     slice.entries.sort_by_cached_key(child_key);
-    // A store that lists outside its own bounds would make us forget names.
+    // Ignore keys that the store listed out of range, which could cause entries to be lost.
     slice
         .entries
         .retain(|entry| slice.range.contains(&child_key(entry)));
     Ok(slice)
 }
 
-fn is_behind(prefix: &UfsKey, key: &UfsKey, from: &str) -> bool {
+fn is_at_or_after(prefix: &UfsKey, key: &UfsKey, from: &str) -> bool {
     let rest = key.as_str().strip_prefix(prefix.as_str());
     rest.is_none_or(|rest| rest >= from)
 }
 
-/// Directories of a page that are told together. A page may touch many more: each of its thousand
-/// keys lies in some hundred, if somebody wants it so.
-const MOST_FOLDED: usize = 1_000;
+/// The number of directories after which [`split_by_dir`] stops and leaves the rest of a page for
+/// the next call. In the worst case, each of a page's 1,000 keys is nested in hundreds of
+/// directories.
+const MAX_DIRS_PER_SPLIT: usize = 1_000;
 
-/// What a listing without a delimiter says of one directory.
+/// The part of a recursive listing's page that belongs to one directory.
 #[derive(Debug)]
-pub(crate) struct Folded {
-    /// Where the directory that holds it stands on the level above.
-    pub(crate) holder: usize,
-    /// What its keys start with.
+pub(crate) struct DirPage {
+    /// The index of the parent directory in the level above.
+    pub(crate) parent_index: usize,
+    /// The prefix of all keys in the directory.
     pub(crate) prefix: UfsKey,
-    /// The page that a listing of this directory alone would have had.
+    /// The page that a non-recursive listing of this directory would have returned.
     pub(crate) page: ListPage,
 }
 
-/// Takes the keys out of a page that was listed without a delimiter, and tells them as the pages
-/// of each directory, level by level. `open` are the directories that were not at their end when the
-/// page before it was: they stand first on their levels. What would be too much for once stays in
-/// the page. Also returns the last name that was taken, if there may be more behind it.
-pub(crate) fn fold(open: Vec<UfsKey>, page: &mut ListPage) -> (Vec<Vec<Folded>>, Option<UfsKey>) {
-    let mut folding = Folding {
+/// Splits a page of a listing without a delimiter into one page per directory, grouped by tree
+/// level.
+///
+/// `open` lists the directories that continue from the previous page; each comes first in its
+/// level. Keys beyond [`MAX_DIRS_PER_SPLIT`] directories stay in `page`. Also returns the last key
+/// that was consumed, if more keys may follow it.
+pub(crate) fn split_by_dir(
+    open: Vec<UfsKey>,
+    page: &mut ListPage,
+) -> (Vec<Vec<DirPage>>, Option<UfsKey>) {
+    let mut splitter = PageSplitter {
         depth: open.len().saturating_sub(1),
         count: 0,
-        levels: open.into_iter().map(|dir| vec![folded(0, dir)]).collect(),
+        levels: open
+            .into_iter()
+            .map(|dir| vec![empty_dir_page(0, dir)])
+            .collect(),
     };
-    let mut behind = None;
-    // The same, as a name of the innermost directory.
+    let mut last_key = None;
+    // The last consumed key, as an entry of the innermost open directory.
     let mut innermost = None;
     let mut keys = std::mem::take(&mut page.entries).into_iter();
-    while folding.count < MOST_FOLDED
+    while splitter.count < MAX_DIRS_PER_SPLIT
         && let Some(entry) = keys.next()
     {
-        behind = Some(entry.key.clone());
-        innermost = folding.put(entry);
+        last_key = Some(entry.key.clone());
+        innermost = splitter.insert(entry);
     }
     page.entries = keys.collect();
     if page.entries.is_empty() {
-        behind.clone_from(&page.next);
+        last_key.clone_from(&page.next);
     }
-    if behind.is_some() {
-        folding.go_on_behind(innermost);
+    if last_key.is_some() {
+        splitter.mark_continued(innermost);
     }
-    if let Some(outermost) = folding
+    if let Some(outermost) = splitter
         .levels
         .first_mut()
         .and_then(|level| level.first_mut())
     {
         outermost.page.skipped = std::mem::take(&mut page.skipped);
     }
-    (folding.levels, behind)
+    (splitter.levels, last_key)
 }
 
-fn folded(holder: usize, prefix: UfsKey) -> Folded {
-    Folded {
-        holder,
+fn empty_dir_page(parent_index: usize, prefix: UfsKey) -> DirPage {
+    DirPage {
+        parent_index,
         prefix,
         page: ListPage::default(),
     }
 }
 
-/// Directories on their levels. On each level down to `depth` the last one is open, and holds the
-/// next.
-struct Folding {
-    levels: Vec<Vec<Folded>>,
+/// The state of [`split_by_dir`]: directories grouped by level. On each level down to `depth`, the
+/// last directory is open and is the parent of the next level's.
+struct PageSplitter {
+    levels: Vec<Vec<DirPage>>,
     depth: usize,
-    /// Directories that were opened.
+    /// The number of directories opened so far.
     count: usize,
 }
 
-impl Folding {
-    fn here(&mut self) -> Option<&mut Folded> {
+impl PageSplitter {
+    fn current_dir(&mut self) -> Option<&mut DirPage> {
         self.levels.get_mut(self.depth)?.last_mut()
     }
 
-    /// Puts an object where it belongs. Returns the name that stands for it in the directory
-    /// that is open then.
-    fn put(&mut self, entry: ObjectEntry) -> Option<UfsKey> {
+    /// Adds an object to the page of its directory, opening directories as needed. Returns the key
+    /// or common prefix that represents it in the innermost open directory.
+    fn insert(&mut self, entry: ObjectEntry) -> Option<UfsKey> {
         let key = entry.key.clone();
-        let holds = |dir: &mut Folded| key.as_str().starts_with(dir.prefix.as_str());
-        while self.depth > 0 && !self.here().is_some_and(holds) {
+        let contains_key = |dir: &mut DirPage| key.as_str().starts_with(dir.prefix.as_str());
+        while self.depth > 0 && !self.current_dir().is_some_and(contains_key) {
             self.depth -= 1;
         }
         loop {
-            let here = self.here()?;
-            let rest = key.as_str().strip_prefix(here.prefix.as_str())?;
+            let current = self.current_dir()?;
+            let rest = key.as_str().strip_prefix(current.prefix.as_str())?;
             let Some(slash) = rest.find('/') else {
-                here.page.entries.push(entry);
+                current.page.entries.push(entry);
                 return Some(key);
             };
-            let end = here.prefix.as_str().len() + slash;
+            let end = current.prefix.as_str().len() + slash;
             let dir = UfsKey::new(&key.as_str()[..=end]);
             if name_fault(&rest[..slash]).is_some() {
-                // Told once, however much lies there, as a common prefix would be.
-                if here.page.common_prefixes.last() != Some(&dir) {
-                    here.page.common_prefixes.push(dir.clone());
+                // Report an invalid directory name once, like a common prefix, however many keys it
+                // has.
+                if current.page.common_prefixes.last() != Some(&dir) {
+                    current.page.common_prefixes.push(dir.clone());
                 }
                 return Some(dir);
             }
-            // The marker of a directory comes before all that lies in it.
+            // A directory's marker sorts before all of its contents.
             match key == dir && entry.size == 0 {
-                true => here.page.entries.push(entry.clone()),
-                false => here.page.common_prefixes.push(dir.clone()),
+                true => current.page.entries.push(entry.clone()),
+                false => current.page.common_prefixes.push(dir.clone()),
             }
             self.open(dir);
         }
     }
 
     fn open(&mut self, dir: UfsKey) {
-        let holder = self
+        let parent_index = self
             .levels
             .get(self.depth)
             .map_or(0, |level| level.len().saturating_sub(1));
@@ -205,12 +217,13 @@ impl Folding {
             self.levels.push(Vec::new());
         }
         if let Some(level) = self.levels.get_mut(self.depth) {
-            level.push(folded(holder, dir));
+            level.push(empty_dir_page(parent_index, dir));
         }
     }
 
-    /// There may be more behind the last name: the directories that hold it are not at their end.
-    fn go_on_behind(&mut self, innermost: Option<UfsKey>) {
+    /// Marks all open directories as continuing on the next page. `innermost` is the last key of
+    /// the innermost one.
+    fn mark_continued(&mut self, innermost: Option<UfsKey>) {
         let mut next = innermost;
         for level in self.levels.iter_mut().take(self.depth + 1).rev() {
             if let Some(dir) = level.last_mut() {
@@ -220,7 +233,7 @@ impl Folding {
     }
 }
 
-/// A file as an entry of a merge.
+/// Converts a listed object into a merge entry for the file `name`.
 pub(crate) fn file_entry(name: &str, entry: &ObjectEntry) -> MergeEntry {
     MergeEntry {
         name: name.to_owned(),
@@ -235,7 +248,8 @@ pub(crate) fn file_entry(name: &str, entry: &ObjectEntry) -> MergeEntry {
     }
 }
 
-/// The key of an entry below its directory.
+/// Returns an entry's key relative to its directory: `name` for a file, and `name/` for a
+/// directory.
 pub(crate) fn child_key(entry: &MergeEntry) -> String {
     match entry.kind {
         MergeKind::File { .. } => entry.name.clone(),
@@ -243,16 +257,16 @@ pub(crate) fn child_key(entry: &MergeEntry) -> String {
     }
 }
 
-/// The range that holds exactly one child key.
-pub(crate) fn only(child_key: &str) -> KeyRange {
+/// Returns the range that contains only `child_key`.
+pub(crate) fn single_key_range(child_key: &str) -> KeyRange {
     KeyRange {
         from: child_key.to_owned(),
         to: Some(format!("{child_key}\0")),
     }
 }
 
-/// Exclusive end of a page whose last name is `next`.
-fn bound(prefix: &UfsKey, next: &UfsKey) -> Result<String> {
+/// Returns the exclusive end, relative to `prefix`, of a page whose last key is `next`.
+fn exclusive_end(prefix: &UfsKey, next: &UfsKey) -> Result<String> {
     match next.as_str().strip_prefix(prefix.as_str()) {
         Some(rest) => Ok(format!("{rest}\0")),
         None => Err(FsError::new(
@@ -262,8 +276,9 @@ fn bound(prefix: &UfsKey, next: &UfsKey) -> Result<String> {
     }
 }
 
-/// Cuts a slice into merges of a bounded size, each complete for its own range.
-pub(crate) fn cut(slice: Slice) -> Vec<(KeyRange, Vec<MergeEntry>)> {
+/// Splits a slice into contiguous ranges of at most [`MAX_MERGE_ENTRIES`] entries, each of which is
+/// complete.
+pub(crate) fn split_for_merge(slice: ListingSlice) -> Vec<(KeyRange, Vec<MergeEntry>)> {
     let mut parts = Vec::new();
     let mut from = slice.range.from;
     let mut rest = slice.entries;
@@ -284,9 +299,9 @@ pub(crate) fn cut(slice: Slice) -> Vec<(KeyRange, Vec<MergeEntry>)> {
     parts
 }
 
-/// Names strictly below the answer are settled when all child keys below `bound` are:
-/// the name itself and the name as a directory.
-pub(crate) fn settled_below(bound: &str) -> &str {
+/// Converts a bound on child keys into a bound on names. For every name that sorts before the
+/// result, both `name` and `name/` sort before `bound`.
+pub(crate) fn final_name_bound(bound: &str) -> &str {
     for (at, _) in bound.char_indices().skip(1) {
         let name = &bound[..at];
         if format!("{name}/").as_str() >= bound {
@@ -296,12 +311,13 @@ pub(crate) fn settled_below(bound: &str) -> &str {
     bound
 }
 
-/// What the namespace knows of a directory's names, pulled in as far as needed.
+/// The namespace's entries of a directory that have been read but not yet compared with the
+/// store's, by child key.
 #[derive(Debug, Default)]
-pub(crate) struct Known(BTreeMap<String, FileStatus>);
+pub(crate) struct KnownEntries(BTreeMap<String, FileStatus>);
 
-impl Known {
-    /// Adds entries of a page of the namespace.
+impl KnownEntries {
+    /// Adds the entries of one page from the namespace.
     pub(crate) fn extend(&mut self, entries: impl IntoIterator<Item = FileStatus>) {
         for status in entries {
             let Some(name) = status.path.name() else {
@@ -312,14 +328,14 @@ impl Known {
         }
     }
 
-    /// How many names there are.
+    /// Returns the number of entries.
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Takes out everything below the end of the range and compares it with a slice of that
-    /// range.
-    pub(crate) fn compare(&mut self, slice: &Slice) -> Difference {
+    /// Removes all entries before the end of the slice's range, and returns how they differ from
+    /// the slice.
+    pub(crate) fn compare(&mut self, slice: &ListingSlice) -> Difference {
         let mut known = match &slice.range.to {
             Some(to) => {
                 let later = self.0.split_off(to);
@@ -330,27 +346,28 @@ impl Known {
         let mut difference = Difference::default();
         for entry in &slice.entries {
             match known.remove(&child_key(entry)) {
-                Some(status) if agrees(&status, entry) => {}
-                Some(status) => difference.gone.push(status),
-                None => difference.new = true,
+                Some(status) if matches_entry(&status, entry) => {}
+                Some(status) => difference.stale.push(status),
+                None => difference.has_new = true,
             }
         }
-        difference.gone.extend(known.into_values());
+        difference.stale.extend(known.into_values());
         difference
     }
 }
 
-/// Where the namespace says something else than a store.
+/// The differences between the namespace and the store in one key range.
 #[derive(Debug, Default)]
 pub(crate) struct Difference {
-    /// The store has names that the namespace does not know.
-    pub(crate) new: bool,
-    /// What the namespace knows and the store does not have, or not any more.
-    pub(crate) gone: Vec<FileStatus>,
+    /// Whether the store has entries that the namespace does not.
+    pub(crate) has_new: bool,
+    /// The namespace's entries that are missing from the store or have changed there.
+    pub(crate) stale: Vec<FileStatus>,
 }
 
-/// Whether the namespace says of a name what the store says.
-pub(crate) fn agrees(status: &FileStatus, entry: &MergeEntry) -> bool {
+/// Returns whether the namespace's `status` already matches the store's `entry`, so that no merge
+/// is needed.
+pub(crate) fn matches_entry(status: &FileStatus, entry: &MergeEntry) -> bool {
     match &entry.kind {
         MergeKind::Directory { marker } => {
             status.is_dir()
@@ -395,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn l1_a_page_is_a_range_of_keys_and_hostile_ones_break_nobody() {
+    fn l1_a_page_covers_a_key_range_and_tolerates_invalid_keys() {
         let page = ListPage {
             entries: vec![
                 object("d/", 0),
@@ -415,19 +432,19 @@ mod tests {
         assert_eq!(slice.range.to.as_deref(), Some("a/\0"));
     }
 
-    /// Names that are told of a directory with each page, and whether that was its end.
-    fn folded_names(levels: &[Vec<Folded>]) -> Vec<(String, Vec<String>, bool)> {
-        let told = levels.iter().flatten().map(|dir| {
+    /// Returns, for each directory, its prefix, its child keys, and whether this page is its last.
+    fn names_by_dir(levels: &[Vec<DirPage>]) -> Vec<(String, Vec<String>, bool)> {
+        let dirs = levels.iter().flatten().map(|dir| {
             let slice = slice(&dir.prefix, String::new(), dir.page.clone()).unwrap();
             let names = slice.entries.iter().map(child_key).collect();
             (dir.prefix.to_string(), names, slice.range.to.is_none())
         });
-        told.collect()
+        dirs.collect()
     }
 
     #[test]
-    fn l1_a_page_of_a_tree_is_a_page_of_each_directory_that_it_touches() {
-        let told = |prefix: &str, names: &[&str], ends| {
+    fn l1_a_recursive_page_splits_into_one_page_per_directory() {
+        let expected = |prefix: &str, names: &[&str], ends| {
             let names = names.iter().map(|name| (*name).to_owned()).collect();
             (prefix.to_owned(), names, ends)
         };
@@ -439,36 +456,40 @@ mod tests {
             next: Some(UfsKey::new("e/f/g")),
             ..ListPage::default()
         };
-        let (levels, behind) = fold(vec![UfsKey::new("")], &mut page);
-        assert_eq!(behind, Some(UfsKey::new("e/f/g")));
+        let (levels, last_key) = split_by_dir(vec![UfsKey::new("")], &mut page);
+        assert_eq!(last_key, Some(UfsKey::new("e/f/g")));
         let first = [
-            told("", &["a.txt", "a/", "e/"], false),
-            told("a/", &["b/"], true),
-            told("e/", &["f/"], false),
-            told("a/b/", &["c", "d"], true),
-            told("e/f/", &["g"], false),
+            expected("", &["a.txt", "a/", "e/"], false),
+            expected("a/", &["b/"], true),
+            expected("e/", &["f/"], false),
+            expected("a/b/", &["c", "d"], true),
+            expected("e/f/", &["g"], false),
         ];
-        assert_eq!(folded_names(&levels), first);
-        let holders: Vec<usize> = levels.iter().flatten().map(|dir| dir.holder).collect();
-        assert_eq!(holders, [0, 0, 0, 0, 1]);
-        // What was open is told to its end, also where nothing more lies in it.
+        assert_eq!(names_by_dir(&levels), first);
+        let parent_indexes: Vec<usize> = levels
+            .iter()
+            .flatten()
+            .map(|dir| dir.parent_index)
+            .collect();
+        assert_eq!(parent_indexes, [0, 0, 0, 0, 1]);
+        // Directories that were open get a last page, even if it is empty.
         let open = ["", "e/", "e/f/"].map(UfsKey::new).to_vec();
         let mut page = ListPage {
             entries: vec![object("e/h", 1), object("i", 1)],
             ..ListPage::default()
         };
-        let (levels, behind) = fold(open, &mut page);
-        assert_eq!(behind, None);
+        let (levels, last_key) = split_by_dir(open, &mut page);
+        assert_eq!(last_key, None);
         let second = [
-            told("", &["i"], true),
-            told("e/", &["h"], true),
-            told("e/f/", &[], true),
+            expected("", &["i"], true),
+            expected("e/", &["h"], true),
+            expected("e/f/", &[], true),
         ];
-        assert_eq!(folded_names(&levels), second);
+        assert_eq!(names_by_dir(&levels), second);
     }
 
     #[test]
-    fn a_page_of_very_many_directories_is_told_in_parts() {
+    fn a_page_with_very_many_directories_is_split_in_several_steps() {
         let deep = |n| object(&format!("{n:04}/{}f", "d/".repeat(299)), 1);
         let mut page = ListPage {
             entries: (0..10).map(deep).collect(),
@@ -476,11 +497,11 @@ mod tests {
         };
         let (mut open, mut parts) = (vec![UfsKey::new("")], 0);
         loop {
-            let (levels, behind) = fold(open, &mut page);
+            let (levels, last_key) = split_by_dir(open, &mut page);
             let directories = levels.iter().map(Vec::len).sum::<usize>();
-            assert!(directories < MOST_FOLDED + 700, "{directories}");
+            assert!(directories < MAX_DIRS_PER_SPLIT + 700, "{directories}");
             parts += 1;
-            if behind.is_none() {
+            if last_key.is_none() {
                 break;
             }
             let last = levels.iter().filter_map(|level| level.last());
@@ -492,18 +513,18 @@ mod tests {
     }
 
     #[test]
-    fn l1_large_pages_are_cut_into_ranges_that_touch() {
+    fn l1_large_pages_are_split_into_contiguous_ranges() {
         let entry = |n| MergeEntry {
             name: format!("{n:05}"),
             kind: MergeKind::Directory { marker: None },
         };
-        let slice = Slice {
+        let slice = ListingSlice {
             range: KeyRange::all(),
             entries: (0..2_500).map(entry).collect(),
             unusable: 0,
             marker: None,
         };
-        let parts = cut(slice);
+        let parts = split_for_merge(slice);
         assert_eq!(parts.len(), 3);
         assert_eq!(parts[0].0.from, "");
         assert_eq!(parts[0].0.to.as_deref(), Some(parts[1].0.from.as_str()));
@@ -521,10 +542,10 @@ mod tests {
         fn n5_names_below_the_settled_bound_have_both_keys_below_the_page(
             bound in "[!-0a]{1,6}", name in "[!-.0a]{1,6}"
         ) {
-            let settled = settled_below(&bound);
-            if name.as_str() < settled {
+            let name_bound = final_name_bound(&bound);
+            if name.as_str() < name_bound {
                 prop_assert!(name < bound);
-                prop_assert!(format!("{name}/") < bound, "{name} {bound} {settled}");
+                prop_assert!(format!("{name}/") < bound, "{name} {bound} {name_bound}");
             }
         }
     }

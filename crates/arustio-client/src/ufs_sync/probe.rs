@@ -1,9 +1,9 @@
-//! Looking at one name.
+//! Checks what a store has at one path.
 //!
-//! A name is a file (an object of its key), a directory (anything below `key/`), both
-//! (the directory wins, U3) or nothing: one HEAD and one LIST of a single name, asked
-//! together. What the namespace has to be told follows from the two answers alone. Of an object
-//! that says that it is a symbolic link the bytes are read as well: they are its target.
+//! A path is a file (an object with its key), a directory (any object under `key/`), both (the
+//! directory takes precedence, U3) or missing. A probe sends one `HEAD` and one `LIST` for a single
+//! key concurrently, and those two responses determine the merge. If the object is marked as a
+//! symbolic link, its body is read too, because it holds the target.
 
 use arustio_types::meta::FileStatus;
 use arustio_types::meta::merge::{KeyRange, MergeEntry, MergeKind};
@@ -15,47 +15,49 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::Instant;
 
 use super::UfsSync;
-use super::order::{agrees, file_entry, only};
+use super::order::{file_entry, matches_entry, single_key_range};
 use crate::error::Result;
 use crate::mounts::OpenedMount;
 
-/// What a store has under a name.
+/// What a store has at a path.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum Found {
-    /// Nothing.
-    Nothing,
-    /// An object, and where it leads if it is a symbolic link.
+pub(crate) enum ProbeResult {
+    /// There is neither an object nor a directory.
+    Missing,
+    /// An object, with its target if it is a symbolic link.
     File(ObjectEntry, Option<String>),
-    /// Something below; the marker where it was seen.
+    /// There are objects under the path. Holds the version of the directory marker, if one was
+    /// seen.
     Directory(Option<ObjectVersion>),
 }
 
 impl UfsSync {
-    /// Looks at the name of `path`.
-    pub(crate) async fn probe(&self, mounted: &OpenedMount, path: &FsPath) -> Result<Found> {
+    /// Checks whether the store has a file, a directory or nothing at `path`.
+    pub(crate) async fn probe(&self, mounted: &OpenedMount, path: &FsPath) -> Result<ProbeResult> {
         let ufs = &mounted.ufs;
         let file = mounted.file_key(path)?;
         let prefix = mounted.directory_key(path)?;
         let head = async {
-            let began = Instant::now();
+            let started = Instant::now();
             let found = ufs.head(&file).await;
-            *mounted.round_trip.lock() = Some(began.elapsed());
+            *mounted.round_trip.lock() = Some(started.elapsed());
             found
         };
-        let (head, below) = tokio::join!(head, first_below(&**ufs, prefix.as_str()));
-        let failed = |error| self.mounts.ufs_failed(mounted, path, error);
-        if let Some(marker) = below.map_err(failed)? {
-            return Ok(Found::Directory(marker));
+        let (head, below) = tokio::join!(head, probe_prefix(&**ufs, prefix.as_str()));
+        let to_fs_error = |error| self.mounts.ufs_failed(mounted, path, error);
+        if let Some(marker) = below.map_err(to_fs_error)? {
+            return Ok(ProbeResult::Directory(marker));
         }
-        let Some(object) = head.map_err(failed)? else {
-            return Ok(Found::Nothing);
+        let Some(object) = head.map_err(to_fs_error)? else {
+            return Ok(ProbeResult::Missing);
         };
-        let target = link_target(&**ufs, &object).await.map_err(failed)?;
-        Ok(Found::File(object, target))
+        let target = link_target(&**ufs, &object).await.map_err(to_fs_error)?;
+        Ok(ProbeResult::File(object, target))
     }
 }
 
-/// Where an object leads that is a symbolic link. One that says so and has no target is a file.
+/// Reads the target of an object that is marked as a symbolic link. Returns `None` for a regular
+/// file, and for a marked object whose body is not a valid target.
 pub(crate) async fn link_target(
     ufs: &dyn UnderFileSystem,
     object: &ObjectEntry,
@@ -67,18 +69,19 @@ pub(crate) async fn link_target(
         range: None,
         required: Some(object.version.clone()),
     };
-    let pieces: Vec<Bytes> = match ufs.read(&object.key, options).await {
+    let chunks: Vec<Bytes> = match ufs.read(&object.key, options).await {
         Ok(read) => read.body.try_collect().await?,
-        // Replaced since the look: the next one tells what it is now.
+        // The object was replaced after the `HEAD`. The next sync picks up the new version.
         Err(UfsError::Stale { .. }) => return Ok(None),
         Err(error) => return Err(error),
     };
-    let target = String::from_utf8(pieces.concat()).ok();
+    let target = String::from_utf8(chunks.concat()).ok();
     Ok(target.filter(|target| check_target(target).is_ok()))
 }
 
-/// Whether anything lies below a prefix, and its marker when that comes first.
-pub(super) async fn first_below(
+/// Lists the first key under `prefix`. Returns `None` if there is none, `Some(Some(version))` if it
+/// is the directory marker, and `Some(None)` for any other key.
+pub(super) async fn probe_prefix(
     ufs: &dyn UnderFileSystem,
     prefix: &str,
 ) -> arustio_ufs::Result<Option<Option<ObjectVersion>>> {
@@ -99,27 +102,33 @@ pub(super) async fn first_below(
     Ok(None)
 }
 
-/// What has to be merged so that the namespace, which knows `known`, says what was found: a range of one
-/// child key. `None` when it does already. A directory has to go before a file of its name can come.
-pub(crate) fn tell(
+/// Returns the single-key merge that updates the namespace from `known` to `found`, or `None` if
+/// they already match. If a file has replaced a directory, the merge only removes the directory,
+/// and a second one has to add the file.
+pub(crate) fn merge_for_probe(
     name: &str,
     known: Option<&FileStatus>,
-    found: &Found,
+    found: &ProbeResult,
 ) -> Option<(KeyRange, Vec<MergeEntry>)> {
-    let (as_file, as_dir) = (only(name), only(&format!("{name}/")));
+    let (as_file, as_dir) = (
+        single_key_range(name),
+        single_key_range(&format!("{name}/")),
+    );
     let was_directory = known.is_some_and(FileStatus::is_dir);
     let (range, entry) = match found {
-        Found::Nothing | Found::File(..) if was_directory => return Some((as_dir, Vec::new())),
-        Found::Nothing => return known.map(|_| (as_file, Vec::new())),
-        Found::File(object, leads_to) => {
+        ProbeResult::Missing | ProbeResult::File(..) if was_directory => {
+            return Some((as_dir, Vec::new()));
+        }
+        ProbeResult::Missing => return known.map(|_| (as_file, Vec::new())),
+        ProbeResult::File(object, found_target) => {
             let mut entry = file_entry(name, object);
             if let MergeKind::File { target, listed, .. } = &mut entry.kind {
                 *listed = false;
-                target.clone_from(leads_to);
+                target.clone_from(found_target);
             }
             (as_file, entry)
         }
-        Found::Directory(marker) => {
+        ProbeResult::Directory(marker) => {
             let entry = MergeEntry {
                 name: name.to_owned(),
                 kind: MergeKind::Directory {
@@ -129,8 +138,8 @@ pub(crate) fn tell(
             (as_dir, entry)
         }
     };
-    let agrees = known.is_some_and(|status| agrees(status, &entry));
-    (!agrees).then(|| (range, vec![entry]))
+    let is_unchanged = known.is_some_and(|status| matches_entry(status, &entry));
+    (!is_unchanged).then(|| (range, vec![entry]))
 }
 
 #[cfg(test)]
@@ -171,7 +180,7 @@ mod tests {
         }
     }
 
-    fn object(version: &str) -> Found {
+    fn object(version: &str) -> ProbeResult {
         let object = ObjectEntry {
             key: UfsKey::new("a"),
             kind: EntryKind::Object,
@@ -182,31 +191,37 @@ mod tests {
             link: false,
             recently_modified: false,
         };
-        Found::File(object, None)
+        ProbeResult::File(object, None)
     }
 
-    fn told(known: Option<&FileStatus>, found: &Found) -> Option<(String, usize)> {
-        tell("a", known, found).map(|(range, entries)| (range.from, entries.len()))
+    fn merge_summary(known: Option<&FileStatus>, found: &ProbeResult) -> Option<(String, usize)> {
+        merge_for_probe("a", known, found).map(|(range, entries)| (range.from, entries.len()))
     }
 
     #[test]
-    fn l2_only_what_differs_is_told_and_only_of_this_name() {
+    fn l2_a_probe_merges_only_differences_and_only_its_own_key() {
         let (file, dir) = (known(FileKind::File, "v"), known(FileKind::Directory, "v"));
-        let directory = Found::Directory(None);
+        let directory = ProbeResult::Directory(None);
         let key = |key: &str, entries| Some((key.to_owned(), entries));
-        assert_eq!(told(None, &Found::Nothing), None);
-        assert_eq!(told(Some(&file), &object("v")), None);
-        assert_eq!(told(Some(&dir), &directory), None);
-        assert_eq!(told(None, &object("v")), key("a", 1));
-        assert_eq!(told(Some(&file), &object("w")), key("a", 1));
-        assert_eq!(told(Some(&file), &Found::Nothing), key("a", 0));
-        assert_eq!(told(Some(&dir), &Found::Nothing), key("a/", 0));
-        // The directory takes the place of the file.
-        assert_eq!(told(Some(&file), &directory), key("a/", 1));
-        // The file is told by another look, when the directory has gone.
-        assert_eq!(told(Some(&dir), &object("v")), key("a/", 0));
-        // Of a link the namespace may know no more than its bytes.
-        let Found::File(object, _) = object("v") else {
+        assert_eq!(merge_summary(None, &ProbeResult::Missing), None);
+        assert_eq!(merge_summary(Some(&file), &object("v")), None);
+        assert_eq!(merge_summary(Some(&dir), &directory), None);
+        assert_eq!(merge_summary(None, &object("v")), key("a", 1));
+        assert_eq!(merge_summary(Some(&file), &object("w")), key("a", 1));
+        assert_eq!(
+            merge_summary(Some(&file), &ProbeResult::Missing),
+            key("a", 0)
+        );
+        assert_eq!(
+            merge_summary(Some(&dir), &ProbeResult::Missing),
+            key("a/", 0)
+        );
+        // The directory replaces the file.
+        assert_eq!(merge_summary(Some(&file), &directory), key("a/", 1));
+        // The file is merged by a second probe, after the directory has been removed.
+        assert_eq!(merge_summary(Some(&dir), &object("v")), key("a/", 0));
+        // The namespace may have a symbolic link as a regular file, without its target.
+        let ProbeResult::File(object, _) = object("v") else {
             unreachable!("it is a file");
         };
         let target = Some("../b".to_owned());
@@ -214,9 +229,12 @@ mod tests {
             target: target.clone(),
             ..file.clone()
         };
-        assert_eq!(told(Some(&link), &Found::File(object.clone(), None)), None);
-        let found = Found::File(object, target);
-        assert_eq!(told(Some(&file), &found), key("a", 1));
-        assert_eq!(told(Some(&link), &found), None);
+        assert_eq!(
+            merge_summary(Some(&link), &ProbeResult::File(object.clone(), None)),
+            None
+        );
+        let found = ProbeResult::File(object, target);
+        assert_eq!(merge_summary(Some(&file), &found), key("a", 1));
+        assert_eq!(merge_summary(Some(&link), &found), None);
     }
 }

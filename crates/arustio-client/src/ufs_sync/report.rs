@@ -1,4 +1,4 @@
-//! Keys that cannot be paths, by name and reason (U3).
+//! Reports the keys of a store that are not valid paths, with the reason for each (U3).
 
 use std::sync::Arc;
 
@@ -9,32 +9,32 @@ use arustio_ufs::{ListPage, ObjectEntry, UfsListOptions};
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use super::{UfsSync, outside};
+use super::{UfsSync, unmounted_error};
 use crate::error::{FsError, Result};
 use crate::fs::SyncFinding;
 use crate::metadata::unexpected;
 use crate::mounts::OpenedMount;
 
 impl UfsSync {
-    /// Walks the keys below a path of a mount. The namespace need not have the path: what cannot be
-    /// shown may be all that is left there.
+    /// Lists the store under `path`, and streams the keys that are not valid paths. `path` does not
+    /// have to exist in the namespace, because such keys may be all that is left there.
     pub(crate) fn sync_report(
         self: Arc<Self>,
         path: FsPath,
     ) -> BoxStream<'static, Result<SyncFinding>> {
-        let begun = async move {
-            let mount = match self.metadata.ask_stat(&path).await? {
+        let start = async move {
+            let mount = match self.metadata.query_stat(&path).await? {
                 QueryResponse::Status(status) => status.mount,
                 QueryResponse::Absent(absent) => absent.mount,
                 other => return Err(unexpected("looking at a name", &other)),
             };
             let mounted = self
                 .mounts
-                .mounted(mount.ok_or_else(|| outside(&path))?)
+                .mounted(mount.ok_or_else(|| unmounted_error(&path))?)
                 .await?;
             findings(mounted, path)
         };
-        futures::stream::once(begun).try_flatten().boxed()
+        futures::stream::once(start).try_flatten().boxed()
     }
 }
 
@@ -44,16 +44,20 @@ fn findings(
 ) -> Result<BoxStream<'static, Result<SyncFinding>>> {
     let prefix = mounted.directory_key(&path)?;
     let pages = mounted.ufs.list(UfsListOptions::all(prefix.as_str()));
-    let mut shadows = Shadows::default();
+    let mut shadows = ShadowTracker::default();
     let found = pages.map(move |page| {
         let page = page.map_err(|error| FsError::from_store(error).at(&path))?;
-        let found = of_page(&mounted, &mut shadows, page);
+        let found = page_findings(&mounted, &mut shadows, page);
         Ok::<_, FsError>(futures::stream::iter(found.into_iter().map(Ok)))
     });
     Ok(found.try_flatten().boxed())
 }
 
-fn of_page(mounted: &OpenedMount, shadows: &mut Shadows, page: ListPage) -> Vec<SyncFinding> {
+fn page_findings(
+    mounted: &OpenedMount,
+    shadows: &mut ShadowTracker,
+    page: ListPage,
+) -> Vec<SyncFinding> {
     let mut found = Vec::new();
     for skipped in page.skipped {
         found.push(SyncFinding {
@@ -62,22 +66,22 @@ fn of_page(mounted: &OpenedMount, shadows: &mut Shadows, page: ListPage) -> Vec<
         });
     }
     for entry in &page.entries {
-        for shadowed in shadows.pass(entry.key.as_str()) {
+        for shadowed in shadows.advance(entry.key.as_str()) {
             found.push(finding(&shadowed, KeyFault::Shadowed));
         }
-        if let Some(reason) = fault(mounted, entry) {
+        if let Some(reason) = key_fault(mounted, entry) {
             found.push(SyncFinding {
                 key: entry.key.to_string(),
                 reason,
             });
         } else if !entry.key.as_str().ends_with('/') {
-            shadows.file(entry.key.to_string());
+            shadows.add_file(entry.key.to_string());
         }
     }
     found
 }
 
-fn fault(mounted: &OpenedMount, entry: &ObjectEntry) -> Option<String> {
+fn key_fault(mounted: &OpenedMount, entry: &ObjectEntry) -> Option<String> {
     if let Err(fault) = classify_key(&entry.key, entry.size) {
         return Some(fault.to_string());
     }
@@ -93,18 +97,19 @@ fn finding(key: &str, fault: KeyFault) -> SyncFinding {
     }
 }
 
-/// Files that a later key may still show to be hidden by a directory: all are prefixes
-/// of the key that comes next, so there are never many.
+/// Detects files that are hidden by a directory with the same name. It tracks only the files that
+/// are prefixes of the current key, so it stays small.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Shadows(Vec<String>);
+pub(super) struct ShadowTracker(Vec<String>);
 
-impl Shadows {
-    pub(super) fn file(&mut self, key: String) {
+impl ShadowTracker {
+    pub(super) fn add_file(&mut self, key: String) {
         self.0.push(key);
     }
 
-    /// Keys come in byte order; those that this one shows to be hidden.
-    pub(super) fn pass(&mut self, key: &str) -> Vec<String> {
+    /// Advances to `key`, and returns the earlier files that it shows to be hidden by a directory.
+    /// Keys must be passed in byte order.
+    pub(super) fn advance(&mut self, key: &str) -> Vec<String> {
         let mut hidden = Vec::new();
         self.0.retain(|file| match key.strip_prefix(file.as_str()) {
             Some(rest) if rest.starts_with('/') => {
@@ -123,12 +128,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn u3_a_file_hidden_by_a_directory_is_found_however_far_apart_they_lie() {
-        let mut shadows = Shadows::default();
+    fn u3_a_file_hidden_by_a_directory_is_found_despite_keys_in_between() {
+        let mut shadows = ShadowTracker::default();
         let mut hidden = Vec::new();
         for key in ["a", "a-1", "a-1/x", "a.txt", "a/b", "a/b/c", "b"] {
-            hidden.extend(shadows.pass(key));
-            shadows.file(key.to_string());
+            hidden.extend(shadows.advance(key));
+            shadows.add_file(key.to_string());
         }
         assert_eq!(hidden, ["a-1", "a", "a/b"]);
     }

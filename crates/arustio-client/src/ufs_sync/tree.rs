@@ -1,13 +1,14 @@
-//! Looking at a whole directory, or at everything below one.
+//! Syncs a whole directory, or the whole tree under one.
 //!
-//! A store that lists keys of any depth is asked for a tree as a whole, which is one request for a
-//! thousand keys. One listing alone would wait for each answer of a distant store, so that a long one
-//! is split: it keeps the directory that it is in, and what lies behind that is listed beside it
-//! ([`DirWalk::split`]). A small tree costs no request more, and a large one few. Near the store nothing
-//! is split: there is no wait to hide, and MinIO has two thirds more work with the parts than with the whole.
+//! A store that can list keys of any depth is listed recursively, at one request per 1,000 keys. On
+//! a high-latency store, a single listing would wait for each response in sequence, so a long one
+//! is split: it keeps the directory that it is in, and the keys after that are listed concurrently
+//! ([`DirWalk::split`]). This costs no extra requests for a small tree, and few for a large one.
+//! Listings of a low-latency store are not split: there is no latency to hide, and MinIO does
+//! two-thirds more work for the parts than for the whole.
 //!
-//! Other stores are listed directory by directory, several at a time. A directory that vanishes
-//! meanwhile is no failure.
+//! Other stores are listed directory by directory, several concurrently. A directory that is
+//! deleted during the sync is not an error.
 
 use std::time::Duration;
 
@@ -18,182 +19,192 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 
-use super::listing::{DirWalk, Reach, Walked};
+use super::listing::{DirWalk, WalkResult, WalkScope};
 use super::open_dir::CoveredRange;
-use super::{LookDir, Ticket, UfsSync};
+use super::{SyncDir, SyncLock, UfsSync};
 use crate::error::{FsError, Result};
 use crate::fs::SyncSummary;
 
-/// How far to look when a directory has to be known.
+/// How much of a directory to sync when a command needs a proof for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Depth {
-    /// Its entries.
+pub(crate) enum SyncDepth {
+    /// All of the directory's own entries.
     Entries,
-    /// Enough to see whether there are any.
-    Any,
-    /// Everything below it: the command will ask for that anyway.
+    /// Only enough to determine whether the directory is empty.
+    FirstEntry,
+    /// The whole tree, for a command that would request that anyway.
     Tree,
 }
 
-/// Pages of a listing after which a part of it may be split off: each part costs a request.
-const PATIENCE: usize = 8;
+/// The number of pages after which a listing may be split. Each split costs an extra request.
+const PAGES_BEFORE_SPLIT: usize = 8;
 
-/// What looking at one directory brought.
+/// The result of syncing a directory or a tree.
 #[derive(Debug, Default)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadResult {
     pub(crate) summary: SyncSummary,
     pub(crate) proof: Option<Proof>,
     /// The mount and the length of its longest listed key, in bytes. Only set for a whole tree.
     pub(crate) longest_key: Option<(MountId, usize)>,
 }
 
-/// A part of a tree that is still to be looked at.
-enum Part<'a> {
-    Below(FsPath),
-    Rest(Box<DirWalk<'a>>),
+/// A part of a tree that remains to be synced: a directory, or a listing in progress.
+enum TreeTask<'a> {
+    Dir(FsPath),
+    Walk(Box<DirWalk<'a>>),
 }
 
-/// How far a part has come with one page.
-enum Went<'a> {
-    On(Box<DirWalk<'a>>, CoveredRange),
-    ToTheEnd(Walked),
+/// The state of a [`TreeTask`] after it has processed one page.
+enum Progress<'a> {
+    Continue(Box<DirWalk<'a>>, CoveredRange),
+    Finished(WalkResult),
 }
 
 impl UfsSync {
-    /// Proves what lies in a directory (L3).
-    pub(crate) async fn prove_dir(&self, dir: &FsPath, depth: Depth) -> Result<Loaded> {
-        if depth == Depth::Tree {
+    /// Syncs `dir` to the given `depth`. The result has a proof of the directory's contents if the
+    /// listing was complete (L3).
+    pub(crate) async fn prove_dir(&self, dir: &FsPath, depth: SyncDepth) -> Result<LoadResult> {
+        if depth == SyncDepth::Tree {
             return self.load_tree(dir).await;
         }
-        let look = self.look_dir(dir).await?;
-        self.load_dir(look, depth == Depth::Any).await
+        let target_dir = self.resolve_dir(dir).await?;
+        self.load_dir(target_dir, depth == SyncDepth::FirstEntry)
+            .await
     }
 
-    /// Looks at a name, and at the entries of a directory.
-    pub(crate) async fn sync_one(&self, path: &FsPath) -> Result<SyncSummary> {
-        let look = self.look_dir(path).await?;
-        Ok(self.load_dir(look, false).await?.summary)
+    /// Syncs the direct entries of the directory at `path`.
+    pub(crate) async fn sync_dir(&self, path: &FsPath) -> Result<SyncSummary> {
+        let target_dir = self.resolve_dir(path).await?;
+        Ok(self.load_dir(target_dir, false).await?.summary)
     }
 
-    /// Looks at everything below a directory of a mount, the directory included. The proof is that
-    /// of the directory: it says that everything below is known.
-    pub(crate) async fn load_tree(&self, root: &FsPath) -> Result<Loaded> {
-        let mut look = self.look_dir(root).await?;
-        let ticket = self.turn_now(&look).await?;
-        look.seen = ticket.seen;
-        let (seen, mount) = (look.seen, look.mount);
-        let walked = self.walk_tree(look).await;
-        let looked = walked.as_ref().map(Walked::looked);
-        ticket.give_back_after(looked.unwrap_or_default()).await;
+    /// Syncs the directory `root` and everything under it. The returned proof is for `root`, and
+    /// states that the whole tree is synced.
+    pub(crate) async fn load_tree(&self, root: &FsPath) -> Result<LoadResult> {
+        let mut target_dir = self.resolve_dir(root).await?;
+        let lock = self.force_acquire_lock(&target_dir).await?;
+        target_dir.seen = lock.seen;
+        let (seen, mount) = (target_dir.seen, target_dir.mount);
+        let walked = self.walk_tree(target_dir).await;
+        let coverage = walked.as_ref().map(WalkResult::coverage);
+        lock.release_with(coverage.unwrap_or_default()).await;
         let walked = walked?;
         let path = root.clone();
         let proof = walked.complete.then_some(Proof { path, seen });
-        Ok(Loaded {
+        Ok(LoadResult {
             summary: walked.summary,
             proof,
             longest_key: Some((mount, walked.max_key_len)),
         })
     }
 
-    async fn walk_tree(&self, look: LookDir) -> Result<Walked> {
-        let (mount, root) = (look.mount, look.path.clone());
+    async fn walk_tree(&self, target_dir: SyncDir) -> Result<WalkResult> {
+        let (mount, root) = (target_dir.mount, target_dir.path.clone());
         let round_trip = *self.mounts.mounted(mount).await?.round_trip.lock();
-        let is_distant = round_trip.is_none_or(|time| time >= self.config.distant);
-        let whole = DirWalk::begin(self, look, Reach::Tree).await?;
-        let mut waiting = vec![Part::Rest(Box::new(whole))];
+        let is_high_latency = round_trip.is_none_or(|time| time >= self.config.distant);
+        let root_walk = DirWalk::begin(self, target_dir, WalkScope::Tree).await?;
+        let mut queue = vec![TreeTask::Walk(Box::new(root_walk))];
         let mut running = FuturesUnordered::new();
-        let mut all = Walked::default();
-        // What a file stood in the way of is there only when the listing around it has ended.
-        let mut left = Vec::new();
+        let mut total = WalkResult::default();
+        // A directory that a file was blocking exists only after the surrounding listing has
+        // finished.
+        let mut deferred = Vec::new();
         loop {
             while running.len() < self.config.parallel
-                && let Some(part) = waiting.pop()
+                && let Some(task) = queue.pop()
             {
-                running.push(self.go_on(part, mount, &root));
+                running.push(self.advance(task, mount, &root));
             }
             match running.next().await.transpose()? {
-                None if left.is_empty() => return Ok(all),
-                None => waiting.extend(left.drain(..).map(Part::Below)),
-                Some(Went::ToTheEnd(walked)) => {
-                    all.add(&walked);
-                    left.extend(walked.left);
+                None if deferred.is_empty() => return Ok(total),
+                None => queue.extend(deferred.drain(..).map(TreeTask::Dir)),
+                Some(Progress::Finished(walked)) => {
+                    total.add(&walked);
+                    deferred.extend(walked.deferred);
                 }
-                Some(Went::On(mut walk, covered)) => {
-                    let is_long = walk.pages >= PATIENCE;
-                    let idle = waiting.is_empty() && running.len() + 1 < self.config.parallel;
-                    let split = (is_distant && is_long && idle)
+                Some(Progress::Continue(mut walk, covered)) => {
+                    let is_long = walk.pages >= PAGES_BEFORE_SPLIT;
+                    let idle = queue.is_empty() && running.len() + 1 < self.config.parallel;
+                    let split = (is_high_latency && is_long && idle)
                         .then(|| walk.split())
                         .flatten();
-                    waiting.extend(split.map(Box::new).map(Part::Rest));
-                    // What was found is looked at before more of it is.
-                    let below = self.parts_below(&walk, &covered.directories);
-                    waiting.push(Part::Rest(walk));
-                    waiting.extend(below);
+                    queue.extend(split.map(Box::new).map(TreeTask::Walk));
+                    // Sync the subdirectories that were found before listing more of them.
+                    let subtasks = self.subdir_tasks(&walk, &covered.directories);
+                    queue.push(TreeTask::Walk(walk));
+                    queue.extend(subtasks);
                 }
             }
         }
     }
 
-    /// What a listing of one directory has found and leaves to others.
-    fn parts_below<'a>(&self, walk: &DirWalk<'a>, names: &[String]) -> Vec<Part<'a>> {
-        if walk.reach == Reach::Tree {
+    /// Returns the tasks for the subdirectories `names` that a non-recursive walk has found. A
+    /// recursive walk covers them itself.
+    fn subdir_tasks<'a>(&self, walk: &DirWalk<'a>, names: &[String]) -> Vec<TreeTask<'a>> {
+        if walk.scope == WalkScope::Tree {
             return Vec::new();
         }
         if walk.lists_trees() {
-            let walks = walk.side_by_side(names, self.config.parallel);
-            return walks.into_iter().map(Box::new).map(Part::Rest).collect();
+            let walks = walk.parallel_walks(names, self.config.parallel);
+            return walks
+                .into_iter()
+                .map(Box::new)
+                .map(TreeTask::Walk)
+                .collect();
         }
         let dir = walk.path();
         let paths = names.iter().filter_map(|name| dir.join(name).ok());
-        paths.map(Part::Below).collect()
+        paths.map(TreeTask::Dir).collect()
     }
 
-    /// Tells the next page of a part.
-    async fn go_on<'a>(
+    /// Merges the next page of `task`, starting its listing if necessary.
+    async fn advance<'a>(
         &'a self,
-        part: Part<'a>,
+        task: TreeTask<'a>,
         mount: MountId,
         root: &FsPath,
-    ) -> Result<Went<'a>> {
-        let mut walk = match part {
-            Part::Rest(walk) => walk,
-            Part::Below(path) => match self.look_dir(&path).await {
-                Ok(look) if look.mount == mount => {
-                    Box::new(DirWalk::begin(self, look, Reach::Tree).await?)
+    ) -> Result<Progress<'a>> {
+        let mut walk = match task {
+            TreeTask::Walk(walk) => walk,
+            TreeTask::Dir(path) => match self.resolve_dir(&path).await {
+                Ok(target_dir) if target_dir.mount == mount => {
+                    Box::new(DirWalk::begin(self, target_dir, WalkScope::Tree).await?)
                 }
-                Err(error) if !gone(&error) => return Err(error),
-                // It went, or another mount stands on this name.
-                _ => return Ok(Went::ToTheEnd(Walked::default())),
+                Err(error) if !is_not_found(&error) => return Err(error),
+                // The directory was deleted, or belongs to another mount.
+                _ => return Ok(Progress::Finished(WalkResult::default())),
             },
         };
         let is_root = walk.path() == *root;
         let step = match walk.next().await {
-            Ok(Some(covered)) => Ok(Went::On(walk, covered)),
-            Ok(None) => walk.finish().await.map(Went::ToTheEnd),
+            Ok(Some(covered)) => Ok(Progress::Continue(walk, covered)),
+            Ok(None) => walk.finish().await.map(Progress::Finished),
             Err(error) => Err(error),
         };
         match step {
             // Another client deleted this subdirectory while it was being listed.
-            Err(error) if !is_root && gone(&error) => Ok(Went::ToTheEnd(Walked::default())),
+            Err(error) if !is_root && is_not_found(&error) => {
+                Ok(Progress::Finished(WalkResult::default()))
+            }
             step => step,
         }
     }
 
-    /// Lets a directory go that the store no longer has, and that holds more names than can go
-    /// in one command: what is in it goes first, the deepest before the others.
-    pub(crate) fn forget_tree<'a>(
+    /// Removes a directory from the namespace that the store no longer has and that is too large
+    /// for one merge. Its contents are removed first, deepest directory first.
+    pub(crate) fn remove_stale_tree<'a>(
         &'a self,
-        holder: &'a LookDir,
+        parent: &'a SyncDir,
         name: &'a str,
     ) -> BoxFuture<'a, Result<()>> {
-        self.forget_dirs(holder, name).boxed()
+        self.remove_stale_dirs(parent, name).boxed()
     }
 
-    async fn forget_dirs(&self, holder: &LookDir, name: &str) -> Result<()> {
-        let mut waiting = vec![(holder.path.clone(), name.to_owned(), 0)];
-        while let Some((dir, name, tries)) = waiting.last_mut() {
-            *tries += 1;
-            if *tries > self.config.max_rounds {
+    async fn remove_stale_dirs(&self, parent: &SyncDir, name: &str) -> Result<()> {
+        let mut queue = vec![(parent.path.clone(), name.to_owned(), 0)];
+        while let Some((dir, name, attempts)) = queue.last_mut() {
+            *attempts += 1;
+            if *attempts > self.config.max_rounds {
                 return Err(FsError::on(
                     ErrorKind::Conflict,
                     dir,
@@ -201,65 +212,70 @@ impl UfsSync {
                 ));
             }
             let path = dir.join(name)?;
-            let full = match self.look_dir(&path).await {
-                Ok(look) if look.mount == holder.mount => {
-                    let walk = DirWalk::begin(self, look, Reach::Entries);
-                    walk.await?.full().await
+            let oversized = match self.resolve_dir(&path).await {
+                Ok(target_dir) if target_dir.mount == parent.mount => {
+                    let walk = DirWalk::begin(self, target_dir, WalkScope::Entries);
+                    walk.await?.oversized_dirs().await
                 }
                 other => other.map(|_| Vec::new()),
             };
-            let full = match full {
-                Err(error) if gone(&error) => Vec::new(),
-                full => full?,
+            let oversized = match oversized {
+                Err(error) if is_not_found(&error) => Vec::new(),
+                oversized => oversized?,
             };
-            if full.is_empty() {
-                if let Err(error) = self.look_up(dir, name).await
-                    && !gone(&error)
+            if oversized.is_empty() {
+                if let Err(error) = self.force_sync_name(dir, name).await
+                    && !is_not_found(&error)
                 {
                     return Err(error);
                 }
-                waiting.pop();
+                queue.pop();
             } else {
-                waiting.extend(full.into_iter().map(|name| (path.clone(), name, 0)));
+                queue.extend(oversized.into_iter().map(|name| (path.clone(), name, 0)));
             }
         }
         Ok(())
     }
 
-    /// The turn to look at a directory, however lately somebody has.
-    async fn turn_now(&self, look: &LookDir) -> Result<Ticket> {
+    /// Acquires the sync lock for a directory, regardless of how recently it was synced.
+    async fn force_acquire_lock(&self, target_dir: &SyncDir) -> Result<SyncLock> {
         let target = SyncTarget {
-            dir: look.inode,
+            dir: target_dir.inode,
             name: None,
         };
-        let turn = self.turn(target, Duration::ZERO).await?;
-        // A service that never lets us look would be asked for ever.
-        turn.ok_or_else(|| {
+        let lock = self.acquire_lock(target, Duration::ZERO).await?;
+        // Fail instead of retrying forever if the service never grants the lock.
+        lock.ok_or_else(|| {
             let message = "the metadata service refused a look that it had asked for";
-            FsError::on(ErrorKind::Internal, &look.path, message)
+            FsError::on(ErrorKind::Internal, &target_dir.path, message)
         })
     }
 
-    /// Lists one directory; only until the first names when `any` will do.
-    async fn load_dir(&self, mut look: LookDir, any: bool) -> Result<Loaded> {
-        let ticket = self.turn_now(&look).await?;
-        look.seen = ticket.seen;
-        let walked = self.walk_dir(look, any).await;
+    /// Syncs one directory under its sync lock. With `stop_at_first_entry`, stops after the first
+    /// page that has an entry.
+    async fn load_dir(
+        &self,
+        mut target_dir: SyncDir,
+        stop_at_first_entry: bool,
+    ) -> Result<LoadResult> {
+        let lock = self.force_acquire_lock(&target_dir).await?;
+        target_dir.seen = lock.seen;
+        let walked = self.walk_dir(target_dir, stop_at_first_entry).await;
         let complete = matches!(&walked, Ok(loaded) if loaded.proof.is_some());
-        ticket.give_back(complete).await;
+        lock.release(complete).await;
         walked
     }
 
-    async fn walk_dir(&self, look: LookDir, any: bool) -> Result<Loaded> {
-        let (path, seen) = (look.path.clone(), look.seen);
-        let mut walk = DirWalk::begin(self, look, Reach::Entries).await?;
+    async fn walk_dir(&self, target_dir: SyncDir, stop_at_first_entry: bool) -> Result<LoadResult> {
+        let (path, seen) = (target_dir.path.clone(), target_dir.seen);
+        let mut walk = DirWalk::begin(self, target_dir, WalkScope::Entries).await?;
         while let Some(covered) = walk.next().await? {
-            if any && covered.any && covered.to.is_some() {
-                return Ok(Loaded::default());
+            if stop_at_first_entry && covered.has_entries && covered.to.is_some() {
+                return Ok(LoadResult::default());
             }
         }
         let walked = walk.finish().await?;
-        Ok(Loaded {
+        Ok(LoadResult {
             summary: walked.summary,
             proof: walked.complete.then_some(Proof { path, seen }),
             longest_key: None,
@@ -267,6 +283,6 @@ impl UfsSync {
     }
 }
 
-pub(crate) fn gone(error: &FsError) -> bool {
+pub(crate) fn is_not_found(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }

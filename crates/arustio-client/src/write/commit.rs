@@ -1,8 +1,10 @@
-//! What the answer to the last request of a write means, and what follows.
+//! Interprets the result of a write's final store request, and then publishes the file or clears
+//! the intent.
 //!
-//! The object is recognised by its write id, never by equal bytes (W2). A refusal can be
-//! our own earlier try; no answer can be a write that is still to come. So a look decides,
-//! and where a request is open a look decides only after that request has expired.
+//! The object is recognized by its write id, never by comparing its contents (W2). A rejection can
+//! be caused by this write's own earlier attempt, and a request without a response may still be
+//! executed. So a `HEAD` request determines the outcome, and if a request is in doubt, a missing
+//! object is conclusive only after that request has expired.
 //!
 //! Only `Unknown` leaves the outcome open. Every other error means that the write did not and will
 //! not commit.
@@ -16,13 +18,16 @@ use arustio_types::{ErrorKind, ObjectVersion};
 use arustio_ufs::Written;
 
 use super::PendingWrite;
-use crate::effects::{LARGE_REQUEST, SMALL_REQUEST, Sent, has_unanswered_attempt};
+use crate::effects::{
+    LARGE_REQUEST_DEADLINE, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt,
+};
 use crate::error::{FsError, Result};
 use crate::metadata::unexpected;
 use crate::store_retry::StoreRetry;
 
-/// An intent that is published and must not end with that waits at least so long.
-const SHORTEST: Duration = Duration::from_millis(1);
+/// The minimum in-doubt duration that a commit reports, so that an intent that has to outlast the
+/// commit is kept.
+const MIN_IN_DOUBT_DURATION: Duration = Duration::from_millis(1);
 
 /// The lowest upload rate, in bytes per second, that the deadline of a PUT allows for.
 const MIN_UPLOAD_RATE: u64 = 256 << 10;
@@ -30,7 +35,7 @@ const MIN_UPLOAD_RATE: u64 = 256 << 10;
 /// The object at the key of a write.
 #[derive(Debug)]
 enum StoredObject {
-    /// It has this write's id.
+    /// The object has this write's id.
     Ours(ObjectVersion),
     /// The key is in the state that the write's precondition requires.
     Expected,
@@ -38,13 +43,13 @@ enum StoredObject {
     Foreign,
 }
 
-/// How a write ended at the store.
+/// The final outcome of a write in the store.
 #[derive(Debug)]
 pub(crate) enum CommitOutcome {
-    /// It is there.
-    There(ObjectVersion),
-    /// It is not there and will not be.
-    Not(FsError),
+    /// The object was stored with this version.
+    Stored(ObjectVersion),
+    /// The object was not stored and never will be.
+    NotStored(FsError),
 }
 
 impl PendingWrite {
@@ -64,24 +69,25 @@ impl PendingWrite {
         let mut retry = self.write_path.effects.store_retry();
         // A short deadline detects a lost response sooner, which only helps if there is a retry.
         let max_deadline = match payload_bytes.filter(|_| retry.is_enabled()) {
-            Some(bytes) => SMALL_REQUEST + Duration::from_secs(bytes / MIN_UPLOAD_RATE),
-            None => LARGE_REQUEST,
+            Some(bytes) => SMALL_REQUEST_DEADLINE + Duration::from_secs(bytes / MIN_UPLOAD_RATE),
+            None => LARGE_REQUEST_DEADLINE,
         };
         let mut in_doubt = None;
         loop {
             let sessions = &self.write_path.sessions;
-            let deadline = sessions.deadline(self.session, max_deadline.min(LARGE_REQUEST));
+            let deadline =
+                sessions.deadline(self.session, max_deadline.min(LARGE_REQUEST_DEADLINE));
             let sent = match deadline.await {
-                Ok(deadline) => Sent::now(deadline),
-                Err(error) if in_doubt.is_none() => return Ok(CommitOutcome::Not(error)),
+                Ok(deadline) => SentRequest::now(deadline),
+                Err(error) if in_doubt.is_none() => return Ok(CommitOutcome::NotStored(error)),
                 Err(error) => return Err(error),
             };
             let result = send(sent.deadline).await;
-            if has_unanswered_attempt(&result) {
+            if has_attempt_in_doubt(&result) {
                 self.intent.set_in_doubt(*in_doubt.insert(sent.closed()));
             }
             let error = match result {
-                Ok(written) => return Ok(CommitOutcome::There(written.version)),
+                Ok(written) => return Ok(CommitOutcome::Stored(written.version)),
                 Err(error) => self.ufs_failed(error),
             };
             if !retry.backoff(&error).await {
@@ -94,7 +100,7 @@ impl PendingWrite {
     async fn resolve_failure(
         &self,
         error: FsError,
-        in_doubt: Option<Sent>,
+        in_doubt: Option<SentRequest>,
         retry: &mut StoreRetry,
     ) -> Result<CommitOutcome> {
         let rejected = is_failed_precondition(&error);
@@ -103,9 +109,9 @@ impl PendingWrite {
             if error.is_upload_gone()
                 && let StoredObject::Ours(version) = self.stored_object(retry).await?
             {
-                return Ok(CommitOutcome::There(version));
+                return Ok(CommitOutcome::Stored(version));
             }
-            return Ok(CommitOutcome::Not(error));
+            return Ok(CommitOutcome::NotStored(error));
         }
         let mut found = self.stored_object(retry).await?;
         if let (StoredObject::Expected, Some(sent)) = (&found, in_doubt) {
@@ -113,28 +119,29 @@ impl PendingWrite {
             found = self.stored_object(retry).await?;
         }
         match found {
-            StoredObject::Ours(version) => Ok(CommitOutcome::There(version)),
-            _ if in_doubt.is_none() => Ok(CommitOutcome::Not(self.precondition_failed())),
-            StoredObject::Expected if !rejected => Ok(CommitOutcome::Not(error)),
+            StoredObject::Ours(version) => Ok(CommitOutcome::Stored(version)),
+            _ if in_doubt.is_none() => Ok(CommitOutcome::NotStored(self.precondition_failed())),
+            StoredObject::Expected if !rejected => Ok(CommitOutcome::NotStored(error)),
             // The attempt in doubt may have committed before the other writer replaced it.
             StoredObject::Expected | StoredObject::Foreign => {
                 let message = format!(
                     "the write got no response and another writer has changed {} since; the write \
                      may have been stored and then replaced, so check the file before retrying",
-                    self.place()
+                    self.location()
                 );
                 Err(FsError::on(ErrorKind::Unknown, &self.path, message))
             }
         }
     }
 
-    /// Publishes the file; `open` is the last request that got no answer. With one the
-    /// intent stays: what came of it is looked for after it has expired.
+    /// Publishes the stored object in the namespace, and returns the file's status. `in_doubt` is
+    /// the last request that got no response. If there is one, the intent is kept, so that the
+    /// store can be checked after that request has expired.
     pub(crate) async fn publish(
         &self,
         length: u64,
         version: ObjectVersion,
-        open: Option<Sent>,
+        in_doubt: Option<SentRequest>,
         change: &AttributeChange,
     ) -> Result<FileStatus> {
         let modified = change.modified.or(self.modified);
@@ -142,13 +149,18 @@ impl PendingWrite {
             modified: None,
             ..change.clone()
         };
-        let still_open = |sent| self.write_path.sessions.still_open(sent).max(SHORTEST);
+        let time_until_expiry = |sent| {
+            self.write_path
+                .sessions
+                .time_until_expiry(sent)
+                .max(MIN_IN_DOUBT_DURATION)
+        };
         let commit = Command::CommitWrite(CommitWrite {
             intent: self.grant.intent,
             length,
             version,
             modified: modified.unwrap_or_else(|| self.write_path.clock.now()),
-            in_doubt: open.map(still_open),
+            in_doubt: in_doubt.map(time_until_expiry),
             target: self.target.clone(),
             attributes: attributes.clone(),
         });
@@ -159,16 +171,16 @@ impl PendingWrite {
             .await?
         {
             Outcome::Committed(status) => {
-                if open.is_none() {
+                if in_doubt.is_none() {
                     self.intent.set_ended();
                 }
                 let replaced = self.replaced.iter();
                 replaced.for_each(|file| self.write_path.cache.mark_obsolete(file));
                 let namespace = &self.write_path.namespace;
-                namespace.described(status, attributes).await
+                namespace.ensure_attributes(status, attributes).await
             }
-            Outcome::Superseded => Err(self.lost()),
-            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
+            Outcome::Superseded => Err(self.lease_lost_error()),
+            Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
             other => Err(unexpected("publishing a write", &other)),
         }
     }
@@ -184,8 +196,8 @@ impl PendingWrite {
         retry.run(refresh).await.map(drop)
     }
 
-    /// Clears the intent of a write that is not there and will not be.
-    pub(crate) async fn clear(&self) -> Result<()> {
+    /// Clears the intent, once no request of this write can still change the store.
+    pub(crate) async fn clear_intent(&self) -> Result<()> {
         let abort = Command::AbortWrite {
             intent: self.grant.intent,
         };
@@ -195,7 +207,7 @@ impl PendingWrite {
             .retry_until_quiesced(self.session, abort)
             .await?
         {
-            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
+            Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
             _ => {
                 self.intent.set_ended();
                 Ok(())
@@ -203,17 +215,17 @@ impl PendingWrite {
         }
     }
 
-    /// Ends the intent of a published write once `open` has expired, after a look for the
-    /// upload that it may have left.
-    pub(crate) fn end_when_silent(self: &Arc<Self>, open: Sent) {
+    /// Starts a background task for a published write. It waits until the request `in_doubt` has
+    /// expired, aborts any upload that the request left behind, and clears the intent.
+    pub(crate) fn clear_intent_after_expiry(self: &Arc<Self>, in_doubt: SentRequest) {
         let write = Arc::clone(self);
         self.write_path.tasks.background(async move {
-            tokio::time::sleep_until(write.write_path.sessions.expired_at(open)).await;
-            let ended = async {
+            tokio::time::sleep_until(write.write_path.sessions.expires_at(in_doubt)).await;
+            let cleanup = async {
                 write.abort_uploads(&[]).await?;
-                write.clear().await
+                write.clear_intent().await
             };
-            if let Err(error) = ended.await {
+            if let Err(error) = cleanup.await {
                 let path = &write.path;
                 tracing::debug!(%path, %error, "a published write is left to recovery");
             }
@@ -239,7 +251,7 @@ impl PendingWrite {
 
     /// Returns the error of a write whose key another writer has changed.
     pub(super) fn precondition_failed(&self) -> FsError {
-        let place = self.place();
+        let place = self.location();
         if self.grant.expected.is_none() {
             let message = format!("the store has {place} already; nothing was written");
             return FsError::on(ErrorKind::AlreadyExists, &self.path, message);

@@ -1,8 +1,9 @@
-//! Writes that end at about the same time are published together (group commit).
+//! Group commit: writes that finish at about the same time are published together.
 //!
-//! A store answers many writes one by one. If each were published as its answer comes, each would be a
-//! request to the metadata service and a sync of its disk. So a write waits a little for those that are
-//! still at the store: never where they are few, and never for more than a small part of what the store took.
+//! A store responds to concurrent writes one at a time. Publishing each as its response arrives
+//! would cost one metadata request and one `fsync` per write. So a write waits briefly for others
+//! whose store requests are still in flight. It never waits if there are only a few, and never for
+//! more than a small fraction of its own store latency.
 
 use std::time::Duration;
 
@@ -10,14 +11,14 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-/// A group is complete when it is this part of the writes at the store, so that the store stays busy.
-/// Of so many writers or fewer none ever waits.
-const SHARE: usize = 8;
-/// A write waits at most this part of the time that the store took for it.
-const PATIENCE: u32 = 8;
-const LONGEST_WAIT: Duration = Duration::from_millis(50);
+/// A group is released once it exceeds one in this many of the writes in flight, so that the store
+/// stays busy. With this many writers or fewer, no write ever waits.
+const GROUP_SIZE_DIVISOR: usize = 8;
+/// A write waits for its group for at most its store latency divided by this.
+const WAIT_DIVISOR: u32 = 8;
+const MAX_WAIT: Duration = Duration::from_millis(50);
 
-/// The writes of one client that are about to end.
+/// Tracks one client's writes that are about to be published, and releases them in groups.
 #[derive(Debug, Default)]
 pub(crate) struct CommitGroup {
     counts: Mutex<Counts>,
@@ -26,17 +27,17 @@ pub(crate) struct CommitGroup {
 
 #[derive(Debug, Default)]
 struct Counts {
-    at_store: usize,
+    in_flight: usize,
     waiting: usize,
 }
 
 impl CommitGroup {
-    /// A write makes its last request to the store.
-    pub(crate) fn enter(&self) -> AtStore<'_> {
-        self.counts.lock().at_store += 1;
-        AtStore {
+    /// Registers a write that is about to send its final store request.
+    pub(crate) fn enter(&self) -> InFlightCommit<'_> {
+        self.counts.lock().in_flight += 1;
+        InFlightCommit {
             group: self,
-            since: Instant::now(),
+            started: Instant::now(),
         }
     }
 
@@ -46,36 +47,36 @@ impl CommitGroup {
     }
 }
 
-/// A write that others may wait for.
+/// A write whose final store request is in flight, and that other writes may wait for.
 #[derive(Debug)]
-pub(crate) struct AtStore<'a> {
+pub(crate) struct InFlightCommit<'a> {
     group: &'a CommitGroup,
-    since: Instant,
+    started: Instant,
 }
 
-impl AtStore<'_> {
-    /// The store has answered. Returns when it is time to publish.
-    pub(crate) async fn gather(self) {
+impl InFlightCommit<'_> {
+    /// Waits until this write's group should be published. Call it after the store has responded.
+    pub(crate) async fn wait_for_group(self) {
         let group = self.group;
-        let patience = (self.since.elapsed() / PATIENCE).min(LONGEST_WAIT);
+        let max_wait = (self.started.elapsed() / WAIT_DIVISOR).min(MAX_WAIT);
         drop(self);
         let released = {
             let mut counts = group.counts.lock();
             counts.waiting += 1;
-            if counts.waiting * SHARE > counts.at_store {
+            if counts.waiting * GROUP_SIZE_DIVISOR > counts.in_flight {
                 return group.release(&mut counts);
             }
             group.released.notified()
         };
-        if timeout(patience, released).await.is_err() {
+        if timeout(max_wait, released).await.is_err() {
             group.release(&mut group.counts.lock());
         }
     }
 }
 
-impl Drop for AtStore<'_> {
+impl Drop for InFlightCommit<'_> {
     fn drop(&mut self) {
-        self.group.counts.lock().at_store -= 1;
+        self.group.counts.lock().in_flight -= 1;
     }
 }
 
@@ -88,37 +89,41 @@ mod tests {
 
     use super::*;
 
-    /// Writes begin together, and the store answers each after so many milliseconds. When each is published.
-    async fn published(group: &CommitGroup, answers: impl IntoIterator<Item = u64>) -> Vec<u64> {
-        let began = Instant::now();
-        let writes = answers.into_iter().map(|millis| async move {
-            let at_store = group.enter();
+    /// Starts concurrent writes with the given store latencies, and returns when each is published.
+    /// All times are in milliseconds.
+    async fn publish_times(
+        group: &CommitGroup,
+        latencies: impl IntoIterator<Item = u64>,
+    ) -> Vec<u64> {
+        let started = Instant::now();
+        let writes = latencies.into_iter().map(|millis| async move {
+            let in_flight = group.enter();
             sleep(Duration::from_millis(millis)).await;
-            at_store.gather().await;
-            u64::try_from(began.elapsed().as_millis()).unwrap()
+            in_flight.wait_for_group().await;
+            u64::try_from(started.elapsed().as_millis()).unwrap()
         });
         join_all(writes).await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn few_writers_never_wait_however_many_have_failed_before() {
+    async fn few_writers_never_wait_even_after_many_failed_writes() {
         let group = CommitGroup::default();
         (0..100).for_each(|_| drop(group.enter()));
-        assert_eq!(published(&group, 80..88).await, Vec::from_iter(80..88));
+        assert_eq!(publish_times(&group, 80..88).await, Vec::from_iter(80..88));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_writes_are_published_in_few_groups_and_the_last_at_once() {
-        let times = published(&CommitGroup::default(), 400..656).await;
+    async fn many_writes_are_published_in_few_groups_and_the_last_without_delay() {
+        let times = publish_times(&CommitGroup::default(), 400..656).await;
         let groups = BTreeSet::from_iter(times);
         assert!(groups.len() < 40, "{groups:?}");
         assert_eq!(groups.last(), Some(&655));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writes_that_hang_hold_another_up_for_a_small_part_of_its_own_time() {
+    async fn stalled_writes_delay_another_by_a_fraction_of_its_latency() {
         let group = CommitGroup::default();
         let _hanging: Vec<_> = (0..100).map(|_| group.enter()).collect();
-        assert_eq!(published(&group, [80, 8_000]).await, [90, 8_050]);
+        assert_eq!(publish_times(&group, [80, 8_000]).await, [90, 8_050]);
     }
 }

@@ -1,9 +1,9 @@
-//! A writer as `AsyncWrite`.
+//! An `AsyncWrite` adapter for a file writer.
 //!
-//! Bytes are gathered into pieces, and a piece goes to the writer below while the next one
-//! is gathered. Shutting down hands on what was gathered and publishes nothing: that is
-//! what [`commit`](SequentialWriter::commit) is for, so that a copy that failed half-way
-//! never becomes a file.
+//! Bytes are buffered, and each full buffer is passed to the inner writer while the next one is
+//! filled. Shutting down flushes the buffer but does not publish the file. Only
+//! [`commit`](SequentialWriter::commit) does that, so that a copy that failed halfway never becomes
+//! a file.
 
 use std::fmt;
 use std::io;
@@ -18,97 +18,100 @@ use tokio::io::AsyncWrite;
 use crate::error::{FsError, Result};
 use crate::fs::{Committed, FileWriter};
 
-/// Bytes of one piece.
-const PIECE: usize = 256 << 10;
+/// The number of bytes that are buffered before they are passed to the inner writer.
+const BUFFER_SIZE: usize = 256 << 10;
 
-/// The end of a file that is being written.
+/// A buffered `AsyncWrite` adapter that appends to a [`FileWriter`]. The file becomes visible only
+/// after [`commit`](Self::commit).
 pub struct SequentialWriter {
-    below: Below,
-    gathered: BytesMut,
+    state: WriterState,
+    buffer: BytesMut,
 }
 
-enum Below {
+enum WriterState {
     Idle(Box<dyn FileWriter>),
     Writing(BoxFuture<'static, (Box<dyn FileWriter>, Result<()>)>),
-    /// Only while it is being taken or after a failure.
-    Gone,
+    /// The inner writer has been taken, or a write has failed.
+    Unavailable,
 }
 
 impl SequentialWriter {
-    /// Starts at the beginning.
+    /// Wraps `writer`, with an empty buffer.
     pub fn new(writer: Box<dyn FileWriter>) -> Self {
         Self {
-            below: Below::Idle(writer),
-            gathered: BytesMut::new(),
+            state: WriterState::Idle(writer),
+            buffer: BytesMut::new(),
         }
     }
 
-    /// Publishes the file, whole, with everything that was written.
+    /// Writes the buffered bytes and publishes the file atomically.
     ///
     /// # Errors
-    /// As [`FileWriter::commit`]; after an error nothing was published, unless it is
-    /// `Unknown`.
+    /// The same as [`FileWriter::commit`]. After any error other than `Unknown`, nothing was
+    /// published.
     pub async fn commit(mut self) -> Result<Committed> {
-        let gathered = self.gathered.split().freeze();
-        let mut writer = self.writer().await?;
-        if !gathered.is_empty() {
-            writer.write(gathered).await?;
+        let buffer = self.buffer.split().freeze();
+        let mut writer = self.take_writer().await?;
+        if !buffer.is_empty() {
+            writer.write(buffer).await?;
         }
         writer.commit().await
     }
 
-    /// Gives up: nothing is published, and nothing stays in the store.
+    /// Aborts the write. Nothing is published, and nothing is left in the store.
     ///
     /// # Errors
-    /// As [`FileWriter::abort`].
+    /// The same as [`FileWriter::abort`].
     pub async fn abort(mut self) -> Result<()> {
-        self.writer().await?.abort().await
+        self.take_writer().await?.abort().await
     }
 
-    async fn writer(&mut self) -> Result<Box<dyn FileWriter>> {
-        match std::mem::replace(&mut self.below, Below::Gone) {
-            Below::Idle(writer) => Ok(writer),
-            Below::Writing(work) => {
+    async fn take_writer(&mut self) -> Result<Box<dyn FileWriter>> {
+        match std::mem::replace(&mut self.state, WriterState::Unavailable) {
+            WriterState::Idle(writer) => Ok(writer),
+            WriterState::Writing(work) => {
                 let (writer, written) = work.await;
                 written.map(|()| writer)
             }
-            Below::Gone => Err(failed_before()),
+            WriterState::Unavailable => Err(earlier_failure()),
         }
     }
 
-    /// Waits until the writer below can take a piece.
+    /// Polls until the inner writer has finished its current write.
     fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        if let Below::Writing(work) = &mut self.below {
+        if let WriterState::Writing(work) = &mut self.state {
             let (writer, written) = ready!(work.poll_unpin(cx));
-            self.below = match written {
-                Ok(()) => Below::Idle(writer),
+            self.state = match written {
+                Ok(()) => WriterState::Idle(writer),
                 Err(error) => {
-                    self.below = Below::Gone;
+                    self.state = WriterState::Unavailable;
                     return Poll::Ready(Err(error));
                 }
             };
         }
-        match self.below {
-            Below::Gone => Poll::Ready(Err(failed_before())),
-            Below::Idle(_) | Below::Writing(_) => Poll::Ready(Ok(())),
+        match self.state {
+            WriterState::Unavailable => Poll::Ready(Err(earlier_failure())),
+            WriterState::Idle(_) | WriterState::Writing(_) => Poll::Ready(Ok(())),
         }
     }
 
-    /// Hands on what was gathered; the writer below has to be idle.
-    fn hand_on(&mut self) {
-        let piece = self.gathered.split().freeze();
-        if let Below::Idle(writer) = std::mem::replace(&mut self.below, Below::Gone) {
-            self.below = Below::Writing(write(writer, piece).boxed());
+    /// Starts writing the buffered bytes. The inner writer must be idle.
+    fn start_write(&mut self) {
+        let chunk = self.buffer.split().freeze();
+        if let WriterState::Idle(writer) =
+            std::mem::replace(&mut self.state, WriterState::Unavailable)
+        {
+            self.state = WriterState::Writing(write(writer, chunk).boxed());
         }
     }
 }
 
-async fn write(mut writer: Box<dyn FileWriter>, piece: Bytes) -> (Box<dyn FileWriter>, Result<()>) {
-    let written = writer.write(piece).await;
+async fn write(mut writer: Box<dyn FileWriter>, chunk: Bytes) -> (Box<dyn FileWriter>, Result<()>) {
+    let written = writer.write(chunk).await;
     (writer, written)
 }
 
-fn failed_before() -> FsError {
+fn earlier_failure() -> FsError {
     FsError::new(
         arustio_types::ErrorKind::InvalidArgument,
         "an earlier write failed; begin the file anew",
@@ -118,7 +121,7 @@ fn failed_before() -> FsError {
 impl fmt::Debug for SequentialWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SequentialWriter")
-            .field("gathered", &self.gathered.len())
+            .field("gathered", &self.buffer.len())
             .finish_non_exhaustive()
     }
 }
@@ -129,19 +132,19 @@ impl AsyncWrite for SequentialWriter {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.gathered.len() >= PIECE {
+        if self.buffer.len() >= BUFFER_SIZE {
             ready!(self.poll_idle(cx))?;
-            self.hand_on();
+            self.start_write();
         }
-        let take = bytes.len().min(PIECE - self.gathered.len());
-        self.gathered.extend_from_slice(&bytes[..take]);
+        let take = bytes.len().min(BUFFER_SIZE - self.buffer.len());
+        self.buffer.extend_from_slice(&bytes[..take]);
         Poll::Ready(Ok(take))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_idle(cx))?;
-        if !self.gathered.is_empty() {
-            self.hand_on();
+        if !self.buffer.is_empty() {
+            self.start_write();
             ready!(self.poll_idle(cx))?;
         }
         Poll::Ready(Ok(()))
@@ -165,22 +168,22 @@ mod tests {
     use super::*;
     use crate::fs::WriteStats;
 
-    /// Keeps what it is given; refuses after so many bytes.
+    /// A writer that records its input, and fails a write that would exceed `capacity` bytes.
     #[derive(Debug, Clone)]
-    struct Kept {
+    struct RecordingWriter {
         bytes: Arc<Mutex<Vec<u8>>>,
-        most: usize,
+        capacity: usize,
     }
 
     #[async_trait]
-    impl FileWriter for Kept {
+    impl FileWriter for RecordingWriter {
         async fn write(&mut self, bytes: Bytes) -> Result<()> {
             tokio::task::yield_now().await;
-            let mut kept = self.bytes.lock();
-            if kept.len() + bytes.len() > self.most {
+            let mut recorded = self.bytes.lock();
+            if recorded.len() + bytes.len() > self.capacity {
                 return Err(FsError::new(ErrorKind::NoSpace, "no more"));
             }
-            kept.extend_from_slice(&bytes);
+            recorded.extend_from_slice(&bytes);
             Ok(())
         }
 
@@ -203,44 +206,46 @@ mod tests {
         }
     }
 
-    fn kept(most: usize) -> Kept {
-        Kept {
+    fn recording_writer(capacity: usize) -> RecordingWriter {
+        RecordingWriter {
             bytes: Arc::default(),
-            most,
+            capacity,
         }
     }
 
     #[tokio::test]
-    async fn bytes_arrive_in_order_and_once_and_the_last_ones_at_commit() {
-        let below = kept(usize::MAX);
-        let mut writer = SequentialWriter::new(Box::new(below.clone()));
-        let content: Vec<u8> = (0..3 * PIECE + 777).map(|n| (n % 251) as u8).collect();
-        for piece in content.chunks(60_001) {
-            writer.write_all(piece).await.unwrap();
+    async fn bytes_are_written_once_in_order_and_commit_writes_the_rest() {
+        let inner = recording_writer(usize::MAX);
+        let mut writer = SequentialWriter::new(Box::new(inner.clone()));
+        let content: Vec<u8> = (0..3 * BUFFER_SIZE + 777)
+            .map(|n| (n % 251) as u8)
+            .collect();
+        for chunk in content.chunks(60_001) {
+            writer.write_all(chunk).await.unwrap();
         }
         let committed = writer.commit().await.unwrap_err();
         assert_eq!(committed.kind(), ErrorKind::Unsupported);
-        assert_eq!(*below.bytes.lock(), content);
+        assert_eq!(*inner.bytes.lock(), content);
     }
 
     #[tokio::test]
-    async fn flushing_hands_on_everything() {
-        let below = kept(usize::MAX);
-        let mut writer = SequentialWriter::new(Box::new(below.clone()));
+    async fn flush_writes_all_buffered_bytes() {
+        let inner = recording_writer(usize::MAX);
+        let mut writer = SequentialWriter::new(Box::new(inner.clone()));
         writer.write_all(b"hello").await.unwrap();
-        assert!(below.bytes.lock().is_empty());
+        assert!(inner.bytes.lock().is_empty());
         writer.flush().await.unwrap();
-        assert_eq!(*below.bytes.lock(), b"hello");
+        assert_eq!(*inner.bytes.lock(), b"hello");
     }
 
     #[tokio::test]
-    async fn a_failed_write_is_told_and_nothing_can_be_committed_after_it() {
-        let mut writer = SequentialWriter::new(Box::new(kept(3)));
+    async fn a_failed_write_is_reported_and_prevents_the_commit() {
+        let mut writer = SequentialWriter::new(Box::new(recording_writer(3)));
         writer.write_all(b"four").await.unwrap();
         let failed = writer.flush().await.unwrap_err();
         assert_eq!(failed.kind(), io::ErrorKind::StorageFull);
-        let again = writer.flush().await.unwrap_err();
-        assert_eq!(again.kind(), io::ErrorKind::InvalidInput);
+        let second_error = writer.flush().await.unwrap_err();
+        assert_eq!(second_error.kind(), io::ErrorKind::InvalidInput);
         let committed = writer.commit().await.unwrap_err();
         assert_eq!(committed.kind(), ErrorKind::InvalidArgument);
     }

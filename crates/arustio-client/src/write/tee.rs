@@ -1,9 +1,9 @@
-//! Blocks of a write on their way to nodes, best effort.
+//! Copies the data of a write to block nodes (write-through caching), on a best-effort basis.
 //!
-//! Large blocks are offered in pieces, so that a writer holds no more of them than of its
-//! parts (W5). A node wants to know how long a block is with its first piece: the last one of
-//! a file may be shorter, which is known when the writer was told the length of the file, and
-//! guessed else. A block about which the guess was wrong is forgotten.
+//! Large blocks are sent in segments, so that a writer buffers no more for them than for its upload
+//! parts (W5). A block node needs the block's length with the first segment, but the last block of
+//! a file may be short. Its length is known if the caller specified the file's length, and is
+//! guessed otherwise. A block whose guess was wrong is removed from the cache.
 
 use std::collections::BTreeMap;
 
@@ -16,24 +16,25 @@ use super::take_front;
 use crate::block::{BlockSelector, NodeWrite};
 use crate::cache::fill::{Filler, checksum};
 
-/// Bytes that are offered at once; smaller blocks are offered whole.
-const PIECE: u64 = 4 << 20;
-/// Most that is held back of a block while its length is not known.
-const MOST_HELD: u64 = 16 << 20;
+/// The size of a segment in bytes. A block that is no larger than this is sent in one segment.
+const SEGMENT_SIZE: u64 = 4 << 20;
+/// The maximum number of bytes of a block that are buffered while its length is unknown.
+const MAX_BUFFERED_BYTES: u64 = 16 << 20;
 
-/// Offers what is written to nodes.
+/// Sends the data of one write to the block nodes that cache it.
 #[derive(Debug)]
 pub(crate) struct Tee {
     filler: Filler,
     content: ContentId,
     mount: MountId,
-    cutter: WriteSplitter,
-    /// Of each block, what nodes say to its pieces; `None` for one that was dropped.
-    answers: BTreeMap<u64, Vec<Option<oneshot::Receiver<bool>>>>,
+    splitter: WriteSplitter,
+    /// The pending acknowledgments for each block's segments, by block index. `None` marks a
+    /// segment that was dropped.
+    acks: BTreeMap<u64, Vec<Option<oneshot::Receiver<bool>>>>,
 }
 
 impl Tee {
-    /// `length` is that of the file, where it is known.
+    /// Creates a tee for one file. `length` is the file's length in bytes, if known.
     pub(crate) fn new(
         filler: Filler,
         content: ContentId,
@@ -45,189 +46,198 @@ impl Tee {
             filler,
             content,
             mount,
-            cutter: WriteSplitter::new(size, length),
-            answers: BTreeMap::new(),
+            splitter: WriteSplitter::new(size, length),
+            acks: BTreeMap::new(),
         }
     }
 
     pub(crate) fn push(&mut self, bytes: Bytes) {
-        for cut in self.cutter.push(bytes) {
-            self.offer(cut);
+        for segment in self.splitter.push(bytes) {
+            self.offer(segment);
         }
     }
 
-    /// No more bytes come: offers the last block.
+    /// Sends the last block. Call it after all data has been pushed.
     pub(crate) fn end(&mut self) {
-        for cut in self.cutter.finish() {
-            self.offer(cut);
+        for segment in self.splitter.finish() {
+            self.offer(segment);
         }
     }
 
-    /// Waits for the answers; the number of blocks that nodes took.
+    /// Waits for all acknowledgments, and returns the number of blocks that nodes accepted
+    /// completely.
     pub(crate) async fn finish(&mut self) -> u64 {
-        for index in std::mem::take(&mut self.cutter.misjudged) {
-            let before = self.answers.remove(&index).unwrap_or_default();
+        for index in std::mem::take(&mut self.splitter.wrong_length) {
+            let acks = self.acks.remove(&index).unwrap_or_default();
             let block = BlockSelector::Block(self.key(index));
             self.filler
-                .remove_in_background(block, before.into_iter().flatten());
+                .remove_in_background(block, acks.into_iter().flatten());
         }
-        let mut taken = 0;
-        for pieces in std::mem::take(&mut self.answers).into_values() {
-            let mut whole = true;
-            for answer in pieces {
-                whole &= match answer {
-                    Some(answer) => answer.await == Ok(true),
+        let mut cached_blocks = 0;
+        for block_acks in std::mem::take(&mut self.acks).into_values() {
+            let mut all_accepted = true;
+            for ack in block_acks {
+                all_accepted &= match ack {
+                    Some(ack) => ack.await == Ok(true),
                     None => false,
                 };
             }
-            taken += u64::from(whole);
+            cached_blocks += u64::from(all_accepted);
         }
-        taken
+        cached_blocks
     }
 
-    /// The write is given up.
+    /// Removes the blocks of an aborted write from the cache.
     pub(crate) fn abandon(&mut self) {
-        let before: Vec<_> = std::mem::take(&mut self.answers)
+        let acks: Vec<_> = std::mem::take(&mut self.acks)
             .into_values()
             .flatten()
             .flatten()
             .collect();
-        if !before.is_empty() {
+        if !acks.is_empty() {
             let content = BlockSelector::Content(self.content);
-            self.filler.remove_in_background(content, before);
+            self.filler.remove_in_background(content, acks);
         }
     }
 
     fn key(&self, index: u64) -> BlockKey {
         BlockKey {
             content: self.content,
-            size: self.cutter.size,
+            size: self.splitter.size,
             index,
         }
     }
 
-    fn offer(&mut self, cut: WritePiece) {
+    fn offer(&mut self, segment: BlockSegment) {
         let write = NodeWrite {
-            key: self.key(cut.index),
+            key: self.key(segment.index),
             mount: self.mount,
-            block_length: cut.block_length,
-            offset: cut.offset,
-            checksum: checksum(&cut.pieces),
-            pieces: cut.pieces,
+            block_length: segment.block_length,
+            offset: segment.offset,
+            checksum: checksum(&segment.buffers),
+            pieces: segment.buffers,
             wanted: false,
         };
-        let answer = self.filler.try_fill(write);
-        self.answers.entry(cut.index).or_default().push(answer);
+        let ack = self.filler.try_fill(write);
+        self.acks.entry(segment.index).or_default().push(ack);
     }
 }
 
-/// Bytes of a block.
+/// A contiguous range of bytes within one block.
 #[derive(Debug, PartialEq, Eq)]
-struct WritePiece {
+struct BlockSegment {
     index: u64,
     block_length: u64,
     offset: u64,
-    pieces: Vec<Bytes>,
+    buffers: Vec<Bytes>,
 }
 
-/// Cuts a file into what nodes are offered.
+/// Splits the data of a file into block segments.
 #[derive(Debug)]
 struct WriteSplitter {
     size: BlockSize,
-    /// Of the file, as the writer was told.
-    expected: Option<u64>,
+    /// The file's length in bytes, if the caller specified it.
+    expected_length: Option<u64>,
     index: u64,
-    /// Bytes of the block that are cut off already, and how long it was said to be.
-    cut: u64,
-    said: Option<u64>,
-    pieces: Vec<Bytes>,
-    held: u64,
-    /// Blocks that were said to be longer or shorter than they are.
-    misjudged: Vec<u64>,
+    /// The number of bytes of the current block that have already been emitted as segments.
+    emitted: u64,
+    declared_length: Option<u64>,
+    buffers: Vec<Bytes>,
+    buffered: u64,
+    /// The indexes of blocks whose declared length turned out to be wrong.
+    wrong_length: Vec<u64>,
 }
 
 impl WriteSplitter {
-    fn new(size: BlockSize, expected: Option<u64>) -> Self {
+    fn new(size: BlockSize, expected_length: Option<u64>) -> Self {
         Self {
             size,
-            expected,
+            expected_length,
             index: 0,
-            cut: 0,
-            said: None,
-            pieces: Vec::new(),
-            held: 0,
-            misjudged: Vec::new(),
+            emitted: 0,
+            declared_length: None,
+            buffers: Vec::new(),
+            buffered: 0,
+            wrong_length: Vec::new(),
         }
     }
 
-    fn push(&mut self, mut bytes: Bytes) -> Vec<WritePiece> {
-        let mut cuts = Vec::new();
+    fn push(&mut self, mut bytes: Bytes) -> Vec<BlockSegment> {
+        let mut segments = Vec::new();
         while !bytes.is_empty() {
             let size = self.size.bytes();
-            // In steps, so that one large run of bytes is not held longer than many small ones.
-            let left = (size - self.cut - self.held).min(PIECE);
-            let take = usize::try_from(left).unwrap_or(usize::MAX).min(bytes.len());
-            self.pieces.push(bytes.split_to(take));
-            self.held += take as u64;
-            if self.cut + self.held == size {
-                self.end_block(&mut cuts);
-            } else if let Some(length) = self.foreseen() {
-                while self.held >= PIECE {
-                    cuts.push(self.cut_off(length));
+            // Consume the input in steps, so that one large write is buffered no longer than many
+            // small ones.
+            let remaining = (size - self.emitted - self.buffered).min(SEGMENT_SIZE);
+            let take = usize::try_from(remaining)
+                .unwrap_or(usize::MAX)
+                .min(bytes.len());
+            self.buffers.push(bytes.split_to(take));
+            self.buffered += take as u64;
+            if self.emitted + self.buffered == size {
+                self.end_block(&mut segments);
+            } else if let Some(length) = self.predicted_length() {
+                while self.buffered >= SEGMENT_SIZE {
+                    segments.push(self.take_segment(length));
                 }
             }
         }
-        cuts
+        segments
     }
 
-    /// What is left of the last block.
-    fn finish(&mut self) -> Vec<WritePiece> {
-        let mut cuts = Vec::new();
-        if self.cut + self.held > 0 {
-            self.end_block(&mut cuts);
+    /// Returns the remaining segments of the last block.
+    fn finish(&mut self) -> Vec<BlockSegment> {
+        let mut segments = Vec::new();
+        if self.emitted + self.buffered > 0 {
+            self.end_block(&mut segments);
         }
-        cuts
+        segments
     }
 
-    /// How long the block will be, if pieces of it are to be cut off before it ends.
-    fn foreseen(&self) -> Option<u64> {
+    /// Returns the length to declare for the current block, or `None` if its data has to stay
+    /// buffered for now.
+    fn predicted_length(&self) -> Option<u64> {
         let size = self.size.bytes();
-        if size <= PIECE {
+        if size <= SEGMENT_SIZE {
             return None;
         }
         let start = self.index.saturating_mul(size);
-        let told = self
-            .expected
+        let known_length = self
+            .expected_length
             .map(|length| length.saturating_sub(start).min(size));
-        let told = told.filter(|told| *told >= self.cut + self.held);
-        let guessed = (self.held >= MOST_HELD).then_some(size);
-        self.said.or(told).or(guessed)
+        let known_length =
+            known_length.filter(|known_length| *known_length >= self.emitted + self.buffered);
+        let guessed = (self.buffered >= MAX_BUFFERED_BYTES).then_some(size);
+        self.declared_length.or(known_length).or(guessed)
     }
 
-    fn end_block(&mut self, cuts: &mut Vec<WritePiece>) {
-        let length = self.cut + self.held;
-        if self.said.is_some_and(|said| said != length) {
-            self.misjudged.push(self.index);
-            (self.pieces, self.held) = (Vec::new(), 0);
+    fn end_block(&mut self, segments: &mut Vec<BlockSegment>) {
+        let length = self.emitted + self.buffered;
+        if self
+            .declared_length
+            .is_some_and(|declared_length| declared_length != length)
+        {
+            self.wrong_length.push(self.index);
+            (self.buffers, self.buffered) = (Vec::new(), 0);
         }
-        while self.held > 0 {
-            cuts.push(self.cut_off(length));
+        while self.buffered > 0 {
+            segments.push(self.take_segment(length));
         }
         self.index += 1;
-        (self.cut, self.said) = (0, None);
+        (self.emitted, self.declared_length) = (0, None);
     }
 
-    fn cut_off(&mut self, block_length: u64) -> WritePiece {
-        let length = self.held.min(PIECE);
-        let offset = self.cut;
-        self.cut += length;
-        self.held -= length;
-        self.said = Some(block_length);
-        WritePiece {
+    fn take_segment(&mut self, block_length: u64) -> BlockSegment {
+        let length = self.buffered.min(SEGMENT_SIZE);
+        let offset = self.emitted;
+        self.emitted += length;
+        self.buffered -= length;
+        self.declared_length = Some(block_length);
+        BlockSegment {
             index: self.index,
             block_length,
             offset,
-            pieces: take_front(&mut self.pieces, length),
+            buffers: take_front(&mut self.buffers, length),
         }
     }
 }
@@ -238,60 +248,65 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Writes `length` bytes in runs of `run`. What was offered as (block, its length, offset,
-    /// bytes), the most that was held back, and the blocks that are to be forgotten.
+    /// Writes `length` bytes in writes of `write_size`. Returns the segments as `[block index,
+    /// block length, offset, bytes]`, the peak number of buffered bytes, and the blocks to discard.
     fn offered(
         block: u64,
         length: u64,
-        told: Option<u64>,
-        run: u64,
+        known_length: Option<u64>,
+        write_size: u64,
     ) -> (Vec<[u64; 4]>, u64, Vec<u64>) {
         let size = BlockSize::from_bytes(block).unwrap();
-        let mut cutter = WriteSplitter::new(size, told);
+        let mut splitter = WriteSplitter::new(size, known_length);
         let mut offers = Vec::new();
-        let mut most = 0;
-        let mut note = |cuts: Vec<WritePiece>| {
-            for cut in cuts {
-                let bytes = cut.pieces.iter().map(|piece| piece.len() as u64).sum();
-                offers.push([cut.index, cut.block_length, cut.offset, bytes]);
+        let mut max_buffered = 0;
+        let mut record = |segments: Vec<BlockSegment>| {
+            for segment in segments {
+                let bytes = segment
+                    .buffers
+                    .iter()
+                    .map(|buffer| buffer.len() as u64)
+                    .sum();
+                offers.push([segment.index, segment.block_length, segment.offset, bytes]);
             }
         };
-        let mut left = length;
-        while left > 0 {
-            let take = run.min(left);
-            note(cutter.push(Bytes::from(vec![0; take as usize])));
-            most = most.max(cutter.held);
-            left -= take;
+        let mut remaining = length;
+        while remaining > 0 {
+            let take = write_size.min(remaining);
+            record(splitter.push(Bytes::from(vec![0; take as usize])));
+            max_buffered = max_buffered.max(splitter.buffered);
+            remaining -= take;
         }
-        note(cutter.finish());
-        (offers, most, cutter.misjudged)
+        record(splitter.finish());
+        (offers, max_buffered, splitter.wrong_length)
     }
 
     #[test]
-    fn small_blocks_are_offered_whole() {
-        let (offers, most, _) = offered(4 * MIB, 9 * MIB, None, MIB);
+    fn small_blocks_are_sent_as_one_segment() {
+        let (offers, max_buffered, _) = offered(4 * MIB, 9 * MIB, None, MIB);
         let expect = [
             [0, 4 * MIB, 0, 4 * MIB],
             [1, 4 * MIB, 0, 4 * MIB],
             [2, MIB, 0, MIB],
         ];
         assert_eq!(offers, expect);
-        assert!(most < 4 * MIB);
+        assert!(max_buffered < 4 * MIB);
     }
 
     #[test]
-    fn w5_large_blocks_are_offered_in_pieces_and_hardly_held() {
-        for run in [MIB, 100 * MIB] {
-            for told in [Some(70 * MIB), None] {
-                let (offers, most, misjudged) = offered(64 * MIB, 70 * MIB, told, run);
+    fn w5_large_blocks_are_sent_in_segments_with_bounded_buffering() {
+        for write_size in [MIB, 100 * MIB] {
+            for known_length in [Some(70 * MIB), None] {
+                let (offers, max_buffered, wrong_length) =
+                    offered(64 * MIB, 70 * MIB, known_length, write_size);
                 assert_eq!(
-                    misjudged, [0; 0],
+                    wrong_length, [0; 0],
                     "the last one is small enough to wait for"
                 );
-                assert!(most <= MOST_HELD, "{most}");
+                assert!(max_buffered <= MAX_BUFFERED_BYTES, "{max_buffered}");
                 let mut end = 0;
                 for [index, block_length, offset, bytes] in offers {
-                    assert!(bytes <= PIECE);
+                    assert!(bytes <= SEGMENT_SIZE);
                     assert_eq!(index * 64 * MIB + offset, end);
                     assert_eq!(block_length, [64 * MIB, 6 * MIB][index as usize]);
                     end += bytes;
@@ -302,19 +317,19 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_was_said_to_have_another_length_is_forgotten() {
-        let forgotten = |length, told| offered(64 * MIB, length, told, MIB).2;
-        assert_eq!(forgotten(100 * MIB, Some(100 * MIB)), [0; 0]);
+    fn a_block_with_a_wrongly_declared_length_is_discarded() {
+        let discarded = |length, known_length| offered(64 * MIB, length, known_length, MIB).2;
+        assert_eq!(discarded(100 * MIB, Some(100 * MIB)), [0; 0]);
         assert_eq!(
-            forgotten(100 * MIB, None),
+            discarded(100 * MIB, None),
             [1],
             "it was taken for a full one"
         );
         assert_eq!(
-            forgotten(100 * MIB, Some(110 * MIB)),
+            discarded(100 * MIB, Some(110 * MIB)),
             [1],
             "it came out shorter"
         );
-        assert_eq!(forgotten(110 * MIB, Some(100 * MIB)), [1], "and longer");
+        assert_eq!(discarded(110 * MIB, Some(100 * MIB)), [1], "and longer");
     }
 }

@@ -1,4 +1,4 @@
-//! Sending a large object in parts.
+//! Multipart uploads of large objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,121 +12,142 @@ use tokio::task::JoinSet;
 use super::PendingWrite;
 use super::commit::is_failed_precondition;
 use crate::budget::Budget;
-use crate::effects::{SMALL_REQUEST, Sent};
+use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
 
-/// What the size of parts is rounded up to where a length gives it.
-const ROUND: u64 = 1 << 20;
-/// Of so many parts that a store takes one is kept for a file that comes out longer, and after
-/// so many of them their size doubles where nobody knows how long it will be.
-const SHARES: u64 = 10;
-/// How long a part may be on its way. On a slow line that is long; one that nobody takes, or that
-/// gets no answer, ends much earlier.
-const PART_REQUEST: Duration = Duration::from_secs(60 * 60);
+/// A part size that is derived from the file's length is rounded up to a multiple of this many
+/// bytes.
+const PART_SIZE_ALIGNMENT: u64 = 1 << 20;
+/// Divides the store's part limit into equal steps. If the file's length is known, one step is
+/// reserved in case the file turns out longer. Otherwise, the part size doubles after each step.
+const PART_COUNT_DIVISOR: u64 = 10;
+/// The deadline for uploading one part. It is long to allow for slow links. A request that stalls
+/// or gets no response fails much earlier.
+const PART_DEADLINE: Duration = Duration::from_secs(60 * 60);
 
-/// Stores count the age of an upload in whole seconds, and clocks run apart a little.
-const SLACK: Duration = Duration::from_secs(10);
+/// The margin added to a write's age when matching its uploads. Stores report an upload's age in
+/// whole seconds, and clocks drift.
+const UPLOAD_AGE_MARGIN: Duration = Duration::from_secs(10);
 
-/// An upload under way.
+/// A multipart upload in progress.
 #[derive(Debug)]
-pub(crate) struct Sending {
+pub(crate) struct MultipartUpload {
     pub(crate) upload: Arc<dyn Upload>,
     parts: JoinSet<Result<u64>>,
-    in_flight: u64,
-    pub(crate) sent: u64,
+    bytes_in_flight: u64,
+    pub(crate) parts_sent: u64,
 }
 
-/// What came of beginning an upload.
+/// The result of starting a multipart upload.
 #[derive(Debug)]
-pub(crate) struct Begun {
-    pub(crate) sending: Result<Sending>,
-    /// The last request that left, or may still leave, an upload that nobody holds.
-    pub(crate) unheld: Option<Sent>,
+pub(crate) struct UploadStart {
+    pub(crate) multipart: Result<MultipartUpload>,
+    /// The last request that created, or may still create, an upload that this writer has no handle
+    /// to.
+    pub(crate) orphan_request: Option<SentRequest>,
 }
 
-impl Begun {
-    /// The task that would have told has gone: anything may be on its way.
-    pub(crate) fn untold() -> Self {
+impl UploadStart {
+    /// Returns the result for a start task that was dropped before it reported. Its request may
+    /// still be in flight.
+    pub(crate) fn interrupted() -> Self {
         let message = "the client was closed while an upload was begun";
         Self {
-            sending: Err(FsError::new(ErrorKind::Unknown, message)),
-            unheld: Some(Sent::now(SMALL_REQUEST)),
+            multipart: Err(FsError::new(ErrorKind::Unknown, message)),
+            orphan_request: Some(SentRequest::now(SMALL_REQUEST_DEADLINE)),
         }
     }
 }
 
-/// What decides how large parts are.
+/// The parameters that determine the part sizes of an upload.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Sizes {
-    /// As they are set up.
-    pub(crate) first: u64,
-    /// As large as a store takes them.
-    pub(crate) largest: u64,
-    /// As many as it takes.
-    pub(crate) most: u64,
-    /// Of the file, where it is known.
+pub(crate) struct PartSizes {
+    /// The configured part size in bytes, which is the minimum.
+    pub(crate) configured: u64,
+    /// The largest part that the store accepts, in bytes.
+    pub(crate) max_size: u64,
+    /// The maximum number of parts that the store accepts.
+    pub(crate) max_parts: u64,
+    /// The file's length in bytes, if known.
     pub(crate) length: Option<u64>,
 }
 
-impl Sizes {
-    /// How large the part is that comes after `sent` others. All have one size where the length
-    /// of the file is known, as some stores ask for; else they grow in time for the largest
-    /// object that there is. Larger than half of a writer's buffer they are only where it cannot
-    /// be helped.
-    pub(crate) fn of_part(&self, sent: u64) -> u64 {
-        let share = (self.most / SHARES).max(1);
+impl PartSizes {
+    /// Returns the size in bytes of the part that follows `parts_sent` others.
+    ///
+    /// If the file's length is known, all parts have the same size, which some stores require.
+    /// Otherwise they grow fast enough to fit the largest possible object. A part exceeds half of
+    /// the writer's buffer only if the store's part limit requires it.
+    pub(crate) fn part_size(&self, parts_sent: u64) -> u64 {
+        let step = (self.max_parts / PART_COUNT_DIVISOR).max(1);
         let size = match self.length {
             Some(length) => {
-                let least = length.div_ceil((self.most - share).max(1));
-                self.first.max(least.next_multiple_of(ROUND))
+                let min_size = length.div_ceil((self.max_parts - step).max(1));
+                self.configured
+                    .max(min_size.next_multiple_of(PART_SIZE_ALIGNMENT))
             }
-            None => self.first.saturating_mul(1 << (sent / share).min(SHARES)),
+            None => self
+                .configured
+                .saturating_mul(1 << (parts_sent / step).min(PART_COUNT_DIVISOR)),
         };
-        size.min(self.largest)
+        size.min(self.max_size)
     }
 }
 
 impl PendingWrite {
-    /// Begins an upload and records its id before the first part (W3). Goes on when nobody
-    /// waits any more: whoever gives the write up needs to know which upload there is.
-    pub(crate) fn begin_upload(self: &Arc<Self>) -> oneshot::Receiver<Begun> {
-        let (told, begun) = oneshot::channel();
+    /// Starts a multipart upload and records its ID before the first part is sent (W3). This
+    /// continues even if the receiver is dropped, because aborting the write requires the upload's
+    /// ID.
+    pub(crate) fn begin_upload(self: &Arc<Self>) -> oneshot::Receiver<UploadStart> {
+        let (sender, receiver) = oneshot::channel();
         let write = Arc::clone(self);
         self.write_path.tasks.required(async move {
-            let mut unheld = None;
-            let sending = write.try_begin(&mut unheld).await;
-            // The writer may be gone together with its runtime.
-            let _ = told.send(Begun { sending, unheld });
+            let mut orphan_request = None;
+            let multipart = write.try_begin_upload(&mut orphan_request).await;
+            // The writer may have been dropped together with its runtime.
+            let _ = sender.send(UploadStart {
+                multipart,
+                orphan_request,
+            });
         });
-        begun
+        receiver
     }
 
-    async fn try_begin(&self, unheld: &mut Option<Sent>) -> Result<Sending> {
-        let sending = Sending {
-            upload: self.ask_for_upload(unheld).await?.into(),
+    async fn try_begin_upload(
+        &self,
+        orphan_request: &mut Option<SentRequest>,
+    ) -> Result<MultipartUpload> {
+        let multipart = MultipartUpload {
+            upload: self.create_upload(orphan_request).await?.into(),
             parts: JoinSet::new(),
-            in_flight: 0,
-            sent: 0,
+            bytes_in_flight: 0,
+            parts_sent: 0,
         };
-        if let Err(error) = self.record_upload(&sending).await {
-            // The lease may be over: then this is the last chance to leave no upload.
-            let deadline = SMALL_REQUEST;
-            let aborted = sending.upload.abort(AbortOptions { deadline }).await;
+        if let Err(error) = self.record_upload(&multipart).await {
+            // The lease may have expired, which makes this the last opportunity to abort the
+            // upload.
+            let deadline = SMALL_REQUEST_DEADLINE;
+            let aborted = multipart.upload.abort(AbortOptions { deadline }).await;
             if aborted.is_err() {
-                *unheld = Some(Sent::now(Duration::ZERO));
+                *orphan_request = Some(SentRequest::now(Duration::ZERO));
             }
             return Err(error);
         }
-        Ok(sending)
+        Ok(multipart)
     }
 
     /// Starts an upload. Retries once after a lost response, and for `store_timeout` during an outage.
-    async fn ask_for_upload(&self, unheld: &mut Option<Sent>) -> Result<Box<dyn Upload>> {
+    async fn create_upload(
+        &self,
+        orphan_request: &mut Option<SentRequest>,
+    ) -> Result<Box<dyn Upload>> {
         let mut retry = self.write_path.effects.store_retry();
         loop {
             let sessions = &self.write_path.sessions;
-            let deadline = sessions.deadline(self.session, SMALL_REQUEST).await?;
-            let sent = Sent::now(deadline);
+            let deadline = sessions
+                .deadline(self.session, SMALL_REQUEST_DEADLINE)
+                .await?;
+            let sent = SentRequest::now(deadline);
             let options = UploadOptions {
                 keep_headers_of: self.grant.expected.clone().filter(|_| self.is_edit),
                 ..UploadOptions::new(self.write_id, deadline)
@@ -136,8 +157,8 @@ impl PendingWrite {
                 Ok(upload) => return Ok(upload),
                 Err(error) => error,
             };
-            let (unanswered, sent) = (error.in_doubt(), sent.closed());
-            let is_first_loss = unanswered && unheld.replace(sent).is_none();
+            let (in_doubt, sent) = (error.in_doubt(), sent.closed());
+            let is_first_loss = in_doubt && orphan_request.replace(sent).is_none();
             let error = self.ufs_failed(error);
             if is_failed_precondition(&error) {
                 return Err(self.precondition_failed());
@@ -145,23 +166,23 @@ impl PendingWrite {
             if !is_first_loss && !retry.backoff(&error).await {
                 return Err(error);
             }
-            if !unanswered {
+            if !in_doubt {
                 continue;
             }
-            // An upload may stand there under an id that nobody knows, or come.
-            let (write_path, owed) = (&self.write_path, self.owed());
+            // The request may have created an upload with an unknown ID, or may still do so.
+            let (write_path, pending_op) = (&self.write_path, self.pending_op());
             write_path
                 .effects
-                .note_unanswered(self.session, owed, sent)
+                .record_in_doubt(self.session, pending_op, sent)
                 .await?;
             retry.run(|| self.abort_uploads(&[])).await?;
         }
     }
 
-    async fn record_upload(&self, sending: &Sending) -> Result<()> {
+    async fn record_upload(&self, multipart: &MultipartUpload) -> Result<()> {
         let record = Command::RecordUpload {
             intent: self.grant.intent,
-            upload_id: sending.upload.id().as_str().to_owned(),
+            upload_id: multipart.upload.id().as_str().to_owned(),
         };
         match self
             .write_path
@@ -170,23 +191,24 @@ impl PendingWrite {
             .await?
         {
             Outcome::Done => Ok(()),
-            Outcome::Rejected(refusal) => Err(FsError::from_rejection(refusal)),
-            _ => Err(self.lost()),
+            Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection)),
+            _ => Err(self.lease_lost_error()),
         }
     }
 
-    /// Aborts every upload of this key that was begun since the intent.
+    /// Aborts the `recorded` uploads, and every other upload to this key that started after the
+    /// intent.
     pub(crate) async fn abort_uploads(&self, recorded: &[String]) -> Result<()> {
-        let younger = self.begun.elapsed() + SLACK;
+        let max_age = self.started.elapsed() + UPLOAD_AGE_MARGIN;
         let key = &self.grant.key;
         self.write_path
             .effects
-            .abort_uploads(&self.mounted, key, recorded, younger, self.session)
+            .abort_uploads(&self.mounted, key, recorded, max_age, self.session)
             .await
     }
 
-    /// Somebody else decides about this write now.
-    pub(crate) fn lost(&self) -> FsError {
+    /// Returns the error for a write whose intent has been taken over by recovery.
+    pub(crate) fn lease_lost_error(&self) -> FsError {
         FsError::on(
             ErrorKind::Unknown,
             &self.path,
@@ -196,37 +218,41 @@ impl PendingWrite {
     }
 }
 
-impl Sending {
-    /// Sends the next part once there is room for it. `unchanged_at` is where the object that is replaced
-    /// has the same bytes.
+impl MultipartUpload {
+    /// Starts uploading the next part, after waiting until it fits within `max_buffered` bytes,
+    /// `parallel` requests and the store's budget. `unchanged_at` is the offset at which the
+    /// replaced object has the same bytes, so that the store can copy them.
     pub(crate) async fn send(
         &mut self,
         write: &Arc<PendingWrite>,
         payload: Payload,
         unchanged_at: Option<u64>,
-        room: u64,
+        max_buffered: u64,
         parallel: usize,
     ) -> Result<()> {
         let bytes = payload.len();
         while !self.parts.is_empty()
-            && (self.in_flight + bytes > room || self.parts.len() >= parallel)
+            && (self.bytes_in_flight + bytes > max_buffered || self.parts.len() >= parallel)
         {
             self.join_one().await?;
         }
         let config = &write.write_path.config.write;
-        let all = config.in_flight.max(config.buffer).get();
-        let budget = write.mounted.upload_budget.get_or_init(|| Budget::new(all));
-        let share = budget.wait_for(bytes.min(all)).await;
-        let number = u32::try_from(self.sent + 1).unwrap_or(u32::MAX);
+        let budget_bytes = config.in_flight.max(config.buffer).get();
+        let budget = write
+            .mounted
+            .upload_budget
+            .get_or_init(|| Budget::new(budget_bytes));
+        let permit = budget.acquire(bytes.min(budget_bytes)).await;
+        let number = u32::try_from(self.parts_sent + 1).unwrap_or(u32::MAX);
         let (upload, write) = (Arc::clone(&self.upload), Arc::clone(write));
         self.parts.spawn(async move {
-            let _share = share;
-            // A part makes nothing visible: it need not be there before the lease ends that it was
-            // sent under, only before the last one does.
+            let _permit = permit;
+            // Uploading a part makes nothing visible, so the request may span lease renewals. It
+            // only has to stop when the lease expires.
             let send = || async {
                 if let Some((at, old)) = unchanged_at.zip(write.grant.expected.as_ref()) {
-                    let kept = upload.reuse_part(number, old, at..at + bytes, PART_REQUEST);
-                    match kept.await.map_err(|error| write.ufs_failed(error)) {
+                    let copied = upload.reuse_part(number, old, at..at + bytes, PART_DEADLINE);
+                    match copied.await.map_err(|error| write.ufs_failed(error)) {
                         Ok(true) => return Ok(()),
                         Ok(false) => {}
                         Err(error) if error.kind() == ErrorKind::Stale => {
@@ -235,22 +261,24 @@ impl Sending {
                         Err(error) => return Err(error),
                     }
                 }
-                let sent = upload.put_part(number, payload.clone(), PART_REQUEST).await;
+                let sent = upload
+                    .put_part(number, payload.clone(), PART_DEADLINE)
+                    .await;
                 sent.map_err(|error| write.ufs_failed(error))
             };
             let mut retry = write.write_path.effects.store_retry();
             let sessions = &write.write_path.sessions;
             sessions
-                .while_held(write.session, retry.run(send))
+                .run_under_lease(write.session, retry.run(send))
                 .await??;
             Ok(bytes)
         });
-        self.in_flight += bytes;
-        self.sent += 1;
+        self.bytes_in_flight += bytes;
+        self.parts_sent += 1;
         Ok(())
     }
 
-    /// Waits for all parts.
+    /// Waits until all parts in flight are uploaded, and fails with the first error.
     pub(crate) async fn join_all(&mut self) -> Result<()> {
         while !self.parts.is_empty() {
             self.join_one().await?;
@@ -258,14 +286,14 @@ impl Sending {
         Ok(())
     }
 
-    /// Stops sending.
+    /// Cancels all parts in flight.
     pub(crate) async fn stop(&mut self) {
         self.parts.shutdown().await;
     }
 
     async fn join_one(&mut self) -> Result<()> {
         match self.parts.join_next().await {
-            Some(Ok(sent)) => self.in_flight -= sent?,
+            Some(Ok(sent)) => self.bytes_in_flight -= sent?,
             Some(Err(error)) => {
                 let message = format!("sending a part broke off: {error}");
                 return Err(FsError::new(ErrorKind::Internal, message));
@@ -281,37 +309,45 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
-    /// As in S3.
-    const SIZES: Sizes = Sizes {
-        first: 8 * MIB,
-        largest: 5 << 30,
-        most: 10_000,
+    /// The default part size, with the limits of S3.
+    const SIZES: PartSizes = PartSizes {
+        configured: 8 * MIB,
+        max_size: 5 << 30,
+        max_parts: 10_000,
         length: None,
     };
     const LARGEST_OBJECT: u64 = 5 << 40;
 
     #[test]
-    fn w5_parts_are_as_small_as_they_may_be_and_suffice_for_the_largest_object() {
-        let sizes: Vec<_> = (0..SIZES.most).map(|sent| SIZES.of_part(sent)).collect();
+    fn w5_parts_start_small_and_grow_enough_for_the_largest_object() {
+        let sizes: Vec<_> = (0..SIZES.max_parts)
+            .map(|sent| SIZES.part_size(sent))
+            .collect();
         assert!(sizes.iter().sum::<u64>() >= LARGEST_OBJECT);
         assert!(sizes[..1_000].iter().all(|size| *size == 8 * MIB));
-        let mut before = 0;
+        let mut bytes_before = 0;
         for size in sizes {
-            assert!(size <= (before / 500).max(8 * MIB), "{size} after {before}");
-            before += size;
+            assert!(
+                size <= (bytes_before / 500).max(8 * MIB),
+                "{size} after {bytes_before}"
+            );
+            bytes_before += size;
         }
     }
 
     #[test]
-    fn parts_of_a_known_length_have_one_size_and_room_for_a_little_more() {
+    fn a_known_length_gives_equal_parts_and_leaves_spare_part_numbers() {
         for length in [0, 1, 100 << 30, 300 << 30, LARGEST_OBJECT] {
-            let sizes = Sizes {
+            let sizes = PartSizes {
                 length: Some(length),
                 ..SIZES
             };
-            let size = sizes.of_part(0);
-            assert!((0..SIZES.most).all(|sent| sizes.of_part(sent) == size));
-            assert!(length.div_ceil(size) <= SIZES.most * 9 / 10, "{length}");
+            let size = sizes.part_size(0);
+            assert!((0..SIZES.max_parts).all(|sent| sizes.part_size(sent) == size));
+            assert!(
+                length.div_ceil(size) <= SIZES.max_parts * 9 / 10,
+                "{length}"
+            );
             assert!(
                 size == 8 * MIB || size <= length / 8_000,
                 "{length}: {size}"
@@ -320,11 +356,11 @@ mod tests {
     }
 
     #[test]
-    fn parts_stay_small_where_their_number_does_not_matter() {
-        let sizes = Sizes {
-            most: u32::MAX.into(),
+    fn parts_stay_small_if_the_store_has_no_part_limit() {
+        let sizes = PartSizes {
+            max_parts: u32::MAX.into(),
             ..SIZES
         };
-        assert_eq!(sizes.of_part(1_000_000), 8 * MIB);
+        assert_eq!(sizes.part_size(1_000_000), 8 * MIB);
     }
 }

@@ -1,8 +1,8 @@
-//! The handle of a file being written.
+//! The handle of a file that is being written.
 //!
-//! Bytes are held until they make a part; what fits into one part is one request. When
-//! the handle is dropped without a commit, a task of the client aborts it, and closing
-//! the client waits for that.
+//! Data is buffered until it fills an upload part. A file that fits into one part is written with a
+//! single request. If the handle is dropped without a commit, a background task aborts the write,
+//! and closing the client waits for that task.
 
 use std::sync::Arc;
 
@@ -17,47 +17,49 @@ use tokio::sync::oneshot;
 
 use super::commit::{CommitOutcome, is_failed_precondition, maybe_committed, not_committed};
 use super::tee::Tee;
-use super::upload::{Begun, Sending, Sizes};
+use super::upload::{MultipartUpload, PartSizes, UploadStart};
 use super::{PendingWrite, take_front};
-use crate::effects::{SMALL_REQUEST, Sent};
+use crate::effects::{SMALL_REQUEST_DEADLINE, SentRequest};
 use crate::error::{FsError, Result};
 use crate::fs::{Committed, FileWriter, WriteStats};
 
-/// Smaller pieces are gathered, so that a buffer of single bytes costs what it holds.
-const SMALL_PIECE: usize = 64 << 10;
-/// Bytes that are gathered into one piece.
-const GATHERED: usize = 256 << 10;
+/// Writes smaller than this many bytes are coalesced, so that tiny writes do not add per-buffer
+/// memory overhead.
+const SMALL_WRITE_THRESHOLD: usize = 64 << 10;
+/// The size in bytes up to which small writes are coalesced into one buffer.
+const COALESCED_BUFFER_SIZE: usize = 256 << 10;
 
-/// A file being written.
+/// The [`FileWriter`] that streams a file to its store.
 #[derive(Debug)]
 pub(crate) struct Writer {
     content: ContentId,
-    /// `None` once the write is committed or aborted.
-    work: Option<Work>,
+    /// The state of the write, or `None` once it is committed or aborted.
+    state: Option<WriteState>,
 }
 
 #[derive(Debug)]
-struct Work {
+struct WriteState {
     write: Arc<PendingWrite>,
-    held: WriteBuffer,
-    /// Where the bytes end that were not said to be unchanged.
-    changed_to: u64,
-    /// An upload is being begun.
-    beginning: Option<oneshot::Receiver<Begun>>,
-    sending: Option<Sending>,
-    /// The last request that left, or may still leave, an upload that nobody holds.
-    unheld: Option<Sent>,
+    buffer: WriteBuffer,
+    /// The offset after which all bytes so far were declared unchanged from the replaced file.
+    changed_end: u64,
+    /// Receives the result while a multipart upload is being started.
+    upload_start: Option<oneshot::Receiver<UploadStart>>,
+    multipart: Option<MultipartUpload>,
+    /// The last request that created, or may still create, an upload that this writer has no handle
+    /// to.
+    orphan_request: Option<SentRequest>,
     tee: Option<Tee>,
     stats: WriteStats,
-    /// Of the file, when it is published.
+    /// The attributes to set when the file is published.
     change: AttributeChange,
     failed: bool,
 }
 
-/// Bytes that are not sent yet.
+/// The data that has been written but not yet sent to the store.
 #[derive(Debug, Default)]
 struct WriteBuffer {
-    pieces: Vec<Bytes>,
+    buffers: Vec<Bytes>,
     small: BytesMut,
     bytes: u64,
 }
@@ -65,28 +67,28 @@ struct WriteBuffer {
 impl WriteBuffer {
     fn push(&mut self, bytes: Bytes) {
         self.bytes += bytes.len() as u64;
-        if bytes.len() >= SMALL_PIECE {
-            self.gather();
-            self.pieces.push(bytes);
+        if bytes.len() >= SMALL_WRITE_THRESHOLD {
+            self.flush_small();
+            self.buffers.push(bytes);
             return;
         }
         self.small.extend_from_slice(&bytes);
-        if self.small.len() >= GATHERED {
-            self.gather();
+        if self.small.len() >= COALESCED_BUFFER_SIZE {
+            self.flush_small();
         }
     }
 
-    /// Takes exactly so many bytes from the front, or all that there are.
-    fn take(&mut self, wanted: u64) -> Payload {
-        self.gather();
-        let taken = wanted.min(self.bytes);
+    /// Removes and returns the first `length` bytes, or all of them if there are fewer.
+    fn take(&mut self, length: u64) -> Payload {
+        self.flush_small();
+        let taken = length.min(self.bytes);
         self.bytes -= taken;
-        Payload::from(take_front(&mut self.pieces, taken))
+        Payload::from(take_front(&mut self.buffers, taken))
     }
 
-    fn gather(&mut self) {
+    fn flush_small(&mut self) {
         if !self.small.is_empty() {
-            self.pieces.push(self.small.split().freeze());
+            self.buffers.push(self.small.split().freeze());
         }
     }
 }
@@ -107,33 +109,33 @@ impl Writer {
             )
         });
         let content = grant.content;
-        let work = Some(Work {
+        let state = Some(WriteState {
             write: Arc::new(write),
-            held: WriteBuffer::default(),
-            changed_to: 0,
-            beginning: None,
-            sending: None,
-            unheld: None,
+            buffer: WriteBuffer::default(),
+            changed_end: 0,
+            upload_start: None,
+            multipart: None,
+            orphan_request: None,
             tee,
             stats: WriteStats::default(),
             change: AttributeChange::default(),
             failed: false,
         });
-        Self { content, work }
+        Self { content, state }
     }
 
     async fn add(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
-        let work = self.work()?;
-        let error = match work.write(bytes, is_new).await {
+        let state = self.state_mut()?;
+        let error = match state.write(bytes, is_new).await {
             Ok(()) => return Ok(()),
-            Err(error) if is_failed_precondition(&error) => work.fail(error).await,
+            Err(error) if is_failed_precondition(&error) => state.fail(error).await,
             Err(error) => not_committed(error),
         };
-        Err(error.at(&work.write.path).during("write"))
+        Err(error.at(&state.write.path).during("write"))
     }
 
-    fn work(&mut self) -> Result<&mut Work> {
-        self.work
+    fn state_mut(&mut self) -> Result<&mut WriteState> {
+        self.state
             .as_mut()
             .ok_or_else(|| FsError::new(ErrorKind::Internal, "the writer has ended"))
     }
@@ -141,11 +143,11 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if let Some(work) = self.work.take() {
-            let tasks = work.write.write_path.tasks.clone();
+        if let Some(state) = self.state.take() {
+            let tasks = state.write.write_path.tasks.clone();
             tasks.required(async move {
-                let path = work.write.path.clone();
-                if let Err(error) = work.abort().await {
+                let path = state.write.path.clone();
+                if let Err(error) = state.abort().await {
                     tracing::debug!(%path, %error, "an abandoned write is left to recovery");
                 }
             });
@@ -168,99 +170,105 @@ impl FileWriter for Writer {
     }
 
     fn set_attributes(&mut self, change: AttributeChange) {
-        if let Some(work) = &mut self.work {
-            work.change = change;
+        if let Some(state) = &mut self.state {
+            state.change = change;
         }
     }
 
     async fn commit(mut self: Box<Self>) -> Result<Committed> {
-        // A caller that stops waiting before the last request takes the write back.
-        let sent = self.work()?.send_rest().await;
-        let Some(work) = self.work.take() else {
+        // If the caller is canceled before the final request, dropping the writer aborts the write.
+        let sent = self.state_mut()?.send_rest().await;
+        let Some(state) = self.state.take() else {
             return Err(FsError::new(ErrorKind::Internal, "the writer has ended"));
         };
-        let path = work.write.path.clone();
-        let write_path = Arc::clone(&work.write.write_path);
-        let committed = write_path.tasks.run_to_completion(work.commit(sent)).await;
+        let path = state.write.path.clone();
+        let write_path = Arc::clone(&state.write.write_path);
+        let committed = write_path.tasks.run_to_completion(state.commit(sent)).await;
         committed.map_err(|error| error.at(&path).during("write"))
     }
 
     async fn abort(mut self: Box<Self>) -> Result<()> {
-        let Some(work) = self.work.take() else {
+        let Some(state) = self.state.take() else {
             return Ok(());
         };
-        let path = work.write.path.clone();
-        let write_path = Arc::clone(&work.write.write_path);
-        let aborted = write_path.tasks.run_to_completion(work.abort()).await;
+        let path = state.write.path.clone();
+        let write_path = Arc::clone(&state.write.write_path);
+        let aborted = write_path.tasks.run_to_completion(state.abort()).await;
         aborted.map_err(|error| error.at(&path).during("abort"))
     }
 
     fn stats(&self) -> WriteStats {
-        self.work
+        self.state
             .as_ref()
-            .map(|work| work.stats)
+            .map(|state| state.stats)
             .unwrap_or_default()
     }
 }
 
-impl Work {
+impl WriteState {
     async fn write(&mut self, bytes: Bytes, is_new: bool) -> Result<()> {
         if self.failed {
             let message = "an earlier write failed; abort this file and begin anew";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
-        // Also when it is dropped half-way: a part may be lost with it.
+        // The flag also stays set if this future is dropped halfway, which may lose a part.
         self.failed = true;
-        // A part that is full is no longer the last one, and these bytes change nothing of it.
-        if self.held.bytes == self.part() && !bytes.is_empty() {
+        // More data means that the full part is not the last. Send it before these bytes are
+        // counted as changed.
+        if self.buffer.bytes == self.next_part_size() && !bytes.is_empty() {
             self.send_part().await?;
         }
         self.stats.bytes += bytes.len() as u64;
         if is_new || !self.write.is_edit {
-            self.changed_to = self.stats.bytes;
+            self.changed_end = self.stats.bytes;
         }
         if let Some(tee) = &mut self.tee {
             tee.push(bytes.clone());
         }
-        self.held.push(bytes);
-        while self.held.bytes > self.part() {
+        self.buffer.push(bytes);
+        while self.buffer.bytes > self.next_part_size() {
             self.send_part().await?;
         }
         self.failed = false;
         Ok(())
     }
 
-    /// Size of the next part; also the largest object that is one request.
-    fn part(&self) -> u64 {
+    /// Returns the size of the next part in bytes, which is also the largest object that is written
+    /// with a single request.
+    fn next_part_size(&self) -> u64 {
         let config = &self.write.write_path.config.write;
         let capabilities = self.write.mounted.ufs.capabilities();
-        let sizes = Sizes {
-            first: config.part.get().max(capabilities.min_part),
-            largest: match self.sending {
+        let sizes = PartSizes {
+            configured: config.part.get().max(capabilities.min_part),
+            max_size: match self.multipart {
                 None => capabilities.max_part.min(capabilities.max_write),
                 Some(_) => capabilities.max_part,
             },
-            most: capabilities.max_parts.into(),
+            max_parts: capabilities.max_parts.into(),
             length: self.write.length,
         };
-        sizes.of_part(self.sending.as_ref().map_or(0, |sending| sending.sent))
+        sizes.part_size(
+            self.multipart
+                .as_ref()
+                .map_or(0, |multipart| multipart.parts_sent),
+        )
     }
 
     async fn send_part(&mut self) -> Result<()> {
-        if self.sending.is_none() {
+        if self.multipart.is_none() {
             self.begin_upload().await?;
         }
-        let part = self.part();
-        let at = self.stats.bytes - self.held.bytes;
-        let unchanged_at = (at >= self.changed_to).then_some(at);
-        let payload = self.held.take(part);
+        let part_size = self.next_part_size();
+        let offset = self.stats.bytes - self.buffer.bytes;
+        let unchanged_at = (offset >= self.changed_end).then_some(offset);
+        let payload = self.buffer.take(part_size);
         let config = &self.write.write_path.config.write;
-        // The part that is being gathered counts as well.
-        let room = config.buffer.get().saturating_sub(part);
+        // The part that is being filled counts toward the buffer limit too.
+        let max_buffered = config.buffer.get().saturating_sub(part_size);
         let parallel = config.parallel;
-        if let Some(sending) = &mut self.sending {
-            sending
-                .send(&self.write, payload, unchanged_at, room, parallel)
+        if let Some(multipart) = &mut self.multipart {
+            multipart
+                .send(&self.write, payload, unchanged_at, max_buffered, parallel)
                 .await?;
             self.stats.ufs_requests += 1;
         }
@@ -269,47 +277,51 @@ impl Work {
 
     async fn begin_upload(&mut self) -> Result<()> {
         let write = &self.write;
-        let begun = self.beginning.get_or_insert_with(|| write.begin_upload());
-        let begun = begun.await.unwrap_or_else(|_| Begun::untold());
-        self.beginning = None;
-        self.unheld = begun.unheld;
-        if let Some(sent) = begun.unheld {
+        let start = self
+            .upload_start
+            .get_or_insert_with(|| write.begin_upload());
+        let start = start.await.unwrap_or_else(|_| UploadStart::interrupted());
+        self.upload_start = None;
+        self.orphan_request = start.orphan_request;
+        if let Some(sent) = start.orphan_request {
             self.write.intent.set_in_doubt(sent);
         }
         self.stats.ufs_requests += 1;
-        self.sending = Some(begun.sending?);
+        self.multipart = Some(start.multipart?);
         Ok(())
     }
 
-    /// Sends everything but the last request, the one that makes the object.
+    /// Uploads all remaining parts and waits for them. Only the final request, which creates the
+    /// object, is left.
     async fn send_rest(&mut self) -> Result<()> {
         if self.failed {
             let message = "an earlier write failed; nothing was published";
             return Err(FsError::new(ErrorKind::InvalidArgument, message));
         }
-        if self.sending.is_some() && self.held.bytes > 0 {
+        if self.multipart.is_some() && self.buffer.bytes > 0 {
             self.send_part().await?;
         }
-        match &mut self.sending {
-            Some(sending) => sending.join_all().await,
+        match &mut self.multipart {
+            Some(multipart) => multipart.join_all().await,
             None => Ok(()),
         }
     }
 
-    /// Ends the write, whose other bytes were `sent` or not.
+    /// Sends the final request and publishes the file. `sent` is the result of uploading the
+    /// earlier parts; if it is an error, the write is cleaned up instead.
     async fn commit(mut self, sent: Result<()>) -> Result<Committed> {
         if let Err(error) = sent {
             return Err(self.fail(error).await);
         }
-        // Nodes take the last block while the store is waited for.
+        // Send the last block to its node concurrently with the store request.
         if let Some(tee) = &mut self.tee {
             tee.end();
         }
         let write_path = Arc::clone(&self.write.write_path);
-        let at_store = write_path.commits.enter();
+        let in_flight = write_path.commits.enter();
         match self.finish_object().await {
-            Ok(CommitOutcome::There(version)) => {
-                at_store.gather().await;
+            Ok(CommitOutcome::Stored(version)) => {
+                in_flight.wait_for_group().await;
                 let status = self
                     .publish(version.clone())
                     .await
@@ -326,31 +338,32 @@ impl Work {
                     stats: self.stats,
                 })
             }
-            Ok(CommitOutcome::Not(error)) => Err(self.fail(error).await),
+            Ok(CommitOutcome::NotStored(error)) => Err(self.fail(error).await),
             // Dropping the intent's guard hands the write to recovery.
             Err(error) => Err(maybe_committed(error)),
         }
     }
 
     async fn publish(&self, version: ObjectVersion) -> Result<FileStatus> {
-        let open = self.write.intent.in_doubt();
+        let in_doubt = self.write.intent.in_doubt();
         let length = self.stats.bytes;
         let published = self
             .write
-            .publish(length, version, open, &self.change)
+            .publish(length, version, in_doubt, &self.change)
             .await;
-        if let (Ok(_), Some(open)) = (&published, open) {
-            self.write.end_when_silent(open);
+        if let (Ok(_), Some(in_doubt)) = (&published, in_doubt) {
+            self.write.clear_intent_after_expiry(in_doubt);
         }
         published
     }
 
-    /// The last request: the object is there, or it is not.
+    /// Sends the request that creates the object: a single `PUT`, or the completion of the
+    /// multipart upload.
     async fn finish_object(&mut self) -> Result<CommitOutcome> {
         self.stats.ufs_requests += 1;
         let write = &self.write;
-        let Some(sending) = &self.sending else {
-            let payload = self.held.take(u64::MAX);
+        let Some(multipart) = &self.multipart else {
+            let payload = self.buffer.take(u64::MAX);
             let put = |deadline| {
                 let options = UfsWriteOptions {
                     link: write.target.is_some(),
@@ -364,14 +377,14 @@ impl Work {
         };
         let complete = |deadline| {
             let options = CompleteOptions::new(write.mode(), deadline);
-            sending.upload.complete(options)
+            multipart.upload.complete(options)
         };
         write.store_object(None, complete).await
     }
 
     /// Cleans up a write that did not commit, and returns the error for the caller.
     async fn fail(&mut self, error: FsError) -> FsError {
-        let mut cleanup = self.give_up().await;
+        let mut cleanup = self.clean_up().await;
         if is_failed_precondition(&error) && cleanup.is_ok() {
             cleanup = self.write.refresh_name().await;
         }
@@ -390,35 +403,38 @@ impl Work {
     }
 
     async fn abort(mut self) -> Result<()> {
-        self.give_up().await
+        self.clean_up().await
     }
 
-    /// Leaves no upload and no intent. In this order: an upload that can still be
-    /// completed keeps the intent.
-    async fn give_up(&mut self) -> Result<()> {
+    /// Aborts any upload and then clears the intent. The order matters: the intent must stay for as
+    /// long as an upload can still be completed.
+    async fn clean_up(&mut self) -> Result<()> {
         if self.write.intent.has_ended() {
             return Ok(());
         }
         if let Some(tee) = &mut self.tee {
             tee.abandon();
         }
-        if self.beginning.is_some() {
-            // Only what is there now matters; why it failed does not.
+        if self.upload_start.is_some() {
+            // Only the resulting upload matters here, not why starting it failed.
             let _ = self.begin_upload().await;
         }
-        if let Some(sending) = &mut self.sending {
-            sending.stop().await;
+        if let Some(multipart) = &mut self.multipart {
+            multipart.stop().await;
             let sessions = &self.write.write_path.sessions;
-            let deadline = sessions.deadline(self.write.session, SMALL_REQUEST).await?;
-            let aborted = sending.upload.abort(AbortOptions { deadline }).await;
+            let deadline = sessions
+                .deadline(self.write.session, SMALL_REQUEST_DEADLINE)
+                .await?;
+            let aborted = multipart.upload.abort(AbortOptions { deadline }).await;
             aborted.map_err(|error| self.write.ufs_failed(error))?;
         }
-        if let Some(unheld) = self.unheld {
-            // It may still come; after that it can be listed.
-            self.write.wait_until_expired(unheld).await?;
+        if let Some(orphan_request) = self.orphan_request {
+            // The request may still create an upload, which can be listed reliably only after it
+            // has expired.
+            self.write.wait_until_expired(orphan_request).await?;
             self.write.abort_uploads(&[]).await?;
         }
-        self.write.clear().await
+        self.write.clear_intent().await
     }
 }
 
@@ -427,19 +443,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn w5_held_bytes_are_cut_exactly_and_small_ones_gathered() {
-        let mut held = WriteBuffer::default();
+    fn w5_the_buffer_splits_exactly_and_coalesces_small_writes() {
+        let mut buffer = WriteBuffer::default();
         for byte in 0..100_000u32 {
-            held.push(Bytes::from(vec![byte as u8]));
+            buffer.push(Bytes::from(vec![byte as u8]));
         }
-        held.push(Bytes::from(vec![7; SMALL_PIECE]));
-        assert!(held.pieces.len() <= 2, "{}", held.pieces.len());
-        let first = held.take(70_000);
+        buffer.push(Bytes::from(vec![7; SMALL_WRITE_THRESHOLD]));
+        assert!(buffer.buffers.len() <= 2, "{}", buffer.buffers.len());
+        let first = buffer.take(70_000);
         assert_eq!(first.len(), 70_000);
         assert_eq!(first.to_bytes()[69_999], 69_999u32 as u8);
-        let rest = held.take(u64::MAX);
-        assert_eq!(rest.len(), 100_000 - 70_000 + SMALL_PIECE as u64);
+        let rest = buffer.take(u64::MAX);
+        assert_eq!(rest.len(), 100_000 - 70_000 + SMALL_WRITE_THRESHOLD as u64);
         assert_eq!(rest.to_bytes()[0], 70_000u32 as u8);
-        assert_eq!(held.bytes, 0);
+        assert_eq!(buffer.bytes, 0);
     }
 }

@@ -63,7 +63,7 @@ async fn leader_is_found_at_any_position_in_the_address_list() {
             1,
             "only the leader was asked"
         );
-        assert_eq!(remote.repeats(), 0, "and nobody was waited for");
+        assert_eq!(remote.retry_count(), 0, "and nobody was waited for");
     }
 }
 
@@ -118,9 +118,9 @@ async fn unreachable_leader_hint_falls_back_to_configured_addresses() {
     // The same happens after a leader change.
     cluster.behavior(0, Behavior::Follower(Some(unreachable)));
     cluster.behavior(2, Behavior::Leader);
-    let before = remote.repeats();
+    let before = remote.retry_count();
     propose(&remote, 6).await.unwrap();
-    let repeats = remote.repeats() - before;
+    let repeats = remote.retry_count() - before;
     assert!(repeats <= 3, "{repeats} tries");
     assert_eq!(cluster.applied(), [1, 2, 3, 4, 5, 6]);
 }
@@ -224,9 +224,9 @@ async fn client_switches_from_an_unresponsive_leader_to_the_new_one() {
     cluster.behavior(0, Behavior::Unresponsive);
     assert_eq!(propose(&remote, 2).await.unwrap().attempts, 2);
     // The next command goes directly to the new leader.
-    let before = remote.repeats();
+    let before = remote.retry_count();
     assert_eq!(propose(&remote, 3).await.unwrap().attempts, 1);
-    assert_eq!(remote.repeats(), before);
+    assert_eq!(remote.retry_count(), before);
     assert_eq!(cluster.applied(), [1, 2, 3]);
 }
 

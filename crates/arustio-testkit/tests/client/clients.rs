@@ -496,7 +496,7 @@ impl FileSystemExt for ArustioFileSystem {
 
     /// Does what a server does for dead clients, until nothing is owed.
     async fn take_over_all(&self) {
-        let rounds = tokio::sync::Mutex::new(arustio_client::PendingRounds::default());
+        let rounds = tokio::sync::Mutex::new(arustio_client::RecoveryScanState::default());
         eventually(async || {
             let report = self.run_pending(&mut *rounds.lock().await, 100).await;
             match report.unwrap() {

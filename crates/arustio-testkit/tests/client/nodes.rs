@@ -11,7 +11,7 @@ use arustio_client::block::{
     NodeError, ReadOrLeaseRequest, ReadOrLeaseResponse,
 };
 use arustio_client::entropy::Entropy;
-use arustio_client::metadata::epoch::Epoch;
+use arustio_client::metadata::epoch::ViewEpochHint;
 use arustio_client::metadata::{ClusterIdentity, MetadataClient as _, RemoteMetadata};
 use arustio_client::types::cluster::{ClusterView, DataEndpoints, NodeChange, NodeInfo};
 use arustio_client::types::meta::command::Principal;
@@ -532,14 +532,14 @@ async fn answers_tell_of_newer_views_on_every_wire_and_unknown_numbers_are_refus
         epoch: old,
         lane: None,
     };
-    let told = Arc::new(Epoch::default());
+    let told = Arc::new(ViewEpochHint::default());
     let frames =
         FramedBlocks::new(ClusterIdentity::default()).with_epoch_tracker(Arc::clone(&told));
     eventually(async || {
         // A miss tells as well.
         let parts = frames.read(&known.entry.node, request.clone(), PATIENT);
         assert!(parts.await.unwrap().is_empty());
-        match told.is_after(old) {
+        match told.is_newer_than(old) {
             true => Ok(()),
             false => Err("no newer view than before".to_owned()),
         }

@@ -2,7 +2,7 @@
 
 use arustio_client::types::meta::Command;
 use arustio_client::{
-    ErrorKind, FileSystem, ObjectsMove, PendingKind, PendingRounds, RenameOptions,
+    ErrorKind, FileSystem, ObjectsMove, PendingKind, RecoveryScanState, RenameOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
@@ -242,7 +242,7 @@ async fn u4_a_move_that_fails_later_keeps_its_name_until_somebody_decides() {
         .await
         .unwrap();
     cluster.put("b", "foreign");
-    let mut rounds = PendingRounds::default();
+    let mut rounds = RecoveryScanState::default();
     let report = fs.run_pending(&mut rounds, 10).await.unwrap();
     assert_eq!((report.finished, report.failed.len()), (0, 1), "{report:?}");
     assert_eq!(fs.read("/data/b").await.unwrap(), "moving");

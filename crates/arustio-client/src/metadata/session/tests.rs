@@ -1,4 +1,4 @@
-//! Sessions with a service that counts leases by a clock of its own.
+//! Tests of sessions against a fake metadata service whose clock runs at a different rate.
 
 use arustio_types::cluster::ClusterView;
 use arustio_types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
@@ -8,9 +8,9 @@ use async_trait::async_trait;
 
 use super::*;
 
-/// It opens one session and keeps it as long as it has contact.
+/// A metadata service that opens one session and renews it for as long as it is reachable.
 #[derive(Debug)]
-struct Service {
+struct FakeService {
     rate: f64,
     started: Instant,
     lease: Mutex<Lease>,
@@ -20,12 +20,12 @@ struct Service {
 struct Lease {
     ttl: Duration,
     until: Duration,
-    out_of_reach: bool,
+    unreachable: bool,
 }
 
-impl Service {
-    /// While ours advances by one second, its clock advances by `rate` seconds.
-    fn running(rate: f64) -> Arc<Self> {
+impl FakeService {
+    /// Creates a service whose clock advances by `rate` seconds for each second of the client's.
+    fn with_clock_rate(rate: f64) -> Arc<Self> {
         Arc::new(Self {
             rate,
             started: Instant::now(),
@@ -34,18 +34,18 @@ impl Service {
     }
 
     fn lose_contact(&self) {
-        self.lease.lock().out_of_reach = true;
+        self.lease.lock().unreachable = true;
     }
 
-    /// What its clock shows, in whole milliseconds as replicated time is.
-    fn shows(&self) -> Duration {
-        let millis = self.shows_after(Duration::ZERO).as_millis();
+    /// Returns the time on the service's clock, in whole milliseconds like replicated time.
+    fn now(&self) -> Duration {
+        let millis = self.time_after(Duration::ZERO).as_millis();
         Duration::from_millis(u64::try_from(millis).unwrap())
     }
 
-    /// What it will show when ours has advanced so far.
-    fn shows_after(&self, ours: Duration) -> Duration {
-        (self.started.elapsed() + ours).mul_f64(self.rate)
+    /// Returns the time on the service's clock after `elapsed` has passed on the client's.
+    fn time_after(&self, elapsed: Duration) -> Duration {
+        (self.started.elapsed() + elapsed).mul_f64(self.rate)
     }
 
     fn lease_until(&self) -> Duration {
@@ -54,14 +54,14 @@ impl Service {
 }
 
 #[async_trait]
-impl MetadataClient for Service {
+impl MetadataClient for FakeService {
     async fn identity(&self) -> Result<ClusterIdentity> {
         Ok(ClusterIdentity::default())
     }
 
     async fn propose(&self, _: &RequestContext, command: &Command) -> Result<CommandReply> {
         let mut lease = self.lease.lock();
-        if lease.out_of_reach {
+        if lease.unreachable {
             return Err(FsError::new(ErrorKind::Unavailable, "out of reach"));
         }
         let outcome = match command {
@@ -72,7 +72,7 @@ impl MetadataClient for Service {
             }
             _ => Outcome::Done,
         };
-        lease.until = self.shows() + lease.ttl;
+        lease.until = self.now() + lease.ttl;
         Ok(CommandReply {
             outcome,
             position: LogIndex::new(1),
@@ -103,16 +103,16 @@ impl MetadataClient for Service {
     }
 }
 
-/// A client's sessions with such a service.
-struct House {
-    service: Arc<Service>,
+/// A client's [`Sessions`], connected to a [`FakeService`].
+struct Fixture {
+    service: Arc<FakeService>,
     sessions: Sessions,
 }
 
-impl House {
-    fn new(service: Arc<Service>, late_request: Duration) -> Self {
-        let metadata: Arc<dyn MetadataClient> = Arc::<Service>::clone(&service);
-        let sessions = Sessions::new(SessionParts {
+impl Fixture {
+    fn new(service: Arc<FakeService>, late_request: Duration) -> Self {
+        let metadata: Arc<dyn MetadataClient> = Arc::<FakeService>::clone(&service);
+        let sessions = Sessions::new(SessionConfig {
             metadata,
             identity: ClusterIdentity::default(),
             principal: Principal::default(),
@@ -127,76 +127,86 @@ impl House {
     }
 }
 
-const WANTED: Duration = Duration::from_secs(20);
+const REQUEST_DEADLINE: Duration = Duration::from_secs(20);
 
-/// A service whose clock is as fast as the bound allows: what it lets go too early, it
-/// lets go too early here.
-fn house(late: Duration) -> House {
-    House::new(Service::running(16.0 / 15.0), late)
+/// Creates a fixture whose service clock is as fast as the drift bound allows, which is the worst
+/// case for a lease that expires too early.
+fn fixture(late_request: Duration) -> Fixture {
+    Fixture::new(FakeService::with_clock_rate(16.0 / 15.0), late_request)
 }
 
 #[tokio::test(start_paused = true)]
-async fn p4_no_request_outlives_the_lease_on_the_clock_of_the_service() {
-    for late in [Duration::ZERO, Duration::from_secs(40)] {
-        let house = house(late);
-        let session = house.sessions.open().await.unwrap();
-        house.service.lose_contact();
-        let mut sent = 0;
-        while let Ok(deadline) = house.sessions.deadline(session, WANTED).await {
-            let end = house.service.shows_after(deadline + late);
-            let lease = house.service.lease_until();
-            assert!(end <= lease, "after {sent} s: {end:?} of {lease:?}");
+async fn p4_no_request_outlives_the_lease_on_the_service_clock() {
+    for late_request in [Duration::ZERO, Duration::from_secs(40)] {
+        let fixture = fixture(late_request);
+        let session = fixture.sessions.open().await.unwrap();
+        fixture.service.lose_contact();
+        let mut seconds = 0;
+        while let Ok(deadline) = fixture.sessions.deadline(session, REQUEST_DEADLINE).await {
+            let end = fixture.service.time_after(deadline + late_request);
+            let lease = fixture.service.lease_until();
+            assert!(end <= lease, "after {seconds} s: {end:?} of {lease:?}");
             tokio::time::advance(Duration::from_secs(1)).await;
-            sent += 1;
+            seconds += 1;
         }
-        assert!(sent > 50, "only {sent} s of the lease are used");
+        assert!(seconds > 50, "only {seconds} s of the lease are used");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn p5_an_unanswered_request_has_ended_before_the_service_takes_it_for_dead() {
-    for late in [Duration::ZERO, Duration::from_secs(40)] {
-        let house = house(late);
-        let sent = Sent::now(WANTED);
-        for passed in 0..20 {
-            let noted = house.service.shows() + house.sessions.still_open(sent);
-            let left = WANTED - Duration::from_secs(passed);
-            let end = house.service.shows_after(left + late);
-            assert!(end <= noted, "after {passed} s: {end:?} of {noted:?}");
+async fn p5_a_request_in_doubt_ends_before_the_service_considers_it_expired() {
+    for late_request in [Duration::ZERO, Duration::from_secs(40)] {
+        let fixture = fixture(late_request);
+        let sent = SentRequest::now(REQUEST_DEADLINE);
+        for elapsed in 0..20 {
+            let recorded = fixture.service.now() + fixture.sessions.time_until_expiry(sent);
+            let time_left = REQUEST_DEADLINE - Duration::from_secs(elapsed);
+            let end = fixture.service.time_after(time_left + late_request);
+            assert!(
+                end <= recorded,
+                "after {elapsed} s: {end:?} of {recorded:?}"
+            );
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        tokio::time::advance(late * 2 + Duration::from_secs(1)).await;
-        assert_eq!(house.sessions.still_open(sent), Duration::ZERO);
+        tokio::time::advance(late_request * 2 + Duration::from_secs(1)).await;
+        assert_eq!(fixture.sessions.time_until_expiry(sent), Duration::ZERO);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn p5_a_store_whose_clock_is_slow_is_waited_for() {
-    let late = Duration::from_secs(150);
-    let house = house(late);
-    let sent = Sent::now(WANTED);
-    let waited = house.sessions.expired_at(sent) - sent.at;
-    assert!(waited >= WANTED + late * 16 / 15, "{waited:?}");
+async fn p5_request_expiry_allows_for_a_slow_store_clock() {
+    let late_request = Duration::from_secs(150);
+    let fixture = fixture(late_request);
+    let sent = SentRequest::now(REQUEST_DEADLINE);
+    let waited = fixture.sessions.expires_at(sent) - sent.at;
+    assert!(
+        waited >= REQUEST_DEADLINE + late_request * 16 / 15,
+        "{waited:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn w3_work_may_take_longer_than_a_lease_and_ends_with_the_last_one() {
-    let house = house(Duration::ZERO);
-    let session = house.sessions.open().await.unwrap();
+async fn w3_work_outlasts_lease_renewals_and_stops_when_the_lease_expires() {
+    let fixture = fixture(Duration::ZERO);
+    let session = fixture.sessions.open().await.unwrap();
     let long = tokio::time::sleep(Duration::from_secs(600));
-    house.sessions.while_held(session, long).await.unwrap();
-    house.service.lose_contact();
+    fixture
+        .sessions
+        .run_under_lease(session, long)
+        .await
+        .unwrap();
+    fixture.service.lose_contact();
     let never = std::future::pending::<()>();
-    let ended = house.sessions.while_held(session, never).await;
+    let ended = fixture.sessions.run_under_lease(session, never).await;
     assert_eq!(ended.unwrap_err().kind(), ErrorKind::Unknown);
-    let lease = house.service.lease_until();
-    assert!(house.service.shows() <= lease, "it went on after its lease");
+    let lease = fixture.service.lease_until();
+    assert!(fixture.service.now() <= lease, "it went on after its lease");
 }
 
 #[test]
-fn n2_the_first_unacked_request_moves_only_over_answered_ones() {
+fn n2_first_unacked_advances_only_past_finished_requests() {
     let session = SessionId::new(7);
-    let mut requests = Requests::default();
+    let mut requests = RequestTracker::default();
     let one = requests.begin(session);
     let two = requests.begin(session);
     assert_eq!((one.sequence, one.first_unacked), (1, 1));

@@ -1,0 +1,883 @@
+//! Executes effects (P1 to P5, U4, U7).
+//!
+//! A rename has three steps: copy the object with a precondition on the destination, record the
+//! copy as the file's source (which turns the effect into a delete), and delete the old object in a
+//! batch with others. If a result is ambiguous, or another executor may have started the effect, a
+//! `HEAD` of the destination decides. A request that got no response must expire before anything is
+//! recorded that it could contradict. Only recorded (key, version) pairs are touched.
+
+mod rename;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use arustio_types::meta::command::PendingOp;
+use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::query::DetachedFile;
+use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse};
+use arustio_types::{
+    Classify, ContentId, EffectId, ErrorKind, Incarnation, InodeId, MountId, ObjectVersion,
+    RetryAdvice, SessionId, Source, UfsKey, WriteId,
+};
+use arustio_ufs::{
+    DeleteRequest, DeleteResult, Deleted, MAX_DELETES_PER_BATCH, ObjectEntry, Payload,
+    UfsDeleteOptions, UfsError, UfsWriteOptions, WriteMode, delete_many,
+};
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::abandoned::Abandoned;
+use super::{
+    EffectRunner, RunningGuard, SMALL_REQUEST_DEADLINE, SentRequest, has_attempt_in_doubt,
+};
+use crate::block::BlockExtent;
+use crate::error::{FsError, Result};
+use crate::metadata::unexpected;
+use crate::mounts::OpenedMount;
+use crate::store_retry::StoreRetry;
+use rename::RenameParams;
+
+/// The number of effects of one command that are executed concurrently.
+const EFFECT_CONCURRENCY: usize = 128;
+/// The number of entries of a detached tree that one query reads and one command frees.
+const TREE_PAGE_SIZE: usize = MAX_DELETES_PER_BATCH;
+/// The number of pages of a detached tree whose objects are deleted concurrently, so that they
+/// share one round trip to a high-latency store. The query for each page has to skip the earlier
+/// pages, so a higher value would cost the metadata service more.
+const MAX_TREE_PAGES_PER_BATCH: usize = 4;
+/// The number of attempts to check and change an object before its effect is left to the next
+/// executor.
+const MAX_ATTEMPTS: usize = 8;
+
+/// Why the execution of an effect stopped early.
+#[derive(Debug)]
+enum StopReason {
+    /// Another executor has taken over the effect, or it is already complete.
+    Superseded,
+    /// The store has the change, but the effect must outlast a request in doubt (P5). It is
+    /// completed in the background.
+    Deferred,
+    Failed(FsError),
+}
+
+impl From<FsError> for StopReason {
+    fn from(error: FsError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+type StepResult<T = ()> = Result<T, StopReason>;
+
+impl EffectRunner {
+    /// Executes effects that `session` holds. Tries all of them and returns the first error.
+    pub(crate) async fn execute(
+        self: &Arc<Self>,
+        effects: Vec<Effect>,
+        session: SessionId,
+    ) -> Result<()> {
+        let executed =
+            self.execute_in_order(EffectOrigin::NEW, self.mark_running(effects), session);
+        executed.await.map_err(FsError::after_change_applied)
+    }
+
+    /// Executes the effects of a rename in the background, after the rename has returned success.
+    /// An effect that fails stays pending and records its error.
+    pub(crate) fn execute_in_background(
+        self: &Arc<Self>,
+        effects: Vec<Effect>,
+        session: SessionId,
+    ) {
+        // Mark the effects as running before another task of this client can encounter them.
+        let (runner, started) = (Arc::clone(self), self.mark_running(effects));
+        self.tasks.required(async move {
+            let executed = runner.execute_in_order(EffectOrigin::ACKNOWLEDGED, started, session);
+            if let Err(error) = executed.await {
+                tracing::warn!(%error, "objects that follow a move");
+            }
+        });
+    }
+
+    /// Marks `effects` as running and returns them with their guards. Omits those that another task
+    /// of this client is already executing.
+    fn mark_running(&self, effects: Vec<Effect>) -> Vec<(Effect, RunningGuard)> {
+        let mark_running = |effect: Effect| {
+            let running = self.running.try_begin(PendingOp::Effect(effect.id))?;
+            Some((effect, running))
+        };
+        effects.into_iter().filter_map(mark_running).collect()
+    }
+
+    /// Executes effects that are marked as running, in the order that the store needs.
+    ///
+    /// With real directories, files come first, and then directories, deepest first. In other
+    /// stores, directory markers do not wait for large files, because a client may want to recreate
+    /// the directory.
+    async fn execute_in_order(
+        self: &Arc<Self>,
+        origin: EffectOrigin,
+        started: Vec<(Effect, RunningGuard)>,
+        session: SessionId,
+    ) -> Result<()> {
+        let Some((item, _)) = started.first() else {
+            return Ok(());
+        };
+        let mounted = self.mounts.mounted(item.mount).await;
+        let (mounted, started) = match mounted {
+            Ok(mounted) => (mounted, started),
+            Err(error) => {
+                for (effect, running) in started {
+                    let work = Abandoned::effect(effect.id, session, Some(running));
+                    self.effect_failed(work, origin, &error).await;
+                }
+                return Err(error);
+            }
+        };
+        let retry = self.store_retry();
+        let run_group = |group| {
+            let work = Arc::clone(self).execute_concurrently(origin, group, session, retry.clone());
+            self.tasks.run_to_completion(work)
+        };
+        let depth = |(effect, _): &(Effect, RunningGuard)| depth_of(&effect.kind);
+        if !has_real_directories(&mounted) {
+            let (files, markers) = started
+                .into_iter()
+                .partition(|item| depth(item) == usize::MAX);
+            let (markers, files) = tokio::join!(run_group(markers), run_group(files));
+            return files.and(markers);
+        }
+        let mut first_result = Ok(());
+        for group in deepest_first(started, depth) {
+            first_result = first_result.and(run_group(group).await);
+        }
+        first_result
+    }
+
+    /// Executes effects that do not depend on each other. An effect that another executor has taken
+    /// over counts as a success. Continues if the future is dropped, so that requests in flight run
+    /// to completion.
+    pub(crate) async fn execute_group(
+        self: &Arc<Self>,
+        origin: EffectOrigin,
+        effects: Vec<Effect>,
+        session: SessionId,
+    ) -> Result<()> {
+        // The caller retries. Until then the effects are released, so that others can claim them.
+        let no_retry = StoreRetry::new(None, Arc::clone(&self.entropy));
+        let work = Arc::clone(self).execute_concurrently(
+            origin,
+            self.mark_running(effects),
+            session,
+            no_retry,
+        );
+        self.tasks.run_to_completion(work).await
+    }
+
+    /// Records the error of an effect and releases it. After an outage, this client keeps retrying
+    /// its own effects in the background.
+    async fn effect_failed(
+        self: &Arc<Self>,
+        mut work: Abandoned,
+        origin: EffectOrigin,
+        error: &FsError,
+    ) {
+        error.message().clone_into(&mut work.reason);
+        let retry_later = error.is_outage() && !origin.taken_over;
+        if error.kind() == ErrorKind::Unknown {
+            // The metadata service did not respond, so the caller must not wait for it again.
+            if retry_later {
+                self.abandon(work);
+            }
+            return;
+        }
+        self.release(&work).await;
+        if retry_later {
+            self.finish_in_background(work);
+        }
+    }
+
+    /// Runs the individual steps of each effect concurrently, and then deletes the remaining
+    /// objects in one batch per mount.
+    async fn execute_concurrently(
+        self: Arc<Self>,
+        origin: EffectOrigin,
+        effects: Vec<(Effect, RunningGuard)>,
+        session: SessionId,
+        retry: StoreRetry,
+    ) -> Result<()> {
+        let mut first_result = Ok(());
+        let mut deletes: HashMap<MountId, Vec<PendingDelete>> = HashMap::new();
+        let mut work = futures::stream::iter(effects)
+            .map(|(effect, running)| {
+                let (runner, retry) = (Arc::clone(&self), retry.clone());
+                async move {
+                    let mounted = match runner.mounts.mounted(effect.mount).await {
+                        Ok(mounted) => mounted,
+                        Err(error) => {
+                            let work = Abandoned::effect(effect.id, session, Some(running));
+                            runner.effect_failed(work, origin, &error).await;
+                            return Err(error);
+                        }
+                    };
+                    let executor = EffectExecutor {
+                        mounted,
+                        runner,
+                        session,
+                        origin,
+                        effect: effect.id,
+                        retry,
+                        in_doubt: Mutex::new(None),
+                        running: Mutex::new(Some(running)),
+                    };
+                    let to_delete = executor.run(&effect).await?;
+                    Ok(to_delete.map(|object| PendingDelete { executor, object }))
+                }
+            })
+            .buffer_unordered(EFFECT_CONCURRENCY);
+        while let Some(done) = work.next().await {
+            match done {
+                Ok(None) => {}
+                Ok(Some(delete)) => {
+                    let mount = delete.executor.mounted.id();
+                    deletes.entry(mount).or_default().push(delete);
+                }
+                Err(error) => first_result = first_result.and(Err(error)),
+            }
+        }
+        for deletes in deletes.into_values() {
+            first_result = first_result.and(delete_batch(deletes).await);
+        }
+        first_result
+    }
+}
+
+/// Returns whether a conditional delete is still in doubt, and its result. A version conflict
+/// counts as success, because another version at the key must be left alone (P3).
+fn classify_delete_result(result: Result<Deleted, UfsError>) -> (bool, Result<(), UfsError>) {
+    match result {
+        Ok(deleted) => (deleted.in_doubt, Ok(())),
+        Err(error) if error.kind() == ErrorKind::Conflict => (error.in_doubt(), Ok(())),
+        Err(error) => (error.in_doubt(), Err(error)),
+    }
+}
+
+/// The last step of an effect: an object to delete if it still has the recorded version.
+struct PendingDelete {
+    executor: EffectExecutor,
+    object: Source,
+}
+
+/// Deletes objects of one mount with as few requests as the store allows, and completes their
+/// effects.
+async fn delete_batch(deletes: Vec<PendingDelete>) -> Result<()> {
+    let Some(item) = deletes.first() else {
+        return Ok(());
+    };
+    let mounted = Arc::clone(&item.executor.mounted);
+    let deadline = match item.executor.deadline(SMALL_REQUEST_DEADLINE).await {
+        Ok(deadline) => deadline,
+        Err(error) => {
+            for delete in &deletes {
+                delete.executor.report_failure(&error).await;
+            }
+            return Err(error);
+        }
+    };
+    let requests = deletes.iter().map(|delete| DeleteRequest {
+        key: delete.object.key.clone(),
+        required: Some(delete.object.version.clone()),
+    });
+    let requests: Vec<_> = requests.collect();
+    let mut deletes: HashMap<UfsKey, PendingDelete> = deletes
+        .into_iter()
+        .map(|delete| (delete.object.key.clone(), delete))
+        .collect();
+    let requests = futures::stream::iter(requests).boxed();
+    let mut completions = delete_many(&*mounted.ufs, requests, deadline)
+        .filter_map(|DeleteResult { request, result }| {
+            // The current time is an upper bound for when the request was sent.
+            let delete = deletes.remove(&request.key);
+            std::future::ready(delete.map(|delete| (delete, result, SentRequest::now(deadline))))
+        })
+        .map(
+            |(PendingDelete { executor, object }, result, sent)| async move {
+                let ended = executor.complete_delete(&object, result, sent).await;
+                executor.handle_result(ended).await
+            },
+        )
+        .buffer_unordered(EFFECT_CONCURRENCY);
+    let mut first_result = Ok(());
+    while let Some(ended) = completions.next().await {
+        first_result = first_result.and(ended);
+    }
+    first_result
+}
+
+/// How this client came to execute an effect, which determines how failures are handled.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct EffectOrigin {
+    /// The effect was taken over, so an earlier executor may have died at any step.
+    taken_over: bool,
+    /// A caller is waiting for the effect and receives its result.
+    pub(super) awaited: bool,
+    /// The command that recorded the effect has not returned, and its caller receives any error.
+    command_waits: bool,
+    /// An operator has requested that the effect be completed, even if that undoes a rename.
+    is_manual: bool,
+}
+
+impl EffectOrigin {
+    /// The effect belongs to a command of this client that is waiting for it.
+    pub(crate) const NEW: Self = Self {
+        taken_over: false,
+        awaited: true,
+        command_waits: true,
+        is_manual: false,
+    };
+    /// The effect belongs to a command of this client that has already returned success.
+    pub(crate) const ACKNOWLEDGED: Self = Self {
+        taken_over: false,
+        awaited: false,
+        command_waits: false,
+        is_manual: false,
+    };
+    /// The effect was taken over by an operation that it blocks.
+    pub(crate) const ON_DEMAND: Self = Self {
+        taken_over: true,
+        awaited: true,
+        command_waits: false,
+        is_manual: false,
+    };
+    /// The effect was taken over by `arustio fs pending --settle`.
+    pub(crate) const MANUAL: Self = Self {
+        is_manual: true,
+        ..Self::ON_DEMAND
+    };
+    /// The effect was taken over by background recovery.
+    pub(crate) const BACKGROUND: Self = Self {
+        taken_over: true,
+        awaited: false,
+        command_waits: false,
+        is_manual: false,
+    };
+}
+
+/// Returns whether the store has real directories, which exist even if no marker was written.
+fn has_real_directories(mounted: &OpenedMount) -> bool {
+    mounted.ufs.describe().scheme == "file"
+}
+
+/// Groups `items` by depth, deepest first, because a real directory can be deleted only once it is
+/// empty. The items of one group can be processed concurrently.
+pub(super) fn deepest_first<T>(
+    items: impl IntoIterator<Item = T>,
+    depth: impl Fn(&T) -> usize,
+) -> impl Iterator<Item = Vec<T>> {
+    let mut groups: BTreeMap<Reverse<usize>, Vec<T>> = BTreeMap::new();
+    for item in items {
+        groups.entry(Reverse(depth(&item))).or_default().push(item);
+    }
+    groups.into_values()
+}
+
+/// Returns the depth of the directory that an effect moves, or `usize::MAX` for any other effect.
+pub(super) fn depth_of(effect: &EffectKind) -> usize {
+    match effect {
+        EffectKind::Rename { from, .. } => depth_of_directory(from),
+        _ => usize::MAX,
+    }
+}
+
+/// Returns the depth of a directory key. Returns `usize::MAX` for a file, so that files are
+/// processed before all directories.
+fn depth_of_directory(key: &UfsKey) -> usize {
+    match key.as_str().ends_with('/') {
+        true => key.as_str().matches('/').count(),
+        false => usize::MAX,
+    }
+}
+
+struct EffectExecutor {
+    runner: Arc<EffectRunner>,
+    session: SessionId,
+    mounted: Arc<OpenedMount>,
+    origin: EffectOrigin,
+    effect: EffectId,
+    /// The initial retry state, which is cloned for each step.
+    retry: StoreRetry,
+    /// The last request that got no response, until it has expired.
+    in_doubt: Mutex<Option<SentRequest>>,
+    /// Marks the effect as running in this client. `None` once the effect is abandoned.
+    running: Mutex<Option<RunningGuard>>,
+}
+
+/// Returns a stream of conditional deletes for `sources`, which ends early once `failed` is set.
+fn delete_requests(
+    sources: Vec<Source>,
+    failed: Arc<AtomicBool>,
+) -> BoxStream<'static, DeleteRequest> {
+    let requests = sources.into_iter().map(|source| DeleteRequest {
+        key: source.key,
+        required: Some(source.version),
+    });
+    let continues = move |_: &DeleteRequest| !failed.load(Ordering::Relaxed);
+    futures::stream::iter(requests.take_while(continues)).boxed()
+}
+
+/// The objects that the store will not delete unless their protection is changed: their number and
+/// the first error.
+#[derive(Debug, Default, Clone)]
+struct RejectedDeletes {
+    count: u64,
+    first_error: Option<FsError>,
+}
+
+impl RejectedDeletes {
+    fn add(&mut self, error: FsError) {
+        self.count += 1;
+        self.first_error.get_or_insert(error);
+    }
+
+    fn into_result(self) -> Result<()> {
+        match self.first_error {
+            None => Ok(()),
+            Some(error) if self.count == 1 => Err(error),
+            Some(error) => {
+                let message = format!(
+                    "{} objects stay; the first: {}",
+                    self.count,
+                    error.message()
+                );
+                Err(FsError::new(error.kind(), message))
+            }
+        }
+    }
+}
+
+/// Returns the directories at and under `prefix` that contained `files`, each before its parent.
+fn parent_dirs(files: &[DetachedFile], prefix: &UfsKey) -> Vec<UfsKey> {
+    let mut dirs = BTreeSet::new();
+    for source in files.iter().filter_map(|file| file.source.as_ref()) {
+        let mut rest = source.key.as_str();
+        while let Some(slash) = rest.trim_end_matches('/').rfind('/') {
+            rest = &rest[..=slash];
+            if !rest.starts_with(prefix.as_str()) || !dirs.insert(rest) {
+                break;
+            }
+        }
+    }
+    // A directory sorts before its contents, so reverse the order.
+    dirs.into_iter().rev().map(UfsKey::new).collect()
+}
+
+impl EffectExecutor {
+    /// Executes `effect`. If its last step is to delete one object, returns that object instead, so
+    /// that the caller can batch the delete.
+    async fn run(&self, effect: &Effect) -> Result<Option<Source>> {
+        let done = match &effect.kind {
+            EffectKind::Delete { key, version } => Ok(Some(Source {
+                key: key.clone(),
+                version: version.clone(),
+            })),
+            EffectKind::DeleteTree { prefix, root } => {
+                self.delete_tree(prefix, *root).await.map(|()| None)
+            }
+            EffectKind::PutMarker { key, write_id, .. } => {
+                self.put_marker(key, *write_id).await.map(|()| None)
+            }
+            EffectKind::RenameTree(_) => self.rename_tree().await.map(|()| None),
+            EffectKind::LostFile { .. } => Err(unexpected("executing an effect", effect).into()),
+            EffectKind::Rename {
+                from,
+                version,
+                to,
+                expected,
+                write_id,
+                old_path,
+                new_path,
+                ..
+            } => {
+                let step = RenameParams {
+                    recorded_at: effect.recorded_time,
+                    from,
+                    version,
+                    to,
+                    expected: expected.as_ref(),
+                    write_id: *write_id,
+                    old_path,
+                    new_path,
+                };
+                self.rename(&step).await
+            }
+        };
+        self.handle_result(done).await
+    }
+
+    /// Converts the result of an effect's steps. A failure is recorded on the effect and returned.
+    /// Being superseded or deferred counts as success.
+    async fn handle_result<T: Default>(&self, done: StepResult<T>) -> Result<T> {
+        match done {
+            Ok(done) => Ok(done),
+            Err(StopReason::Superseded) => Ok(T::default()),
+            Err(StopReason::Deferred) => {
+                self.runner.abandon(Abandoned {
+                    reason: "waiting for a request that got no response to expire".to_owned(),
+                    ..self.take_abandoned()
+                });
+                Ok(T::default())
+            }
+            Err(StopReason::Failed(error)) => {
+                self.report_failure(&error).await;
+                Err(error)
+            }
+        }
+    }
+
+    // ---- deletes ----
+
+    /// Completes an effect after the batched delete of its object returned `result`, and retries
+    /// the delete if necessary.
+    async fn complete_delete(
+        &self,
+        object: &Source,
+        mut result: Result<Deleted, UfsError>,
+        mut sent: SentRequest,
+    ) -> StepResult {
+        let Source { key, version } = object;
+        let mut retry = self.retry.clone();
+        let removed = loop {
+            let (in_doubt, removed) = classify_delete_result(result);
+            if in_doubt {
+                self.set_in_doubt(sent);
+            }
+            match removed.map_err(|error| self.store_error(error)) {
+                Err(error) if retry.backoff(&error).await => {}
+                removed => break removed,
+            }
+            sent = SentRequest::now(self.deadline(SMALL_REQUEST_DEADLINE).await?);
+            let options = UfsDeleteOptions::new(Some(version.clone()), sent.deadline);
+            result = self.mounted.ufs.delete(key, options).await;
+        };
+        let was_in_doubt = self.await_expiry_or_defer(key, removed.is_ok()).await?;
+        let removed = match removed {
+            Err(_) if was_in_doubt => self.delete_version(key, version).await,
+            removed => removed.map_err(StopReason::from),
+        };
+        // A permanent rejection means that the object was not deleted. The effect is completed
+        // anyway, and the next sync finds the object at its old path.
+        let rejected = match removed {
+            Err(StopReason::Failed(error)) if error.advice() == RetryAdvice::Never => Err(error),
+            removed => Ok(removed?),
+        };
+        self.finish(None).await?;
+        Ok(rejected?)
+    }
+
+    /// Deletes the object at `key` if it has `version`. Any other version is left alone.
+    async fn delete_version(&self, key: &UfsKey, version: &ObjectVersion) -> StepResult {
+        for _ in 0..MAX_ATTEMPTS {
+            let deadline = self.deadline(SMALL_REQUEST_DEADLINE).await?;
+            let sent = SentRequest::now(deadline);
+            let options = UfsDeleteOptions::new(Some(version.clone()), deadline);
+            let deleted = self.mounted.ufs.delete(key, options).await;
+            let (in_doubt, removed) = classify_delete_result(deleted);
+            if in_doubt {
+                self.wait_for_request_expiry(sent, key).await?;
+            }
+            match removed {
+                Err(_) if in_doubt => {}
+                removed => return removed.map_err(|error| self.store_error(error).into()),
+            }
+        }
+        Err(self
+            .retries_exhausted(key, "the store did not answer")
+            .into())
+    }
+
+    async fn delete_tree(&self, prefix: &UfsKey, root: InodeId) -> StepResult {
+        let mut rejected = RejectedDeletes::default();
+        loop {
+            // Finished entries are freed, so the next batch always starts at the first page.
+            let (files, incarnation) = self.list_detached(root).await?;
+            // The root directory is listed last, and is freed together with the effect.
+            let last_page = files.iter().any(|file| file.inode == root);
+            let inodes: Vec<_> = files.iter().map(|file| file.inode).collect();
+            let dirs = parent_dirs(&files, prefix);
+            let cached: Vec<_> = files
+                .iter()
+                .filter_map(|file| self.cached_extent(file, incarnation))
+                .collect();
+            let stored = files.into_iter().filter_map(|file| file.source);
+            for same_depth in deepest_first(stored, |source| depth_of_directory(&source.key)) {
+                self.delete_all_with_retry(&same_depth, &mut rejected)
+                    .await?;
+            }
+            self.runner.cache.filler.mark_obsolete(cached);
+            self.delete_empty_dirs(dirs).await?;
+            if last_page {
+                // No batch follows, so the service can free these entries lazily.
+                self.finish(None).await?;
+                return Ok(rejected.into_result()?);
+            }
+            for freed in inodes.chunks(TREE_PAGE_SIZE) {
+                let (effect, inodes) = (self.effect, freed.to_vec());
+                self.record(Command::FreeDetached { effect, inodes })
+                    .await?;
+            }
+        }
+    }
+
+    /// Deletes the empty directories that a store created implicitly as parents of objects. They
+    /// are not markers and have no record, but the next sync would find them. A directory that is
+    /// not empty stays. The namespace creates nothing under the prefix until the effect is
+    /// complete.
+    async fn delete_empty_dirs(&self, dirs: Vec<UfsKey>) -> Result<()> {
+        if !has_real_directories(&self.mounted) {
+            return Ok(());
+        }
+        for key in dirs {
+            let deadline = self.deadline(SMALL_REQUEST_DEADLINE).await?;
+            let options = UfsDeleteOptions::new(None, deadline);
+            let removed = self.mounted.ufs.delete(&key, options).await;
+            removed.map_err(|error| self.store_error(error))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the cache blocks of a deleted file. The content id is the one that the file had
+    /// before it was deleted. If no writer set a block size, the default is assumed.
+    fn cached_extent(&self, file: &DetachedFile, incarnation: Incarnation) -> Option<BlockExtent> {
+        let derived = |source: &Source| {
+            let mount = &self.mounted.entry;
+            let (key, identity) = (&source.key, &source.version.identity);
+            let (id, generation) = (self.mounted.id(), mount.generation);
+            ContentId::derived(incarnation, id, generation, key, identity, file.size)
+        };
+        let content = file.content.or_else(|| file.source.as_ref().map(derived));
+        let size = file.block_size.unwrap_or_default();
+        Some(BlockExtent::for_content(content?, size, file.size))
+    }
+
+    /// Returns the first [`MAX_TREE_PAGES_PER_BATCH`] pages of entries of a deleted tree, and the
+    /// cluster's incarnation.
+    async fn list_detached(&self, root: InodeId) -> Result<(Vec<DetachedFile>, Incarnation)> {
+        let (mut all_files, mut after) = (Vec::new(), None);
+        loop {
+            let query = Query::Detached {
+                root,
+                after,
+                limit: TREE_PAGE_SIZE,
+            };
+            let metadata = &self.runner.metadata;
+            let response = metadata
+                .checked_query(query, Consistency::Linearizable)
+                .await?;
+            let QueryResponse::Detached {
+                files,
+                next,
+                incarnation,
+            } = response
+            else {
+                return Err(unexpected("reading a removed tree", &response));
+            };
+            all_files.extend(files);
+            after = next;
+            if after.is_none() || all_files.len() >= MAX_TREE_PAGES_PER_BATCH * TREE_PAGE_SIZE {
+                return Ok((all_files, incarnation));
+            }
+        }
+    }
+
+    async fn delete_all_with_retry(
+        &self,
+        sources: &[Source],
+        rejected: &mut RejectedDeletes,
+    ) -> StepResult {
+        let (mut retry, rejected_before) = (self.retry.clone(), rejected.clone());
+        loop {
+            match self.delete_all(sources.to_vec(), rejected).await {
+                Err(StopReason::Failed(error)) if retry.backoff(&error).await => {
+                    rejected.clone_from(&rejected_before);
+                }
+                removed => return removed,
+            }
+        }
+    }
+
+    /// Deletes `sources`, and counts permanent rejections in `rejected` without stopping. Any other
+    /// error stops it, but only after every request has got a response or has expired, because a
+    /// late request could hit a newer object (P5).
+    async fn delete_all(&self, sources: Vec<Source>, rejected: &mut RejectedDeletes) -> StepResult {
+        let deadline = self.deadline(SMALL_REQUEST_DEADLINE).await?;
+        let failed = Arc::new(AtomicBool::new(false));
+        let requests = delete_requests(sources, Arc::clone(&failed));
+        let mut last = SentRequest::now(deadline);
+        let mut results = delete_many(&*self.mounted.ufs, requests, deadline);
+        let mut key_in_doubt = None;
+        let mut to_retry = Vec::new();
+        let mut first_result = Ok(());
+        while let Some(DeleteResult { request, result }) = results.next().await {
+            // The deadline applies to each request separately, from the time it was sent.
+            last.at = Instant::now();
+            let (in_doubt, removed) = classify_delete_result(result);
+            if in_doubt {
+                key_in_doubt = Some(request.key.clone());
+            }
+            match removed {
+                Ok(()) => {}
+                Err(_) if in_doubt => to_retry.push(request),
+                Err(error) if error.advice() == RetryAdvice::Never => {
+                    rejected.add(self.store_error(error));
+                }
+                Err(error) => {
+                    failed.store(true, Ordering::Relaxed);
+                    first_result = first_result.and(Err(self.store_error(error)));
+                }
+            }
+        }
+        if let Some(key) = key_in_doubt {
+            self.wait_for_request_expiry(last, &key).await?;
+        }
+        first_result?;
+        for DeleteRequest { key, required } in to_retry {
+            if let Some(version) = required {
+                self.delete_version(&key, &version).await?;
+            }
+        }
+        Ok(())
+    }
+
+    // ---- markers ----
+
+    async fn put_marker(&self, key: &UfsKey, write_id: WriteId) -> StepResult {
+        let mut retry = self.retry.clone();
+        for _ in 0..MAX_ATTEMPTS {
+            let written = retry.run(|| self.send_marker(key, write_id)).await;
+            let exists = written.as_ref().err().is_none_or(|error| {
+                matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::Conflict)
+            });
+            if !self.await_expiry_or_defer(key, exists).await? {
+                match written {
+                    Ok(version) => return self.finish(Some(version)).await,
+                    Err(error) if !exists => return Err(error.into()),
+                    Err(_) => {}
+                }
+            }
+            if let Some(found) = retry.run(|| self.head(key)).await? {
+                // Any empty object serves as the marker, regardless of its writer. An object with
+                // data does not.
+                let marker = (found.size == 0).then_some(found.version);
+                return self.finish(marker).await;
+            }
+        }
+        Err(self
+            .retries_exhausted(key, "the store did not answer")
+            .into())
+    }
+
+    async fn send_marker(&self, key: &UfsKey, write_id: WriteId) -> Result<ObjectVersion> {
+        let sent = SentRequest::now(self.deadline(SMALL_REQUEST_DEADLINE).await?);
+        let options = UfsWriteOptions::new(WriteMode::CreateOnly, write_id, sent.deadline);
+        let result = self.mounted.ufs.write(key, Payload::default(), options);
+        let result = result.await;
+        if has_attempt_in_doubt(&result) {
+            self.set_in_doubt(sent);
+        }
+        Ok(result.map_err(|error| self.store_error(error))?.version)
+    }
+
+    // ---- common ----
+
+    /// Returns the deadline for a store request sent now: at most `max_deadline`, and within the
+    /// session's lease.
+    async fn deadline(&self, max_deadline: Duration) -> Result<Duration> {
+        self.runner
+            .sessions
+            .deadline(self.session, max_deadline)
+            .await
+    }
+
+    async fn finish(&self, marker: Option<ObjectVersion>) -> StepResult {
+        let effect = self.effect;
+        let finished = self.record(Command::FinishEffect { effect, marker });
+        finished.await.map(drop)
+    }
+
+    async fn record(&self, command: Command) -> StepResult<Outcome> {
+        let recorded = self.runner.retry_until_quiesced(self.session, command);
+        match recorded.await? {
+            Outcome::Superseded => Err(StopReason::Superseded),
+            Outcome::Rejected(rejection) => Err(FsError::from_rejection(rejection).into()),
+            outcome => Ok(outcome),
+        }
+    }
+
+    /// Records a request that got no response, right after the call that sent it has returned.
+    fn set_in_doubt(&self, sent: SentRequest) {
+        *self.in_doubt.lock() = Some(sent.closed());
+    }
+
+    /// Waits until the request in doubt has expired, and returns whether there was one.
+    ///
+    /// If a retry has `succeeded`, the caller need not wait, and the effect is deferred instead. A
+    /// client without `store_timeout` always waits, because it may exit right after the operation.
+    async fn await_expiry_or_defer(&self, key: &UfsKey, succeeded: bool) -> StepResult<bool> {
+        let Some(sent) = *self.in_doubt.lock() else {
+            return Ok(false);
+        };
+        if succeeded && self.retry.is_enabled() {
+            return Err(StopReason::Deferred);
+        }
+        self.wait_for_request_expiry(sent, key).await?;
+        Ok(true)
+    }
+
+    async fn wait_for_request_expiry(&self, sent: SentRequest, key: &UfsKey) -> Result<()> {
+        let pending_op = PendingOp::Effect(self.effect);
+        let location = self.mounted.ufs.describe().location(key).to_string();
+        let waited = self
+            .runner
+            .wait_for_request_expiry(self.session, pending_op, sent.closed(), &location)
+            .await;
+        *self.in_doubt.lock() = None;
+        waited
+    }
+
+    async fn head(&self, key: &UfsKey) -> Result<Option<ObjectEntry>> {
+        let found = self.mounted.ufs.head(key).await;
+        found.map_err(|error| self.store_error(error))
+    }
+
+    fn store_error(&self, error: UfsError) -> FsError {
+        self.runner.mounts.store_failed(&self.mounted, error)
+    }
+
+    fn retries_exhausted(&self, key: &UfsKey, reason: &str) -> FsError {
+        FsError::new(
+            ErrorKind::Unavailable,
+            format!(
+                "{}: {reason}; it stays recorded and will be tried again (see `arustio fs pending`)",
+                self.mounted.ufs.describe().location(key)
+            ),
+        )
+    }
+
+    /// Records `error` on the effect and releases it, so that other clients need not wait for this
+    /// client to exit.
+    async fn report_failure(&self, error: &FsError) {
+        let work = self.take_abandoned();
+        self.runner.effect_failed(work, self.origin, error).await;
+    }
+
+    fn take_abandoned(&self) -> Abandoned {
+        let running = self.running.lock().take();
+        Abandoned {
+            in_doubt: *self.in_doubt.lock(),
+            ..Abandoned::effect(self.effect, self.session, running)
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! Executes the effects of a rename: copies each object to its new key and records the copy (U4).
+//!
+//! The old object is returned to the parent module, which deletes it together with others.
+
+use std::time::Duration;
+
+use arustio_types::meta::effect::{Effect, EffectKind};
+use arustio_types::meta::{Command, Outcome};
+use arustio_types::{
+    Classify, ErrorKind, FsPath, ObjectVersion, RetryAdvice, Source, UfsKey, WriteId,
+};
+use arustio_ufs::{
+    ConditionCheck, EntryKind, UfsCopyOptions, UfsError, UfsRenameOptions, WriteMode, Written,
+};
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+
+use super::{
+    EffectExecutor, EffectOrigin, MAX_ATTEMPTS, StepResult, StopReason, has_real_directories,
+};
+use crate::effects::{LARGE_REQUEST_DEADLINE, SentRequest};
+use crate::error::{FsError, Result};
+use crate::metadata::unexpected;
+
+/// The parameters of a rename effect.
+pub(super) struct RenameParams<'a> {
+    /// When the effect was recorded, in milliseconds of replicated time.
+    pub(super) recorded_at: u64,
+    pub(super) from: &'a UfsKey,
+    pub(super) version: &'a ObjectVersion,
+    pub(super) to: &'a UfsKey,
+    pub(super) expected: Option<&'a ObjectVersion>,
+    pub(super) write_id: WriteId,
+    pub(super) old_path: &'a FsPath,
+    pub(super) new_path: &'a FsPath,
+}
+
+impl RenameParams<'_> {
+    /// Returns whether the object being renamed is a directory marker.
+    fn is_marker(&self) -> bool {
+        self.from.as_str().ends_with('/')
+    }
+}
+
+/// The state of a rename's destination.
+enum Destination {
+    Ours(ObjectVersion),
+    AsExpected,
+    Foreign,
+}
+
+impl EffectExecutor {
+    /// Copies the object to its new key and records the copy, with retries during an outage.
+    /// Returns the old object if the caller still has to delete it.
+    pub(super) async fn rename(&self, params: &RenameParams<'_>) -> StepResult<Option<Source>> {
+        let (mut retry, mut resumed) = (self.retry.clone(), self.origin.taken_over);
+        loop {
+            match self.try_rename(params, resumed).await {
+                Err(StopReason::Failed(error)) if retry.backoff(&error).await => resumed = true,
+                renamed => return renamed,
+            }
+        }
+    }
+
+    /// Copies the object. `resumed` means that an earlier attempt may have left a copy or an upload.
+    async fn try_rename(
+        &self,
+        params: &RenameParams<'_>,
+        resumed: bool,
+    ) -> StepResult<Option<Source>> {
+        // If no earlier attempt can have started, the destination's precondition is sufficient.
+        let mut needs_check = resumed;
+        if needs_check {
+            match self.abort_uploads(params).await {
+                // Listing uploads is an optional permission, and our own requests have expired.
+                Err(error)
+                    if error.kind() == ErrorKind::PermissionDenied && !self.origin.taken_over => {}
+                aborted => aborted?,
+            }
+        }
+        for _ in 0..MAX_ATTEMPTS {
+            if needs_check {
+                match self.check_destination(params).await? {
+                    Destination::Ours(version) => return self.record_copy(version).await,
+                    Destination::Foreign => {
+                        let message = "somebody put another object there";
+                        let cause = FsError::on(ErrorKind::Conflict, params.new_path, message);
+                        return self.undo(params, cause).await;
+                    }
+                    Destination::AsExpected => {}
+                }
+            }
+            needs_check = true;
+            let deadline = self.deadline(LARGE_REQUEST_DEADLINE).await?;
+            let sent = SentRequest::now(deadline);
+            let (in_doubt, error) = match self.copy(params, deadline).await {
+                Ok(written) if !written.in_doubt => return self.record_copy(written.version).await,
+                Ok(_) => (true, None),
+                Err(error) => (error.in_doubt(), Some(error)),
+            };
+            if in_doubt {
+                self.wait_for_request_expiry(sent, params.to).await?;
+                self.abort_uploads(params).await?;
+            }
+            let Some(error) = error else {
+                continue;
+            };
+            match error.kind() {
+                ErrorKind::Stale => return self.handle_missing_source(params).await,
+                ErrorKind::AlreadyExists | ErrorKind::Conflict => {}
+                _ if in_doubt => {}
+                _ if error.advice() == RetryAdvice::Later => {
+                    return Err(self.store_error(error).into());
+                }
+                // A full store is temporary, and other clients have already seen the new name (N1).
+                ErrorKind::NoSpace if !self.origin.is_manual => {
+                    let message = format!(
+                        "{error}; the object moves when the store has space again, or `arustio fs \
+                         pending --settle` restores {}",
+                        params.old_path
+                    );
+                    return Err(FsError::on(ErrorKind::NoSpace, params.new_path, message).into());
+                }
+                _ => return self.handle_rejection(params, error).await,
+            }
+        }
+        Err(self
+            .retries_exhausted(params.to, "the destination keeps changing")
+            .into())
+    }
+
+    /// Aborts multipart copies to the destination whose upload IDs are unknown, because their
+    /// sender died or the store's response was lost.
+    async fn abort_uploads(&self, params: &RenameParams<'_>) -> Result<()> {
+        let max_age = self.runner.max_upload_age(params.recorded_at).await?;
+        let (mounted, to) = (&self.mounted, params.to);
+        self.runner
+            .abort_uploads(mounted, to, &[], max_age, self.session)
+            .await
+    }
+
+    /// Expands a directory rename into one effect per object, in batches, and executes those. An
+    /// object that cannot be moved stays pending and does not block the others.
+    pub(super) async fn rename_tree(&self) -> StepResult {
+        let (effect, mut first_result) = (self.effect, Ok(()));
+        loop {
+            let effects = match self.record(Command::ExpandRename { effect }).await? {
+                Outcome::Renamed { effects } => effects,
+                other => return Err(unexpected("moving a directory", &other).into()),
+            };
+            let continues = effects.iter().any(|item| item.id == effect);
+            let children = effects.into_iter().filter(|item| item.id != effect);
+            let executed = self.execute_children(children.collect()).await;
+            // Every further batch would wait for the whole timeout again.
+            let timed_out =
+                self.retry.is_enabled() && executed.as_ref().is_err_and(FsError::is_outage);
+            first_result = first_result.and(executed);
+            // An error may affect every object, so avoid recording it on a million effects.
+            if !continues || timed_out || (first_result.is_err() && !self.origin.awaited) {
+                return Ok(first_result?);
+            }
+        }
+    }
+
+    /// Executes the effects that a directory rename expanded into. The future is boxed because this
+    /// is the only point of recursion.
+    fn execute_children(&self, effects: Vec<Effect>) -> BoxFuture<'_, Result<()>> {
+        let origin = EffectOrigin {
+            taken_over: false,
+            ..self.origin
+        };
+        self.runner
+            .execute_in_order(origin, self.runner.mark_running(effects), self.session)
+            .boxed()
+    }
+
+    async fn copy(
+        &self,
+        params: &RenameParams<'_>,
+        deadline: Duration,
+    ) -> Result<Written, UfsError> {
+        let mode = match params.expected {
+            Some(version) => WriteMode::ReplaceIf(version.clone()),
+            None => WriteMode::CreateOnly,
+        };
+        let ufs = &self.mounted.ufs;
+        if ufs.capabilities().atomic_rename && !params.is_marker() {
+            let options = UfsRenameOptions {
+                source_version: params.version.clone(),
+                mode,
+                write_id: params.write_id,
+                deadline,
+            };
+            return ufs.rename(params.from, params.to, options).await;
+        }
+        let options = UfsCopyOptions {
+            source_version: params.version.clone(),
+            mode,
+            write_id: params.write_id,
+            deadline,
+            condition_check: ConditionCheck::WithFallback,
+        };
+        ufs.copy(params.from, params.to, options).await
+    }
+
+    async fn check_destination(&self, params: &RenameParams<'_>) -> Result<Destination> {
+        let found = self.head(params.to).await?;
+        Ok(match found {
+            // The store created this directory as the parent of a moved file. Any directory will
+            // do.
+            Some(found)
+                if has_real_directories(&self.mounted) && found.kind == EntryKind::Marker =>
+            {
+                Destination::Ours(found.version)
+            }
+            Some(found) if found.write_id == Some(params.write_id) => {
+                Destination::Ours(found.version)
+            }
+            Some(found) if params.expected == Some(&found.version) => Destination::AsExpected,
+            None if params.expected.is_none() => Destination::AsExpected,
+            Some(_) | None => Destination::Foreign,
+        })
+    }
+
+    async fn record_copy(&self, version: ObjectVersion) -> StepResult<Option<Source>> {
+        let effect = self.effect;
+        let outcome = self
+            .record(Command::CopyCompleted { effect, version })
+            .await?;
+        match outcome {
+            Outcome::CopyCompleted(Effect {
+                kind: EffectKind::Delete { key, version },
+                ..
+            }) => Ok(Some(Source { key, version })),
+            Outcome::Done => Err(StopReason::Superseded),
+            other => Err(unexpected("recording a copy", &other).into()),
+        }
+    }
+
+    async fn handle_missing_source(&self, params: &RenameParams<'_>) -> StepResult<Option<Source>> {
+        if let Destination::Ours(version) = self.check_destination(params).await? {
+            return self.record_copy(version).await;
+        }
+        // A waiting caller receives only one error, so every lost file is recorded.
+        let (effect, report) = (self.effect, true);
+        self.record(Command::DropRename { effect, report }).await?;
+        if params.is_marker() {
+            // A marker carries no data, and the directory's entries are moved separately.
+            return Ok(None);
+        }
+        let message = format!(
+            "the object of {} was replaced or deleted in the under file system before it could be \
+             moved; the name is gone (`arustio fs pending` lists all such files)",
+            params.old_path
+        );
+        let error = FsError::on(ErrorKind::Conflict, params.new_path, message);
+        if !self.origin.command_waits {
+            // The rest of the move continues, and so does an operation that waited for this file.
+            tracing::warn!("{error}");
+            return Ok(None);
+        }
+        Err(error.into())
+    }
+
+    /// Handles a copy that the store rejected permanently: undoes the rename, unless an earlier
+    /// attempt has already created the copy.
+    async fn handle_rejection(
+        &self,
+        params: &RenameParams<'_>,
+        error: UfsError,
+    ) -> StepResult<Option<Source>> {
+        if let Destination::Ours(version) = self.check_destination(params).await? {
+            return self.record_copy(version).await;
+        }
+        self.undo(params, self.store_error(error)).await
+    }
+
+    /// Restores the old name, unless no caller would be notified: a rename that has returned
+    /// success is never undone silently.
+    async fn undo<T>(&self, params: &RenameParams<'_>, cause: FsError) -> StepResult<T> {
+        if !self.origin.awaited {
+            let message = format!(
+                "{}; the object stays at {} until `arustio fs pending --settle`",
+                cause.message(),
+                params.from
+            );
+            return Err(FsError::on(cause.kind(), params.new_path, message).into());
+        }
+        let effect = self.effect;
+        self.record(Command::UndoRename { effect }).await?;
+        let message = format!(
+            "{}; {} has its name again",
+            cause.message(),
+            params.old_path
+        );
+        Err(FsError::on(cause.kind(), params.new_path, message).into())
+    }
+}

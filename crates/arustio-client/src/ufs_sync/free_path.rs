@@ -1,0 +1,95 @@
+//! Proves that a path is free, so that a new file can be written to it (L3).
+//!
+//! A store rejects the creation of a key that already exists, so a write does not need to check its
+//! own key. But no store rejects an object `a` when there are objects under `a/`. That prefix is
+//! known to be empty if the parent directory was listed within `sync.interval`, or if an ancestor
+//! was found missing, as is the case throughout a tree that this client creates. Otherwise one
+//! `LIST` request for a single key checks it, so writing one file never requires listing ten
+//! million entries. Objects that others put under the prefix after the check hide the file, but its
+//! data is kept (U3).
+
+use arustio_types::FsPath;
+use arustio_types::meta::QueryResponse;
+use arustio_types::meta::command::Proof;
+use arustio_types::meta::query::Absent;
+
+use super::UfsSync;
+use super::probe::probe_prefix;
+use crate::error::Result;
+
+impl UfsSync {
+    /// Returns proofs that a file can be created at `path`. If it returns none, the command
+    /// requests a sync itself.
+    pub(crate) async fn prove_free(&self, path: &FsPath) -> Result<Vec<Proof>> {
+        // The command itself detects whether the namespace has gained the entry since.
+        if let Some(absent) = self.freshness.take_missing(path)
+            && self.is_known_free(path, &absent).await == Some(true)
+        {
+            let (path, seen) = (path.clone(), absent.position);
+            return Ok(vec![Proof { path, seen }]);
+        }
+        // Leave it to the command to report any problem with the path.
+        let Ok(QueryResponse::Absent(absent)) = self.metadata.query_stat(path).await else {
+            return Ok(Vec::new());
+        };
+        let missing = absent.dir.join(&absent.name)?;
+        if !self.is_free(path, &missing, &absent).await? {
+            return Ok(Vec::new());
+        }
+        // Other clients may create the parent directories concurrently, so prove every missing
+        // component.
+        let paths = path.ancestors().into_iter().chain([path.clone()]);
+        let proof = |path| Proof {
+            path,
+            seen: absent.position,
+        };
+        let paths = paths.filter(|path| path.starts_with(&missing));
+        Ok(paths.map(proof).collect())
+    }
+
+    /// Returns whether the freshness cache shows that `path` is free. Returns `None` if `absent` is
+    /// no longer usable, for example because its mount was removed.
+    async fn is_known_free(&self, path: &FsPath, absent: &Absent) -> Option<bool> {
+        let mounted = self.mounts.mounted(absent.mount?).await.ok()?;
+        let key = mounted.file_key(path).ok()?;
+        let max_age = self.max_age_of_absence(absent, path).await.ok()?;
+        self.freshness.record_created(mounted.id(), key.as_str());
+        Some(self.freshness.is_free(mounted.id(), key.as_str(), max_age))
+    }
+
+    async fn is_free(&self, path: &FsPath, missing: &FsPath, absent: &Absent) -> Result<bool> {
+        let Some(mount) = absent.mount else {
+            return Ok(false);
+        };
+        let mounted = self.mounts.mounted(mount).await?;
+        mounted.check_key_len(path)?;
+        let (key, prefix) = (mounted.file_key(missing)?, mounted.directory_key(missing)?);
+        let max_age = self.max_age_of_absence(absent, missing).await?;
+        let is_known = || self.freshness.is_free(mount, key.as_str(), max_age);
+        if is_known() {
+            return Ok(true);
+        }
+        // Many files of a new tree arrive here concurrently, and one check serves them all.
+        let _guard = self.freshness.key_lock(key.as_str()).lock().await;
+        if is_known() {
+            return Ok(true);
+        }
+        if missing != path {
+            // An object may have the name of the missing directory, and no precondition would
+            // detect that.
+            return Ok(self.prove_name(&absent.dir, &absent.name).await?.is_some());
+        }
+        let (dir, inode) = (&absent.dir, absent.dir_inode);
+        let listed = self
+            .list_dir_if_cheaper(&mounted, dir, inode, max_age)
+            .await?;
+        if listed.is_some() {
+            return Ok(is_known());
+        }
+        // Do not cache this: the key itself was not checked, and no precondition protects it if it
+        // is later used as a directory.
+        let below = probe_prefix(&*mounted.ufs, prefix.as_str()).await;
+        let below = below.map_err(|error| self.mounts.ufs_failed(&mounted, path, error))?;
+        Ok(below.is_none())
+    }
+}
