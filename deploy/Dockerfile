@@ -1,6 +1,7 @@
-# The image from programs that were compiled on this machine. `cargo xtask containers --image` puts
-# them, stripped, into the folder bin/ of a context and builds arustio/arustio:local from it.
-# Dockerfile.source is the same image, compiled in a container; keep what follows FROM scratch alike.
+# Builds the image from binaries compiled on the host. `cargo xtask containers --image` copies the
+# stripped binaries to bin/ in a build context and builds arustio/arustio:local from it.
+# Dockerfile.source builds the same image but compiles in a container. Keep the final stages of the
+# two files identical.
 ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS root
@@ -12,16 +13,16 @@ FROM scratch
 LABEL org.opencontainers.image.title="Arustio" \
       org.opencontainers.image.licenses="Apache-2.0"
 COPY --from=root /image/ /
-# What belongs to the user. /data is for files that a command inside copies out of Arustio, and
-# /etc/arustio for a configuration or a cluster key.
+# Directories owned by the arustio user. /data is for files that commands in the container copy out
+# of Arustio, and /etc/arustio is for a configuration file or a cluster key.
 COPY --from=root --chown=10001:10001 /empty/ /var/lib/arustio/
 COPY --from=root --chown=10001:10001 /empty/ /etc/arustio/
 COPY --from=root --chown=10001:10001 /empty/ /data/
 COPY --from=root --chown=10001:10001 /empty/ /tmp/
 USER 10001:10001
 WORKDIR /data
-# Inside a container every address is its own; beyond loopback the server wants --insecure, and
-# that is for whoever starts it to say.
+# Listen on all of the container's interfaces. The server requires --insecure for that, and the
+# operator must pass it explicitly.
 ENV PATH=/usr/local/bin \
     HOME=/var/lib/arustio \
     SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt \

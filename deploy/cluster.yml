@@ -1,22 +1,22 @@
-# Three metadata servers, three block nodes and MinIO. In this folder, with a user and a password of
-# your own (there are no defaults):
+# A cluster of three metadata servers, three block nodes and MinIO. Choose a MinIO user and password
+# (there are no defaults), then run in this directory:
 #   export MINIO_ROOT_USER=... MINIO_ROOT_PASSWORD=...
 #   export COMPOSE_FILE=cluster.yml COMPOSE_PROJECT_NAME=arustio-cluster ARUSTIO_SERVICE=meta1
-#   docker-compose run --rm key        # once: makes the cluster key in a volume of its own
+#   docker-compose run --rm key        # once: generates the cluster key in its own volume
 #   docker-compose up -d
 #   ./local/mount.sh
-# It shows how the parts find one another; all of it runs on one machine, and dies with it. Three
-# machines: ../docs/getting-started.md.
+# This example shows how the servers find each other. Everything runs on one machine, so it does not
+# survive a machine failure. To set up three machines, see ../docs/getting-started.md.
 #
-# --insecure: the servers listen beyond their own loopback although nothing is encrypted and no
-# caller is authenticated yet: secrets and data travel in clear, and whoever reaches a port may do
-# everything. Here only this machine and the containers of this network reach them: no port of
-# Arustio is published. On several machines use a network that is private to servers and clients (a
-# VPN, WireGuard) until there is TLS.
+# --insecure: the servers listen on non-loopback addresses, although encryption and client
+# authentication are not available yet. Secrets and data are sent unencrypted, and anyone who can
+# reach a port has full access. This file publishes no Arustio port, so only the host and the
+# containers in this network can connect. Until TLS is supported, connect multiple machines through
+# a network that is private to the servers and clients (a VPN such as WireGuard).
 #
-# Addresses: each server has a fixed one in this network and advertises it, never the name of its
-# container. On Linux the machine that runs the containers reaches the same addresses, so that a
-# client outside is told to go where it can go. ARUSTIO_SUBNET moves all of them.
+# Addresses: each server has a fixed IP address in this network and advertises that instead of its
+# container name. On Linux, the host can reach these addresses too, so clients outside the
+# containers also work. Set ARUSTIO_SUBNET to use a different subnet.
 
 x-arustio: &arustio
   image: arustio/arustio:local
@@ -35,7 +35,7 @@ x-metadata: &metadata
   ARUSTIO_CLUSTER__KEY_FILE: /etc/arustio/cluster.key
 
 services:
-  # Makes the key that seals the credentials of mounts, the same for all three; not started by `up`.
+  # Generates the shared cluster key, which encrypts mount credentials. `up` does not start this.
   key:
     <<: *arustio
     profiles: [setup]
@@ -85,12 +85,12 @@ services:
 
   minio:
     image: minio/minio:RELEASE.2025-09-07T16-13-09Z
-    # A folder in MinIO's own folder is a bucket: this one is there before the first request.
+    # MinIO treats each subdirectory of /data as a bucket, so this creates the bucket up front.
     entrypoint: ["/bin/sh", "-c"]
     command: ["mkdir -p /data/arustio && exec minio server /data --address :9000 --console-address :9001"]
     environment:
-      MINIO_ROOT_USER: ${MINIO_ROOT_USER:?set it to a user name of your own}
-      MINIO_ROOT_PASSWORD: ${MINIO_ROOT_PASSWORD:?set it to a password of your own, 8 characters or more}
+      MINIO_ROOT_USER: ${MINIO_ROOT_USER:?set it to a user name of your choice}
+      MINIO_ROOT_PASSWORD: ${MINIO_ROOT_PASSWORD:?set it to a password of at least 8 characters}
     ports:
       - "127.0.0.1:9000:9000"
       - "127.0.0.1:9001:9001"

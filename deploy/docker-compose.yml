@@ -1,14 +1,14 @@
-# The quick start: MinIO and one Arustio server, on this machine alone. In this folder:
+# Quick start: MinIO and one Arustio server, reachable only from this machine. In this directory:
 #   docker-compose up -d
 #   sleep 10
 #   ./local/mount.sh
-# Every published port is bound to 127.0.0.1. The user and password below are the well-known ones
-# of MinIO: for a store that anybody else can reach set MINIO_ROOT_USER and MINIO_ROOT_PASSWORD.
-# The names of the data are fixed: `down` keeps them, `down --volumes` deletes them.
+# All published ports are bound to 127.0.0.1. The user and password below are MinIO's well-known
+# defaults; set MINIO_ROOT_USER and MINIO_ROOT_PASSWORD if other people can reach the store. Data is
+# stored in named volumes: `down` keeps them, and `down --volumes` deletes them.
 services:
   minio:
     image: minio/minio:RELEASE.2025-09-07T16-13-09Z
-    # A folder in MinIO's own folder is a bucket: this one is there before the first request.
+    # MinIO treats each subdirectory of /data as a bucket, so this creates the bucket up front.
     entrypoint: ["/bin/sh", "-c"]
     command: ["mkdir -p /data/arustio && exec minio server /data --address :9000 --console-address :9001"]
     environment:
@@ -22,19 +22,19 @@ services:
     restart: unless-stopped
 
   arustio:
-    # Made by `cargo xtask containers --image` from programs of this machine. Where it is missing,
-    # `up` compiles it in a container, which takes long once.
+    # `cargo xtask containers --image` builds this image from binaries compiled on the host. If the
+    # image is missing, `up` compiles it in a container, which is slow the first time.
     image: arustio/arustio:local
     build:
       context: ..
       dockerfile: deploy/Dockerfile.source
-    # --insecure: the server listens beyond its own loopback although nothing is encrypted and no
-    # caller is authenticated yet: secrets and data travel in clear, and whoever reaches the port
-    # may do everything. Here only this machine reaches it, since the ports below are bound to
-    # 127.0.0.1: leave them so. For other machines do not publish them: use a network that is
-    # private to servers and clients (a VPN, WireGuard), or a tunnel of ssh, until there is TLS.
-    # --advertise: where clients reach it. The container's own name would mean nothing outside;
-    # this address is right in the container and, by the ports below, on this machine.
+    # --insecure: the server listens on a non-loopback address, although encryption and client
+    # authentication are not available yet. Secrets and data are sent unencrypted, and anyone who
+    # can reach the port has full access. Keep the ports below bound to 127.0.0.1, so that only this
+    # machine can connect. Until TLS is supported, connect other machines through a private network
+    # (a VPN such as WireGuard) or an SSH tunnel instead of publishing the ports.
+    # --advertise: the address that clients connect to. The container's name does not resolve on the
+    # host, but 127.0.0.1 works both in the container and, through the ports below, on the host.
     command: ["--insecure", "--advertise", "127.0.0.1:7411"]
     ports:
       - "127.0.0.1:7411:7411"

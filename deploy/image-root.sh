@@ -1,6 +1,8 @@
 #!/bin/sh
-# image-root.sh ROOT PROGRAM...: collects in the folder ROOT what these programs need to run, and
-# nothing else: no shell, no package manager. Runs in a build stage of the Dockerfiles.
+# Usage: image-root.sh ROOT PROGRAM...
+#
+# Copies the given binaries and only what they need to run into the directory ROOT, with no shell
+# and no package manager. Runs in a build stage of the Dockerfiles.
 set -eu
 
 root=$1
@@ -9,27 +11,27 @@ shift
 mkdir -p "$root/usr/local/bin" "$root/etc/ssl/certs"
 for program in "$@"; do
     if ! "$program" --version >/dev/null; then
-        echo "$program does not run on this base image: where the C library of the machine that compiled it is newer, give a newer base with --build-arg BASE=..., or compile in Dockerfile.source" >&2
+        echo "$program does not run on this base image. If it was compiled against a newer C library, choose a newer base with --build-arg BASE=..., or build with Dockerfile.source" >&2
         exit 1
     fi
     cp "$program" "$root/usr/local/bin/"
 done
 
-# The shared libraries, and the loader itself, under their own paths.
+# Copy the shared libraries and the dynamic loader, preserving their paths.
 ldd "$@" | awk '$2 == "=>" && $3 ~ /^\// { print $3 } $1 ~ /^\// && $2 ~ /^\(/ { print $1 }' |
     sort -u | while read -r library; do
     mkdir -p "$root$(dirname "$library")"
     cp -L "$library" "$root$library"
 done
 
-# Certificates, for stores that speak HTTPS.
+# Copy the CA certificates, for stores that use HTTPS.
 if [ ! -s /etc/ssl/certs/ca-certificates.crt ]; then
     apt-get update
     apt-get install -y --no-install-recommends ca-certificates
 fi
 cp -L /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/"
 
-# A user of its own, and names from /etc/hosts before the DNS.
+# Create a dedicated user, and resolve host names from /etc/hosts before DNS.
 echo 'arustio:x:10001:10001:Arustio:/var/lib/arustio:/nologin' >"$root/etc/passwd"
 echo 'arustio:x:10001:' >"$root/etc/group"
 echo 'hosts: files dns' >"$root/etc/nsswitch.conf"

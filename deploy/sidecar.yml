@@ -1,21 +1,22 @@
-# The namespace as a directory for other containers: one container mounts it in a folder that it shares
-# with the machine, and another one, without any right, reads it there. After the quick start:
+# Makes Arustio available to other containers as a directory. One container mounts it in a directory
+# shared with the host, and an unprivileged container reads it. After the quick start:
 #   docker-compose -f docker-compose.yml -f sidecar.yml up -d
 #   docker-compose -f docker-compose.yml -f sidecar.yml exec reader ls -l /mnt/data
-# The folder has to lie on a shared mount, as everything does under systemd. Elsewhere, once:
+# The directory must be on a shared mount, which is the default under systemd. Otherwise, run once:
 #   mkdir -p /mnt/arustio && mount --bind --make-rshared /mnt/arustio /mnt/arustio
 services:
   mount:
     image: arustio/arustio:local
     entrypoint: ["arustio"]
-    # A folder below the shared one: readers then see the next mount, too, when this one is restarted.
+    # Mount on a subdirectory of the shared volume, so that readers see the new mount after a
+    # restart.
     command: ["fuse", "mount", "--foreground", "-o", "allow_other,X-mount.mkdir", "/mnt/data", "/data"]
-    # The server of the quick start advertises 127.0.0.1. Any other is named by ARUSTIO_SERVER.
+    # The quick start server advertises 127.0.0.1. To use another server, set ARUSTIO_SERVER.
     network_mode: service:arustio
     user: "0:0"
     devices: ["/dev/fuse"]
     cap_add: [SYS_ADMIN]
-    # Docker's usual profile forbids every mount.
+    # Docker's default AppArmor profile forbids all mounts.
     security_opt: ["apparmor:unconfined"]
     environment:
       XDG_CACHE_HOME: /var/cache

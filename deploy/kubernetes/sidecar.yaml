@@ -1,5 +1,5 @@
-# A pod that sees /data of the namespace at /mnt/data. Kubernetes 1.29 and later start the sidecar before
-# the program and end it after it. Name your image and your metadata servers, then:
+# A pod that mounts Arustio's /data at /mnt/data. Kubernetes 1.29 and later start the sidecar before
+# the application and stop it afterward. Set your image and metadata servers, then run:
 #   kubectl apply -f sidecar.yaml && kubectl logs -f arustio-reader
 apiVersion: v1
 kind: Pod
@@ -8,7 +8,8 @@ metadata:
 spec:
   restartPolicy: Never
   terminationGracePeriodSeconds: 60
-  # The mount sees which programs still have a file open, and publishes it when the last one closes it.
+  # Lets the mount see which processes have a file open, so that it can publish the file when the
+  # last one closes it.
   shareProcessNamespace: true
   initContainers:
     - name: mount
@@ -22,7 +23,7 @@ spec:
         - name: XDG_CACHE_HOME
           value: /var/cache
       securityContext:
-        # Kubernetes lets only such a container show its mounts to others.
+        # Kubernetes allows only privileged containers to propagate mounts to other containers.
         privileged: true
         runAsUser: 0
       startupProbe:
@@ -53,6 +54,6 @@ spec:
   volumes:
     - name: shared
       emptyDir: {}
-    # Files that could not be stored go with the pod; a persistent volume keeps them.
+    # Files that could not be uploaded are lost with the pod. Use a persistent volume to keep them.
     - name: cache
       emptyDir: {}

@@ -1,14 +1,16 @@
 #!/bin/sh
-# mount.sh [PATH [URI]]: mounts the bucket of the MinIO that runs beside Arustio; /data and
-# s3://arustio unless given. Where it is mounted already it says so, which is no failure; the
-# credentials are tried before, so that wrong ones are told in any case.
+# Usage: mount.sh [PATH [URI]]
 #
-# The credentials are those that MinIO was started with, or MINIO_ROOT_USER and MINIO_ROOT_PASSWORD
-# where they are set. They go through the environment of `docker exec`, never on a command line.
+# Mounts a bucket of the MinIO container in Arustio. PATH defaults to /data and URI to s3://arustio.
+# If the bucket is already mounted, the script reports that and succeeds. It always checks the
+# credentials first, so wrong ones are reported in either case.
 #
-#   ARUSTIO_SERVICE    the service that the command is run in (arustio)
-#   ARUSTIO_ENDPOINT   where the containers reach the store (http://minio:9000)
-#   ARUSTIO_WAIT       seconds to wait for Arustio and MinIO together (60)
+# It uses MINIO_ROOT_USER and MINIO_ROOT_PASSWORD if they are set, or else the credentials that
+# MinIO was started with. They are passed in the environment of `docker exec`, never as arguments.
+#
+#   ARUSTIO_SERVICE    the Compose service in which to run the CLI (default: arustio)
+#   ARUSTIO_ENDPOINT   the store's URL as seen from the containers (default: http://minio:9000)
+#   ARUSTIO_WAIT       total seconds to wait for Arustio and MinIO (default: 60)
 set -u
 cd "$(dirname "$0")/.." || exit 1
 
@@ -31,42 +33,42 @@ else
     fail "neither docker-compose nor docker compose is installed"
 fi
 
-# The container of a service.
+# Prints the container ID of the service $1.
 container() {
     id=$($compose ps -q "$1" 2>/dev/null | head -n 1)
     [ -n "$id" ] || fail "the service $1 has no container: start it with: $compose up -d"
     echo "$id"
 }
 
-# Says once what is waited for, and gives up after a while.
+# wait_for logs each new reason for waiting, sleeps for a second, and fails after the deadline.
 deadline=$(($(date +%s) + wait))
-said=
+last_reason=
 wait_for() {
-    if [ "$said" != "$1" ]; then
+    if [ "$last_reason" != "$1" ]; then
         echo "waiting for $1" >&2
-        said=$1
+        last_reason=$1
     fi
-    [ "$(date +%s)" -lt "$deadline" ] || fail "gave up after $wait s of waiting for $1 (look at: $compose logs)"
+    [ "$(date +%s)" -lt "$deadline" ] || fail "gave up after $wait s of waiting for $1 (see: $compose logs)"
     sleep 1
 }
 
 server=$(container "$service") || exit 1
 minio=$(container minio) || exit 1
 
-until answer=$(docker exec "$server" arustio-server health --ready 2>&1); do
-    wait_for "$service: $(echo "$answer" | tail -n 1)"
+until output=$(docker exec "$server" arustio-server health --ready 2>&1); do
+    wait_for "$service: $(echo "$output" | tail -n 1)"
 done
 
-of_minio() {
+minio_env() {
     docker exec "$minio" /bin/sh -c "printf %s \"\$$1\"" 2>/dev/null
 }
 ACCESS_KEY_ID=${MINIO_ROOT_USER:-}
-until [ -n "$ACCESS_KEY_ID" ] || ACCESS_KEY_ID=$(of_minio MINIO_ROOT_USER); do
-    wait_for "MinIO: its container does not run"
+until [ -n "$ACCESS_KEY_ID" ] || ACCESS_KEY_ID=$(minio_env MINIO_ROOT_USER); do
+    wait_for "MinIO: its container is not running"
 done
 SECRET_ACCESS_KEY=${MINIO_ROOT_PASSWORD:-}
-until [ -n "$SECRET_ACCESS_KEY" ] || SECRET_ACCESS_KEY=$(of_minio MINIO_ROOT_PASSWORD); do
-    wait_for "MinIO: its container does not run"
+until [ -n "$SECRET_ACCESS_KEY" ] || SECRET_ACCESS_KEY=$(minio_env MINIO_ROOT_PASSWORD); do
+    wait_for "MinIO: its container is not running"
 done
 export ACCESS_KEY_ID SECRET_ACCESS_KEY
 
@@ -76,31 +78,32 @@ arustio_mount() {
         -o endpoint="$endpoint" "$path" "$uri" 2>&1
 }
 
-# What went wrong, in one line. Exit codes of arustio: 5 is a refusal of the store.
-refused() {
+# Fails with a one-line message, given the CLI's exit code ($1) and output ($2). Exit code 5 means
+# that the store denied access.
+fail_mount() {
     case $1:$2 in
     5:*InvalidAccessKeyId*)
-        fail "wrong credentials: MinIO knows no user \"$ACCESS_KEY_ID\" (MINIO_ROOT_USER)" ;;
+        fail "wrong credentials: MinIO has no user \"$ACCESS_KEY_ID\" (MINIO_ROOT_USER)" ;;
     5:*SignatureDoesNotMatch*)
-        fail "wrong credentials: the password of the user \"$ACCESS_KEY_ID\" is another one (MINIO_ROOT_PASSWORD)" ;;
+        fail "wrong credentials: incorrect password for user \"$ACCESS_KEY_ID\" (MINIO_ROOT_PASSWORD)" ;;
     *) fail "$(echo "$2" | tr '\n' ' ')" ;;
     esac
 }
 
-# A mount that stands is not tried again by mounting it, so the store is asked first. 7: nobody
-# answers.
+# Mounting an existing mount again does not contact the store, so check the store first. Exit code 7
+# means that it is unavailable.
 while :; do
-    answer=$(arustio_mount --check)
+    output=$(arustio_mount --check)
     code=$?
     [ $code -eq 7 ] || break
     wait_for "MinIO at $endpoint"
 done
-[ $code -eq 0 ] || refused $code "$answer"
+[ $code -eq 0 ] || fail_mount $code "$output"
 
-answer=$(arustio_mount)
+output=$(arustio_mount)
 code=$?
-[ $code -eq 0 ] || refused $code "$answer"
-case $answer in
-"already mounted: "*) echo "is mounted: ${answer#already mounted: }" ;;
-*) echo "$answer" ;;
+[ $code -eq 0 ] || fail_mount $code "$output"
+case $output in
+"already mounted: "*) echo "is mounted: ${output#already mounted: }" ;;
+*) echo "$output" ;;
 esac

@@ -1,4 +1,4 @@
-//! The block node of a server: its tiers, where its bytes are served, and its entry in the cluster.
+//! Sets up a server's block node: its cache tiers, its data listeners and its cluster registration.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -16,13 +16,13 @@ use arustio_types::meta::Outcome;
 use arustio_types::{ByteSize, NodeId, SystemClock};
 use tokio::sync::watch;
 
-use crate::blocks::{Budget, Identity, Lending};
+use crate::blocks::{BlockNodeIdentity, ByteBudget, SharedBytes};
 use crate::config::{CheckedServer, FramesConfig, Passing, SOCKET_NAME, ServerConfig};
 use crate::data_dir::DataDir;
+use crate::deferred::Deferred;
 use crate::error::ServerError;
 use crate::frames::socket::Socket;
 use crate::frames::{Endpoint, Listeners};
-use crate::late::Deferred;
 use crate::listen::{self, Addresses};
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
@@ -30,27 +30,28 @@ use crate::random::random;
 use crate::registration;
 use crate::token::Token;
 
-/// How long the registration of the block node may take.
-const REGISTRATION: Duration = Duration::from_secs(10);
+/// Timeout for registering the block node with the metadata node in the same process.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(crate) struct BlockPart {
+pub(crate) struct BlockNode {
     pub(crate) store: Arc<dyn BlockStore>,
     pub(crate) fills: Arc<FillCoordinator>,
-    pub(crate) identity: Identity,
+    pub(crate) identity: BlockNodeIdentity,
     pub(crate) memory: ByteSize,
     pub(crate) disk: ByteSize,
-    /// Byte budgets for what is being received, and for what was read and is not sent yet.
-    pub(crate) receiving: Budget,
-    pub(crate) sending: Budget,
-    /// Where the bytes of blocks are served.
-    pub(crate) ways: DataEndpoints,
-    /// Why the cluster does not take this node, now or later.
-    pub(crate) refused: watch::Sender<Option<Arc<ServerError>>>,
+    /// Byte budgets for block data that is being received (`receiving`) and for data that has been
+    /// read but not sent yet (`sending`).
+    pub(crate) receiving: ByteBudget,
+    pub(crate) sending: ByteBudget,
+    /// The addresses at which the node serves block data.
+    pub(crate) endpoints: DataEndpoints,
+    /// Holds the error once the cluster has permanently rejected this node.
+    pub(crate) rejection: watch::Sender<Option<Arc<ServerError>>>,
 }
 
-impl BlockPart {
-    /// What serves the bytes of these blocks.
+impl BlockNode {
+    /// Creates the frame protocol endpoint that serves this node's blocks.
     pub(crate) fn endpoint(
         &self,
         metadata: Option<Arc<Deferred<MetadataNode>>>,
@@ -58,8 +59,8 @@ impl BlockPart {
         config: FramesConfig,
         metrics: &Metrics,
     ) -> Endpoint {
-        let lending = Lending::default();
-        metrics.watch_lending(lending.clone());
+        let shared_bytes = SharedBytes::default();
+        metrics.watch_lending(shared_bytes.clone());
         Endpoint {
             store: Arc::clone(&self.store),
             fills: Arc::clone(&self.fills),
@@ -67,13 +68,13 @@ impl BlockPart {
             identity: self.identity.clone(),
             token,
             cluster: Box::new(move || {
-                let opened = metadata.as_ref().and_then(|late| late.get());
-                let identity = opened.map(|opened| opened.store.identity());
+                let metadata_node = metadata.as_ref().and_then(|deferred| deferred.get());
+                let identity = metadata_node.map(|metadata_node| metadata_node.store.identity());
                 identity.map_or_else(Default::default, |own| (own.cluster, own.incarnation))
             }),
             receiving: self.receiving.clone(),
             sending: self.sending.clone(),
-            lending,
+            lending: shared_bytes,
             buffers: BufferPool::default(),
             config,
             metrics: metrics.clone(),
@@ -85,8 +86,8 @@ pub(crate) async fn open(
     settings: &ServerConfig,
     data: &DataDir,
     metrics: &Metrics,
-    ways: DataEndpoints,
-) -> Result<BlockPart, ServerError> {
+    endpoints: DataEndpoints,
+) -> Result<BlockNode, ServerError> {
     let dir = data.cache();
     let machine = MachineResources::probe(&dir)?;
     let config = settings.block.clone().validate(&machine)?;
@@ -101,42 +102,44 @@ pub(crate) async fn open(
         }
     };
     metrics.watch_blocks(Arc::clone(&store));
-    // Leases of another run of this node are not taken for those of this one.
-    let first = u64::from_le_bytes(random()?);
-    let fills = FillCoordinator::new(Arc::clone(&store), config.fill, first);
+    // Start at a random lease ID, so that leases from an earlier run are not mistaken for current
+    // ones.
+    let first_lease_id = u64::from_le_bytes(random()?);
+    let fills = FillCoordinator::new(Arc::clone(&store), config.fill, first_lease_id);
     metrics.watch_fills(Arc::clone(&fills));
-    Ok(BlockPart {
+    Ok(BlockNode {
         store,
         fills,
-        identity: Identity {
+        identity: BlockNodeIdentity {
             instance: data.instance()?,
-            ..Identity::default()
+            ..BlockNodeIdentity::default()
         },
         memory: memory_size,
         disk: disk_size,
-        receiving: Budget::new(settings.grpc.write_buffer),
-        sending: Budget::new(settings.grpc.write_buffer),
-        ways,
-        refused: watch::Sender::default(),
+        receiving: ByteBudget::new(settings.grpc.write_buffer),
+        sending: ByteBudget::new(settings.grpc.write_buffer),
+        endpoints,
+        rejection: watch::Sender::default(),
     })
 }
 
-/// Registers the block node with this process's own metadata node; `None` where another
-/// one has just taken over.
+/// Registers the block node with the metadata node in this process and returns its node ID.
+///
+/// Returns `None` if the metadata node is no longer the leader or rejects the registration.
 pub(crate) async fn register(
-    opened: &MetadataNode,
-    blocks: &BlockPart,
+    metadata_node: &MetadataNode,
+    blocks: &BlockNode,
     address: &str,
 ) -> Result<Option<NodeId>, ServerError> {
-    let command = registration::command(blocks.identity.instance, address, &blocks.ways);
-    let context = registration::context(REGISTRATION);
-    let proposed = match opened.store.propose(context, command).await {
+    let command = registration::command(blocks.identity.instance, address, &blocks.endpoints);
+    let context = registration::context(REGISTRATION_TIMEOUT);
+    let proposed = match metadata_node.store.propose(context, command).await {
         Err(StoreError::NotLeader { .. } | StoreError::LeadershipLost) => return Ok(None),
         proposed => proposed?,
     };
     match proposed.outcome {
         Outcome::NodeRegistered(node) => Ok(Some(node)),
-        // The metadata are served all the same; who announces the node says so.
+        // The server still serves metadata. The registration task reports the rejection.
         Outcome::Rejected(_) => Ok(None),
         other => {
             let reason = format!("it was answered with {other:?}");
@@ -158,7 +161,7 @@ pub(crate) async fn listen(
         Some(path) => path.clone(),
         None => {
             if *pass == Passing::Anyone {
-                data.let_others_through()?;
+                data.allow_traversal_by_others()?;
             }
             data.path().join(SOCKET_NAME)
         }
@@ -167,8 +170,8 @@ pub(crate) async fn listen(
     Ok(Some(Listeners { tcp, unix }))
 }
 
-/// What the block node says of itself beside its gRPC address.
-pub(crate) fn endpoints(
+/// Returns the data endpoints that the block node advertises in addition to its gRPC address.
+pub(crate) fn data_endpoints(
     checked: &CheckedServer,
     addresses: Addresses,
     frames: Option<&Listeners>,

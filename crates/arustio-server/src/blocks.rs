@@ -1,7 +1,7 @@
-//! Limits of the block cache, and how its answers are put.
+//! Resource limits of the block node, and helpers that build its responses.
 //!
-//! Nothing is allocated because a peer says so: what is being received, and what was read
-//! from disk for somebody, counts against byte budgets of the whole process.
+//! A peer cannot make the server allocate unbounded memory. Data that is being received, and data
+//! that has been read from disk for a client, counts against process-wide byte budgets.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,44 +21,48 @@ use tokio::time::Instant;
 
 use crate::error::failure;
 
-/// The unit in which byte budgets are counted.
-const GRAIN: u64 = 4096;
-/// Blocks that one request may ask about: looking at them takes well below a second.
-const MOST_COUNTED: u64 = 1 << 20;
-/// Looks after which others have their turn.
-const PAUSE_AFTER: u64 = 1024;
+/// Granularity of byte budgets: the number of bytes that one semaphore permit represents.
+const BYTES_PER_PERMIT: u64 = 4096;
+/// Maximum number of blocks that one request may query. Checking this many takes well under a
+/// second.
+const MAX_BLOCKS_PER_COUNT: u64 = 1 << 20;
+/// Number of block lookups after which a request yields to other tasks.
+const LOOKUPS_PER_YIELD: u64 = 1024;
 
-/// Longest wait for what others bring, whatever a reader says; it may ask again.
-pub(crate) const MOST_WAIT: Duration = Duration::from_secs(5);
+/// Maximum time that a request waits for another client's fill, regardless of the wait time that
+/// the reader requested. The reader can send the request again.
+pub(crate) const MAX_FILL_WAIT: Duration = Duration::from_secs(5);
 
-/// Who this node is.
+/// The identity of this block node, and the latest cluster view epoch that it has received.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Identity {
+pub(crate) struct BlockNodeIdentity {
     pub(crate) instance: u128,
     pub(crate) node: Arc<Mutex<Option<NodeId>>>,
-    /// Of the view of the cluster that the node heard of last. It tells clients, so that one
-    /// with an older view asks for it.
+    /// Epoch of the cluster view from the latest heartbeat response. The node includes it in its
+    /// responses, so that a client with an older view refreshes it.
     pub(crate) epoch: Arc<AtomicU64>,
 }
 
-impl Identity {
-    /// Epoch of the view that it heard of last; 0 before it heard of any.
+impl BlockNodeIdentity {
+    /// Returns the cluster view epoch that the node received last, or 0 if it has received none.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch.load(Ordering::Relaxed)
     }
 
-    /// A view of this epoch is given out now, also when an earlier leader gave out a later
-    /// one: clients could never catch up with that.
-    pub(crate) fn heard(&self, epoch: u64) {
+    /// Records the epoch of the current leader's cluster view.
+    ///
+    /// The epoch is stored even if a previous leader reported a higher one, because clients could
+    /// never catch up with that higher epoch.
+    pub(crate) fn set_epoch(&self, epoch: u64) {
         self.epoch.store(epoch, Ordering::Relaxed);
     }
 }
 
-/// How full the tiers are, and how often they had what was asked for.
+/// Returns the space usage and the cache hit and miss counts of each tier.
 pub(crate) fn usage(store: &dyn BlockStore) -> Vec<TierUsage> {
-    let counted = store.metrics();
+    let metrics = store.metrics();
     let tier = |tier: arustio_block::TierUsage| {
-        let counted = counted.iter().find(|counted| counted.tier == tier.tier);
+        let metrics = metrics.iter().find(|metrics| metrics.tier == tier.tier);
         TierUsage {
             name: tier.tier.name().to_owned(),
             used: tier.used,
@@ -66,110 +70,119 @@ pub(crate) fn usage(store: &dyn BlockStore) -> Vec<TierUsage> {
             blocks: tier.blocks,
             pinned: tier.pinned,
             writable: tier.writable,
-            hits: counted.map_or(0, |counted| counted.hits),
-            partial_hits: counted.map_or(0, |counted| counted.partial_hits),
-            misses: counted.map_or(0, |counted| counted.misses),
+            hits: metrics.map_or(0, |metrics| metrics.hits),
+            partial_hits: metrics.map_or(0, |metrics| metrics.partial_hits),
+            misses: metrics.map_or(0, |metrics| metrics.misses),
         }
     };
     store.usage().into_iter().map(tier).collect()
 }
 
-/// Bytes on their way, all requests together. Clones share it.
+/// A limit on the total number of bytes in flight across requests. Clones share the same budget.
 #[derive(Debug, Clone)]
-pub(crate) struct Budget {
-    grains: Arc<Semaphore>,
-    most: u32,
+pub(crate) struct ByteBudget {
+    semaphore: Arc<Semaphore>,
+    max_permits: u32,
 }
 
-impl Budget {
+impl ByteBudget {
     pub(crate) fn new(size: ByteSize) -> Self {
-        let most = u32::try_from(size.get().div_ceil(GRAIN)).unwrap_or(u32::MAX);
-        let most = most.min(u32::try_from(Semaphore::MAX_PERMITS).unwrap_or(u32::MAX));
+        let max_permits = u32::try_from(size.get().div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
+        let max_permits =
+            max_permits.min(u32::try_from(Semaphore::MAX_PERMITS).unwrap_or(u32::MAX));
         Self {
-            grains: Arc::new(Semaphore::new(most as usize)),
-            most,
+            semaphore: Arc::new(Semaphore::new(max_permits as usize)),
+            max_permits,
         }
     }
 
-    fn grains(&self, bytes: u64) -> u32 {
-        let grains = u32::try_from(bytes.div_ceil(GRAIN)).unwrap_or(u32::MAX);
-        grains.min(self.most)
+    fn permits_for(&self, bytes: u64) -> u32 {
+        let permits = u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
+        permits.min(self.max_permits)
     }
 
-    pub(crate) fn try_take(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
-        let grains = self.grains(bytes);
-        Arc::clone(&self.grains).try_acquire_many_owned(grains).ok()
+    pub(crate) fn try_acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        let permits = self.permits_for(bytes);
+        Arc::clone(&self.semaphore)
+            .try_acquire_many_owned(permits)
+            .ok()
     }
 
-    pub(crate) async fn wait(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
-        let grains = self.grains(bytes);
-        // Never closed, so this always comes.
-        Arc::clone(&self.grains)
-            .acquire_many_owned(grains)
+    pub(crate) async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        let permits = self.permits_for(bytes);
+        // The semaphore is never closed, so this always returns a permit.
+        Arc::clone(&self.semaphore)
+            .acquire_many_owned(permits)
             .await
             .ok()
     }
 }
 
-/// A range that a peer asks for, as far as it lies in the block.
-pub(crate) fn clipped(key: &BlockKey, offset: u64, length: u64) -> Range<u64> {
+/// Returns the requested byte range, clipped to the size of the block.
+pub(crate) fn clip_to_block(key: &BlockKey, offset: u64, length: u64) -> Range<u64> {
     let size = key.size.bytes();
     let start = offset.min(size);
     start..offset.saturating_add(length).min(size).max(start)
 }
 
-/// Bytes that are there of each of these: the first block, and how many follow it. What is
-/// expected of them the store is told.
-pub(crate) async fn present(
+/// Returns the number of cached bytes in each extent. An extent is given as its first block and its
+/// number of blocks.
+///
+/// If `hint` is set, it is applied to every cached block. Fails if the extents contain more than
+/// `MAX_BLOCKS_PER_COUNT` blocks in total.
+pub(crate) async fn count_cached_bytes(
     store: &dyn BlockStore,
     extents: &[(BlockKey, u64)],
-    regard: Option<EvictionHint>,
+    hint: Option<EvictionHint>,
 ) -> Result<Vec<u64>, Failure> {
-    let wanted = extents.iter().map(|(_, blocks)| *blocks);
-    if wanted.fold(0, u64::saturating_add) > MOST_COUNTED {
-        let message = format!("at most {MOST_COUNTED} blocks are counted at a time");
+    let block_counts = extents.iter().map(|(_, blocks)| *blocks);
+    if block_counts.fold(0, u64::saturating_add) > MAX_BLOCKS_PER_COUNT {
+        let message = format!("at most {MAX_BLOCKS_PER_COUNT} blocks are counted at a time");
         return Err(Failure::new(ErrorKind::InvalidArgument, message));
     }
-    let mut present = Vec::with_capacity(extents.len());
-    let mut looked = 0_u64;
+    let mut cached_bytes = Vec::with_capacity(extents.len());
+    let mut lookups = 0_u64;
     for (first, blocks) in extents {
         let mut bytes = 0;
         for index in first.index..first.index.saturating_add(*blocks) {
-            looked += 1;
-            if looked.is_multiple_of(PAUSE_AFTER) {
+            lookups += 1;
+            if lookups.is_multiple_of(LOOKUPS_PER_YIELD) {
                 tokio::task::yield_now().await;
             }
             let key = BlockKey { index, ..*first };
             let found = store.contains(key).await.map_err(failure)?;
-            if let Some(regard) = regard.filter(|_| found.is_some()) {
-                store.hint(key, regard);
+            if let Some(hint) = hint.filter(|_| found.is_some()) {
+                store.hint(key, hint);
             }
-            bytes += found.map_or(0, |there| there.present);
+            bytes += found.map_or(0, |entry| entry.present);
         }
-        present.push(bytes);
+        cached_bytes.push(bytes);
     }
-    Ok(present)
+    Ok(cached_bytes)
 }
 
-/// What a reader gets who would bring what is missing, and what counts for its bytes until
-/// they are sent. Nothing is held while it waits. Safe to drop.
-pub(crate) async fn wanted(
+/// Waits for a fill offer for a reader that is willing to fetch missing bytes from the store.
+///
+/// Returns the offer and the budget permits to hold until its bytes are sent, or an empty offer if
+/// `deadline` passes first. No permits are held while waiting for another client's fill. Cancel
+/// safe.
+pub(crate) async fn wait_for_offer(
     fills: &Arc<FillCoordinator>,
-    budgets: &[&Budget],
+    budgets: &[&ByteBudget],
     want: &FillQuery,
-    until: Instant,
+    deadline: Instant,
 ) -> Result<(FillOffer, Vec<OwnedSemaphorePermit>), Failure> {
     loop {
-        // Bytes from disk are ours until they are sent.
-        let mut held = Vec::new();
+        // Bytes read from disk occupy our memory until they are sent.
+        let mut permits = Vec::new();
         for budget in budgets {
-            held.extend(budget.wait(want.range.end - want.range.start).await);
+            permits.extend(budget.acquire(want.range.end - want.range.start).await);
         }
         match fills.lookup(want).await.map_err(failure)? {
-            FillLookup::Offer(offer) => return Ok((offer, held)),
+            FillLookup::Offer(offer) => return Ok((offer, permits)),
             FillLookup::Wait(waiting) => {
-                drop(held);
-                if !waiting.changed(until).await {
+                drop(permits);
+                if !waiting.changed(deadline).await {
                     return Ok((FillOffer::default(), Vec::new()));
                 }
             }
@@ -177,18 +190,18 @@ pub(crate) async fn wanted(
     }
 }
 
-/// Why a reader has to do without, in one line.
-pub(crate) fn refusal(why: FillRejection) -> &'static str {
-    match why {
+/// Returns a one-line explanation of a rejected fill request.
+pub(crate) fn fill_rejection_message(rejection: FillRejection) -> &'static str {
+    match rejection {
         FillRejection::Stale => "the version is gone from the store below",
         FillRejection::Uncacheable => "the bytes must not be cached",
         FillRejection::Busy => "too much is under way",
     }
 }
 
-/// Why bytes were not kept, in one line.
-pub(crate) fn reason(why: WriteRejection) -> &'static str {
-    match why {
+/// Returns a one-line explanation of why the cache rejected a write.
+pub(crate) fn write_rejection_message(rejection: WriteRejection) -> &'static str {
+    match rejection {
         WriteRejection::ChecksumMismatch => "the bytes do not match their checksum",
         WriteRejection::Disagrees => "other bytes are here under this key",
         WriteRejection::Unaligned => "the bytes cover no whole chunk",
@@ -201,49 +214,61 @@ pub(crate) fn reason(why: WriteRejection) -> &'static str {
     }
 }
 
-/// Bytes of each tier that clients have descriptors of. Clones share it.
+/// Counts, for each tier, the bytes of blocks whose file descriptors are shared with clients.
+/// Clones share the same counters.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Lending {
+pub(crate) struct SharedBytes {
     memory: Arc<AtomicU64>,
     disk: Arc<AtomicU64>,
 }
 
-/// Bytes that are lent until this is dropped.
+/// Keeps a block's bytes counted in [`SharedBytes`] until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Share {
-    lent: Arc<AtomicU64>,
+pub(crate) struct SharedBytesGuard {
+    counter: Arc<AtomicU64>,
     bytes: u64,
 }
 
-impl Lending {
-    /// Bytes that are lent of each tier.
-    pub(crate) fn lent(&self) -> [(Tier, u64); 2] {
-        let of = |lent: &AtomicU64| lent.load(Ordering::Relaxed);
+impl SharedBytes {
+    /// Returns the number of bytes of each tier that are currently shared with clients.
+    pub(crate) fn by_tier(&self) -> [(Tier, u64); 2] {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         [
-            (Tier::Memory, of(&self.memory)),
-            (Tier::Disk, of(&self.disk)),
+            (Tier::Memory, load(&self.memory)),
+            (Tier::Disk, load(&self.disk)),
         ]
     }
 
-    /// Counts bytes of a tier; `None` if they would be more than half of it.
-    pub(crate) fn take(&self, tier: Tier, bytes: u64, capacity: u64) -> Option<Share> {
-        let lent = match tier {
+    /// Counts `bytes` of `tier` as shared until the returned guard is dropped. Returns `None` if
+    /// the total would exceed half of the tier's `capacity`.
+    pub(crate) fn try_reserve(
+        &self,
+        tier: Tier,
+        bytes: u64,
+        capacity: u64,
+    ) -> Option<SharedBytesGuard> {
+        let counter = match tier {
             Tier::Memory => &self.memory,
             Tier::Disk => &self.disk,
         };
-        let fits = |lent: u64| lent.checked_add(bytes).filter(|sum| *sum <= capacity / 2);
-        lent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits)
+        let fits = |current: u64| {
+            current
+                .checked_add(bytes)
+                .filter(|total| *total <= capacity / 2)
+        };
+        counter
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits)
             .ok()?;
-        Some(Share {
-            lent: Arc::clone(lent),
+        Some(SharedBytesGuard {
+            counter: Arc::clone(counter),
             bytes,
         })
     }
 }
 
-impl Drop for Share {
+impl Drop for SharedBytesGuard {
     fn drop(&mut self) {
-        self.lent.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.counter.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -252,15 +277,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_each_tier_is_lent_at_most() {
-        let lending = Lending::default();
-        let first = lending.take(Tier::Memory, 30, 100).unwrap();
-        assert!(lending.take(Tier::Memory, 21, 100).is_none());
-        let _other = lending.take(Tier::Disk, 50, 100).unwrap();
-        let _second = lending.take(Tier::Memory, 20, 100).unwrap();
-        assert_eq!(lending.lent(), [(Tier::Memory, 50), (Tier::Disk, 50)]);
+    fn at_most_half_of_each_tier_can_be_shared() {
+        let shared = SharedBytes::default();
+        let first = shared.try_reserve(Tier::Memory, 30, 100).unwrap();
+        assert!(shared.try_reserve(Tier::Memory, 21, 100).is_none());
+        let _other = shared.try_reserve(Tier::Disk, 50, 100).unwrap();
+        let _second = shared.try_reserve(Tier::Memory, 20, 100).unwrap();
+        assert_eq!(shared.by_tier(), [(Tier::Memory, 50), (Tier::Disk, 50)]);
         drop(first);
-        assert!(lending.take(Tier::Memory, 30, 100).is_some());
-        assert!(lending.take(Tier::Memory, u64::MAX, 100).is_none());
+        assert!(shared.try_reserve(Tier::Memory, 30, 100).is_some());
+        assert!(shared.try_reserve(Tier::Memory, u64::MAX, 100).is_none());
     }
 }

@@ -1,9 +1,9 @@
-//! From settings to a running server: the only place that picks implementations.
+//! Builds a running server from its settings. This is the only module that chooses implementations.
 //!
-//! Start: take the data folder, bind the ports, serve; meanwhile the metadata node forms a
-//! cluster, or finds the one that it belongs to, and a client that comes early is told what
-//! is waited for. Ready: the group has a leader, the block node is announced, jobs run.
-//! How it stops says [`Server`].
+//! Startup locks the data directory, binds the ports and starts serving. The metadata node then
+//! bootstraps or joins its cluster in the background; until it is done, clients get an error that
+//! explains what the server is waiting for. The server is ready once the Raft group has a leader
+//! and block node registration and the background jobs have started. See [`Server`] for shutdown.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use crate::data_dir::DataDir;
 use crate::engines::Engine;
 use crate::error::ServerError;
 use crate::frames::{self, Listeners};
-use crate::garbage;
-use crate::http::{self, Readiness, Shown};
-use crate::listen::{Addresses, listen, local, ready_line};
+use crate::garbage_collection;
+use crate::http::{self, HttpState, Readiness};
+use crate::listen::{Addresses, listen, local_address, ready_line};
 use crate::metadata_node::start::MetadataNodeStarter;
-use crate::metadata_node::{leads, led, metadata_servers};
+use crate::metadata_node::{is_leader, metadata_servers, wait_for_leader};
 use crate::metrics::Metrics;
 use crate::recovery;
-use crate::registration::{self, Announcement};
+use crate::registration::{self, Registrar};
 use crate::server::{MetadataPart, Server};
 use crate::services::admin::Copies;
 use crate::services::forward::Forwarder;
@@ -33,8 +33,14 @@ use crate::tasks::{Tasks, blocking};
 use crate::token::Token;
 
 impl Server {
-    /// Starts a server. On return it takes requests. A server that waits for others (to
-    /// found a cluster, to be made a member, to have a leader) does not return before.
+    /// Starts a server and waits until it accepts requests.
+    ///
+    /// This includes waiting for other servers where necessary: to bootstrap the cluster, to be
+    /// added as a member, or to elect a leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`open`](Self::open) or [`ready`](Self::ready) fails.
     pub async fn start(checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
         let mut server = Self::open(checked, engine).await?;
         match server.ready().await {
@@ -46,33 +52,43 @@ impl Server {
         }
     }
 
-    /// Begins to start a server. On return it listens, and whoever asks it is told what it
-    /// waits for.
+    /// Starts a server without waiting for it to become ready.
+    ///
+    /// On return the server is listening. Until it is ready, it responds to clients with an error
+    /// that explains what it is waiting for.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the data directory is unusable or locked, a port cannot be bound, or the cluster
+    /// key, access token or block cache cannot be set up.
     pub async fn open(checked: CheckedServer, engine: Engine) -> Result<Self, ServerError> {
-        let folder = checked.data_dir.clone();
-        let data = Arc::new(blocking(move || DataDir::open(&folder)).await?);
+        let dir = checked.data_dir.clone();
+        let data = Arc::new(blocking(move || DataDir::open(&dir)).await?);
         let grpc = listen(checked.grpc, "gRPC", "--listen").await?;
         let http = listen(checked.http, "HTTP", "--http-listen").await?;
         let frames = block_node::listen(&checked, &data).await?;
         let addresses = Addresses {
-            grpc: local(&grpc)?,
-            frames: frames.as_ref().map(|to| local(&to.tcp)).transpose()?,
-            http: local(&http)?,
+            grpc: local_address(&grpc)?,
+            frames: frames
+                .as_ref()
+                .map(|listeners| local_address(&listeners.tcp))
+                .transpose()?,
+            http: local_address(&http)?,
         };
-        let asked: Vec<SocketAddr> = [addresses.grpc]
+        let protected_addresses: Vec<SocketAddr> = [addresses.grpc]
             .into_iter()
             .chain(addresses.frames)
             .collect();
         let token = match checked.settings.server.insecure {
             true => None,
-            false => Some(Arc::new(Token::write(&asked)?)),
+            false => Some(Arc::new(Token::write(&protected_addresses)?)),
         };
-        let ways = block_node::endpoints(&checked, addresses, frames.as_ref());
+        let endpoints = block_node::data_endpoints(&checked, addresses, frames.as_ref());
         let advertised = checked.advertised(addresses.grpc);
         let metrics = Metrics::new();
         let settings = checked.settings.clone();
         let servers = checked.cluster.metadata.clone();
-        let opening = match settings.has(Role::Metadata) {
+        let starter = match settings.has(Role::Metadata) {
             true => {
                 let (data, metrics) = (Arc::clone(&data), metrics.clone());
                 let address = advertised.clone();
@@ -83,16 +99,16 @@ impl Server {
             false => None,
         };
         let blocks = match settings.has(Role::Block) {
-            true => Some(block_node::open(&settings, &data, &metrics, ways).await?),
+            true => Some(block_node::open(&settings, &data, &metrics, endpoints).await?),
             false => None,
         };
-        let metadata = opening.as_ref().map(|opening| MetadataPart {
-            late: Arc::clone(&opening.late),
-            introduction: Arc::clone(&opening.introduction),
-            failure: opening.failure.subscribe(),
+        let metadata = starter.as_ref().map(|starter| MetadataPart {
+            deferred: Arc::clone(&starter.deferred),
+            introduction: Arc::clone(&starter.introduction),
+            failure: starter.failure.subscribe(),
         });
         let readiness = Readiness {
-            metadata: metadata.as_ref().map(|part| Arc::clone(&part.late)),
+            metadata: metadata.as_ref().map(|part| Arc::clone(&part.deferred)),
             ..Readiness::default()
         };
         let server = Self {
@@ -109,9 +125,9 @@ impl Server {
             readiness: Arc::new(readiness),
             metrics,
             token,
-            forming: Tasks::default(),
+            startup: Tasks::default(),
             jobs: Tasks::default(),
-            announcing: Tasks::default(),
+            registration: Tasks::default(),
             serving: Tasks::default(),
             http: Tasks::default(),
             metadata,
@@ -119,144 +135,166 @@ impl Server {
             data,
         };
         server.serve(grpc, http, frames);
-        if let Some(opening) = opening {
-            let stop = server.forming.stopping();
-            server.forming.spawn("metadata", opening.run(stop));
+        if let Some(starter) = starter {
+            let stop = server.startup.stop_token();
+            server.startup.spawn("metadata", starter.run(stop));
         }
         Ok(server)
     }
 
-    /// Waits until the server takes requests. Safe to drop, and to call again if it was.
+    /// Waits until the server accepts requests. Cancel safe: if the future is dropped, call this
+    /// again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the metadata node fails or cannot join its cluster, or if the block node cannot be
+    /// registered with it.
     pub async fn ready(&mut self) -> Result<(), ServerError> {
         if let Some(metadata) = &self.metadata {
             tokio::select! {
-                () = led(&metadata.late) => {}
+                () = wait_for_leader(&metadata.deferred) => {}
                 error = self.failed() => return Err(error),
             }
         }
-        self.announce().await?;
-        self.schedule()?;
+        self.start_registration().await?;
+        self.start_background_jobs()?;
         self.readiness.serving.store(true, Ordering::Release);
         Ok(())
     }
 
     fn serve(&self, grpc: TcpListener, http: TcpListener, frames: Option<Listeners>) {
         let services = self.services();
-        let stop = self.serving.stopping();
+        let stop = self.serving.stop_token();
         let config = self.settings.grpc.clone();
         let token = self.token.clone();
         self.serving
             .spawn("grpc", services::serve(grpc, config, services, token, stop));
         if let Some((frames, blocks)) = frames.zip(self.blocks.as_ref()) {
-            let late = self.metadata.as_ref().map(|part| Arc::clone(&part.late));
+            let deferred = self
+                .metadata
+                .as_ref()
+                .map(|part| Arc::clone(&part.deferred));
             let config = self.settings.frames.clone();
             let endpoint =
-                Arc::new(blocks.endpoint(late, self.token.clone(), config, &self.metrics));
-            let stop = self.serving.stopping();
+                Arc::new(blocks.endpoint(deferred, self.token.clone(), config, &self.metrics));
+            let stop = self.serving.stop_token();
             self.serving
                 .spawn("frames", frames::serve(frames, endpoint, stop));
         }
         if let Some(token) = &self.token {
-            let task = Arc::clone(token).maintain_files(self.serving.stopping());
+            let task = Arc::clone(token).maintain_files(self.serving.stop_token());
             self.serving.spawn("token", task);
         }
-        let shown = Shown {
+        let http_state = HttpState {
             metrics: self.metrics.clone(),
             readiness: Arc::clone(&self.readiness),
         };
-        self.http
-            .spawn("http", http::serve(http, shown, self.http.stopping()));
+        self.http.spawn(
+            "http",
+            http::serve(http, http_state, self.http.stop_token()),
+        );
     }
 
     fn services(&self) -> Option<Services> {
         let part = self.metadata.as_ref()?;
         let settings = &self.settings.metadata;
-        let (late, metrics) = (&part.late, &self.metrics);
+        let (deferred, metrics) = (&part.deferred, &self.metrics);
         let forwarder = Arc::new(Forwarder::new(
-            Arc::clone(late),
+            Arc::clone(deferred),
             self.token.is_some(),
             metrics.clone(),
-            self.serving.stopping(),
+            self.serving.stop_token(),
         ));
         Some(Services {
             metadata: metadata::Metadata {
-                late: Arc::clone(late),
+                late: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),
-                stop: self.serving.stopping(),
+                stop: self.serving.stop_token(),
             },
             node: node::Nodes {
-                late: Arc::clone(late),
+                late: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 heartbeat: settings.nodes.heartbeat,
                 metrics: metrics.clone(),
             },
             admin: admin::Admin {
-                late: Arc::clone(late),
+                late: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),
                 copies: Copies::new(settings.raft.snapshot_rate, self.serving.clone()),
             },
             raft: raft::Raft {
                 introduction: Arc::clone(&part.introduction),
-                late: Arc::clone(late),
+                late: Arc::clone(deferred),
                 arrivals: Arc::default(),
                 metrics: metrics.clone(),
-                stop: self.serving.stopping(),
+                stop: self.serving.stop_token(),
             },
         })
     }
 
-    /// Makes the block node of this process known. Where this process leads the metadata
-    /// group that is one command, and on return the node is in the view.
-    async fn announce(&self) -> Result<(), ServerError> {
+    /// Starts the task that registers this process's block node and sends its heartbeats.
+    ///
+    /// If this process is the Raft leader, the node is first registered with a single local
+    /// command, so it is in the cluster view on return.
+    async fn start_registration(&self) -> Result<(), ServerError> {
         let Some(blocks) = &self.blocks else {
             return Ok(());
         };
-        let late = self.metadata.as_ref().map(|part| Arc::clone(&part.late));
-        let opened = late.as_ref().and_then(|late| late.get());
-        if let Some(opened) = opened.filter(|opened| leads(opened)) {
-            let node = block_node::register(opened, blocks, &self.advertised).await?;
+        let deferred = self
+            .metadata
+            .as_ref()
+            .map(|part| Arc::clone(&part.deferred));
+        let metadata_node = deferred.as_ref().and_then(|deferred| deferred.get());
+        if let Some(metadata_node) = metadata_node.filter(|metadata_node| is_leader(metadata_node))
+        {
+            let node = block_node::register(metadata_node, blocks, &self.advertised).await?;
             *blocks.identity.node.lock() = node;
-            opened.liveness.own(node);
+            metadata_node.liveness.own(node);
         }
-        let (servers, own) = (self.servers.clone(), self.addresses.grpc.to_string());
-        let announcement = Announcement {
+        let (servers, own_address) = (self.servers.clone(), self.addresses.grpc.to_string());
+        let registrar = Registrar {
             identity: blocks.identity.clone(),
             address: self.advertised.clone(),
-            data: blocks.ways.clone(),
-            servers: Box::new(move || match late.as_ref().and_then(|late| late.get()) {
-                Some(opened) => metadata_servers(opened, &own),
-                None => servers.clone(),
+            data: blocks.endpoints.clone(),
+            servers: Box::new(move || {
+                match deferred.as_ref().and_then(|deferred| deferred.get()) {
+                    Some(metadata_node) => metadata_servers(metadata_node, &own_address),
+                    None => servers.clone(),
+                }
             }),
             heartbeat: self.settings.metadata.nodes.heartbeat,
             store: Arc::clone(&blocks.store),
-            refused: blocks.refused.clone(),
+            rejection: blocks.rejection.clone(),
         };
-        let stop = self.announcing.stopping();
-        self.announcing
-            .spawn("announce", registration::announce(announcement, stop));
+        let stop = self.registration.stop_token();
+        self.registration
+            .spawn("announce", registration::run_heartbeats(registrar, stop));
         Ok(())
     }
 
-    fn schedule(&self) -> Result<(), ServerError> {
+    fn start_background_jobs(&self) -> Result<(), ServerError> {
         let Some(metadata) = &self.metadata else {
             return Ok(());
         };
         if !self.settings.recovery.enabled {
             return Ok(());
         }
-        let late = Arc::clone(&metadata.late);
+        let deferred = Arc::clone(&metadata.deferred);
         let job = recovery::recover(
             self.addresses.grpc.to_string(),
-            self.settings.recovery.lent()?,
+            self.settings.recovery.parsed_stores()?,
             self.settings.recovery.interval,
-            move || late.get().is_some_and(leads),
-            self.jobs.stopping(),
+            move || deferred.get().is_some_and(is_leader),
+            self.jobs.stop_token(),
         );
         self.jobs.spawn("recovery", job);
-        let (late, interval) = (Arc::clone(&metadata.late), self.settings.recovery.interval);
-        let job = garbage::collect(late, interval, self.jobs.stopping());
+        let (deferred, interval) = (
+            Arc::clone(&metadata.deferred),
+            self.settings.recovery.interval,
+        );
+        let job = garbage_collection::collect(deferred, interval, self.jobs.stop_token());
         self.jobs.spawn("garbage", job);
         Ok(())
     }

@@ -1,12 +1,12 @@
-//! Settings of the daemon, as data.
+//! Server settings.
 //!
-//! File, then environment, then flags; a later one overrides an earlier one
-//! ([`load`]). Every key lies in a section, so that every environment variable of the
-//! configuration has two underscores in it: `ARUSTIO_METADATA__RAFT__TICK`. Unknown keys
-//! are refused with the nearest known one, wherever they stand.
+//! [`load`] reads the configuration file, then the environment, then the command-line flags; later
+//! sources override earlier ones. Every key belongs to a section, so every configuration variable
+//! contains a double underscore, as in `ARUSTIO_METADATA__RAFT__TICK`. An unknown key in any source
+//! is rejected, and the error suggests the closest known key.
 //!
-//! [`ServerConfig::validate`] turns settings into [`CheckedServer`], which is what a
-//! server can be made from.
+//! [`ServerConfig::validate`] turns the settings into a [`CheckedServer`], from which a server can
+//! be started.
 
 pub(crate) mod args;
 mod cluster;
@@ -35,61 +35,62 @@ pub use cluster::{CheckedCluster, ClusterConfig};
 pub use load::{LoadedConfig, Sources, load};
 pub use print::print;
 
-/// Longest path that every system takes, and then some room.
-pub(crate) const LONGEST_SOCKET_PATH: usize = 100;
-/// Its name in the data folder.
+/// Maximum length of a UNIX socket path in bytes, a little below the lowest limit of any system.
+pub(crate) const MAX_SOCKET_PATH_BYTES: usize = 100;
+/// Default file name of the block node's UNIX socket in the data directory.
 pub(crate) const SOCKET_NAME: &str = "block.sock";
 
-/// Where gRPC is served unless told otherwise.
+/// Default listen address for gRPC.
 pub const DEFAULT_GRPC: &str = "127.0.0.1:7411";
-/// Where health, metrics and version are served unless told otherwise.
+/// Default listen address for the HTTP endpoints (health, metrics and version).
 pub const DEFAULT_HTTP: &str = "127.0.0.1:7413";
 
-/// The usual port of block frames is the one after gRPC's: 7412.
-const FRAMES_AFTER_GRPC: u16 = 1;
+/// Offset of the default frame protocol port (7412) from the gRPC port.
+const FRAMES_PORT_OFFSET: u16 = 1;
 
-/// All settings.
+/// All server settings. Each field is a section of `server.toml`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServerConfig {
-    /// What this process does and where.
+    /// Roles, data directory and gRPC address of this process.
     pub server: ProcessConfig,
-    /// The cluster that it belongs to.
+    /// Cluster membership and the cluster key.
     pub cluster: ClusterConfig,
-    /// Log lines.
+    /// Log format and filter.
     pub log: LogConfig,
-    /// Health, metrics, version.
+    /// The HTTP endpoints for health, metrics and version.
     pub http: HttpConfig,
-    /// Limits of gRPC.
+    /// gRPC connection and buffer limits.
     pub grpc: GrpcConfig,
-    /// The framed protocol for block bytes.
+    /// The frame protocol, which transfers block data.
     pub frames: FramesConfig,
-    /// The metadata node.
+    /// Settings for the `metadata` role.
     pub metadata: MetadataConfig,
-    /// The block node.
+    /// Settings for the `block` role (the cache).
     pub block: BlockConfig,
-    /// Finishing what dead clients left.
+    /// Recovery of operations that crashed clients left unfinished.
     pub recovery: RecoveryConfig,
 }
 
-/// What this process does and where.
+/// The `[server]` section: roles, data directory and gRPC address of this process.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ProcessConfig {
-    /// `metadata`, `block`, or both.
+    /// The roles that this process runs: `metadata`, `block`, or both.
     pub role: Vec<Role>,
-    /// Where everything that lasts is kept. Unset: `$XDG_DATA_HOME/arustio`, else
-    /// `$HOME/.local/share/arustio`.
+    /// Directory for persistent state (metadata and the disk cache). Defaults to
+    /// `$XDG_DATA_HOME/arustio`, or to `$HOME/.local/share/arustio` if `XDG_DATA_HOME` is not set.
     pub data_dir: Option<PathBuf>,
-    /// Where gRPC is served, `host:port`.
+    /// Listen address for gRPC, as `host:port`.
     pub listen: String,
-    /// The address that others reach gRPC at. Unset: its address in `cluster.members`, else
-    /// the one that is listened on. A block-only node that listens on all interfaces uses the local
-    /// address of its route to the metadata servers.
+    /// The gRPC address that clients and other servers connect to, as `host:port`. Defaults to this
+    /// server's address in `cluster.members`, or else to the listen address. A block-only node that
+    /// listens on all interfaces uses the local address of its route to the metadata servers.
     pub advertise: Option<String>,
-    /// Allows listening beyond loopback without TLS, and answers everybody who reaches a port.
+    /// Allows listening on non-loopback addresses without TLS, and disables client authentication.
+    /// Secrets and data are sent unencrypted, and anyone who can reach a port has full access.
     pub insecure: bool,
-    /// How long requests may take to end when the server stops.
+    /// How long to wait for in-flight requests when the server shuts down.
     #[serde(with = "duration")]
     pub shutdown_grace: Duration,
 }
@@ -107,23 +108,24 @@ impl Default for ProcessConfig {
     }
 }
 
-/// What a process can be.
+/// A role that a server process can run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// Holds the namespace.
+    /// Stores the namespace metadata.
     Metadata,
-    /// Caches blocks.
+    /// Caches blocks of file data.
     Block,
 }
 
-/// Log lines.
+/// The `[log]` section: log format and filter.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LogConfig {
-    /// How they look.
+    /// Log format: `text` or `json`.
     pub format: LogFormat,
-    /// Which ones: as in `ARUSTIO_LOG`, which overrides this.
+    /// Log filter, such as `info` or `warn,arustio_meta=debug`. The `ARUSTIO_LOG` environment
+    /// variable overrides it.
     pub filter: String,
 }
 
@@ -136,22 +138,22 @@ impl Default for LogConfig {
     }
 }
 
-/// How log lines look.
+/// The output format of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One object per line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Health, metrics, version.
+/// The `[http]` section: the endpoints for health, metrics and version.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpConfig {
-    /// Where, `host:port`.
+    /// Listen address for `/healthz`, `/readyz`, `/metrics` and `/version`, as `host:port`.
     pub listen: String,
 }
 
@@ -163,23 +165,25 @@ impl Default for HttpConfig {
     }
 }
 
-/// Limits of gRPC.
+/// The `[grpc]` section: connection and buffer limits.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GrpcConfig {
-    /// Connections at a time; more are closed at once.
+    /// Maximum number of open gRPC connections. Further connections are closed immediately.
     pub connections: usize,
-    /// Requests of one connection that are worked on at a time; more wait.
+    /// Maximum number of requests processed concurrently on one connection. Further requests wait.
     pub concurrency_per_connection: usize,
-    /// A connection on which nothing moves is asked for a sign of life after this.
+    /// How long a connection may be idle before the server sends a keepalive ping.
     #[serde(with = "duration")]
     pub keepalive_interval: Duration,
-    /// A connection that gives none is closed after this.
+    /// How long to wait for the response to a keepalive ping before closing the connection.
     #[serde(with = "duration")]
     pub keepalive_timeout: Duration,
-    /// Bytes that a peer may send on one connection before it has to wait.
+    /// Flow control window: how much data a peer may send on one connection before it has to wait.
+    /// Must be between 64KiB and 1GiB.
     pub window: ByteSize,
-    /// Bytes of blocks that are being received at a time, all connections together.
+    /// Maximum memory for block data that is being received, across all connections. A separate
+    /// budget of the same size limits block data that is waiting to be sent.
     pub write_buffer: ByteSize,
 }
 
@@ -196,46 +200,53 @@ impl Default for GrpcConfig {
     }
 }
 
-/// Who is passed descriptors of blocks.
+/// Which local users may receive file descriptors of cached blocks over the UNIX socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Passing {
-    /// Nobody: all bytes go through sockets.
+    /// No user. All block data is sent through sockets.
     Nobody,
-    /// The user that the server runs as, and root.
+    /// Only root and the user that runs the server.
     #[default]
     SameUser,
-    /// Every user of this host: the socket is open to all of them.
+    /// Every user on this host. The socket is accessible to all of them.
     Anyone,
 }
 
-/// The framed protocol for block bytes.
+/// The `[frames]` section: the frame protocol, which transfers block data between clients and block
+/// nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FramesConfig {
-    /// Where it is spoken, `host:port`. Unset: the host of `server.listen`, and the port
-    /// after its port.
+    /// Listen address for the frame protocol, as `host:port`. Defaults to the host of
+    /// `server.listen` and its port plus one.
     pub listen: Option<String>,
-    /// The address that others reach it at. Unset: the host that they reach gRPC at.
+    /// The frame protocol address that clients connect to, as `host:port`. By default, it uses the
+    /// host of the advertised gRPC address.
     pub advertise: Option<String>,
-    /// The UNIX socket for clients on this host. Unset: `block.sock` in the data folder.
+    /// Path of the UNIX socket for clients on this host. Defaults to `block.sock` in the data
+    /// directory.
     pub socket: Option<PathBuf>,
-    /// Who is passed descriptors of blocks over the UNIX socket.
+    /// Which local users may receive file descriptors of cached blocks over the UNIX socket:
+    /// `nobody`, `same-user` or `anyone`.
     pub pass: Passing,
-    /// Descriptors that one connection has at a time; who wants more reads through the
-    /// socket. A client keeps 256 of files, and of blocks in memory as many as it may map,
-    /// unless told otherwise.
+    /// Maximum number of block file descriptors that one connection may hold. Beyond that, the
+    /// client reads through the socket. By default, a client keeps up to 256 descriptors of blocks
+    /// on disk, and as many of blocks in memory as it can map.
     pub passes_per_connection: usize,
-    /// Connections at a time; more are told to come back.
+    /// Maximum number of open frame protocol connections. Further connections are rejected with a
+    /// retryable error.
     pub connections: usize,
-    /// Requests of one connection that are worked on at a time; more wait.
+    /// Maximum number of requests processed concurrently on one connection. Further requests wait.
     pub concurrency_per_connection: usize,
-    /// Bytes of answers that wait for one peer before it has to wait.
+    /// Maximum amount of response data queued for one peer before its requests have to wait. Must
+    /// be between 64KiB and 1GiB.
     pub window: ByteSize,
-    /// A peer that takes or sends nothing for so long in the middle of something is closed.
+    /// How long a peer may stall in the middle of sending or receiving before its connection is
+    /// closed.
     #[serde(with = "duration")]
     pub stall_timeout: Duration,
-    /// A connection without requests is closed after this.
+    /// How long a connection may go without requests before it is closed.
     #[serde(with = "duration")]
     pub idle_timeout: Duration,
 }
@@ -257,26 +268,27 @@ impl Default for FramesConfig {
     }
 }
 
-/// The metadata node.
+/// The `[metadata]` section: settings for the `metadata` role.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetadataConfig {
-    /// Consensus.
+    /// Raft timing, log compaction and size limits.
     pub raft: MetaConfig,
-    /// How long a block node counts as living without a sign of life.
+    /// Heartbeat interval and failure detection for block nodes.
     pub nodes: NodesConfig,
-    /// Memory of the engine that holds the namespace.
+    /// Memory limits of the database that stores the namespace.
     pub state: StateConfig,
 }
 
-/// Liveness of block nodes.
+/// The `[metadata.nodes]` section: failure detection for block nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodesConfig {
-    /// Between two signs of life.
+    /// Interval between the heartbeats of a block node.
     #[serde(with = "duration")]
     pub heartbeat: Duration,
-    /// After this without one a node is left out of the view.
+    /// How long a block node may go without a heartbeat before it is considered down and left out
+    /// of the cluster view. Must be at least twice `heartbeat`.
     #[serde(with = "duration")]
     pub expiry: Duration,
 }
@@ -290,13 +302,14 @@ impl Default for NodesConfig {
     }
 }
 
-/// The engine that holds the namespace.
+/// The `[metadata.state]` section: memory limits of the database that stores the namespace.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct StateConfig {
-    /// Memory for what was read from disk.
+    /// Size of the RocksDB block cache, which holds metadata that was read from disk.
     pub block_cache: ByteSize,
-    /// Memory for what is not yet in tables.
+    /// Size of the RocksDB write buffer, which holds changes that are not flushed to table files
+    /// yet.
     pub write_buffer: ByteSize,
 }
 
@@ -309,30 +322,32 @@ impl Default for StateConfig {
     }
 }
 
-/// Finishing what dead clients left.
+/// The `[recovery]` section: recovery of operations that crashed clients left unfinished.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RecoveryConfig {
-    /// Off: it is left to the next client that meets it.
+    /// Whether the server completes operations that crashed clients left unfinished. If disabled,
+    /// the next client that encounters such an operation completes it.
     pub enabled: bool,
-    /// Between two looks.
+    /// Interval between checks for unfinished operations. Must be at least 10ms.
     #[serde(with = "duration")]
     pub interval: Duration,
-    /// Stores that this server reaches with its own credentials, and directories below which it
-    /// uses its own files, such as `s3://BUCKET` and `file:///srv/data`. On others it does only
-    /// what the credentials of a mount allow, and clients do the rest: whoever may mount could
-    /// otherwise have anything read, moved and removed that this server can reach.
+    /// Stores and local directories that recovery may access with the server's own credentials and
+    /// file permissions, such as `s3://BUCKET` or `file:///srv/data`. For all other stores, the
+    /// server uses only the mount's credentials and leaves the remaining work to clients. Without
+    /// this restriction, any user who can create a mount could make the server read, move or delete
+    /// anything it has access to.
     pub stores: Vec<String>,
 }
 
 impl RecoveryConfig {
-    /// The stores, read.
-    pub(crate) fn lent(&self) -> Result<Vec<UfsUri>, ServerError> {
-        let read = self.stores.iter().map(|store| {
-            let read = UfsUri::parse(store);
-            read.map_err(|error| refuse("recovery.stores", error.to_string()))
+    /// Parses `recovery.stores`. Fails if an entry is not a valid store URI.
+    pub(crate) fn parsed_stores(&self) -> Result<Vec<UfsUri>, ServerError> {
+        let parsed = self.stores.iter().map(|store| {
+            let parsed = UfsUri::parse(store);
+            parsed.map_err(|error| invalid_setting("recovery.stores", error.to_string()))
         });
-        read.collect()
+        parsed.collect()
     }
 }
 
@@ -346,23 +361,23 @@ impl Default for RecoveryConfig {
     }
 }
 
-/// Settings that can work, with addresses resolved and folders chosen.
+/// Validated server settings, with the listen addresses resolved and the data directory chosen.
 #[derive(Debug, Clone)]
 pub struct CheckedServer {
     pub(crate) settings: ServerConfig,
     pub(crate) data_dir: PathBuf,
     pub(crate) grpc: SocketAddr,
     pub(crate) http: SocketAddr,
-    /// Where frames are spoken; `None` for a process that speaks none.
+    /// Listen address for the frame protocol, or `None` if this process has no block node.
     pub(crate) frames: Option<SocketAddr>,
     pub(crate) cluster: CheckedCluster,
-    /// The address that a block-only node advertises if it listens on all interfaces and the
-    /// settings name none.
+    /// The IP address that a block-only node advertises if it listens on all interfaces and no
+    /// address is configured.
     detected_ip: Option<IpAddr>,
 }
 
 impl ServerConfig {
-    /// Everything on free ports of loopback, in this folder: for tests and for programs
+    /// Returns settings that use `data_dir` and free loopback ports, for tests and for applications
     /// that embed a server.
     pub fn ephemeral(data_dir: impl Into<PathBuf>) -> Self {
         let mut config = Self::default();
@@ -372,21 +387,29 @@ impl ServerConfig {
         config
     }
 
-    /// Whether this process has a role.
+    /// Returns whether this process runs `role`.
     pub fn has(&self, role: Role) -> bool {
         self.server.role.contains(&role)
     }
 
-    /// Where others reach gRPC, if it is not simply the address that is listened on.
-    fn address(&self, cluster: &CheckedCluster) -> Option<String> {
+    /// Returns the gRPC address to advertise, from `server.advertise` or `cluster.members`. Returns
+    /// `None` if neither specifies one.
+    fn configured_address(&self, cluster: &CheckedCluster) -> Option<String> {
         let advertised = self.server.advertise.clone();
         advertised.or_else(|| cluster.own_address().map(str::to_owned))
     }
 
-    /// Checks every setting against the others and resolves the addresses.
+    /// Validates the settings and resolves the listen addresses.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ServerError::Setting`] if a setting is invalid or conflicts with another one.
     pub fn validate(self) -> Result<CheckedServer, ServerError> {
         if self.server.role.is_empty() {
-            return Err(refuse("server.role", "name metadata, block, or both"));
+            return Err(invalid_setting(
+                "server.role",
+                "name metadata, block, or both",
+            ));
         }
         let cluster = self.cluster.check(self.has(Role::Metadata))?;
         self.grpc.check()?;
@@ -394,19 +417,24 @@ impl ServerConfig {
         let nodes = &self.metadata.nodes;
         if nodes.heartbeat.is_zero() || nodes.expiry < nodes.heartbeat * 2 {
             let reason = "it has to be at least twice metadata.nodes.heartbeat, which is not 0";
-            return Err(refuse("metadata.nodes.expiry", reason));
+            return Err(invalid_setting("metadata.nodes.expiry", reason));
         }
         if self.recovery.interval < Duration::from_millis(10) {
-            return Err(refuse("recovery.interval", "it has to be at least 10ms"));
+            return Err(invalid_setting(
+                "recovery.interval",
+                "it has to be at least 10ms",
+            ));
         }
-        self.recovery.lent()?;
+        self.recovery.parsed_stores()?;
         let Some(data_dir) = self.server.data_dir.clone() else {
             let reason = "neither XDG_DATA_HOME nor HOME says where: give --data-dir";
-            return Err(refuse("server.data_dir", reason));
+            return Err(invalid_setting("server.data_dir", reason));
         };
-        let grpc = address("server.listen", &self.server.listen, self.server.insecure)?;
-        let http = address("http.listen", &self.http.listen, self.server.insecure)?;
-        let needs_address = grpc.ip().is_unspecified() && self.address(&cluster).is_none();
+        let grpc =
+            resolve_listen_address("server.listen", &self.server.listen, self.server.insecure)?;
+        let http = resolve_listen_address("http.listen", &self.http.listen, self.server.insecure)?;
+        let needs_address =
+            grpc.ip().is_unspecified() && self.configured_address(&cluster).is_none();
         let detected_ip = match needs_address && !self.has(Role::Metadata) {
             true => Some(source_address::detect(grpc.ip(), &cluster.metadata)?),
             false => None,
@@ -414,7 +442,7 @@ impl ServerConfig {
         if needs_address && self.has(Role::Metadata) && cluster.has_others() {
             let reason = "the other metadata servers need an address at which they reach this \
                           one: --advertise HOST:PORT";
-            return Err(refuse("server.advertise", reason));
+            return Err(invalid_setting("server.advertise", reason));
         }
         let frames = match self.has(Role::Block) {
             true => Some(self.frames_address(grpc)?),
@@ -431,23 +459,25 @@ impl ServerConfig {
         })
     }
 
-    /// Where health is served, for whoever asks and does not listen.
+    /// Resolves the HTTP address for a health check. Non-loopback addresses are allowed, because
+    /// the caller only connects to it.
     pub(crate) fn health_address(&self) -> Result<SocketAddr, ServerError> {
-        address("http.listen", &self.http.listen, true)
+        resolve_listen_address("http.listen", &self.http.listen, true)
     }
 
-    /// Where frames are spoken, given where gRPC is.
+    /// Returns the listen address for the frame protocol. The default is derived from the `grpc`
+    /// address.
     fn frames_address(&self, grpc: SocketAddr) -> Result<SocketAddr, ServerError> {
         let setting = "frames.listen";
         if let Some(listen) = &self.frames.listen {
-            return address(setting, listen, self.server.insecure);
+            return resolve_listen_address(setting, listen, self.server.insecure);
         }
         let port = match grpc.port() {
             0 => Some(0),
-            port => port.checked_add(FRAMES_AFTER_GRPC),
+            port => port.checked_add(FRAMES_PORT_OFFSET),
         };
-        let none = "there is no port after the one of gRPC: give --frames-listen HOST:PORT";
-        let port = port.ok_or_else(|| refuse(setting, none))?;
+        let reason = "there is no port after the one of gRPC: give --frames-listen HOST:PORT";
+        let port = port.ok_or_else(|| invalid_setting(setting, reason))?;
         Ok(SocketAddr::new(grpc.ip(), port))
     }
 }
@@ -456,17 +486,17 @@ impl FramesConfig {
     fn check(&self) -> Result<(), ServerError> {
         if self.connections == 0 || self.concurrency_per_connection == 0 {
             let setting = "frames.connections, frames.concurrency_per_connection";
-            return Err(refuse(setting, "they have to be at least 1"));
+            return Err(invalid_setting(setting, "they have to be at least 1"));
         }
         check_window("frames.window", self.window)?;
         if self.stall_timeout.is_zero() || self.idle_timeout.is_zero() {
             let setting = "frames.stall_timeout, frames.idle_timeout";
-            return Err(refuse(setting, "they have to be longer than 0s"));
+            return Err(invalid_setting(setting, "they have to be longer than 0s"));
         }
-        let odd = |advertised: &&String| !is_address(advertised);
-        if let Some(advertised) = self.advertise.as_ref().filter(odd) {
+        let is_invalid = |advertised: &&String| !is_address(advertised);
+        if let Some(advertised) = self.advertise.as_ref().filter(is_invalid) {
             let reason = format!("{advertised:?} is no address: expected HOST:PORT");
-            return Err(refuse("frames.advertise", reason));
+            return Err(invalid_setting("frames.advertise", reason));
         }
         Ok(())
     }
@@ -476,7 +506,7 @@ impl GrpcConfig {
     fn check(&self) -> Result<(), ServerError> {
         if self.connections == 0 || self.concurrency_per_connection == 0 {
             let setting = "grpc.connections, grpc.concurrency_per_connection";
-            return Err(refuse(setting, "it has to be at least 1"));
+            return Err(invalid_setting(setting, "it has to be at least 1"));
         }
         check_window("grpc.window", self.window)
     }
@@ -485,32 +515,39 @@ impl GrpcConfig {
 fn check_window(setting: &'static str, window: ByteSize) -> Result<(), ServerError> {
     match (ByteSize::kib(64)..=ByteSize::gib(1)).contains(&window) {
         true => Ok(()),
-        false => Err(refuse(setting, "it has to lie between 64KiB and 1GiB")),
+        false => Err(invalid_setting(
+            setting,
+            "it has to lie between 64KiB and 1GiB",
+        )),
     }
 }
 
-/// Resolves where to listen, and keeps it on loopback unless told otherwise.
-fn address(setting: &'static str, text: &str, insecure: bool) -> Result<SocketAddr, ServerError> {
+/// Resolves a listen address. Rejects a non-loopback address unless `insecure` is set.
+fn resolve_listen_address(
+    setting: &'static str,
+    text: &str,
+    insecure: bool,
+) -> Result<SocketAddr, ServerError> {
     use std::net::ToSocketAddrs as _;
-    let found = text.to_socket_addrs().ok().and_then(|mut all| all.next());
-    let Some(address) = found else {
+    let resolved = text.to_socket_addrs().ok().and_then(|mut all| all.next());
+    let Some(address) = resolved else {
         let reason = format!("{text:?} is no address of this machine: expected HOST:PORT");
-        return Err(refuse(setting, reason));
+        return Err(invalid_setting(setting, reason));
     };
     if !address.ip().is_loopback() && !insecure {
         let reason = format!(
             "{address} is reachable from other machines, and TLS is not available in this \
              release: listen on 127.0.0.1, or say --insecure to send secrets and data in clear"
         );
-        return Err(refuse(setting, reason));
+        return Err(invalid_setting(setting, reason));
     }
     Ok(address)
 }
 
 impl CheckedServer {
-    /// Where others reach gRPC, given where it listens.
+    /// Returns the gRPC address to advertise, given the address that the server is bound to.
     pub(crate) fn advertised(&self, listening: SocketAddr) -> String {
-        let address = self.settings.address(&self.cluster);
+        let address = self.settings.configured_address(&self.cluster);
         address.unwrap_or_else(|| self.with_detected_ip(listening).to_string())
     }
 
@@ -520,26 +557,27 @@ impl CheckedServer {
         detected.map_or(listening, |ip| SocketAddr::new(ip, listening.port()))
     }
 
-    /// Where others reach frames, given where they are spoken: at the host that they reach
-    /// gRPC at, unless the settings say something else.
+    /// Returns the frame protocol address to advertise, given the address that its listener is
+    /// bound to. Uses the host of the advertised gRPC address unless the `frames` settings specify
+    /// another.
     pub(crate) fn advertised_frames(&self, listening: SocketAddr) -> String {
         let frames = &self.settings.frames;
         if let Some(advertised) = &frames.advertise {
             return advertised.clone();
         }
-        let anywhere = frames.listen.is_none() || listening.ip().is_unspecified();
-        let address = self.settings.address(&self.cluster);
+        let use_grpc_host = frames.listen.is_none() || listening.ip().is_unspecified();
+        let address = self.settings.configured_address(&self.cluster);
         let host = address
             .as_deref()
             .and_then(|address| address.rsplit_once(':'));
         match host {
-            Some((host, _)) if anywhere => format!("{host}:{}", listening.port()),
+            Some((host, _)) if use_grpc_host => format!("{host}:{}", listening.port()),
             _ => self.with_detected_ip(listening).to_string(),
         }
     }
 }
 
-fn refuse(setting: &'static str, reason: impl Into<String>) -> ServerError {
+fn invalid_setting(setting: &'static str, reason: impl Into<String>) -> ServerError {
     ServerError::Setting {
         setting: setting.to_owned(),
         reason: reason.into(),

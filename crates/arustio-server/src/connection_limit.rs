@@ -31,7 +31,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
-use crate::proof::Caller;
+use crate::member_auth::Caller;
 
 /// After the system refused a connection, for lack of descriptors for example.
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);

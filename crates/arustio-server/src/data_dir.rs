@@ -1,20 +1,20 @@
-//! The data folder: who holds it, whose it is, and where its parts lie.
+//! The data directory: its lock, its identity and its layout.
 //!
 //! ```text
-//! DATA/server.lock    held while a server runs; its process id
-//! DATA/node.json      format, instance; cluster, incarnation, member and how it began
-//! DATA/cluster.key    seals credentials; mode 0600
-//! DATA/meta/log       the log engine
+//! DATA/server.lock    locked while a server runs; contains its process ID
+//! DATA/node.json      format, instance ID; cluster, incarnation, member ID, initial members
+//! DATA/cluster.key    encrypts mount credentials; mode 0600
+//! DATA/meta/log       the Raft log engine
 //! DATA/meta/state     the state engine
-//! DATA/meta/snapshots copies of the state that are made or arrive; emptied at each start
+//! DATA/meta/snapshots Raft snapshots being created or received; emptied at each start
 //! DATA/cache          the block cache
 //! ```
 //!
-//! A folder is minted with its instance, a nonce that names it for ever. Later, once, it is
-//! given to a member of a cluster. `node.json` is written before anything that it names
-//! exists, so that a crash during the first start leaves a folder that the second start
-//! completes; that a log was opened is noted after it, so that a log which is gone later is
-//! told from one that never was.
+//! A new directory gets an *instance ID*, a random number that identifies it permanently. Later it
+//! is assigned to a cluster member, exactly once. `node.json` is written before anything that it
+//! refers to exists, so after a crash during the first start, the next start completes the setup.
+//! The `started` flag is written only after the log has been opened, so a lost log can be
+//! distinguished from one that never existed.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
@@ -29,21 +29,21 @@ use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
+use crate::bootstrap::BootstrapRecord;
 use crate::error::ServerError;
-use crate::founding::BootstrapRecord;
 use crate::random::random;
 use crate::seal::Sealer;
 
-/// The layout of the folder.
-const FORMAT: u32 = 1;
-/// Where a restore puts its engines together.
-const RESTORING: &str = "meta.restoring";
-/// Bytes of the cluster key.
+/// Version of the data directory's layout.
+const FORMAT_VERSION: u32 = 1;
+/// Name of the subdirectory in which a restore builds its engines.
+const RESTORE_DIR_NAME: &str = "meta.restoring";
+/// Length of the cluster key, in bytes.
 const KEY_BYTES: usize = 32;
-/// More than a file with a key in it has, spaces and all.
-const KEY_FILE: u64 = 1024;
+/// Maximum number of bytes read from a key file. This is more than a key plus any whitespace needs.
+const MAX_KEY_FILE_BYTES: u64 = 1024;
 
-/// A data folder that this process holds.
+/// A data directory that is locked by this process.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -51,41 +51,43 @@ pub struct DataDir {
     _lock: File,
 }
 
-/// Whose a folder is.
+/// The cluster member that a data directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DataDirOwner {
     pub(crate) member: NodeId,
-    pub(crate) founding: BootstrapRecord,
-    /// The member came later than the cluster.
+    pub(crate) bootstrap: BootstrapRecord,
+    /// Whether the member joined an existing cluster instead of being an initial member.
     pub(crate) joined: bool,
-    /// Its log was opened before.
+    /// Whether the member's Raft log has been opened before.
     pub(crate) started: bool,
 }
 
 impl DataDirOwner {
     pub(crate) fn identity(&self) -> MemberIdentity {
-        self.founding.identity(self.member)
+        self.bootstrap.identity(self.member)
     }
 
-    /// Whether this member is all there ever was to its cluster when it began.
-    pub(crate) fn founded_alone(&self) -> bool {
-        !self.joined && self.founding.founders.len() <= 1
+    /// Returns whether this member was the only initial member of its cluster.
+    pub(crate) fn bootstrapped_single_node(&self) -> bool {
+        !self.joined && self.bootstrap.initial_members.len() <= 1
     }
 }
 
-/// Where the cluster key lies, and whether a missing one may be made.
+/// The location of the cluster key, and whether to generate the key if it is missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyFile {
-    /// Unset: in the data folder.
+    /// Path of the key file. `None` means `cluster.key` in the data directory.
     pub path: Option<PathBuf>,
-    /// Only a server that is alone may make its own.
-    pub may_mint: bool,
+    /// Whether to generate the key if the file is missing. Only a single-server cluster may do
+    /// that.
+    pub may_generate: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 struct NodeFile {
     format: u32,
-    /// Empty while the folder belongs to no cluster, like everything below.
+    /// The cluster ID in hexadecimal. Until the directory belongs to a cluster, this and all
+    /// following fields except `instance` are empty.
     #[serde(default)]
     cluster: String,
     #[serde(default)]
@@ -95,7 +97,7 @@ struct NodeFile {
     #[serde(default)]
     instance: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    founders: Vec<FounderFile>,
+    founders: Vec<InitialMemberEntry>,
     #[serde(default)]
     joined: bool,
     #[serde(default)]
@@ -103,23 +105,29 @@ struct NodeFile {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct FounderFile {
+struct InitialMemberEntry {
     member: u64,
     address: String,
     instance: String,
 }
 
 impl DataDir {
-    /// Takes the folder, which is made if it does not exist. Blocking, but quick.
+    /// Opens and locks the data directory, creating it if necessary. Does a small amount of
+    /// blocking I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if another server holds the lock, if `node.json` is corrupt or was written by a newer
+    /// release, or on an I/O error.
     pub fn open(path: &Path) -> Result<Self, ServerError> {
-        make_private(path)?;
+        create_private_dir(path)?;
         let path = fs::canonicalize(path).map_err(ServerError::io("find the data folder", path))?;
         let lock = lock(&path)?;
-        let node = node_file(&path)?;
+        let node = load_node_file(&path)?;
         for part in ["meta", "cache"] {
             let part = path.join(part);
-            make_private(&part)?;
-            close_to_others(&part);
+            create_private_dir(&part)?;
+            restrict_to_owner(&part);
         }
         Ok(Self {
             path,
@@ -128,92 +136,95 @@ impl DataDir {
         })
     }
 
-    /// The folder.
+    /// Returns the canonical path of the data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Lets other users reach what in the folder is open to them, and see nothing else.
-    pub(crate) fn let_others_through(&self) -> Result<(), ServerError> {
-        let opened = fs::metadata(&self.path).and_then(|found| {
-            let mode = found.permissions().mode();
+    /// Lets other users traverse the directory without listing it, so that they can reach only the
+    /// entries that are accessible to them, such as the UNIX socket.
+    pub(crate) fn allow_traversal_by_others(&self) -> Result<(), ServerError> {
+        let updated = fs::metadata(&self.path).and_then(|metadata| {
+            let mode = metadata.permissions().mode();
             fs::set_permissions(&self.path, Permissions::from_mode(mode | 0o011))
         });
-        opened.map_err(ServerError::io("let others through", &self.path))
+        updated.map_err(ServerError::io("let others through", &self.path))
     }
 
-    /// The folder of the log engine.
+    /// Returns the directory of the Raft log engine.
     pub fn log(&self) -> PathBuf {
         self.path.join("meta").join("log")
     }
 
-    /// The folder of the state engine.
+    /// Returns the directory of the state engine, which stores the namespace.
     pub fn state(&self) -> PathBuf {
         self.path.join("meta").join("state")
     }
 
-    /// The folder of snapshots.
+    /// Returns the directory for Raft snapshots.
     pub fn snapshots(&self) -> PathBuf {
         self.path.join("meta").join("snapshots")
     }
 
-    /// The folder of the block cache.
+    /// Returns the directory of the block cache.
     pub fn cache(&self) -> PathBuf {
         self.path.join("cache")
     }
 
-    /// The nonce of this folder, which also names its block node.
+    /// Returns the random instance ID that identifies this directory and its block node. Fails if
+    /// the ID in `node.json` is malformed.
     pub fn instance(&self) -> Result<u128, ServerError> {
         let text = self.node.lock().instance.clone();
-        self.bits(&text, "instance")
+        self.parse_hex(&text, "instance")
     }
 
-    /// Whose this folder is; `None` while it belongs to no cluster.
-    pub(crate) fn belonging(&self) -> Result<Option<DataDirOwner>, ServerError> {
+    /// Returns the cluster member that this directory belongs to, or `None` if it is not part of a
+    /// cluster yet.
+    pub(crate) fn owner(&self) -> Result<Option<DataDirOwner>, ServerError> {
         let node = self.node.lock().clone();
         if node.cluster.is_empty() {
             return Ok(None);
         }
-        let mut founders = BTreeMap::new();
-        for founder in &node.founders {
-            let instance = self.bits(&founder.instance, "an instance of the founders")?;
-            let address = founder.address.clone();
+        let mut initial_members = BTreeMap::new();
+        for entry in &node.founders {
+            let instance = self.parse_hex(&entry.instance, "an instance of the founders")?;
+            let address = entry.address.clone();
             let info = MemberInfo { address, instance };
-            founders.insert(NodeId::new(founder.member), info);
+            initial_members.insert(NodeId::new(entry.member), info);
         }
         let member = NodeId::new(node.member);
-        if founders.is_empty() {
-            // Written before there was more than one member.
-            founders.insert(member, MemberInfo::default());
+        if initial_members.is_empty() {
+            // The file was written by a release that supported only one member.
+            initial_members.insert(member, MemberInfo::default());
         }
-        let founding = BootstrapRecord {
-            cluster: ClusterId::new(self.bits(&node.cluster, "cluster")?),
+        let bootstrap = BootstrapRecord {
+            cluster: ClusterId::new(self.parse_hex(&node.cluster, "cluster")?),
             incarnation: Incarnation::new(node.incarnation),
-            founders,
+            initial_members,
         };
         Ok(Some(DataDirOwner {
             member,
-            founding,
+            bootstrap,
             joined: node.joined,
             started: node.started,
         }))
     }
 
-    /// Gives the folder to a member; durable on return.
-    pub(crate) fn settle(&self, belonging: &DataDirOwner) -> Result<(), ServerError> {
-        let founding = &belonging.founding;
-        let founder = |(member, info): (&NodeId, &MemberInfo)| FounderFile {
+    /// Records that this directory belongs to `owner`. The change is durable on return.
+    pub(crate) fn set_owner(&self, owner: &DataDirOwner) -> Result<(), ServerError> {
+        let bootstrap = &owner.bootstrap;
+        let entry = |(member, info): (&NodeId, &MemberInfo)| InitialMemberEntry {
             member: member.get(),
             address: info.address.clone(),
-            instance: hexadecimal(info.instance),
+            instance: to_hex(info.instance),
         };
         let node = NodeFile {
-            cluster: hexadecimal(founding.cluster.get()),
-            incarnation: founding.incarnation.get(),
-            member: belonging.member.get(),
-            founders: founding.founders.iter().map(founder).collect(),
-            joined: belonging.joined,
-            started: belonging.started,
+            cluster: to_hex(bootstrap.cluster.get()),
+            incarnation: bootstrap.incarnation.get(),
+            member: owner.member.get(),
+            founders: bootstrap.initial_members.iter().map(entry).collect(),
+            joined: owner.joined,
+            started: owner.started,
             ..self.node.lock().clone()
         };
         write_node(&self.path.join("node.json"), &node)?;
@@ -221,7 +232,12 @@ impl DataDir {
         Ok(())
     }
 
-    /// What seals credentials.
+    /// Loads the cluster key and returns a [`Sealer`] that encrypts credentials with it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key file is missing and may not be generated, is accessible to other users, or
+    /// does not contain a valid key.
     pub fn sealer(&self, key: &KeyFile) -> Result<Sealer, ServerError> {
         let path = match &key.path {
             Some(path) => path.clone(),
@@ -229,13 +245,13 @@ impl DataDir {
         };
         let bytes = match read_key(&path)? {
             Some(bytes) => bytes,
-            None if key.may_mint => mint_key(&path)?,
+            None if key.may_generate => generate_key(&path)?,
             None => return Err(ServerError::KeyMissing { path }),
         };
         Sealer::new(&bytes).ok_or_else(|| damaged_key(&path))
     }
 
-    fn bits(&self, text: &str, field: &str) -> Result<u128, ServerError> {
+    fn parse_hex(&self, text: &str, field: &str) -> Result<u128, ServerError> {
         u128::from_str_radix(text, 16).map_err(|_| {
             let reason = format!("{field} is not hexadecimal: restore the file from a backup");
             ServerError::data_file(&self.path.join("node.json"), reason)
@@ -243,7 +259,8 @@ impl DataDir {
     }
 }
 
-/// An empty folder in which a cluster is being restored: held, and nobody's yet.
+/// An empty data directory into which a backup is being restored. It is locked, but does not belong
+/// to a cluster member yet.
 #[derive(Debug)]
 pub struct RestoreDir {
     path: PathBuf,
@@ -251,52 +268,60 @@ pub struct RestoreDir {
 }
 
 impl RestoreDir {
-    /// Takes a folder that does not exist, or holds nothing but the cluster key and what
-    /// an interrupted restore left.
-    pub fn take(path: &Path) -> Result<Self, ServerError> {
-        make_private(path)?;
+    /// Locks the directory at `path` for a restore, creating it if necessary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a server is using the directory, or if it contains anything other than the cluster
+    /// key and the leftovers of an interrupted restore.
+    pub fn open(path: &Path) -> Result<Self, ServerError> {
+        create_private_dir(path)?;
         let path = fs::canonicalize(path).map_err(ServerError::io("find the data folder", path))?;
         let lock = lock(&path)?;
         let entries = fs::read_dir(&path).map_err(ServerError::io("list", &path))?;
         for entry in entries {
             let entry = entry.map_err(ServerError::io("list", &path))?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if !["server.lock", "cluster.key", RESTORING].contains(&name.as_str()) {
+            if !["server.lock", "cluster.key", RESTORE_DIR_NAME].contains(&name.as_str()) {
                 return Err(ServerError::Occupied { path, found: name });
             }
         }
-        let left = path.join(RESTORING);
-        if_there(fs::remove_dir_all(&left)).map_err(ServerError::io("remove", &left))?;
+        let leftover = path.join(RESTORE_DIR_NAME);
+        ignore_not_found(fs::remove_dir_all(&leftover))
+            .map_err(ServerError::io("remove", &leftover))?;
         Ok(Self { path, _lock: lock })
     }
 
-    /// The folder.
+    /// Returns the canonical path of the data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Where an engine is put together, `log` or `state`.
+    /// Returns the temporary directory in which the engine `name` (`log` or `state`) is built.
     pub fn engine(&self, name: &str) -> PathBuf {
-        self.path.join(RESTORING).join(name)
+        self.path.join(RESTORE_DIR_NAME).join(name)
     }
 
-    /// Makes the folder that of member 1 of the restored cluster. Whose it is stands there
-    /// last: what a crash before that leaves is refused by every start and every restore.
-    pub fn found(
+    /// Moves the restored engines into place and assigns the directory to `member` of the restored
+    /// cluster.
+    ///
+    /// `node.json` is written last. After a crash before that, both server startup and another
+    /// restore reject the directory.
+    pub fn finish(
         self,
         cluster: ClusterId,
         incarnation: Incarnation,
         member: NodeId,
     ) -> Result<(), ServerError> {
-        let (from, to) = (self.path.join(RESTORING), self.path.join("meta"));
+        let (from, to) = (self.path.join(RESTORE_DIR_NAME), self.path.join("meta"));
         fs::rename(&from, &to).map_err(ServerError::io("rename", &from))?;
         let node = NodeFile {
-            format: FORMAT,
-            cluster: hexadecimal(cluster.get()),
+            format: FORMAT_VERSION,
+            cluster: to_hex(cluster.get()),
             incarnation: incarnation.get(),
             member: member.get(),
-            instance: hexadecimal(u128::from_le_bytes(random()?)),
-            // The log that lies there is its log.
+            instance: to_hex(u128::from_le_bytes(random()?)),
+            // The restored log belongs to this member.
             started: true,
             ..NodeFile::default()
         };
@@ -304,42 +329,43 @@ impl RestoreDir {
     }
 }
 
-/// Makes a cluster key in a file that does not exist yet.
-pub fn make_key(path: &Path) -> Result<(), ServerError> {
+/// Generates a cluster key and writes it to a new file. Fails if `path` already exists.
+pub fn create_key_file(path: &Path) -> Result<(), ServerError> {
     if path.exists() {
         let path = path.to_owned();
         return Err(ServerError::KeyExists { path });
     }
-    mint_key(path).map(drop)
+    generate_key(path).map(drop)
 }
 
-/// Makes a folder that only this user enters. One that is there stays as it is.
-fn make_private(path: &Path) -> Result<(), ServerError> {
-    let mut folder = DirBuilder::new();
-    let made = folder.recursive(true).mode(0o700).create(path);
-    made.map_err(ServerError::io("make the folder", path))
+/// Creates a directory with mode 0700. An existing directory is left unchanged.
+fn create_private_dir(path: &Path) -> Result<(), ServerError> {
+    let mut builder = DirBuilder::new();
+    let created = builder.recursive(true).mode(0o700).create(path);
+    created.map_err(ServerError::io("make the folder", path))
 }
 
-/// What an earlier release has made, or a copy: names and cached bytes are for this user alone.
-fn close_to_others(path: &Path) {
-    let closed = fs::metadata(path).and_then(|found| {
-        let mode = found.permissions().mode();
+/// Removes group and other permissions from a directory, so that metadata and cached data stay
+/// private. A directory that was copied or created by an older release may have such permissions.
+fn restrict_to_owner(path: &Path) {
+    let restricted = fs::metadata(path).and_then(|metadata| {
+        let mode = metadata.permissions().mode();
         match mode & 0o077 {
             0 => Ok(()),
             _ => fs::set_permissions(path, Permissions::from_mode(mode & 0o700)),
         }
     });
-    if let Err(error) = closed {
+    if let Err(error) = restricted {
         tracing::warn!(path = %path.display(), %error, "other users may read this folder");
     }
 }
 
-fn hexadecimal(bits: u128) -> String {
+fn to_hex(bits: u128) -> String {
     format!("{bits:032x}")
 }
 
-fn lock(folder: &Path) -> Result<File, ServerError> {
-    let path = folder.join("server.lock");
+fn lock(dir: &Path) -> Result<File, ServerError> {
+    let path = dir.join("server.lock");
     let mut file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -351,10 +377,10 @@ fn lock(folder: &Path) -> Result<File, ServerError> {
         Ok(()) => {}
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let mut text = String::new();
-            // Without a readable id the message is still true.
+            // If the process ID cannot be read, the error omits it.
             let _ = file.take(32).read_to_string(&mut text);
             return Err(ServerError::InUse {
-                path: folder.to_owned(),
+                path: dir.to_owned(),
                 pid: text.trim().parse().ok(),
             });
         }
@@ -369,31 +395,32 @@ fn lock(folder: &Path) -> Result<File, ServerError> {
     Ok(file)
 }
 
-fn node_file(folder: &Path) -> Result<NodeFile, ServerError> {
-    let path = folder.join("node.json");
-    let text = if_there(fs::read_to_string(&path)).map_err(ServerError::io("read", &path))?;
+fn load_node_file(dir: &Path) -> Result<NodeFile, ServerError> {
+    let path = dir.join("node.json");
+    let text =
+        ignore_not_found(fs::read_to_string(&path)).map_err(ServerError::io("read", &path))?;
     let Some(text) = text else {
-        return mint_node(&path);
+        return create_node_file(&path);
     };
     let node: NodeFile = serde_json::from_str(&text).map_err(|error| {
         let reason = format!("not readable ({error}): restore the file from a backup");
         ServerError::data_file(&path, reason)
     })?;
-    if node.format > FORMAT {
+    if node.format > FORMAT_VERSION {
         return Err(ServerError::NewerData {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             found: node.format,
-            supported: FORMAT,
+            supported: FORMAT_VERSION,
         });
     }
     Ok(node)
 }
 
-/// A folder that belongs to no cluster yet.
-fn mint_node(path: &Path) -> Result<NodeFile, ServerError> {
+/// Creates `node.json` with a new instance ID, for a directory that is not part of a cluster yet.
+fn create_node_file(path: &Path) -> Result<NodeFile, ServerError> {
     let node = NodeFile {
-        format: FORMAT,
-        instance: hexadecimal(u128::from_le_bytes(random()?)),
+        format: FORMAT_VERSION,
+        instance: to_hex(u128::from_le_bytes(random()?)),
         ..NodeFile::default()
     };
     write_node(path, &node)?;
@@ -407,7 +434,7 @@ fn write_node(path: &Path, node: &NodeFile) -> Result<(), ServerError> {
 }
 
 fn read_key(path: &Path) -> Result<Option<Vec<u8>>, ServerError> {
-    let file = if_there(File::open(path)).map_err(ServerError::io("read", path))?;
+    let file = ignore_not_found(File::open(path)).map_err(ServerError::io("read", path))?;
     let Some(file) = file else { return Ok(None) };
     let mode = file.metadata().map_err(ServerError::io("look at", path))?;
     if mode.permissions().mode() & 0o077 != 0 {
@@ -419,13 +446,13 @@ fn read_key(path: &Path) -> Result<Option<Vec<u8>>, ServerError> {
         return Err(ServerError::data_file(path, reason));
     }
     let mut text = String::new();
-    let read = file.take(KEY_FILE).read_to_string(&mut text);
+    let read = file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text);
     read.map_err(ServerError::io("read", path))?;
     let bytes = hex::decode(text.trim()).map_err(|_| damaged_key(path))?;
     Ok(Some(bytes))
 }
 
-fn mint_key(path: &Path) -> Result<Vec<u8>, ServerError> {
+fn generate_key(path: &Path) -> Result<Vec<u8>, ServerError> {
     let key: [u8; KEY_BYTES] = random()?;
     write_line(path, &hex::encode(key), 0o600)?;
     Ok(key.to_vec())
@@ -438,22 +465,22 @@ fn damaged_key(path: &Path) -> ServerError {
 }
 
 fn write_line(path: &Path, text: &str, mode: u32) -> Result<(), ServerError> {
-    write_whole(path, mode, |file| {
+    write_atomically(path, mode, |file| {
         writeln!(file, "{text}").map_err(ServerError::io("write", path))
     })
 }
 
-/// What was done with a file; `None` where there is none.
-pub(crate) fn if_there<T>(done: io::Result<T>) -> io::Result<Option<T>> {
-    match done {
+/// Converts a `NotFound` error to `Ok(None)` and wraps a successful result in `Some`.
+pub(crate) fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        done => done.map(Some),
+        result => result.map(Some),
     }
 }
 
-/// A file that is there whole or not at all: filled under a temporary name, synced,
-/// renamed, and its folder synced.
-pub(crate) fn write_whole<T>(
+/// Writes a file atomically and durably: `fill` writes a temporary file, which is synced and
+/// renamed to `path`, and then the parent directory is synced.
+pub(crate) fn write_atomically<T>(
     path: &Path,
     mode: u32,
     fill: impl FnOnce(&mut BufWriter<File>) -> Result<T, ServerError>,
@@ -461,8 +488,9 @@ pub(crate) fn write_whole<T>(
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(".part");
     let temporary = Path::new(&temporary);
-    // Left by a process that was killed, or laid there by somebody: it is not written into.
-    if_there(fs::remove_file(temporary)).map_err(ServerError::io("remove", temporary))?;
+    // Never write into an existing temporary file. It may be left over from a killed process or
+    // planted by another user.
+    ignore_not_found(fs::remove_file(temporary)).map_err(ServerError::io("remove", temporary))?;
     let mut options = OpenOptions::new();
     options.write(true).create_new(true).mode(mode);
     let file = options.open(temporary);
@@ -472,13 +500,11 @@ pub(crate) fn write_whole<T>(
     let synced = file.get_ref().sync_all();
     synced.map_err(ServerError::io("sync", temporary))?;
     fs::rename(temporary, path).map_err(ServerError::io("rename to", path))?;
-    // A name alone lies in the folder where the program is.
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
-    let folder = folder.unwrap_or(Path::new("."));
-    let synced = File::open(folder).and_then(|folder| folder.sync_all());
-    synced.map_err(ServerError::io("sync", folder))?;
+    // A bare file name refers to the current directory.
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = dir.unwrap_or(Path::new("."));
+    let synced = File::open(dir).and_then(|dir| dir.sync_all());
+    synced.map_err(ServerError::io("sync", dir))?;
     Ok(filled)
 }
 
@@ -487,23 +513,23 @@ mod tests {
     use super::*;
     use arustio_types::{Classify as _, ErrorKind};
 
-    const OWN_KEY: KeyFile = KeyFile {
+    const LOCAL_KEY: KeyFile = KeyFile {
         path: None,
-        may_mint: true,
+        may_generate: true,
     };
 
-    fn belonging(instance: u128) -> DataDirOwner {
+    fn sample_owner(instance: u128) -> DataDirOwner {
         let info = |instance| MemberInfo {
             address: "host:1".to_owned(),
             instance,
         };
-        let founders = [(NodeId::new(1), info(5)), (NodeId::new(2), info(instance))];
+        let initial_members = [(NodeId::new(1), info(5)), (NodeId::new(2), info(instance))];
         DataDirOwner {
             member: NodeId::new(2),
-            founding: BootstrapRecord {
+            bootstrap: BootstrapRecord {
                 cluster: ClusterId::new(77),
                 incarnation: Incarnation::new(8),
-                founders: founders.into(),
+                initial_members: initial_members.into(),
             },
             joined: false,
             started: false,
@@ -511,15 +537,16 @@ mod tests {
     }
 
     #[test]
-    fn names_and_cached_bytes_are_for_nobody_else() {
+    fn metadata_and_cache_dirs_are_private_to_the_owner() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("new/data");
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         drop(DataDir::open(&path).unwrap());
         assert_eq!(mode(&path), 0o700);
-        // As an earlier release left them; the folder itself may be of somebody's making.
-        for folder in [path.clone(), path.join("meta"), path.join("cache")] {
-            fs::set_permissions(&folder, Permissions::from_mode(0o755)).unwrap();
+        // Simulate the permissions of an older release. The top directory keeps its mode, because
+        // the operator may have created it.
+        for dir in [path.clone(), path.join("meta"), path.join("cache")] {
+            fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
         }
         drop(DataDir::open(&path).unwrap());
         assert_eq!(mode(&path), 0o755);
@@ -530,42 +557,42 @@ mod tests {
     }
 
     #[test]
-    fn a_file_in_the_way_of_a_temporary_one_is_not_written_into() {
+    fn a_symlink_at_the_temporary_path_is_not_followed() {
         let home = tempfile::tempdir().unwrap();
         let victim = home.path().join("victim");
         fs::write(&victim, "kept").unwrap();
         let key = home.path().join("cluster.key");
         std::os::unix::fs::symlink(&victim, home.path().join("cluster.key.part")).unwrap();
-        make_key(&key).unwrap();
+        create_key_file(&key).unwrap();
         assert_eq!(fs::read_to_string(&victim).unwrap(), "kept");
         assert!(!fs::symlink_metadata(&key).unwrap().is_symlink());
     }
 
     #[test]
-    fn a_folder_keeps_who_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = DataDir::open(folder.path()).unwrap();
+    fn a_data_dir_keeps_its_identity_across_restarts() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DataDir::open(dir.path()).unwrap();
         let instance = first.instance().unwrap();
-        assert_eq!(first.belonging().unwrap(), None);
-        let mut belonging = belonging(instance);
-        first.settle(&belonging).unwrap();
-        let sealed = first.sealer(&OWN_KEY).unwrap();
+        assert_eq!(first.owner().unwrap(), None);
+        let mut owner = sample_owner(instance);
+        first.set_owner(&owner).unwrap();
+        let sealed = first.sealer(&LOCAL_KEY).unwrap();
         drop(first);
-        let second = DataDir::open(folder.path()).unwrap();
+        let second = DataDir::open(dir.path()).unwrap();
         assert_eq!(second.instance().unwrap(), instance);
-        assert_eq!(second.belonging().unwrap().as_ref(), Some(&belonging));
-        let again = second.sealer(&OWN_KEY).unwrap();
+        assert_eq!(second.owner().unwrap().as_ref(), Some(&owner));
+        let again = second.sealer(&LOCAL_KEY).unwrap();
         assert_eq!(again.fingerprint(), sealed.fingerprint());
-        belonging.started = true;
-        second.settle(&belonging).unwrap();
+        owner.started = true;
+        second.set_owner(&owner).unwrap();
         drop(second);
-        let third = DataDir::open(folder.path()).unwrap();
-        assert_eq!(third.belonging().unwrap(), Some(belonging));
+        let third = DataDir::open(dir.path()).unwrap();
+        assert_eq!(third.owner().unwrap(), Some(owner));
     }
 
     #[test]
-    fn a_folder_from_before_there_were_clusters_is_a_cluster_of_one() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_legacy_data_dir_is_treated_as_a_single_node_cluster() {
+        let dir = tempfile::tempdir().unwrap();
         let text = r#"{
   "format": 1,
   "cluster": "0000000000000000000000000000002a",
@@ -573,70 +600,70 @@ mod tests {
   "member": 1,
   "instance": "000000000000000000000000000000ff"
 }"#;
-        fs::write(folder.path().join("node.json"), text).unwrap();
-        let data = DataDir::open(folder.path()).unwrap();
+        fs::write(dir.path().join("node.json"), text).unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
         assert_eq!(data.instance().unwrap(), 255);
-        let belonging = data.belonging().unwrap().unwrap();
-        assert!(belonging.founded_alone());
-        assert_eq!(belonging.identity().cluster, ClusterId::new(42));
-        assert_eq!(belonging.identity().member, NodeId::new(1));
+        let owner = data.owner().unwrap().unwrap();
+        assert!(owner.bootstrapped_single_node());
+        assert_eq!(owner.identity().cluster, ClusterId::new(42));
+        assert_eq!(owner.identity().member, NodeId::new(1));
     }
 
     #[test]
-    fn a_missing_key_is_made_for_a_server_that_is_alone_and_asked_for_otherwise() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDir::open(folder.path()).unwrap();
-        let path = folder.path().join("shared.key");
+    fn a_missing_key_is_generated_only_for_a_single_node_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+        let path = dir.path().join("shared.key");
         let shared = KeyFile {
             path: Some(path.clone()),
-            may_mint: false,
+            may_generate: false,
         };
         let error = data.sealer(&shared).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::NotFound);
         let error = error.to_string();
         assert!(error.contains("no such file"), "{error}");
         assert!(error.contains("--make-key"), "{error}");
-        make_key(&path).unwrap();
+        create_key_file(&path).unwrap();
         let sealer = data.sealer(&shared).unwrap();
-        let own = data.sealer(&OWN_KEY).unwrap();
+        let own = data.sealer(&LOCAL_KEY).unwrap();
         assert_ne!(sealer.fingerprint(), own.fingerprint());
-        let error = make_key(&path).unwrap_err();
+        let error = create_key_file(&path).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::AlreadyExists);
         let error = error.to_string();
         assert!(error.contains("exists already"), "{error}");
     }
 
     #[test]
-    fn a_second_server_is_refused_and_told_who_holds_the_folder() {
-        let folder = tempfile::tempdir().unwrap();
-        let _held = DataDir::open(folder.path()).unwrap();
-        let error = DataDir::open(folder.path()).unwrap_err();
+    fn opening_a_locked_data_dir_fails_with_the_holders_pid() {
+        let dir = tempfile::tempdir().unwrap();
+        let _held = DataDir::open(dir.path()).unwrap();
+        let error = DataDir::open(dir.path()).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Conflict);
         let pid = format!("process {}", std::process::id());
         assert!(error.to_string().contains(&pid), "{error}");
     }
 
     #[test]
-    fn a_folder_of_a_later_release_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        drop(DataDir::open(folder.path()).unwrap());
-        let path = folder.path().join("node.json");
+    fn a_data_dir_from_a_newer_release_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(DataDir::open(dir.path()).unwrap());
+        let path = dir.path().join("node.json");
         let text = fs::read_to_string(&path).unwrap();
         fs::write(&path, text.replace("\"format\": 1", "\"format\": 9")).unwrap();
-        let error = DataDir::open(folder.path()).unwrap_err().to_string();
+        let error = DataDir::open(dir.path()).unwrap_err().to_string();
         assert!(error.contains("format 9"), "{error}");
     }
 
     #[test]
-    fn a_key_that_others_may_read_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = DataDir::open(folder.path()).unwrap();
-        data.sealer(&OWN_KEY).unwrap();
-        let path = folder.path().join("cluster.key");
+    fn a_key_file_readable_by_other_users_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = DataDir::open(dir.path()).unwrap();
+        data.sealer(&LOCAL_KEY).unwrap();
+        let path = dir.path().join("cluster.key");
         let mode = fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
-        let error = data.sealer(&OWN_KEY).unwrap_err().to_string();
+        let error = data.sealer(&LOCAL_KEY).unwrap_err().to_string();
         assert!(error.contains("chmod 600"), "{error}");
     }
 }

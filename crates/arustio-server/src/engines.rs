@@ -1,4 +1,4 @@
-//! Where the metadata lives.
+//! Selects and opens the storage engines for metadata.
 
 #[cfg(feature = "rocksdb")]
 mod reserve;
@@ -14,39 +14,39 @@ use crate::config::StateConfig;
 use crate::data_dir::DataDir;
 use crate::error::ServerError;
 
-/// Where the metadata lives.
+/// The storage backend for a server's metadata.
 #[derive(Debug, Clone)]
 pub enum Engine {
-    /// In memory, forgotten with the server: for tests.
+    /// In-memory engines whose contents are lost when the server stops. For tests.
     Memory,
-    /// In engines that the caller keeps, over restarts of the server: for tests.
-    Kept {
-        /// Raft log, hard state, identity.
+    /// Engines owned by the caller, which survive server restarts. For tests.
+    Retained {
+        /// The engine for the Raft log, hard state and member identity.
         log: Arc<dyn KvEngine>,
-        /// Everything that is replicated.
+        /// The engine for the replicated state.
         state: Arc<dyn KvEngine>,
     },
-    /// In memory, with other bounds for one command: what a large tree takes is seen in a small
-    /// one. For tests; every server of a group needs the same.
+    /// In-memory engines with custom per-command limits, so that a test can trigger the behavior of
+    /// a large tree with a small one. All servers in a group must use the same limits.
     #[cfg(feature = "testing")]
     Limited(Limits),
-    /// In the data folder.
+    /// RocksDB databases in the data directory.
     #[cfg(feature = "rocksdb")]
     Rocks,
 }
 
-/// The log engine and the state engine.
-pub(crate) type Pair = (Arc<dyn KvEngine>, Arc<dyn KvEngine>);
+/// The log engine and the state engine, in that order.
+pub(crate) type EnginePair = (Arc<dyn KvEngine>, Arc<dyn KvEngine>);
 
 impl Engine {
-    /// Engines in memory that survive a restart of the server, though not of the process.
-    pub fn kept() -> Self {
+    /// Creates in-memory engines that survive a server restart within the same process.
+    pub fn retained() -> Self {
         let (log, state) = in_memory();
-        Self::Kept { log, state }
+        Self::Retained { log, state }
     }
 
-    /// Whether what was in it is gone after every start, as expected.
-    pub(crate) fn forgets(&self) -> bool {
+    /// Returns whether this backend is expected to be empty after every restart.
+    pub(crate) fn is_volatile(&self) -> bool {
         #[cfg(feature = "testing")]
         if matches!(self, Self::Limited(_)) {
             return true;
@@ -54,8 +54,8 @@ impl Engine {
         matches!(self, Self::Memory)
     }
 
-    /// The namespace with the bounds that were asked for.
-    pub(crate) fn bound(&self, namespace: Namespace) -> Namespace {
+    /// Applies the custom limits of this backend to `namespace`, if it has any.
+    pub(crate) fn apply_limits(&self, namespace: Namespace) -> Namespace {
         #[cfg(feature = "testing")]
         if let Self::Limited(limits) = self {
             return namespace.with_limits(*limits);
@@ -63,17 +63,21 @@ impl Engine {
         namespace
     }
 
-    /// Opens both engines of a server. Blocks on the disk.
+    /// Opens the log engine and the state engine. Does blocking I/O.
     #[cfg_attr(
         not(feature = "rocksdb"),
         expect(unused_variables, reason = "memory needs none")
     )]
-    pub(crate) fn open(&self, data: &DataDir, tuning: &StateConfig) -> Result<Pair, ServerError> {
+    pub(crate) fn open(
+        &self,
+        data: &DataDir,
+        tuning: &StateConfig,
+    ) -> Result<EnginePair, ServerError> {
         match self {
             Self::Memory => Ok(in_memory()),
             #[cfg(feature = "testing")]
             Self::Limited(_) => Ok(in_memory()),
-            Self::Kept { log, state } => Ok((Arc::clone(log), Arc::clone(state))),
+            Self::Retained { log, state } => Ok((Arc::clone(log), Arc::clone(state))),
             #[cfg(feature = "rocksdb")]
             Self::Rocks => open_rocks(data, tuning),
         }
@@ -89,24 +93,24 @@ impl Default for Engine {
     }
 }
 
-fn in_memory() -> Pair {
+fn in_memory() -> EnginePair {
     let engine = |kind| Arc::new(MemEngine::new(kind));
     (engine(EngineKind::Log), engine(EngineKind::State))
 }
 
 #[cfg(feature = "rocksdb")]
-fn open_rocks(data: &DataDir, tuning: &StateConfig) -> Result<Pair, ServerError> {
+fn open_rocks(data: &DataDir, tuning: &StateConfig) -> Result<EnginePair, ServerError> {
     use arustio_meta::engine::{RocksConfig, RocksEngine};
-    let folder = data.log();
+    let dir = data.log();
     let log = RocksConfig::default_for(EngineKind::Log);
     let state = RocksConfig {
         block_cache: tuning.block_cache,
         write_buffer: tuning.write_buffer,
         ..RocksConfig::default_for(EngineKind::State)
     };
-    reserve::give_up_if_full(&folder);
-    let log = RocksEngine::open(EngineKind::Log, &folder, log)?;
+    reserve::release_if_disk_full(&dir);
+    let log = RocksEngine::open(EngineKind::Log, &dir, log)?;
     let state = RocksEngine::open(EngineKind::State, &data.state(), state)?;
-    reserve::set_aside_if_free(&folder);
+    reserve::reserve_if_space_available(&dir);
     Ok((Arc::new(log), Arc::new(state)))
 }

@@ -1,6 +1,7 @@
-//! Why a server cannot start or go on.
+//! Errors that prevent a server from starting or force it to stop.
 //!
-//! People read these; each says what to do. The exit code follows from the kind.
+//! The messages are written for operators and explain what to do. The error kind determines the
+//! exit code.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,171 +15,173 @@ use arustio_meta::inspect::DumpError;
 use arustio_proto::failure::Failure;
 use arustio_types::{Classify, ErrorKind};
 
-/// Why a server cannot start or go on.
+/// An error that prevents a server from starting or forces it to stop.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// A file of settings cannot be used.
+    /// The configuration file cannot be read or is invalid.
     #[error("cannot use the configuration file {}: {reason}", .path.display())]
     ConfigFile {
-        /// Which.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Why not.
+        /// The read or parse error.
         reason: String,
     },
-    /// A setting makes no sense.
+    /// A setting has an invalid value.
     #[error("{setting}: {reason}")]
     Setting {
-        /// Which, or where it stands.
+        /// The name of the setting, or of the source that contains it.
         setting: String,
-        /// Why not, and what to do.
+        /// Why the value is invalid, and how to fix it.
         reason: String,
     },
-    /// Another server has the folder.
+    /// Another server has locked the data directory.
     #[error(
         "the data folder {} is in use by another arustio-server{}: stop that one, or give \
          another --data-dir", .path.display(), .pid.map(|pid| format!(" (process {pid})")).unwrap_or_default()
     )]
     InUse {
-        /// The folder.
+        /// Path of the data directory.
         path: PathBuf,
-        /// The other server, where it says so.
+        /// Process ID of the other server, if it could be read from the lock file.
         pid: Option<u32>,
     },
-    /// The folder was written by a later release.
+    /// The data directory was written by a newer release.
     #[error(
         "the data folder {} has format {found}, this release reads up to {supported}: use the \
          release that wrote it", .path.display()
     )]
     NewerData {
-        /// The folder.
+        /// Path of the data directory.
         path: PathBuf,
-        /// What is there.
+        /// The directory's format version.
         found: u32,
-        /// What we know.
+        /// The newest format version that this release supports.
         supported: u32,
     },
-    /// A file of the folder cannot be used.
+    /// The data directory or a file in it is corrupt or otherwise unusable.
     #[error("{}: {reason}", .path.display())]
     DataFile {
-        /// Which.
+        /// Path of the file or directory.
         path: PathBuf,
-        /// What is wrong, and what to do.
+        /// What is wrong with the file, and how to fix it.
         reason: String,
     },
-    /// A cluster key was to be made where something is.
+    /// The file for a new cluster key already exists.
     #[error(
         "cannot make a cluster key in {}: the file exists already, and a key that is lost makes \
          the credentials of mounts unreadable. Choose another name", .path.display()
     )]
     KeyExists {
-        /// The file.
+        /// Path of the existing file.
         path: PathBuf,
     },
-    /// The cluster key that a server of several was given is not there.
+    /// The cluster key file is missing on a server that is part of a multi-server cluster.
     #[error(
         "cannot read the cluster key {0}: there is no such file. Every metadata server of a \
          cluster needs the same key: make it once (arustio-server --make-key {0}), or take that \
          of a server that has it, and copy it to {0} on each", .path.display()
     )]
     KeyMissing {
-        /// The file.
+        /// The path at which the key was expected.
         path: PathBuf,
     },
-    /// The operating system refused something.
+    /// A file system operation failed.
     #[error("cannot {action} {}: {source}", .path.display())]
     Io {
-        /// What was attempted.
+        /// The operation that failed, such as `open`.
         action: &'static str,
-        /// On what.
+        /// Path of the file or directory.
         path: PathBuf,
-        /// Why not.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Callers could not be told from strangers.
+    /// There is no usable directory for the access token that authenticates local clients.
     #[error(
         "there is no folder for the token that its callers show ({reasons}). XDG_RUNTIME_DIR can \
          name another one that belongs to this user; with --insecure the server asks for no token \
          and answers every user of this machine"
     )]
     NoToken {
-        /// What was tried, and why it failed.
+        /// The directories that were tried, and why each one failed.
         reasons: String,
     },
-    /// An address cannot be listened on.
+    /// The server cannot listen on an address.
     #[error(
         "cannot listen on {address} for {what}: {source}. Does another server run there? Give another address with {flag}"
     )]
     Listen {
-        /// Where.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// For what.
+        /// The protocol that the listener is for, such as `gRPC`.
         what: &'static str,
-        /// The flag that changes it.
+        /// The command-line flag that sets the address.
         flag: &'static str,
-        /// Why not.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The metadata engine cannot be opened.
     #[error("cannot open the metadata: {0}")]
     Engine(#[from] EngineError),
-    /// The metadata node cannot start, or ended.
+    /// The metadata node failed to start or stopped with a fatal error.
     #[error("the metadata node failed: {0}")]
     Metadata(Arc<FatalError>),
-    /// The metadata node gave no answer while the server was starting.
+    /// A request to the local metadata node failed during startup.
     #[error("the metadata node does not answer: {0}")]
     Store(#[from] StoreError),
     /// A backup cannot be written or restored.
     #[error("{}: {source}", .path.display())]
     Backup {
-        /// The file.
+        /// Path of the backup file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying backup error.
         source: BackupError,
     },
-    /// The metadata cannot be read.
+    /// The metadata state cannot be read.
     #[error("cannot read the metadata: {0}")]
     State(#[from] StateMachineError),
-    /// The metadata cannot be shown.
+    /// `metadata dump` failed to print the metadata.
     #[error(transparent)]
     Dump(#[from] DumpError),
-    /// A restore was asked for where something is.
+    /// The target directory of a restore is not empty.
     #[error(
         "a backup is restored only into an empty data folder, and {} holds {found}: give another \
          --data-dir, or empty this one", .path.display()
     )]
     Occupied {
-        /// The folder.
+        /// Path of the data directory.
         path: PathBuf,
-        /// What is in it.
+        /// The name of an entry that was found in the directory.
         found: String,
     },
     /// The block cache cannot be opened.
     #[error("cannot open the block cache: {0}")]
     Block(#[from] BlockError),
-    /// The server can never be a member of its cluster like this.
+    /// The server can never be a member of its cluster with its current settings and data
+    /// directory.
     #[error("this server cannot take part in its cluster: {0}")]
-    JoinError(#[from] crate::founding::JoinError),
-    /// The cluster does not take this block node, now or later.
+    JoinError(#[from] crate::bootstrap::JoinError),
+    /// The cluster permanently rejected this block node.
     #[error("the cluster does not take this block node: {reason}")]
-    Refused {
-        /// Why not, and what to do.
+    Rejected {
+        /// Why the node was rejected, and what to do.
         reason: String,
     },
-    /// What ended the start of the metadata node; several may be told of it.
+    /// A fatal error from a background task, such as metadata node startup. It is reference-counted
+    /// because several callers can observe it.
     #[error("{0}")]
-    Ended(Arc<ServerError>),
-    /// Something else that has to work at start.
+    Fatal(Arc<ServerError>),
+    /// Any other required startup step failed.
     #[error("cannot {action}: {reason}")]
     Start {
-        /// What was attempted.
+        /// The step that failed, such as `listen for signals`.
         action: &'static str,
-        /// Why not.
+        /// The message of the underlying error.
         reason: String,
     },
 }
 
 impl ServerError {
-    /// Something that has to work at start, and why it does not.
+    /// Returns a closure for `map_err` that wraps an error in [`Self::Start`] for the given action.
     pub(crate) fn start<E: ToString>(action: &'static str) -> impl FnOnce(E) -> Self {
         move |error| {
             let reason = error.to_string();
@@ -186,7 +189,8 @@ impl ServerError {
         }
     }
 
-    /// What the operating system refused to do with a file.
+    /// Returns a closure for `map_err` that wraps an I/O error in [`Self::Io`] for the given action
+    /// and path.
     pub(crate) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self::Io {
@@ -196,7 +200,8 @@ impl ServerError {
         }
     }
 
-    /// A file of the data folder that cannot be used, why not, and what to do.
+    /// Creates an error for an unusable file in the data directory. `reason` should explain what is
+    /// wrong and how to fix it.
     pub(crate) fn data_file(path: &Path, reason: impl Into<String>) -> Self {
         let (path, reason) = (path.to_owned(), reason.into());
         Self::DataFile { path, reason }
@@ -215,7 +220,7 @@ impl From<ServerError> for Failure {
     }
 }
 
-/// What a client is told of an error.
+/// Converts an error to the `Failure` that is sent to a client.
 pub(crate) fn failure(error: impl Classify) -> Failure {
     Failure::of(&error)
 }
@@ -224,7 +229,7 @@ impl Classify for ServerError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::ConfigFile { .. } | Self::Setting { .. } => ErrorKind::InvalidArgument,
-            Self::InUse { .. } | Self::Refused { .. } => ErrorKind::Conflict,
+            Self::InUse { .. } | Self::Rejected { .. } => ErrorKind::Conflict,
             Self::NewerData { .. } => ErrorKind::Unsupported,
             Self::DataFile { .. } => ErrorKind::Corrupt,
             Self::Io { .. } | Self::NoToken { .. } => ErrorKind::Internal,
@@ -239,7 +244,7 @@ impl Classify for ServerError {
             Self::KeyMissing { .. } => ErrorKind::NotFound,
             Self::Block(error) => error.kind(),
             Self::JoinError(error) => error.kind(),
-            Self::Ended(error) => error.kind(),
+            Self::Fatal(error) => error.kind(),
             Self::Start { .. } => ErrorKind::Internal,
         }
     }

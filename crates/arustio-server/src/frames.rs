@@ -40,7 +40,7 @@ use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::blocks::{Budget, Identity, Lending};
+use crate::blocks::{BlockNodeIdentity, ByteBudget, SharedBytes};
 use crate::config::FramesConfig;
 use crate::connection_limit::{self, ConnectionLimiter};
 use crate::metrics::{Metrics, Traffic, Way};
@@ -60,13 +60,13 @@ pub(crate) struct Endpoint {
     pub(crate) fills: Arc<FillCoordinator>,
     /// Connections that there were: each holds its leases under a number of its own.
     pub(crate) holders: AtomicU64,
-    pub(crate) identity: Identity,
+    pub(crate) identity: BlockNodeIdentity,
     /// What peers of TCP have to show.
     pub(crate) token: Option<Arc<Token>>,
     pub(crate) cluster: Cluster,
-    pub(crate) receiving: Budget,
-    pub(crate) sending: Budget,
-    pub(crate) lending: Lending,
+    pub(crate) receiving: ByteBudget,
+    pub(crate) sending: ByteBudget,
+    pub(crate) lending: SharedBytes,
     /// What writes are received into.
     pub(crate) buffers: BufferPool,
     pub(crate) config: FramesConfig,

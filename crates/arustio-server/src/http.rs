@@ -1,7 +1,7 @@
-//! Health, readiness, metrics and version over HTTP.
+//! HTTP endpoints for health, readiness, metrics and version.
 //!
-//! `/healthz` answers while the process lives, `/readyz` while it takes requests,
-//! `/metrics` in the OpenMetrics text format, `/version` as one JSON object.
+//! `/healthz` succeeds while the process is running, and `/readyz` while it accepts requests.
+//! `/metrics` uses the OpenMetrics text format, and `/version` returns one JSON object.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,39 +17,39 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection_limit::{ConnectionLimiter, LimitedListener};
-use crate::late::Deferred;
-use crate::metadata_node::{MetadataNode, leaderless};
+use crate::deferred::Deferred;
+use crate::metadata_node::{MetadataNode, describe_missing_leader};
 use crate::metrics::Metrics;
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Connections at a time: more than anybody watches a server with.
-const CONNECTIONS: usize = 256;
+/// Maximum number of open HTTP connections. This is more than monitoring systems need.
+const MAX_CONNECTIONS: usize = 256;
 
-/// What the endpoint shows.
+/// The state that the HTTP handlers report on.
 #[derive(Debug, Clone)]
-pub(crate) struct Shown {
+pub(crate) struct HttpState {
     pub(crate) metrics: Metrics,
     pub(crate) readiness: Arc<Readiness>,
 }
 
-/// Whether requests are taken, and what for is waited otherwise.
+/// Tracks whether the server accepts requests and, if not, what it is waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness {
-    /// Everything has started, and nothing stops.
+    /// Set when startup has completed, and cleared when shutdown begins.
     pub(crate) serving: AtomicBool,
-    /// The metadata node, where there is one.
+    /// The metadata node, or `None` on a block-only server.
     pub(crate) metadata: Option<Arc<Deferred<MetadataNode>>>,
 }
 
 impl Readiness {
-    fn waits_for(&self) -> Option<String> {
-        if let Some(late) = &self.metadata {
-            let Some(opened) = late.get() else {
-                return Some(late.waiting());
+    fn not_ready_reason(&self) -> Option<String> {
+        if let Some(deferred) = &self.metadata {
+            let Some(node) = deferred.get() else {
+                return Some(deferred.waiting_for());
             };
-            if opened.store.status().leader.is_none() {
-                return Some(leaderless(&opened.store, &opened.transport));
+            if node.store.status().leader.is_none() {
+                return Some(describe_missing_leader(&node.store, &node.transport));
             }
         }
         let serving = self.serving.load(Ordering::Acquire);
@@ -57,34 +57,35 @@ impl Readiness {
     }
 }
 
-/// Serves until it is stopped.
-pub(crate) async fn serve(listener: TcpListener, shown: Shown, stop: CancellationToken) {
+/// Serves the HTTP endpoints until `stop` is canceled.
+pub(crate) async fn serve(listener: TcpListener, state: HttpState, stop: CancellationToken) {
     let routes = Router::new()
         .route("/healthz", get(async || "ok\n"))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
         .route("/version", get(version))
-        .with_state(shown);
-    let door = LimitedListener {
+        .with_state(state);
+    let limited_listener = LimitedListener {
         listener,
-        places: ConnectionLimiter::making_room("http", CONNECTIONS),
+        places: ConnectionLimiter::making_room("http", MAX_CONNECTIONS),
     };
-    let served = axum::serve(door, routes).with_graceful_shutdown(stop.cancelled_owned());
+    let served =
+        axum::serve(limited_listener, routes).with_graceful_shutdown(stop.cancelled_owned());
     if let Err(error) = served.await {
         tracing::warn!("health and metrics are no longer served: {error}");
     }
 }
 
-async fn ready(State(shown): State<Shown>) -> Response {
-    let Some(what) = shown.readiness.waits_for() else {
+async fn ready(State(state): State<HttpState>) -> Response {
+    let Some(reason) = state.readiness.not_ready_reason() else {
         return "ready\n".into_response();
     };
-    let text = format!("not ready: waiting for {what}\n");
+    let text = format!("not ready: waiting for {reason}\n");
     (StatusCode::SERVICE_UNAVAILABLE, text).into_response()
 }
 
-async fn metrics(State(shown): State<Shown>) -> Response {
-    match shown.metrics.text() {
+async fn metrics(State(state): State<HttpState>) -> Response {
+    match state.metrics.text() {
         Ok(text) => ([(CONTENT_TYPE, METRICS_TYPE)], text).into_response(),
         Err(_) => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }

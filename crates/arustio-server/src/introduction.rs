@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-use crate::founding::{BootstrapRecord, LocalMember, Members, PeerHello};
-use crate::proof::{Challenge, MemberKey, Side};
+use crate::bootstrap::{BootstrapRecord, LocalMember, Members, PeerHello};
+use crate::member_auth::{Challenge, MemberKey, Side};
 use crate::random::random;
 
 /// The version of the conversation; 2 brought the proof of the cluster key.
@@ -62,7 +62,7 @@ impl Introduction {
         asked: &[u8],
         challenge: &Challenge,
     ) -> wire::HelloResponse {
-        let proof = self.key.prove(Side::Answerer, asked, challenge);
+        let proof = self.key.prove(Side::Responder, asked, challenge);
         let listed = match self.me.listed.is_empty() {
             true => vec![self.me.member.get()],
             false => self.me.listed.keys().map(|number| number.get()).collect(),
@@ -147,7 +147,7 @@ impl Introduction {
         let challenge = said.challenge.as_ref().try_into().ok();
         let proven = challenge.is_some_and(|challenge| {
             let key = &self.key;
-            key.check(Side::Answerer, own, challenge, &said.proof)
+            key.check(Side::Responder, own, challenge, &said.proof)
         });
         if !proven {
             let message = "it does not prove the cluster key, so it is no member of this cluster";
@@ -285,7 +285,7 @@ fn say_founding(founding: &BootstrapRecord) -> wire::Founding {
     wire::Founding {
         cluster: Some(founding.cluster.get().into()),
         incarnation: founding.incarnation.get(),
-        founders: founding.founders.iter().map(founder).collect(),
+        founders: founding.initial_members.iter().map(founder).collect(),
     }
 }
 
@@ -324,7 +324,7 @@ fn understand(said: wire::HelloResponse) -> Result<PeerHello, String> {
     let founding = said.founding.map(|said| BootstrapRecord {
         cluster: ClusterId::new(bits(said.cluster)),
         incarnation: Incarnation::new(said.incarnation),
-        founders: said
+        initial_members: said
             .founders
             .into_iter()
             .map(|one| info(one.member, one.address, one.instance))
@@ -345,7 +345,7 @@ fn understand(said: wire::HelloResponse) -> Result<PeerHello, String> {
         instance: bits(said.instance),
         key: said.key.to_vec(),
         listed: said.listed.into_iter().map(NodeId::new).collect(),
-        founding,
+        bootstrap: founding,
         members,
     })
 }
@@ -374,13 +374,13 @@ mod tests {
         let founding = BootstrapRecord {
             cluster: ClusterId::new(3),
             incarnation: Incarnation::new(4),
-            founders: [(NodeId::new(2), info.clone())].into(),
+            initial_members: [(NodeId::new(2), info.clone())].into(),
         };
         let introduction = Introduction::new(me(2), MemberKey::new(&[1; 32]));
         let answer = |known| introduction.answer(known, &[], &[2; 32]);
         let empty = understand(answer(None)).unwrap();
         assert_eq!((empty.member, empty.instance), (NodeId::new(2), 22));
-        assert!(empty.founding.is_none() && empty.members.is_none());
+        assert!(empty.bootstrap.is_none() && empty.members.is_none());
         introduction.belongs_to(&founding);
         let mut members = Membership::with_voters([(NodeId::new(2), info)]);
         members.removed.insert(NodeId::new(9));
@@ -389,7 +389,7 @@ mod tests {
             ..StoreStatus::default()
         };
         let heard = understand(answer(Some((status, &members)))).unwrap();
-        assert_eq!(heard.founding, Some(founding));
+        assert_eq!(heard.bootstrap, Some(founding));
         let known = heard.members.unwrap();
         assert_eq!(known.members, members.members);
         assert_eq!(known.removed, members.removed);

@@ -1,42 +1,44 @@
-//! The daemon: settings in, a metadata node and a block node behind gRPC and frames out.
+//! The Arustio server: a metadata node that serves gRPC and a block node that serves the frame
+//! protocol.
 //!
-//! Several metadata servers are one Raft group: `founding` decides how it begins, `metadata_node`
-//! acts on that and brings the member up, `raft_transport` and `services::raft` are the two ends of
-//! what members say to one another. `block_node` is the other half, whose bytes go through `frames`.
+//! The metadata servers of a cluster form one Raft group. `bootstrap` decides whether a server
+//! creates or joins a cluster, `metadata_node` acts on that decision and starts the member, and
+//! `raft_transport` and `services::raft` send and receive Raft messages. `block_node` sets up the
+//! block cache, whose data is served by `frames`.
 //!
-//! [`run`] is the program, `compose` the only place that picks implementations; start
-//! there. A [`Server`] is a value: a test starts as many as it likes in one process, on
-//! free ports, with [`ServerConfig::ephemeral`].
+//! Start reading at [`run`], the entry point of the binary, and at `compose`, the only module that
+//! chooses implementations. A [`Server`] is an ordinary value: with [`ServerConfig::ephemeral`], a
+//! test can start any number of servers on free ports in one process.
 //!
-//! Nothing here decides about names, blocks or objects. A service converts, calls what
-//! it was given, and converts back; recovery is the client crate's work, which this
-//! crate only schedules.
+//! This crate contains no namespace, cache or store logic. A service converts a request, calls the
+//! component behind it, and converts the response. Recovery is implemented in the client crate;
+//! this crate only schedules it.
 //!
-//! Not here yet: TLS (the server stays on loopback unless told otherwise).
+//! TLS is not implemented yet, so the server listens on loopback only unless `--insecure` is given.
 #![forbid(unsafe_code)]
 
-pub mod ask;
 mod block_node;
 mod blocks;
+mod bootstrap;
 mod compose;
 pub mod config;
 mod connection_limit;
 pub mod data_dir;
+mod deferred;
 mod engines;
 pub mod error;
-mod founding;
 mod frames;
-mod garbage;
+mod garbage_collection;
 mod health;
 mod http;
+pub mod http_client;
 mod introduction;
-mod late;
 mod listen;
 mod liveness;
+mod member_auth;
 mod metadata_node;
 pub mod metrics;
 mod offline;
-mod proof;
 mod raft_transport;
 mod random;
 mod recovery;

@@ -1,4 +1,4 @@
-//! Taking ports, and where they are.
+//! Binds the server's TCP listeners and reports their addresses.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -8,37 +8,38 @@ use tokio::net::TcpListener;
 
 use crate::error::ServerError;
 
-/// Where a server is reached, with the ports that it got.
+/// The addresses that a server is listening on, with the ports that were actually assigned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addresses {
-    /// gRPC.
+    /// The address of the gRPC listener.
     pub grpc: SocketAddr,
-    /// Block frames, where they are spoken.
+    /// The address of the frame protocol listener, or `None` if the server has no block node.
     pub frames: Option<SocketAddr>,
-    /// Health, metrics, version.
+    /// The address of the HTTP listener for health, metrics and version.
     pub http: SocketAddr,
 }
 
 pub(crate) async fn listen(
     address: SocketAddr,
-    what: &'static str,
+    protocol: &'static str,
     flag: &'static str,
 ) -> Result<TcpListener, ServerError> {
     let listener = TcpListener::bind(address).await;
     listener.map_err(|source| ServerError::Listen {
         address,
-        what,
+        what: protocol,
         flag,
         source,
     })
 }
 
-pub(crate) fn local(listener: &TcpListener) -> Result<SocketAddr, ServerError> {
+pub(crate) fn local_address(listener: &TcpListener) -> Result<SocketAddr, ServerError> {
     let address = listener.local_addr();
     address.map_err(ServerError::start("find the port that was given"))
 }
 
-/// One line that says where everything is, for whoever started the server.
+/// Formats the `ready:` line that is printed at startup, with the listen addresses, the data
+/// directory and the cache sizes. `tiers` holds the memory and disk capacity.
 pub(crate) fn ready_line(
     addresses: Addresses,
     data: &Path,

@@ -1,10 +1,10 @@
-//! The program `arustio-server`; everything it does is in the library.
+//! The `arustio-server` binary. All of its logic is in the library.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
 
-/// Blocks of megabytes come and go; the C library would give them back to the system and
-/// take them anew, page by page, each time.
+/// The server constantly allocates and frees multi-megabyte blocks. The C library's allocator would
+/// return that memory to the operating system each time and fault it back in page by page.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,9 +1,9 @@
-//! A member of the metadata group, once it is there.
+//! A running member of the metadata Raft group, which the gRPC services call.
 //!
-//! `start` brings it up: `forming` makes it a member of a cluster, and the engines are opened. The
-//! services of gRPC ask it.
+//! `start` starts the member: `bootstrap_runner` bootstraps or joins a cluster, and then the
+//! engines are opened.
 
-pub(crate) mod forming;
+pub(crate) mod bootstrap_runner;
 pub(crate) mod start;
 
 use std::future::pending;
@@ -18,35 +18,35 @@ use arustio_meta::sync_table::SyncTable;
 use arustio_meta::{Consensus, MetadataStore as _};
 use arustio_types::NodeId;
 
-use crate::late::Deferred;
+use crate::deferred::Deferred;
 use crate::liveness::Liveness;
 use crate::raft_transport::GrpcTransport;
 use crate::seal::Sealer;
 
-/// How long a leader that stops waits for another one to take over.
-const HANDOVER: Duration = Duration::from_secs(1);
+/// How long a leader that is shutting down waits for another member to take over.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A metadata node that is there.
+/// A metadata node that has joined its cluster and opened its engines.
 #[derive(Debug)]
 pub(crate) struct MetadataNode {
     pub(crate) store: Arc<Consensus<Namespace>>,
-    /// The state's engine, which opens copies of itself.
+    /// The state engine, which is used to open copies of the state.
     pub(crate) state: Arc<dyn KvEngine>,
     pub(crate) sealer: Sealer,
-    /// Whose turn it is to look at a store.
+    /// The sync locks, which determine which client syncs a path with its store.
     pub(crate) syncs: SyncTable,
     pub(crate) monotonic: SystemMonotonic,
     pub(crate) liveness: Arc<Liveness>,
     pub(crate) transport: GrpcTransport,
 }
 
-pub(crate) fn leads(opened: &MetadataNode) -> bool {
-    opened.store.status().role == RaftRole::Leader
+pub(crate) fn is_leader(node: &MetadataNode) -> bool {
+    node.store.status().role == RaftRole::Leader
 }
 
-/// Waits until the metadata node is there and its group has a leader.
-pub(crate) async fn led(late: &Deferred<MetadataNode>) {
-    let mut status = late.come().await.store.watch();
+/// Waits until the metadata node has started and its Raft group has a leader.
+pub(crate) async fn wait_for_leader(deferred: &Deferred<MetadataNode>) {
+    let mut status = deferred.wait().await.store.watch();
     if status
         .wait_for(|status| status.leader.is_some())
         .await
@@ -56,32 +56,38 @@ pub(crate) async fn led(late: &Deferred<MetadataNode>) {
     }
 }
 
-/// Has another member lead, so that clients need not wait for an election.
-pub(crate) async fn hand_over(store: &Consensus<Namespace>) {
-    let alone = store.membership().voters.len() < 2;
-    if alone || store.status().role != RaftRole::Leader {
+/// Transfers leadership to another voter before shutdown, so that clients do not have to wait for
+/// an election. Does nothing unless this member is the leader.
+pub(crate) async fn transfer_leadership(store: &Consensus<Namespace>) {
+    let single_voter = store.membership().voters.len() < 2;
+    if single_voter || store.status().role != RaftRole::Leader {
         return;
     }
-    match tokio::time::timeout(HANDOVER, store.transfer_leadership(None, HANDOVER)).await {
+    match tokio::time::timeout(
+        LEADER_TRANSFER_TIMEOUT,
+        store.transfer_leadership(None, LEADER_TRANSFER_TIMEOUT),
+    )
+    .await
+    {
         Ok(Ok(leader)) => tracing::info!(%leader, "handed leadership over"),
         Ok(Err(error)) => tracing::debug!("leadership is not handed over: {error}"),
         Err(_) => tracing::debug!("nobody took leadership over in time"),
     }
 }
 
-/// Where the metadata servers are, the leader first. The group may not know yet where this
-/// one listens now.
-pub(crate) fn metadata_servers(opened: &MetadataNode, own: &str) -> Vec<String> {
-    let members = opened.store.membership();
-    let me = opened.store.identity().member;
-    let address = |member: NodeId| match member == me {
-        true => Some(own),
+/// Returns the addresses of the metadata servers, leader first. Uses `own_address` for this server,
+/// because the Raft membership may not have its current address yet.
+pub(crate) fn metadata_servers(node: &MetadataNode, own_address: &str) -> Vec<String> {
+    let members = node.store.membership();
+    let own_id = node.store.identity().member;
+    let address = |member: NodeId| match member == own_id {
+        true => Some(own_address),
         false => members.address(member),
     };
-    let leader = opened.store.status().leader;
+    let leader = node.store.status().leader;
     let all = leader.into_iter().chain(members.members.keys().copied());
     let mut servers: Vec<String> = Vec::new();
-    for server in all.filter_map(address).chain([own]) {
+    for server in all.filter_map(address).chain([own_address]) {
         if !servers.iter().any(|known| known == server) {
             servers.push(server.to_owned());
         }
@@ -89,11 +95,15 @@ pub(crate) fn metadata_servers(opened: &MetadataNode, own: &str) -> Vec<String> 
     servers
 }
 
-/// What a server without a leader waits for.
-pub(crate) fn leaderless(store: &Consensus<Namespace>, transport: &GrpcTransport) -> String {
+/// Describes what a server without a leader is waiting for, including the members that are not
+/// responding.
+pub(crate) fn describe_missing_leader(
+    store: &Consensus<Namespace>,
+    transport: &GrpcTransport,
+) -> String {
     let members = store.membership();
     let voters = members.voters.len();
-    let silent = transport.silent(&members);
+    let unreachable = transport.silent(&members);
     let mut text = format!(
         "a leader of the metadata group: {} of its {voters} voters have to run and reach one another",
         voters / 2 + 1
@@ -101,9 +111,9 @@ pub(crate) fn leaderless(store: &Consensus<Namespace>, transport: &GrpcTransport
     if voters == 0 {
         text = "the leader of the metadata group to reach this server".to_owned();
     }
-    if !silent.is_empty() {
+    if !unreachable.is_empty() {
         text.push_str("; no answer from ");
-        text.push_str(&silent.join(", "));
+        text.push_str(&unreachable.join(", "));
     }
     text
 }

@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use self::clients::Clients;
 use self::traffic::BlockTraffic;
 pub(crate) use self::traffic::{OpenConnection, Traffic, Way};
-use crate::blocks::Lending;
+use crate::blocks::SharedBytes;
 use crate::liveness::{Liveness, NodeStates};
 
 /// The names and values of the labels of a metric.
@@ -105,13 +105,13 @@ impl Metrics {
     }
 
     /// Shows what clients have descriptors of, too.
-    pub(crate) fn watch_lending(&self, lending: Lending) {
+    pub(crate) fn watch_lending(&self, lending: SharedBytes) {
         self.watch(move || {
             vec![Reading {
                 name: "arustio_server_block_lent_bytes",
                 help: "Bytes of blocks whose descriptors clients have",
                 kind: MetricType::Gauge,
-                values: by_tier(lending.lent()),
+                values: by_tier(lending.by_tier()),
             }]
         });
     }

@@ -1,7 +1,7 @@
-//! `arustio-server metadata ...`: the metadata of a server that is stopped.
+//! Implements `arustio-server metadata ...`, which works on the metadata of a stopped server.
 //!
-//! The folder is held as by a server, so that none runs meanwhile. Results go to stdout; a
-//! backup is written under a temporary name, synced and renamed.
+//! The commands lock the data directory, so no server can start while they run. Results go to
+//! stdout. A backup is written under a temporary name, synced and then renamed.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Write as _};
@@ -17,12 +17,12 @@ use arustio_meta::inspect::{self, VerifyReport};
 use arustio_types::{ByteSize, ClusterId, Incarnation, NodeId, SystemClock, WallClock as _};
 
 use crate::config::args::MetadataCommand;
-use crate::data_dir::{DataDir, RestoreDir, write_whole};
+use crate::data_dir::{DataDir, RestoreDir, write_atomically};
 use crate::error::ServerError;
 use crate::random::random;
-use crate::run::say;
+use crate::run::print_stdout;
 
-/// Does it.
+/// Runs a `metadata` subcommand on the data directory `data` and returns the exit code.
 pub(crate) fn run(verb: &MetadataCommand, data: &Path) -> Result<ExitCode, ServerError> {
     match verb {
         MetadataCommand::Backup { file } => back_up(data, file),
@@ -32,14 +32,14 @@ pub(crate) fn run(verb: &MetadataCommand, data: &Path) -> Result<ExitCode, Serve
     }
 }
 
-/// The metadata of a folder, held.
-struct Stopped {
+/// The metadata engines of a stopped server, with the lock on its data directory.
+struct OfflineMetadata {
     log: Arc<dyn KvEngine>,
     state: Arc<dyn KvEngine>,
     _data: DataDir,
 }
 
-impl Stopped {
+impl OfflineMetadata {
     fn open(path: &Path) -> Result<Self, ServerError> {
         if !path.join("meta").join("state").is_dir() {
             let reason = "holds no metadata: name the data folder of a metadata server with \
@@ -54,8 +54,9 @@ impl Stopped {
         })
     }
 
-    /// What was committed is in the state, as far as this server knows.
-    fn is_complete(&self) -> Result<bool, ServerError> {
+    /// Returns whether every log entry that this server knows to be committed has been applied to
+    /// the state.
+    fn is_fully_applied(&self) -> Result<bool, ServerError> {
         let commit = committed(&*self.log)?;
         Ok(inspect::applied(&*self.state)?.position.index >= commit)
     }
@@ -84,24 +85,24 @@ fn back_up(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
         let exists = io::Error::from(io::ErrorKind::AlreadyExists);
         return Err(ServerError::io("write over the file", file)(exists));
     }
-    let stopped = Stopped::open(data)?;
-    if !stopped.is_complete()? {
+    let metadata = OfflineMetadata::open(data)?;
+    if !metadata.is_fully_applied()? {
         let reason = "committed entries are not applied yet: start the server once, stop it, and \
                       make the backup then";
         return Err(ServerError::data_file(data, reason));
     }
-    let summary = write_file(&*stopped.state, file)?;
-    say(&format!("{}\n", told(&summary, file)))?;
+    let summary = write_file(&*metadata.state, file)?;
+    print_stdout(&format!("{}\n", format_summary(&summary, file)))?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn write_file(state: &dyn KvEngine, file: &Path) -> Result<BackupSummary, ServerError> {
-    write_whole(file, 0o666, |out| {
+    write_atomically(file, 0o666, |out| {
         backup::write(state, out, SystemClock.now()).map_err(backup_error(file))
     })
 }
 
-fn told(summary: &BackupSummary, file: &Path) -> String {
+fn format_summary(summary: &BackupSummary, file: &Path) -> String {
     let header = &summary.header;
     format!(
         "{}: cluster {} at entry {}, {} records, {}",
@@ -115,10 +116,10 @@ fn told(summary: &BackupSummary, file: &Path) -> String {
 
 fn restore(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
     let open = || File::open(file).map_err(ServerError::io("open", file));
-    // Read to its end once before anything is made of it.
-    let mut whole = BufReader::new(open()?);
-    backup::check(&mut whole).map_err(backup_error(file))?;
-    let dir = RestoreDir::take(data)?;
+    // Validate the entire backup before creating anything.
+    let mut reader = BufReader::new(open()?);
+    backup::check(&mut reader).map_err(backup_error(file))?;
+    let dir = RestoreDir::open(data)?;
     let path = dir.path().to_owned();
     let identity = MemberIdentity {
         cluster: ClusterId::default(),
@@ -132,16 +133,16 @@ fn restore(data: &Path, file: &Path) -> Result<ExitCode, ServerError> {
         backup::restore(&mut from, &*log, &*state, identity).map_err(backup_error(file))?
     };
     let cluster = restored.summary.header.cluster;
-    dir.found(cluster, identity.incarnation, identity.member)?;
-    say(&advice(&restored, file, &path))?;
+    dir.finish(cluster, identity.incarnation, identity.member)?;
+    print_stdout(&format_restore_report(&restored, file, &path))?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn advice(restored: &Restored, file: &Path, data: &Path) -> String {
+fn format_restore_report(restored: &Restored, file: &Path, data: &Path) -> String {
     let mut text = format!(
         "restored {}\ninto {}, as member 1 of a new life of the cluster\nstart it with: \
          arustio-server --data-dir {}\n",
-        told(&restored.summary, file),
+        format_summary(&restored.summary, file),
         data.display(),
         data.display()
     );
@@ -153,41 +154,44 @@ fn advice(restored: &Restored, file: &Path, data: &Path) -> String {
     }
     if !restored.verified.is_consistent() {
         text.push_str("the restored state is not sound, as it was when the backup was made:\n");
-        text.push_str(&problems(&restored.verified));
+        text.push_str(&format_problems(&restored.verified));
     }
     text
 }
 
-fn problems(found: &VerifyReport) -> String {
-    let mut text: String = found
+fn format_problems(report: &VerifyReport) -> String {
+    let mut text: String = report
         .problems
         .iter()
-        .map(|one| format!("{one}\n"))
+        .map(|item| format!("{item}\n"))
         .collect();
-    if found.more_problems > 0 {
-        text.push_str(&format!("and {} more\n", found.more_problems));
+    if report.more_problems > 0 {
+        text.push_str(&format!("and {} more\n", report.more_problems));
     }
     text
 }
 
 fn verify(data: &Path) -> Result<ExitCode, ServerError> {
-    let stopped = Stopped::open(data)?;
-    let found = inspect::verify(&*stopped.state)?;
-    let counted = format!(
+    let metadata = OfflineMetadata::open(data)?;
+    let report = inspect::verify(&*metadata.state)?;
+    let counts = format!(
         "{} inodes, {} names, {} mounts, {} intents, {} effects, {} sessions, {} block nodes",
-        found.inodes,
-        found.names,
-        found.mounts,
-        found.intents,
-        found.effects,
-        found.sessions,
-        found.nodes
+        report.inodes,
+        report.names,
+        report.mounts,
+        report.intents,
+        report.effects,
+        report.sessions,
+        report.nodes
     );
-    if found.is_consistent() {
-        say(&format!("sound: {counted}\n"))?;
+    if report.is_consistent() {
+        print_stdout(&format!("sound: {counts}\n"))?;
         return Ok(ExitCode::SUCCESS);
     }
-    say(&format!("{}not sound: {counted}\n", problems(&found)))?;
+    print_stdout(&format!(
+        "{}not sound: {counts}\n",
+        format_problems(&report)
+    ))?;
     Ok(ExitCode::from(1))
 }
 
@@ -200,14 +204,14 @@ fn dump(data: &Path, names: &[String]) -> Result<ExitCode, ServerError> {
             setting: "--family".to_owned(),
             reason: format!(
                 "there is no family {name:?}; known are {}",
-                all.iter().map(|one| one.name()).collect::<Vec<_>>().join(", ")
+                all.iter().map(|item| item.name()).collect::<Vec<_>>().join(", ")
             ),
         })?);
     }
     let families = if families.is_empty() { all } else { &families };
-    let stopped = Stopped::open(data)?;
+    let metadata = OfflineMetadata::open(data)?;
     let mut out = BufWriter::new(io::stdout().lock());
-    inspect::dump(&*stopped.state, families, &mut out)?;
+    inspect::dump(&*metadata.state, families, &mut out)?;
     let flushed = out.flush();
     flushed.map_err(ServerError::io("write to", Path::new("standard output")))?;
     Ok(ExitCode::SUCCESS)

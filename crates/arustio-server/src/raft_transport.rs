@@ -232,7 +232,7 @@ impl Inner {
     }
 
     fn stopping(&self) -> CancellationToken {
-        self.tasks.stopping()
+        self.tasks.stop_token()
     }
 
     /// The pause after a failure that so many came before in a row, with jitter.

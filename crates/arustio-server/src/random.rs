@@ -1,11 +1,11 @@
-//! Chance for keys, nonces and numbers that nobody else may have.
+//! Cryptographically secure random bytes for keys, nonces and unique IDs.
 
 use rand::TryRngCore as _;
 use rand::rngs::OsRng;
 
 use crate::error::ServerError;
 
-/// Random bytes of the operating system.
+/// Returns `N` random bytes from the operating system's RNG.
 pub(crate) fn random<const N: usize>() -> Result<[u8; N], ServerError> {
     let mut bytes = [0; N];
     let filled = OsRng.try_fill_bytes(&mut bytes);

@@ -1,9 +1,9 @@
-//! Work of the client crate that this server schedules.
+//! Schedules recovery, which is implemented in the client crate.
 //!
-//! Recovery: intents and effects whose holder died are brought to their end, by a client
-//! of our own over loopback. It reaches stores with the credentials of their mounts; with those
-//! of this server, and its own files, only where the operator says so, and leaves the rest to
-//! clients. What a round cannot do is tried again in a later one, with a growing pause.
+//! The server runs its own client over loopback to complete the intents and effects of clients that
+//! have died. That client accesses stores with their mounts' credentials. It uses the server's own
+//! credentials and local files only for the stores in `recovery.stores`, and leaves the remaining
+//! work to other clients. Failed operations are retried in later rounds with backoff.
 
 use std::time::Duration;
 
@@ -13,22 +13,22 @@ use arustio_client::{
 use arustio_ufs::uri::UfsUri;
 use tokio_util::sync::CancellationToken;
 
-/// Pieces of work that are taken over in one round.
-const MOST: usize = 256;
+/// Maximum number of pending operations that one recovery round takes over.
+const MAX_OPS_PER_ROUND: usize = 256;
 
-/// Looks for work that nobody does until it is stopped.
+/// Completes abandoned pending operations every `interval` until `stop` is canceled.
 ///
-/// Only while this server leads: one of a group is enough.
+/// Recovery runs only while `is_leader` returns `true`, because one server per group is enough.
 pub(crate) async fn recover(
     address: String,
-    lent: Vec<UfsUri>,
+    allowed_stores: Vec<UfsUri>,
     interval: Duration,
-    leads: impl Fn() -> bool + Send,
+    is_leader: impl Fn() -> bool + Send,
     stop: CancellationToken,
 ) {
     let mut recovery = Recovery {
         address,
-        lent,
+        allowed_stores,
         client: None,
         rounds: RecoveryScanState::default(),
     };
@@ -37,12 +37,12 @@ pub(crate) async fn recover(
             () = stop.cancelled() => break,
             () = tokio::time::sleep(interval) => {}
         }
-        if !leads() {
+        if !is_leader() {
             recovery.release().await;
             continue;
         }
-        // What a round has begun is left where it is; every step can be resumed.
-        let rounds = async { while recovery.round().await == MOST && leads() {} };
+        // A round can be canceled at any point, because every step can be resumed.
+        let rounds = async { while recovery.round().await == MAX_OPS_PER_ROUND && is_leader() {} };
         tokio::select! {
             () = stop.cancelled() => break,
             () = rounds => {}
@@ -53,17 +53,17 @@ pub(crate) async fn recover(
 
 struct Recovery {
     address: String,
-    lent: Vec<UfsUri>,
+    allowed_stores: Vec<UfsUri>,
     client: Option<ArustioFileSystem>,
     rounds: RecoveryScanState,
 }
 
 impl Recovery {
-    /// Returns how much was finished.
+    /// Runs one recovery round and returns the number of operations that it completed.
     async fn round(&mut self) -> usize {
         match self.try_round().await {
             Ok(report) => {
-                self.ended(&report).await;
+                self.handle_report(&report).await;
                 report.finished
             }
             Err(error) => {
@@ -79,15 +79,18 @@ impl Recovery {
             Some(client) => client,
             None => {
                 let builder = Builder::new().from_env();
-                let builder = builder.allow_own_credentials_for(self.lent.iter().cloned());
+                let builder =
+                    builder.allow_own_credentials_for(self.allowed_stores.iter().cloned());
                 builder.addresses([self.address.clone()]).connect().await?
             }
         };
         let client = self.client.insert(client);
-        client.run_pending(&mut self.rounds, MOST).await
+        client
+            .run_pending(&mut self.rounds, MAX_OPS_PER_ROUND)
+            .await
     }
 
-    async fn ended(&mut self, report: &PendingReport) {
+    async fn handle_report(&mut self, report: &PendingReport) {
         if report.finished > 0 {
             let finished = report.finished;
             tracing::info!(finished, "finished what clients left");
@@ -95,13 +98,14 @@ impl Recovery {
         for failure in &report.failed {
             tracing::warn!("unfinished work stays: {failure}");
         }
-        // What we failed at must not wait for the end of our session.
+        // Close the session, so that other clients can take over failed operations without waiting
+        // for it to expire.
         if report.finished + report.failed.len() > 0 {
             self.release().await;
         }
     }
 
-    /// Gives free what we hold.
+    /// Closes the recovery client, which releases the operations that its session holds.
     async fn release(&mut self) {
         if let Some(client) = self.client.take()
             && let Err(error) = client.close().await

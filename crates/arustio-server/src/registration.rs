@@ -1,8 +1,8 @@
-//! A block node says who it is, and that it lives.
+//! Registers a block node with the metadata servers and sends its heartbeats.
 //!
-//! The node registers over gRPC and gives a sign of life every few seconds, to the leader of
-//! the metadata servers: it tries one after the other and follows their hints. It serves
-//! what it has all the while: a node that nobody knows of harms nobody.
+//! The node registers over gRPC and sends a heartbeat to the Raft leader every few seconds. It
+//! finds the leader by trying each metadata server and following leader hints. The node serves its
+//! cached blocks the whole time, because an unregistered node does no harm.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,53 +22,53 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::blocks::{self, Identity};
+use crate::blocks::{self, BlockNodeIdentity};
 use crate::error::{ServerError, failure};
 use crate::introduction::connect;
 
-/// Share of blocks of a node that was given none.
-pub(crate) const WEIGHT: u32 = 100;
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// The placement weight that a node registers with. It determines the node's share of the blocks.
+pub(crate) const DEFAULT_WEIGHT: u32 = 100;
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long an announcement that is under way may still take when the server stops.
-const LAST_WORD: Duration = Duration::from_secs(1);
-/// Hints that are followed before there is a pause.
-const HOPS: usize = 3;
-/// A node that starts together with the metadata servers waits for them; from then on that is
-/// something to look at.
-const START: Duration = Duration::from_secs(10);
+/// How long an in-flight registration or heartbeat may continue after shutdown begins.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// Maximum number of servers to try, including leader hints, before waiting for the next heartbeat.
+const MAX_ATTEMPTS_PER_HEARTBEAT: usize = 3;
+/// How long after startup a failed registration is logged as normal waiting, because the metadata
+/// servers may still be starting. Later failures are logged as warnings.
+const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 
-/// Between two tries meanwhile.
-const HURRY: Duration = Duration::from_millis(250);
+/// Delay between registration attempts during `STARTUP_PERIOD`.
+const STARTUP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The server that a node could not be announced to, and why.
+/// The address of the server at which a registration or heartbeat failed, and the error.
 type RegistrationError = (String, Failure);
 
-/// What a node says of itself.
-pub(crate) struct Announcement {
-    pub(crate) identity: Identity,
+/// Registers a block node and sends its heartbeats.
+pub(crate) struct Registrar {
+    pub(crate) identity: BlockNodeIdentity,
     pub(crate) address: String,
     pub(crate) data: DataEndpoints,
-    /// The metadata servers at the moment, the likeliest leader first.
+    /// Returns the current addresses of the metadata servers, with the most likely leader first.
     pub(crate) servers: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub(crate) heartbeat: Duration,
-    /// What the node is asked about itself.
+    /// The block cache, whose usage is reported in each heartbeat.
     pub(crate) store: Arc<dyn BlockStore>,
-    /// Set once, when the cluster does not take the node, now or later: it was removed.
-    pub(crate) refused: watch::Sender<Option<Arc<ServerError>>>,
+    /// Set once if the cluster permanently rejects the node because it was removed.
+    pub(crate) rejection: watch::Sender<Option<Arc<ServerError>>>,
 }
 
-/// The command by which a node says who it is.
+/// Builds the `RegisterNode` command for a block node.
 pub(crate) fn command(instance: u128, address: &str, data: &DataEndpoints) -> Command {
     Command::RegisterNode {
         instance,
         address: address.to_owned(),
-        weight: WEIGHT,
+        weight: DEFAULT_WEIGHT,
         data: data.clone(),
     }
 }
 
-/// The context of a command that needs no session.
+/// Builds the request context for a command that does not need a session.
 pub(crate) fn context(deadline: Duration) -> RequestContext {
     RequestContext {
         deadline,
@@ -77,34 +77,35 @@ pub(crate) fn context(deadline: Duration) -> RequestContext {
     }
 }
 
-/// Keeps the node announced until it is stopped, then says that it leaves.
-pub(crate) async fn announce(announcement: Announcement, stop: CancellationToken) {
-    let mut turn = 0;
+/// Registers the node and sends heartbeats until `stop` is canceled, then notifies the leader that
+/// the node is leaving. Returns early if the cluster rejects the node.
+pub(crate) async fn run_heartbeats(registrar: Registrar, stop: CancellationToken) {
+    let mut next_server = 0;
     let mut leader: Option<(String, Channel)> = None;
-    let began = Instant::now();
-    let hurry = announcement.heartbeat.min(HURRY);
+    let started = Instant::now();
+    let startup_interval = registrar.heartbeat.min(STARTUP_RETRY_INTERVAL);
     let mut starting = true;
-    let mut told = String::new();
+    let mut last_logged = String::new();
     loop {
-        let mut heard = None;
-        // What is under way may register the node; only who knows its number can say that it
-        // leaves.
-        let patience = async {
+        let mut new_leader = None;
+        // Give an in-flight request time to finish. It may register the node, and the node needs
+        // its ID to report that it is leaving.
+        let shutdown_deadline = async {
             stop.cancelled().await;
-            tokio::time::sleep(LAST_WORD).await;
+            tokio::time::sleep(SHUTDOWN_GRACE).await;
         };
-        let trouble = tokio::select! {
-            trouble = announcement.find(&mut leader, &mut heard, &mut turn) => trouble,
-            () = patience => break,
+        let failed = tokio::select! {
+            failed = registrar.heartbeat_leader(&mut leader, &mut new_leader, &mut next_server) => failed,
+            () = shutdown_deadline => break,
         };
-        starting = starting && heard.is_none() && began.elapsed() < START;
-        match trouble {
+        starting = starting && new_leader.is_none() && started.elapsed() < STARTUP_PERIOD;
+        match failed {
             Some((server, failure)) if starting => {
-                // Asked often, said once.
+                // Retries are frequent, so log the message only when it changes.
                 let waiting = format!("waiting for a metadata server: {failure}");
-                if waiting != told {
+                if waiting != last_logged {
                     tracing::info!(server, "{waiting}");
-                    told = waiting;
+                    last_logged = waiting;
                 }
             }
             Some((server, failure)) => {
@@ -112,34 +113,37 @@ pub(crate) async fn announce(announcement: Announcement, stop: CancellationToken
             }
             None => {}
         }
-        if let Some(server) = heard {
+        if let Some(server) = new_leader {
             tracing::info!(server, "announced to the cluster");
         }
-        if let Some(error) = announcement.refused.borrow().as_ref() {
+        if let Some(error) = registrar.rejection.borrow().as_ref() {
             tracing::error!("{error}");
             return;
         }
         tokio::select! {
-            () = tokio::time::sleep(if starting { hurry } else { announcement.heartbeat }) => {}
+            () = tokio::time::sleep(if starting { startup_interval } else { registrar.heartbeat }) => {}
             () = stop.cancelled() => break,
         }
     }
-    announcement.leave(leader.map(|(_, channel)| channel)).await;
+    registrar.leave(leader.map(|(_, channel)| channel)).await;
 }
 
-impl Announcement {
-    /// One sign of life: to the known leader, else to one server after the other, where
-    /// hints are followed. `heard` is the server that is new; told is what stood in the way.
-    async fn find(
+impl Registrar {
+    /// Sends one heartbeat to the cached `leader`. If there is none or that fails, tries the
+    /// servers round-robin from `next_server` and follows leader hints.
+    ///
+    /// Sets `new_leader` when it connects to a new leader. Returns the server and the error if a
+    /// request fails in a way that should be logged.
+    async fn heartbeat_leader(
         &self,
         leader: &mut Option<(String, Channel)>,
-        heard: &mut Option<String>,
-        turn: &mut usize,
+        new_leader: &mut Option<String>,
+        next_server: &mut usize,
     ) -> Option<RegistrationError> {
         let mut hint = None;
-        for _ in 0..HOPS {
+        for _ in 0..MAX_ATTEMPTS_PER_HEARTBEAT {
             if let Some((server, channel)) = leader.as_ref() {
-                let Err(failure) = self.say(channel, false).await else {
+                let Err(failure) = self.send_heartbeat(channel, false).await else {
                     return None;
                 };
                 tracing::debug!(server, "lost the metadata leader: {failure}");
@@ -150,31 +154,32 @@ impl Announcement {
                 Some(server) => server,
                 None => {
                     let servers = (self.servers)();
-                    *turn += 1;
-                    let at = (*turn - 1) % servers.len().max(1);
-                    servers.get(at).cloned()?
+                    *next_server += 1;
+                    let index = (*next_server - 1) % servers.len().max(1);
+                    servers.get(index).cloned()?
                 }
             };
-            match self.greet(&server).await {
+            match self.connect_and_heartbeat(&server).await {
                 Ok(channel) => {
                     *leader = Some((server.clone(), channel));
-                    *turn = 0;
-                    *heard = Some(server);
+                    *next_server = 0;
+                    *new_leader = Some(server);
                     return None;
                 }
                 Err(failure) if failure.leader.is_some() => hint = failure.leader,
                 Err(failure) if failure.not_leader => {
                     tracing::debug!(server, "not announced yet: {failure}");
                 }
-                Err(_) if self.refused.borrow().is_some() => return None,
+                Err(_) if self.rejection.borrow().is_some() => return None,
                 Err(failure) => return Some((server, failure)),
             }
         }
         None
     }
 
-    /// Says that the node leaves, also when it was stopped between its registration and the
-    /// answer to its first sign of life. Unheard, it is left out of the view soon anyway.
+    /// Notifies the leader that the node is leaving, even if the node was stopped between
+    /// registering and its first heartbeat response. Errors are ignored, because the node soon
+    /// expires from the cluster view anyway.
     async fn leave(&self, leader: Option<Channel>) {
         let channel = match leader {
             Some(channel) => Some(channel),
@@ -185,24 +190,24 @@ impl Announcement {
             },
         };
         if let Some(channel) = channel {
-            let _ = self.say(&channel, true).await;
+            let _ = self.send_heartbeat(&channel, true).await;
         }
     }
 
-    async fn greet(&self, server: &str) -> Result<Channel, Failure> {
+    async fn connect_and_heartbeat(&self, server: &str) -> Result<Channel, Failure> {
         let channel = connect(server).await?;
-        self.say(&channel, false).await?;
+        self.send_heartbeat(&channel, false).await?;
         Ok(channel)
     }
 
-    /// One sign of life; registers first where that was not done yet.
-    async fn say(&self, channel: &Channel, leaving: bool) -> Result<(), Failure> {
+    /// Sends one heartbeat over `channel`, registering the node first if it has no ID yet.
+    async fn send_heartbeat(&self, channel: &Channel, leaving: bool) -> Result<(), Failure> {
         let known = *self.identity.node.lock();
         let node = match known {
             Some(node) => node,
             None => self.register(channel.clone()).await?,
         };
-        let beat = wire::HeartbeatRequest {
+        let heartbeat = wire::HeartbeatRequest {
             caller: None,
             node: node.get(),
             instance: Some(self.identity.instance.into()),
@@ -210,14 +215,14 @@ impl Announcement {
             leaving,
             tiers: blocks::usage(&*self.store),
         };
-        let mut request = tonic::Request::new(beat);
-        request.set_timeout(TIMEOUT);
+        let mut request = tonic::Request::new(heartbeat);
+        request.set_timeout(RPC_TIMEOUT);
         let mut service = NodeServiceClient::new(channel.clone());
-        let said = timeout(TIMEOUT, service.heartbeat(request)).await;
-        let late = |_| Failure::new(ErrorKind::Timeout, "no answer to a sign of life");
-        let answer = said.map_err(late)??.into_inner();
-        self.identity.heard(answer.epoch);
-        if answer.unknown {
+        let result = timeout(RPC_TIMEOUT, service.heartbeat(request)).await;
+        let timed_out = |_| Failure::new(ErrorKind::Timeout, "no answer to a sign of life");
+        let response = result.map_err(timed_out)??.into_inner();
+        self.identity.set_epoch(response.epoch);
+        if response.unknown {
             *self.identity.node.lock() = None;
         }
         Ok(())
@@ -227,24 +232,24 @@ impl Announcement {
         let command = command(self.identity.instance, &self.address, &self.data);
         let encoded = convert::encode_command(&command).map_err(failure)?;
         let request = meta::ProposeRequest {
-            context: Some((&context(TIMEOUT)).into()),
+            context: Some((&context(RPC_TIMEOUT)).into()),
             command: encoded.into(),
             more: Vec::new(),
         };
         let mut service = MetadataServiceClient::new(channel);
-        let said = timeout(TIMEOUT, service.propose(request)).await;
-        let late = |_| Failure::new(ErrorKind::Timeout, "no answer to a registration");
-        let answer = said.map_err(late)??.into_inner();
-        match convert::decode_outcome(&answer.outcome).map_err(failure)? {
+        let result = timeout(RPC_TIMEOUT, service.propose(request)).await;
+        let timed_out = |_| Failure::new(ErrorKind::Timeout, "no answer to a registration");
+        let response = result.map_err(timed_out)??.into_inner();
+        match convert::decode_outcome(&response.outcome).map_err(failure)? {
             Outcome::NodeRegistered(node) => {
                 *self.identity.node.lock() = Some(node);
                 Ok(node)
             }
-            Outcome::Rejected(refusal) => {
-                let reason = refusal.message.clone();
-                self.refused
-                    .send_replace(Some(Arc::new(ServerError::Refused { reason })));
-                Err(Failure::new(refusal.kind, refusal.message))
+            Outcome::Rejected(rejection) => {
+                let reason = rejection.message.clone();
+                self.rejection
+                    .send_replace(Some(Arc::new(ServerError::Rejected { reason })));
+                Err(Failure::new(rejection.kind, rejection.message))
             }
             other => {
                 let message = format!("registering was answered with {other:?}");

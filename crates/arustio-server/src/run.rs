@@ -1,8 +1,9 @@
-//! The program: read settings, start, say where, wait for the end.
+//! The entry point of the binary: loads the settings, starts the server, prints its addresses and
+//! waits for shutdown.
 //!
-//! Results of the program (`--print-config`, the `ready:` line) go to stdout, everything
-//! else to stderr. The first signal stops the server in order, a second one at once. A
-//! metadata node that can no longer keep its promises ends the process with code 1.
+//! Results (`--print-config`, the `ready:` line) go to stdout, and everything else goes to stderr.
+//! The first signal starts a graceful shutdown, and a second one exits immediately. A fatal error
+//! in the metadata node makes the process exit with code 1.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -16,24 +17,25 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::config::args::{Args, ServerCommand};
 use crate::config::{self, CheckedServer};
-use crate::data_dir::make_key;
+use crate::data_dir::create_key_file;
 use crate::engines::Engine;
 use crate::error::ServerError;
 use crate::server::Server;
 use crate::{health, offline, telemetry};
 
-/// So long threads are waited for whose tasks were left behind.
-const LEFT_BEHIND: Duration = Duration::from_secs(2);
-/// Exit code after a second signal.
-const INTERRUPTED: u8 = 130;
+/// How long to wait at exit for runtime threads that are still running abandoned tasks.
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Exit code when a second signal interrupts the graceful shutdown.
+const EXIT_INTERRUPTED: u8 = 130;
 
-/// Runs the program to its end.
+/// Runs `arustio-server` with the given arguments and returns its exit code. Errors are printed to
+/// stderr.
 pub fn main(args: &Args) -> ExitCode {
     match start(args) {
         Ok(code) => code,
         Err(error) => {
             let kind = error.kind();
-            // Nobody is left to be told when stderr is gone.
+            // If stderr is closed, the error cannot be reported anywhere.
             let _ = writeln!(io::stderr(), "error[{kind}]: {error}");
             ExitCode::from(kind.exit_code())
         }
@@ -42,8 +44,8 @@ pub fn main(args: &Args) -> ExitCode {
 
 fn start(args: &Args) -> Result<ExitCode, ServerError> {
     if let Some(path) = &args.make_key {
-        make_key(path)?;
-        say(&format!(
+        create_key_file(path)?;
+        print_stdout(&format!(
             "made the cluster key {}; copy it to every metadata server, and let nobody else read it\n",
             path.display()
         ))?;
@@ -52,7 +54,7 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     let env = environment();
     let loaded = config::load(args, &env)?;
     if args.print_config {
-        say(&config::print(&loaded)?)?;
+        print_stdout(&config::print(&loaded)?)?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(ServerCommand::Health { ready }) = &args.command {
@@ -66,18 +68,19 @@ fn start(args: &Args) -> Result<ExitCode, ServerError> {
     if let Some(ServerCommand::Metadata { verb }) = &args.command {
         return offline::run(verb, &checked.data_dir);
     }
-    raise_descriptors();
+    raise_open_file_limit();
     let runtime = Runtime::new();
     let runtime = runtime.map_err(ServerError::start("start the threads of the runtime"))?;
     let code = runtime.block_on(serve(checked));
-    // What still runs is either done or may be repeated. But it holds the engines, and RocksDB aborts
-    // the process when it is used while that ends, so it is dropped before.
-    runtime.shutdown_timeout(LEFT_BEHIND);
+    // Any remaining task is either finished or safe to retry. But tasks hold the engines, and
+    // RocksDB aborts if it is used while the process exits, so drop the tasks first.
+    runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     code
 }
 
-/// Takes as many descriptors as the process may have: a block in memory is one.
-fn raise_descriptors() {
+/// Raises the soft limit on open files to the hard limit, because each block in memory uses a file
+/// descriptor.
+fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -94,9 +97,9 @@ async fn serve(checked: CheckedServer) -> Result<ExitCode, ServerError> {
         server = Server::open(checked, Engine::default()) => server?,
         () = signals.next() => return Ok(ExitCode::SUCCESS),
     };
-    // A server that waits for others can be stopped meanwhile.
+    // Handle signals even while the server is still waiting for its peers.
     let result = tokio::select! {
-        result = live(&mut server) => result,
+        result = run_until_failure(&mut server) => result,
         () = signals.next() => Ok(ExitCode::SUCCESS),
     };
     tracing::info!("stopping");
@@ -105,14 +108,14 @@ async fn serve(checked: CheckedServer) -> Result<ExitCode, ServerError> {
             tracing::info!("stopped");
             result
         }
-        () = signals.next() => Ok(ExitCode::from(INTERRUPTED)),
+        () = signals.next() => Ok(ExitCode::from(EXIT_INTERRUPTED)),
     }
 }
 
-/// From the start to a failure.
-async fn live(server: &mut Server) -> Result<ExitCode, ServerError> {
+/// Waits until the server is ready, prints the `ready:` line, and then waits for a fatal error.
+async fn run_until_failure(server: &mut Server) -> Result<ExitCode, ServerError> {
     server.ready().await?;
-    say(&format!("{}\n", server.ready_line()))?;
+    print_stdout(&format!("{}\n", server.ready_line()))?;
     let error = server.failed().await;
     tracing::error!("{error}; this server ends, since it can no longer keep its promises");
     Ok(ExitCode::from(1))
@@ -147,7 +150,7 @@ fn environment() -> BTreeMap<String, String> {
     std::env::vars_os().filter_map(text).collect()
 }
 
-pub(crate) fn say(text: &str) -> Result<(), ServerError> {
+pub(crate) fn print_stdout(text: &str) -> Result<(), ServerError> {
     let mut out = io::stdout().lock();
     let written = out.write_all(text.as_bytes()).and_then(|()| out.flush());
     written.map_err(ServerError::start("write to stdout"))

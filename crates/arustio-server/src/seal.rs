@@ -1,9 +1,9 @@
-//! Sealing of credentials (C1): AES-256-GCM under the cluster key.
+//! Encrypts ("seals") mount credentials with AES-256-GCM under the cluster key (C1).
 //!
-//! A sealed credential is `format (1) | fingerprint of the key (4) | nonce (12) |
-//! ciphertext and tag`. The mount's path is authenticated with it, so that a sealed
-//! credential means nothing at another mount. Whoever holds the log, the state or a
-//! backup, but not the key file, learns its length and nothing else.
+//! A sealed credential has the layout `format (1) | key fingerprint (4) | nonce (12) | ciphertext
+//! and tag`. The mount's path is authenticated as associated data, so a sealed credential cannot be
+//! used for another mount. Without the key file, the log, the state or a backup reveals only the
+//! credential's length.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,17 +15,17 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
-use crate::proof::MemberKey;
+use crate::member_auth::MemberKey;
 
 const FORMAT: u8 = 1;
-const PRINT: usize = 4;
-const HEADER: usize = 1 + PRINT + NONCE_LEN;
+const FINGERPRINT_LEN: usize = 4;
+const HEADER_LEN: usize = 1 + FINGERPRINT_LEN + NONCE_LEN;
 
-/// Seals and unseals credentials.
+/// Encrypts (seals) and decrypts (unseals) mount credentials with the cluster key.
 pub struct Sealer {
     key: LessSafeKey,
-    members: MemberKey,
-    fingerprint: [u8; PRINT],
+    member_key: MemberKey,
+    fingerprint: [u8; FINGERPRINT_LEN],
 }
 
 impl fmt::Debug for Sealer {
@@ -34,40 +34,41 @@ impl fmt::Debug for Sealer {
     }
 }
 
-/// Why a credential cannot be sealed or unsealed.
+/// An error from sealing or unsealing a mount's credential.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
-    /// Sealed by a later release.
+    /// The credential was sealed by a newer release, in an unsupported format.
     #[error("the credential of {path} has format {found}, this release reads up to {FORMAT}")]
     NewerFormat {
-        /// The mount.
+        /// Path of the mount.
         path: FsPath,
-        /// What is there.
+        /// The credential's format version.
         found: u8,
     },
-    /// Sealed with another key, or damaged.
+    /// The credential was sealed with a different cluster key or is corrupt.
     #[error(
         "the credential of {path} was sealed with another cluster key: restore cluster.key from \
          another metadata server, or give the credential again with arustio fs update-mount"
     )]
     OtherKey {
-        /// The mount.
+        /// Path of the mount.
         path: FsPath,
     },
-    /// Set once, and not part of the backup that this cluster was restored from.
+    /// The mount had a credential, but the cluster was restored from a backup, which omits
+    /// credentials.
     #[error(
         "the credential of {path} was left out of the backup that this cluster was restored from: \
          give it again with arustio fs update-mount {path} -o KEY=VALUE (a secret can be \
          KEY=@FILE)"
     )]
     Missing {
-        /// The mount.
+        /// Path of the mount.
         path: FsPath,
     },
-    /// The library refused.
+    /// Serializing or encrypting the credential failed.
     #[error("cannot seal the credential of {path}")]
     Failed {
-        /// The mount.
+        /// Path of the mount.
         path: FsPath,
     },
 }
@@ -83,30 +84,33 @@ impl Classify for SealError {
 }
 
 impl Sealer {
-    /// From the bytes of the cluster key; `None` unless there are 32.
+    /// Creates a sealer from the raw cluster key. Returns `None` unless `key` is exactly 32 bytes
+    /// long.
     pub fn new(key: &[u8]) -> Option<Self> {
         let hash = digest(&SHA256, &[b"arustio key fingerprint 1\0", key].concat());
         let fingerprint = *hash.as_ref().first_chunk()?;
-        let members = MemberKey::new(key);
+        let member_key = MemberKey::new(key);
         let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).ok()?);
         Some(Self {
             key,
-            members,
+            member_key,
             fingerprint,
         })
     }
 
-    /// Tells keys apart, and says nothing else about them.
-    pub fn fingerprint(&self) -> [u8; PRINT] {
+    /// Returns a short hash that identifies the cluster key without revealing it.
+    pub fn fingerprint(&self) -> [u8; FINGERPRINT_LEN] {
         self.fingerprint
     }
 
-    /// The same key, as members prove it to each other.
-    pub(crate) fn members(&self) -> MemberKey {
-        self.members.clone()
+    /// Returns the key, derived from the cluster key, with which members authenticate each other.
+    pub(crate) fn member_key(&self) -> MemberKey {
+        self.member_key.clone()
     }
 
-    /// The mount as it may be recorded: a credential in clear becomes a sealed one.
+    /// Replaces a plaintext credential in `spec` with a sealed one, so that the mount can be
+    /// written to the Raft log. An empty credential becomes `Credential::Provider`. Fails if
+    /// encryption fails.
     pub fn seal_mount(&self, mut spec: MountSpec) -> Result<MountSpec, SealError> {
         if let Credential::Clear(secrets) = &spec.credential {
             spec.credential = match secrets.is_empty() {
@@ -117,16 +121,16 @@ impl Sealer {
         Ok(spec)
     }
 
-    /// Seals the secrets of a mount.
+    /// Encrypts `secrets` for the mount at `path`. Returns [`SealError::Failed`] if that fails.
     pub fn seal(&self, path: &FsPath, secrets: &SecretOptions) -> Result<Vec<u8>, SealError> {
         let failed = || SealError::Failed { path: path.clone() };
         let mut text = serde_json::to_vec(secrets.reveal()).map_err(|_| failed())?;
-        // By chance, and there are far fewer credentials than it takes for one to come twice.
+        // A random nonce is safe, because there are far too few credentials for a collision.
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).map_err(|_| failed())?;
-        let once = Nonce::assume_unique_for_key(nonce);
+        let unique_nonce = Nonce::assume_unique_for_key(nonce);
         self.key
-            .seal_in_place_append_tag(once, aad(path), &mut text)
+            .seal_in_place_append_tag(unique_nonce, aad(path), &mut text)
             .map_err(|_| failed())?;
         let mut sealed = vec![FORMAT];
         sealed.extend_from_slice(&self.fingerprint);
@@ -135,24 +139,29 @@ impl Sealer {
         Ok(sealed)
     }
 
-    /// The secrets of a mount.
+    /// Decrypts the sealed secrets of the mount at `path`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `sealed` is empty (after a restore), is corrupt, has an unknown format, or was
+    /// sealed with another key or for another mount.
     pub fn unseal(&self, path: &FsPath, sealed: &[u8]) -> Result<SecretOptions, SealError> {
-        let other = || SealError::OtherKey { path: path.clone() };
+        let other_key = || SealError::OtherKey { path: path.clone() };
         let missing = || SealError::Missing { path: path.clone() };
         let found = sealed.first().copied().ok_or_else(missing)?;
         if found != FORMAT {
             let path = path.clone();
             return Err(SealError::NewerFormat { path, found });
         }
-        let (header, text) = sealed.split_at_checked(HEADER).ok_or_else(other)?;
-        let nonce: [u8; NONCE_LEN] = *header.last_chunk().ok_or_else(other)?;
+        let (header, text) = sealed.split_at_checked(HEADER_LEN).ok_or_else(other_key)?;
+        let nonce: [u8; NONCE_LEN] = *header.last_chunk().ok_or_else(other_key)?;
         let mut text = text.to_vec();
         let opened = self
             .key
             .open_in_place(Nonce::assume_unique_for_key(nonce), aad(path), &mut text)
-            .map_err(|_| other())?;
+            .map_err(|_| other_key())?;
         let values: BTreeMap<String, String> =
-            serde_json::from_slice(opened).map_err(|_| other())?;
+            serde_json::from_slice(opened).map_err(|_| other_key())?;
         Ok(SecretOptions::new(values))
     }
 }
@@ -174,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_can_be_unsealed_at_its_mount_only() {
+    fn a_credential_can_only_be_unsealed_for_its_own_mount() {
         let sealer = Sealer::new(&[7; 32]).unwrap();
         let sealed = sealer.seal(&path("/data"), &secrets()).unwrap();
         assert!(!sealed.windows(7).any(|part| part == b"hunter2"));
@@ -183,21 +192,21 @@ mod tests {
         assert_ne!(sealer.seal(&path("/data"), &secrets()).unwrap(), sealed);
     }
 
-    /// Sealed when the library was another one.
+    /// A format 1 credential, in hexadecimal, that was sealed with the previous crypto library.
     const FORMAT_1: [&str; 2] = [
         "01e15f575d296a14554878268dec4de35749d5e3e0852ab79a8dcd04898a3b1d",
         "f289e908a80149c591fd7fd13b299b2e4060d93b5afb676c0021d9406f791536",
     ];
 
     #[test]
-    fn what_was_sealed_before_can_still_be_unsealed() {
+    fn a_credential_sealed_by_an_older_release_can_be_unsealed() {
         let sealed = hex::decode(FORMAT_1.concat()).unwrap();
         let sealer = Sealer::new(&[7; 32]).unwrap();
         assert_eq!(sealer.unseal(&path("/data"), &sealed).unwrap(), secrets());
     }
 
     #[test]
-    fn another_key_and_any_damage_are_refused() {
+    fn a_wrong_key_or_a_truncated_credential_is_rejected() {
         let sealer = Sealer::new(&[7; 32]).unwrap();
         let sealed = sealer.seal(&path("/data"), &secrets()).unwrap();
         let other = Sealer::new(&[8; 32]).unwrap();
@@ -210,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn c1_a_credential_that_a_restore_lost_is_asked_for_again() {
+    fn c1_a_credential_lost_in_a_restore_must_be_set_again() {
         let sealer = Sealer::new(&[7; 32]).unwrap();
         let error = sealer.unseal(&path("/data"), &[]).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unauthenticated);

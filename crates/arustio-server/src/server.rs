@@ -1,8 +1,9 @@
-//! A running server: where it is reached, why it fails, and how it stops.
+//! A running server: its addresses, fatal errors and shutdown.
 //!
-//! Stop, in the opposite order of the start: no longer ready, jobs, announcements, leadership handed
-//! over, gRPC with the requests that are under way, the transport, the metadata node, the block store,
-//! HTTP, the folder's lock.
+//! Shutdown reverses the startup order. The server reports that it is not ready, stops its
+//! background jobs and heartbeats, transfers leadership, and drains in-flight requests. It then
+//! closes the Raft transport, the metadata node, the block cache and the HTTP endpoints, and
+//! finally unlocks the data directory.
 
 use std::future::pending;
 use std::path::PathBuf;
@@ -14,122 +15,126 @@ use arustio_meta::namespace::Namespace;
 use arustio_types::unit::format_duration;
 use tokio::sync::watch;
 
-use crate::block_node::BlockPart;
+use crate::block_node::BlockNode;
 use crate::config::ServerConfig;
 use crate::data_dir::DataDir;
+use crate::deferred::Deferred;
 use crate::error::ServerError;
 use crate::http::Readiness;
 use crate::introduction::Introduction;
-use crate::late::Deferred;
 use crate::listen::Addresses;
-use crate::metadata_node::{MetadataNode, hand_over};
+use crate::metadata_node::{MetadataNode, transfer_leadership};
 use crate::metrics::Metrics;
 use crate::tasks::Tasks;
 use crate::token::Token;
 
-/// A running server. Dropping it without [`stop`](Self::stop) leaves its tasks running
-/// until the runtime ends.
+/// A running server. If it is dropped without a call to [`stop`](Self::stop), its tasks keep
+/// running until the runtime shuts down.
 #[derive(Debug)]
 pub struct Server {
     pub(crate) addresses: Addresses,
     pub(crate) ready_line: String,
     pub(crate) settings: ServerConfig,
-    /// Where others reach it.
+    /// The gRPC address that this server advertises.
     pub(crate) advertised: String,
-    /// Metadata servers, for a block node without one.
+    /// Addresses of the metadata servers, for a block node without a metadata node in its process.
     pub(crate) servers: Vec<String>,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) metrics: Metrics,
-    /// What callers have to show, unless everybody may call.
+    /// The access token that clients must present, or `None` if `server.insecure` is set.
     pub(crate) token: Option<Arc<Token>>,
-    pub(crate) forming: Tasks,
+    pub(crate) startup: Tasks,
     pub(crate) jobs: Tasks,
-    pub(crate) announcing: Tasks,
+    pub(crate) registration: Tasks,
     pub(crate) serving: Tasks,
     pub(crate) http: Tasks,
     pub(crate) metadata: Option<MetadataPart>,
-    pub(crate) blocks: Option<BlockPart>,
-    /// Last, so that the folder is given free last.
+    pub(crate) blocks: Option<BlockNode>,
+    /// The data directory. It is the last field, so that its lock is released last.
     pub(crate) data: Arc<DataDir>,
 }
 
 #[derive(Debug)]
 pub(crate) struct MetadataPart {
-    pub(crate) late: Arc<Deferred<MetadataNode>>,
+    pub(crate) deferred: Arc<Deferred<MetadataNode>>,
     pub(crate) introduction: Arc<Introduction>,
     pub(crate) failure: watch::Receiver<Option<Arc<ServerError>>>,
 }
 
 impl Server {
-    /// Where it is reached.
+    /// Returns the addresses that the server is listening on.
     pub fn addresses(&self) -> Addresses {
         self.addresses
     }
 
-    /// The metadata node, once it is there: for programs that embed a server, and for tests.
+    /// Returns the server's Raft member, for tests and applications that embed a server. Returns
+    /// `None` on a block-only server, or if the metadata node has not started yet.
     pub fn metadata(&self) -> Option<Arc<Consensus<Namespace>>> {
-        let opened = self.metadata.as_ref()?.late.get()?;
-        Some(Arc::clone(&opened.store))
+        let node = self.metadata.as_ref()?.deferred.get()?;
+        Some(Arc::clone(&node.store))
     }
 
-    /// What it waits for before its metadata node is there, in words.
+    /// Returns a description of what the metadata node's startup is waiting for. Returns `None`
+    /// once it has started, or on a block-only server.
     pub fn waiting(&self) -> Option<String> {
-        let late = &self.metadata.as_ref()?.late;
-        late.get().is_none().then(|| late.waiting())
+        let deferred = &self.metadata.as_ref()?.deferred;
+        deferred.get().is_none().then(|| deferred.waiting_for())
     }
 
-    /// One line that says where everything is, for whoever started it.
+    /// Returns the `ready:` line, which lists the server's addresses, data directory and cache
+    /// sizes.
     pub fn ready_line(&self) -> &str {
         &self.ready_line
     }
 
-    /// Where everything that lasts is kept.
+    /// Returns the path of the server's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.data.path().to_owned()
     }
 
-    /// Returns when the server can no longer keep its promises, or can never be a member of
-    /// its cluster; without such a failure it never does. Safe to drop.
+    /// Waits for a fatal error and returns it: the metadata node has failed, or the server can
+    /// never be a member of its cluster. Never completes on a healthy server. Cancel safe.
     pub async fn failed(&self) -> ServerError {
         let Some(metadata) = &self.metadata else {
-            // Whoever is nothing but a block node that nobody takes has nothing to do.
+            // A block-only server has nothing left to do once the cluster has rejected it.
             return match &self.blocks {
-                Some(blocks) => first(blocks.refused.subscribe()).await,
+                Some(blocks) => wait_for_failure(blocks.rejection.subscribe()).await,
                 None => pending().await,
             };
         };
         let ended = async {
-            match metadata.late.come().await.store.wait_for_exit().await {
+            match metadata.deferred.wait().await.store.wait_for_exit().await {
                 Err(error) => ServerError::Metadata(error),
                 Ok(()) => pending().await,
             }
         };
         tokio::select! {
             error = ended => error,
-            error = first(metadata.failure.clone()) => error,
+            error = wait_for_failure(metadata.failure.clone()) => error,
         }
     }
 
-    /// Stops in order and waits. Every acknowledged operation is durable afterwards.
+    /// Shuts the server down gracefully and waits for it to stop. On return, every acknowledged
+    /// operation is durable.
     pub async fn stop(self) {
         self.readiness.serving.store(false, Ordering::Release);
-        self.close("the start", &self.forming).await;
+        self.close("the start", &self.startup).await;
         self.close("jobs", &self.jobs).await;
-        self.close("announcements", &self.announcing).await;
-        let opened = self.metadata.as_ref().and_then(|part| part.late.get());
-        if let Some(opened) = opened {
-            hand_over(&opened.store).await;
+        self.close("announcements", &self.registration).await;
+        let node = self.metadata.as_ref().and_then(|part| part.deferred.get());
+        if let Some(node) = node {
+            transfer_leadership(&node.store).await;
         }
         self.close("requests", &self.serving).await;
-        if let Some(opened) = opened {
-            if !opened
+        if let Some(node) = node {
+            if !node
                 .transport
                 .close(self.settings.server.shutdown_grace)
                 .await
             {
                 tracing::warn!("streams to other metadata servers were left behind");
             }
-            if let Err(error) = opened.store.close().await {
+            if let Err(error) = node.store.close().await {
                 tracing::error!("the metadata node did not stop well: {error}");
             }
         }
@@ -139,21 +144,22 @@ impl Server {
         self.close("HTTP", &self.http).await;
     }
 
-    async fn close(&self, what: &str, tasks: &Tasks) {
+    async fn close(&self, name: &str, tasks: &Tasks) {
         let grace = self.settings.server.shutdown_grace;
         if !tasks.close(grace).await {
             let grace = format_duration(grace);
-            tracing::warn!("{what} had not ended after {grace} and were left behind");
+            tracing::warn!("{name} had not ended after {grace} and were left behind");
         }
     }
 }
 
-/// Waits for a failure.
-async fn first(mut failure: watch::Receiver<Option<Arc<ServerError>>>) -> ServerError {
+/// Waits until the channel holds an error and returns it. Never completes if the sender is dropped
+/// first.
+async fn wait_for_failure(mut failure: watch::Receiver<Option<Arc<ServerError>>>) -> ServerError {
     let found = failure.wait_for(Option::is_some).await;
     let error = found.ok().and_then(|found| found.clone());
     match error {
-        Some(error) => ServerError::Ended(error),
+        Some(error) => ServerError::Fatal(error),
         None => pending().await,
     }
 }

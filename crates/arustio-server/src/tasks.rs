@@ -1,5 +1,5 @@
-//! Background tasks with an owner: each has a name and an end. And work that waits for the
-//! disk, which would hold up the runtime's own threads.
+//! Named background tasks that their owner can stop and wait for, and a helper that keeps blocking
+//! I/O off the runtime's worker threads.
 
 use std::future::Future;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::error::ServerError;
 
-/// The tasks of one part of the server.
+/// A group of background tasks that are stopped together.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Tasks {
     tracker: TaskTracker,
@@ -17,12 +17,12 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    /// Told when to stop.
-    pub(crate) fn stopping(&self) -> CancellationToken {
+    /// Returns a token that is canceled when the tasks should stop.
+    pub(crate) fn stop_token(&self) -> CancellationToken {
         self.stop.clone()
     }
 
-    /// Runs a task that ends soon after [`stopping`](Self::stopping) is cancelled.
+    /// Spawns a task, which must finish soon after [`stop_token`](Self::stop_token) is canceled.
     pub(crate) fn spawn(
         &self,
         name: &'static str,
@@ -34,20 +34,21 @@ impl Tasks {
         });
     }
 
-    /// Stops all and waits, but not for ever. False: some still run.
-    pub(crate) async fn close(&self, most: Duration) -> bool {
+    /// Signals all tasks to stop and waits up to `grace` for them. Returns `false` if some are
+    /// still running.
+    pub(crate) async fn close(&self, grace: Duration) -> bool {
         self.stop.cancel();
         self.tracker.close();
-        tokio::time::timeout(most, self.tracker.wait())
+        tokio::time::timeout(grace, self.tracker.wait())
             .await
             .is_ok()
     }
 }
 
-/// Runs what waits for the disk beside the runtime.
+/// Runs `work` on the runtime's blocking thread pool and returns its result.
 pub(crate) async fn blocking<T: Send + 'static, E: From<ServerError> + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(ServerError::start("wait for the disk"))?
+    let result = tokio::task::spawn_blocking(work).await;
+    result.map_err(ServerError::start("wait for the disk"))?
 }

@@ -1,7 +1,7 @@
-//! Log lines to stderr, and the end of a process that panicked.
+//! Sets up logging to stderr and makes a panic abort the process.
 //!
-//! Installed by the program only: a server inside a test or another program logs through
-//! whatever subscriber is there.
+//! Only the binary installs these. A server that is embedded in a test or another application logs
+//! through the existing subscriber.
 
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
@@ -9,32 +9,37 @@ use tracing_subscriber::prelude::*;
 use crate::config::{LogConfig, LogFormat};
 use crate::error::ServerError;
 
-/// Installs the subscriber and the panic hook. `filter` (`ARUSTIO_LOG`) overrides the
-/// filter of the settings.
+/// Installs the global `tracing` subscriber and the panic hook. `filter` (the value of
+/// `ARUSTIO_LOG`) overrides `config.filter`.
+///
+/// # Errors
+///
+/// Fails if the filter is invalid or a subscriber is already installed.
 pub fn install(config: &LogConfig, filter: Option<&String>) -> Result<(), ServerError> {
     let text = filter.unwrap_or(&config.filter);
     let filter: Targets = text.parse().map_err(|error| ServerError::Setting {
         setting: "log.filter (or ARUSTIO_LOG)".to_owned(),
         reason: format!("{text:?} is no filter: {error}"),
     })?;
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-    let lines = match config.format {
-        LogFormat::Text => lines.with_ansi(false).boxed(),
-        LogFormat::Json => lines.json().boxed(),
+    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let layer = match config.format {
+        LogFormat::Text => layer.with_ansi(false).boxed(),
+        LogFormat::Json => layer.json().boxed(),
     };
-    let log = tracing_subscriber::registry().with(lines.with_filter(filter));
-    let installed = log.try_init();
+    let subscriber = tracing_subscriber::registry().with(layer.with_filter(filter));
+    let installed = subscriber.try_init();
     installed.map_err(ServerError::start("install the log"))?;
     abort_on_panic();
     Ok(())
 }
 
-/// A half-dead metadata node is worse than a dead one.
+/// Installs a hook that logs any panic and aborts the process, because a partially working metadata
+/// node is worse than a dead one.
 fn abort_on_panic() {
-    let before = std::panic::take_hook();
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         tracing::error!("panicked, which is a defect; please report it: {panic}");
-        before(panic);
+        previous_hook(panic);
         std::process::abort();
     }));
 }

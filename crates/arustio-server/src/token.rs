@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-use crate::data_dir::write_whole;
+use crate::data_dir::write_atomically;
 use crate::error::ServerError;
 use crate::random::random;
 use crate::tasks::blocking;
@@ -199,7 +199,7 @@ impl Token {
         created.map_err(ServerError::io("create the directory", folder))?;
         check_token_dir(folder).map_err(ServerError::io("use the folder", folder))?;
         for path in paths {
-            write_whole(path, 0o600, |file| {
+            write_atomically(path, 0o600, |file| {
                 // A service has a mask that would keep its group out.
                 let opened = file.get_ref().set_permissions(Permissions::from_mode(mode));
                 let written = opened.and_then(|()| writeln!(file, "{}", self.secret.0));

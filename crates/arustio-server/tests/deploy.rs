@@ -1,5 +1,5 @@
-//! What lies in `deploy/`: files for systemd are read as their reader would, and `mount.sh` is run
-//! against a `docker` that only plays the two containers. The real ones: `cargo xtask containers`.
+//! Tests for the files in `deploy/`. The configuration samples and systemd units are parsed, and
+//! `mount.sh` runs against a fake `docker`. `cargo xtask containers` tests with real containers.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -15,43 +15,43 @@ use arustio_server::Args;
 use arustio_server::config::load;
 use clap::Parser as _;
 
-fn deploy(name: &str) -> PathBuf {
+fn deploy_path(name: &str) -> PathBuf {
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
     Path::new(root).join(name)
 }
 
-fn loaded(name: &str, variables: &[(&str, &str)]) -> arustio_server::ServerConfig {
-    let path = deploy(name);
+fn load_sample(name: &str, variables: &[(&str, &str)]) -> arustio_server::ServerConfig {
+    let path = deploy_path(name);
     let args = Args::parse_from(["arustio-server", "--config", path.to_str().unwrap()]);
-    let own = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-    let variables: BTreeMap<String, String> = variables.iter().map(own).collect();
+    let to_owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+    let variables: BTreeMap<String, String> = variables.iter().map(to_owned).collect();
     load(&args, &variables).unwrap().config
 }
 
 #[test]
 fn the_sample_for_one_machine_is_accepted_and_stays_on_loopback() {
-    let config = loaded("one-machine.toml", &[]);
+    let config = load_sample("one-machine.toml", &[]);
     assert!(!config.server.insecure);
     config.validate().unwrap();
 }
 
 #[test]
-fn the_sample_for_three_machines_is_accepted_with_each_number_and_refused_without() {
+fn the_sample_for_three_machines_requires_a_member_id() {
     for member in ["1", "2", "3"] {
-        let config = loaded(
+        let config = load_sample(
             "three-machines.toml",
             &[("ARUSTIO_CLUSTER__MEMBER", member)],
         );
         assert_eq!(config.cluster.members.len(), 3);
         config.validate().unwrap();
     }
-    let nobody = loaded("three-machines.toml", &[]).validate();
-    let told = nobody.unwrap_err().to_string();
-    assert!(told.contains("member"), "{told}");
+    let without_member = load_sample("three-machines.toml", &[]).validate();
+    let message = without_member.unwrap_err().to_string();
+    assert!(message.contains("member"), "{message}");
 }
 
-/// Sections, and in them pairs in their order.
-fn parsed(text: &str) -> Vec<(String, String, String)> {
+/// Parses a systemd unit into `(section, key, value)` entries, in file order.
+fn parse_unit(text: &str) -> Vec<(String, String, String)> {
     let mut section = String::new();
     let mut found = Vec::new();
     for line in text
@@ -72,8 +72,9 @@ fn parsed(text: &str) -> Vec<(String, String, String)> {
     found
 }
 
-/// The flags of every ExecStart, taken by the parser that will read them.
-fn flags_are_ours(unit: &[(String, String, String)]) -> usize {
+/// Asserts that the server's argument parser accepts every non-empty `ExecStart` line, and returns
+/// the number of such lines.
+fn check_exec_start_flags(unit: &[(String, String, String)]) -> usize {
     let starts = unit
         .iter()
         .filter(|(_, key, value)| key == "ExecStart" && !value.is_empty());
@@ -88,9 +89,11 @@ fn flags_are_ours(unit: &[(String, String, String)]) -> usize {
 }
 
 #[test]
-fn the_unit_has_no_rights_that_it_does_not_need_and_flags_that_exist() {
-    let unit = parsed(&std::fs::read_to_string(deploy("systemd/arustio-server.service")).unwrap());
-    assert_eq!(flags_are_ours(&unit), 1);
+fn the_systemd_unit_is_sandboxed_and_uses_valid_flags() {
+    let unit = parse_unit(
+        &std::fs::read_to_string(deploy_path("systemd/arustio-server.service")).unwrap(),
+    );
+    assert_eq!(check_exec_start_flags(&unit), 1);
     for (key, value) in [
         ("DynamicUser", "yes"),
         ("NoNewPrivileges", "yes"),
@@ -102,18 +105,18 @@ fn the_unit_has_no_rights_that_it_does_not_need_and_flags_that_exist() {
         ("SystemCallFilter", "@system-service"),
         ("RestrictAddressFamilies", "AF_INET AF_INET6 AF_UNIX"),
     ] {
-        let there = unit
+        let present = unit
             .iter()
             .any(|(section, k, v)| section == "Service" && k == key && v == value);
-        assert!(there, "{key}={value} is missing");
+        assert!(present, "{key}={value} is missing");
     }
 }
 
 #[test]
-fn the_drop_in_for_a_cluster_replaces_the_command_and_hands_over_the_key() {
-    let path = deploy("systemd/arustio-server.service.d/cluster.conf");
-    let unit = parsed(&std::fs::read_to_string(path).unwrap());
-    assert_eq!(flags_are_ours(&unit), 1);
+fn the_cluster_drop_in_replaces_the_command_and_passes_the_key() {
+    let path = deploy_path("systemd/arustio-server.service.d/cluster.conf");
+    let unit = parse_unit(&std::fs::read_to_string(path).unwrap());
+    assert_eq!(check_exec_start_flags(&unit), 1);
     let starts: Vec<&str> = unit
         .iter()
         .filter(|(_, key, _)| key == "ExecStart")
@@ -123,16 +126,16 @@ fn the_drop_in_for_a_cluster_replaces_the_command_and_hands_over_the_key() {
     assert!(starts[1].ends_with("--key-file ${CREDENTIALS_DIRECTORY}/cluster.key"));
 }
 
-/// systemd's own parser, where it is installed: it knows every key and every value.
+/// Validates all keys and values with `systemd-analyze verify`. Skipped if that is not installed.
 #[test]
-fn systemd_itself_has_nothing_to_say_against_unit_and_drop_in() {
-    let folder = tempfile::tempdir().unwrap();
-    let unit = folder.path().join("arustio-server.service");
-    let drop_ins = folder.path().join("arustio-server.service.d");
+fn systemd_analyze_accepts_the_unit_and_the_drop_in() {
+    let dir = tempfile::tempdir().unwrap();
+    let unit = dir.path().join("arustio-server.service");
+    let drop_ins = dir.path().join("arustio-server.service.d");
     std::fs::create_dir(&drop_ins).unwrap();
-    // It looks for the program; any that exists will do.
+    // `systemd-analyze` checks that the executable exists, so substitute one that does.
     let copy = |from: &str, to: &Path| {
-        let text = std::fs::read_to_string(deploy(from)).unwrap();
+        let text = std::fs::read_to_string(deploy_path(from)).unwrap();
         std::fs::write(
             to,
             text.replace("/usr/local/bin/arustio-server", "/bin/true"),
@@ -152,17 +155,17 @@ fn systemd_itself_has_nothing_to_say_against_unit_and_drop_in() {
         println!("systemd-analyze is not installed; the other tests read the files");
         return;
     };
-    let said = String::from_utf8_lossy(&verify.stderr);
-    let about_ours: Vec<&str> = said
+    let stderr = String::from_utf8_lossy(&verify.stderr);
+    let complaints: Vec<&str> = stderr
         .lines()
         .filter(|line| line.contains("arustio"))
         .collect();
-    assert!(about_ours.is_empty(), "{about_ours:?}");
+    assert!(complaints.is_empty(), "{complaints:?}");
 }
 
-/// Plays `docker`: the words of a command end with the container's, which are known by their verb.
-/// Only the user `somebody` with the password `right` gets into the store.
-const DOCKER: &str = r#"#!/bin/sh
+/// A fake `docker` that recognizes the container command at the end of its arguments. Its store
+/// accepts only the user `somebody` with the password `right`.
+const FAKE_DOCKER: &str = r#"#!/bin/sh
 echo "$*" >>"$CALLS"
 case "$*" in
 *"health --ready") exit 0 ;;
@@ -186,31 +189,32 @@ fi
 [ -n "$checks" ] || echo "mounted s3://arustio on /data (rw)"
 "#;
 
-/// Plays `docker-compose ps -q SERVICE`.
-const COMPOSE: &str = "#!/bin/sh\necho \"container-of-$3\"\n";
+/// A fake `docker-compose` that implements `ps -q SERVICE`.
+const FAKE_COMPOSE: &str = "#!/bin/sh\necho \"container-of-$3\"\n";
 
-/// `mount.sh` as it is, where the programs that it calls are played.
+/// Runs the real `mount.sh` with fake `docker` and `docker-compose` commands.
 struct MountScript {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl MountScript {
     fn new() -> Self {
         use std::os::unix::fs::PermissionsExt as _;
-        let folder = tempfile::tempdir().unwrap();
-        for (name, text) in [("docker", DOCKER), ("docker-compose", COMPOSE)] {
-            let path = folder.path().join(name);
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in [("docker", FAKE_DOCKER), ("docker-compose", FAKE_COMPOSE)] {
+            let path = dir.path().join(name);
             std::fs::write(&path, text).unwrap();
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
         }
-        Self { folder }
+        Self { dir }
     }
 
-    /// The exit code, and everything that it says.
+    /// Runs the script with these environment variables. Returns its exit code, and its stdout
+    /// followed by its stderr.
     fn run(&self, variables: &[(&str, &str)]) -> (Option<i32>, String) {
-        let before = std::env::var("PATH").unwrap();
-        let path = format!("{}:{before}", self.folder.path().display());
-        let mut command = Command::new(deploy("local/mount.sh"));
+        let old_path = std::env::var("PATH").unwrap();
+        let path = format!("{}:{old_path}", self.dir.path().display());
+        let mut command = Command::new(deploy_path("local/mount.sh"));
         command.env("PATH", path).env("CALLS", self.calls());
         for name in ["MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD", "STANDS", "SILENT"] {
             command.env_remove(name);
@@ -220,14 +224,14 @@ impl MountScript {
         (output.status.code(), String::from_utf8(text).unwrap())
     }
 
-    /// Where every command line of `docker` is written down.
+    /// Returns the path of the file in which the fake `docker` logs its command lines.
     fn calls(&self) -> PathBuf {
-        self.folder.path().join("calls")
+        self.dir.path().join("calls")
     }
 }
 
 #[test]
-fn mount_sh_mounts_and_says_what_is_mounted() {
+fn mount_sh_mounts_the_bucket_and_prints_the_mount() {
     let script = MountScript::new();
     let (code, text) = script.run(&[]);
     assert_eq!(code, Some(0), "{text}");
@@ -240,14 +244,14 @@ fn mount_sh_mounts_and_says_what_is_mounted() {
 }
 
 #[test]
-fn mount_sh_says_which_credential_is_wrong_whether_it_is_mounted_or_not() {
+fn mount_sh_names_the_wrong_credential_even_if_already_mounted() {
     let script = MountScript::new();
-    for stands in ["", "yes"] {
+    for already_mounted in ["", "yes"] {
         for (name, value) in [
             ("MINIO_ROOT_USER", "nobody-of-that-name"),
             ("MINIO_ROOT_PASSWORD", "not-the-password"),
         ] {
-            let (code, text) = script.run(&[("STANDS", stands), (name, value)]);
+            let (code, text) = script.run(&[("STANDS", already_mounted), (name, value)]);
             assert_eq!(code, Some(1), "{text}");
             assert_eq!(text.lines().count(), 1, "{text}");
             assert!(text.contains("wrong credentials"), "{text}");
@@ -258,7 +262,7 @@ fn mount_sh_says_which_credential_is_wrong_whether_it_is_mounted_or_not() {
 }
 
 #[test]
-fn mount_sh_gives_up_on_a_store_that_does_not_answer() {
+fn mount_sh_times_out_if_the_store_does_not_respond() {
     let (code, text) = MountScript::new().run(&[("SILENT", "yes"), ("ARUSTIO_WAIT", "0")]);
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("waiting for MinIO at"), "{text}");

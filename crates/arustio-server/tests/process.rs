@@ -1,4 +1,4 @@
-//! The program itself: its first line, its signals, its exit codes.
+//! Tests for the `arustio-server` binary: its `ready:` line, signal handling and exit codes.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
@@ -9,7 +9,7 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A running program that does not outlive its test.
+/// A running server process that is killed when this value is dropped.
 struct Daemon {
     child: Child,
     out: BufReader<ChildStdout>,
@@ -18,10 +18,10 @@ struct Daemon {
 
 impl Daemon {
     fn start(data: &Path) -> Self {
-        Self::of(command(data))
+        Self::spawn(command(data))
     }
 
-    fn of(mut command: Command) -> Self {
+    fn spawn(mut command: Command) -> Self {
         let mut child = command.spawn().unwrap();
         let mut out = BufReader::new(child.stdout.take().unwrap());
         let mut ready = String::new();
@@ -29,7 +29,7 @@ impl Daemon {
         Self { child, out, ready }
     }
 
-    /// The word behind another one in the first line.
+    /// Returns the word that follows `name` in the `ready:` line.
     fn word_after(&self, name: &str) -> &str {
         let mut words = self.ready.split_whitespace();
         words.find(|word| *word == name).unwrap();
@@ -37,7 +37,7 @@ impl Daemon {
     }
 
     /// Sends a signal, waits, and returns the exit code and stderr.
-    fn end(mut self, signal: Signal) -> (Option<i32>, String) {
+    fn stop(mut self, signal: Signal) -> (Option<i32>, String) {
         let pid = Pid::from_child(&self.child);
         kill_process(pid, signal).unwrap();
         let code = self.child.wait().unwrap().code();
@@ -56,7 +56,7 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // It has ended unless a test failed.
+        // The process has already exited unless the test failed.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -76,15 +76,15 @@ fn command(data: &Path) -> Command {
     command
 }
 
-fn output(data: &Path, more: &[&str]) -> Output {
-    command(data).args(more).output().unwrap()
+fn output(data: &Path, extra_args: &[&str]) -> Output {
+    command(data).args(extra_args).output().unwrap()
 }
 
 #[test]
-fn it_says_where_it_is_and_ends_with_0_on_sigterm_and_sigint() {
-    let folder = tempfile::tempdir().unwrap();
+fn prints_its_addresses_and_exits_with_0_on_sigterm_and_sigint() {
+    let dir = tempfile::tempdir().unwrap();
     for signal in [Signal::TERM, Signal::INT] {
-        let daemon = Daemon::start(folder.path());
+        let daemon = Daemon::start(dir.path());
         assert!(
             daemon.ready.starts_with("ready: grpc 127.0.0.1:"),
             "{}",
@@ -94,82 +94,83 @@ fn it_says_where_it_is_and_ends_with_0_on_sigterm_and_sigint() {
         for name in ["grpc", "frames", "http"] {
             TcpStream::connect(daemon.word_after(name)).unwrap();
         }
-        assert!(folder.path().join("block.sock").exists());
-        let (code, text) = daemon.end(signal);
+        assert!(dir.path().join("block.sock").exists());
+        let (code, text) = daemon.stop(signal);
         assert_eq!(code, Some(0), "{text}");
         assert!(!text.contains("WARN") && !text.contains("ERROR"), "{text}");
     }
 }
 
-/// What is left behind holds the engines, and must not use them while the process takes itself apart.
+/// Tasks abandoned at shutdown still hold the engines, and must not use them while the process
+/// exits.
 #[test]
-fn it_ends_with_0_although_callers_never_finish_what_they_say() {
-    let folder = tempfile::tempdir().unwrap();
+fn exits_with_0_even_if_clients_never_finish_their_requests() {
+    let dir = tempfile::tempdir().unwrap();
     for _ in 0..3 {
-        let mut command = command(folder.path());
+        let mut command = command(dir.path());
         command.env("ARUSTIO_SERVER__SHUTDOWN_GRACE", "50ms");
-        let daemon = Daemon::of(command);
-        let mut callers = Vec::new();
+        let daemon = Daemon::spawn(command);
+        let mut clients = Vec::new();
         for port in ["grpc", "frames"] {
             for _ in 0..50 {
-                let mut caller = TcpStream::connect(daemon.word_after(port)).unwrap();
-                caller.write_all(b"PRI * HT").unwrap();
-                callers.push(caller);
+                let mut client = TcpStream::connect(daemon.word_after(port)).unwrap();
+                client.write_all(b"PRI * HT").unwrap();
+                clients.push(client);
             }
         }
-        let (code, text) = daemon.end(Signal::TERM);
+        let (code, text) = daemon.stop(Signal::TERM);
         assert_eq!(code, Some(0), "{text}");
     }
 }
 
 #[test]
-fn a_second_one_on_the_same_folder_says_who_has_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let daemon = Daemon::start(folder.path());
-    let second = output(folder.path(), &[]);
+fn a_second_server_on_the_same_data_dir_reports_the_first_ones_pid() {
+    let dir = tempfile::tempdir().unwrap();
+    let daemon = Daemon::start(dir.path());
+    let second = output(dir.path(), &[]);
     let text = String::from_utf8(second.stderr).unwrap();
     assert_eq!(second.status.code(), Some(6), "{text}");
     assert!(text.contains("error[Conflict]: "), "{text}");
     assert!(text.contains(&daemon.child.id().to_string()), "{text}");
-    daemon.end(Signal::TERM);
+    daemon.stop(Signal::TERM);
 }
 
 #[test]
-fn it_starts_again_after_being_killed() {
-    let folder = tempfile::tempdir().unwrap();
-    let daemon = Daemon::start(folder.path());
-    daemon.end(Signal::KILL);
-    let daemon = Daemon::start(folder.path());
+fn restarts_after_sigkill() {
+    let dir = tempfile::tempdir().unwrap();
+    let daemon = Daemon::start(dir.path());
+    daemon.stop(Signal::KILL);
+    let daemon = Daemon::start(dir.path());
     assert!(daemon.ready.starts_with("ready: "), "{}", daemon.ready);
-    assert_eq!(daemon.end(Signal::TERM).0, Some(0));
+    assert_eq!(daemon.stop(Signal::TERM).0, Some(0));
 }
 
 #[test]
-fn settings_are_printed_with_their_sources_and_mistakes_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let printed = output(folder.path(), &["--print-config"]);
+fn print_config_shows_sources_and_invalid_settings_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let printed = output(dir.path(), &["--print-config"]);
     assert!(printed.status.success());
     let text = String::from_utf8(printed.stdout).unwrap();
     let variable = "capacity = \"64MiB\"  # environment ARUSTIO_BLOCK__DISK__CAPACITY";
     assert!(text.contains(variable), "{text}");
-    assert!(!folder.path().join("node.json").exists());
+    assert!(!dir.path().join("node.json").exists());
 
-    let mut wrong = command(folder.path());
+    let mut wrong = command(dir.path());
     let wrong = wrong.env("ARUSTIO_SERVER__LITSEN", "x").output().unwrap();
     let text = String::from_utf8(wrong.stderr).unwrap();
     assert_eq!(wrong.status.code(), Some(2), "{text}");
     assert!(text.contains("did you mean `listen`?"), "{text}");
 
-    let open = output(folder.path(), &["--http-listen", "0.0.0.0:0"]);
+    let open = output(dir.path(), &["--http-listen", "0.0.0.0:0"]);
     let text = String::from_utf8(open.stderr).unwrap();
     assert_eq!(open.status.code(), Some(2), "{text}");
     assert!(text.contains("--insecure"), "{text}");
 }
 
 #[test]
-fn it_says_which_version_it_is() {
-    let folder = tempfile::tempdir().unwrap();
-    let version = output(folder.path(), &["--version"]);
+fn prints_its_version() {
+    let dir = tempfile::tempdir().unwrap();
+    let version = output(dir.path(), &["--version"]);
     let text = String::from_utf8(version.stdout).unwrap();
     assert_eq!(
         text.trim(),
@@ -177,84 +178,81 @@ fn it_says_which_version_it_is() {
     );
 }
 
-fn text_of(output: &Output) -> (Option<i32>, String) {
+fn code_and_output(output: &Output) -> (Option<i32>, String) {
     let text = [&output.stdout[..], &output.stderr[..]].concat();
     (output.status.code(), String::from_utf8(text).unwrap())
 }
 
 #[test]
-fn n9_a_stopped_server_is_backed_up_and_restored_into_an_empty_folder_only() {
+fn n9_an_offline_backup_can_only_be_restored_into_an_empty_data_dir() {
     let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    Daemon::start(old.path()).end(Signal::TERM);
+    Daemon::start(old.path()).stop(Signal::TERM);
     let file = new.path().join("metadata.backup");
     let file = file.to_str().unwrap();
-    let (code, text) = text_of(&output(old.path(), &["metadata", "backup", file]));
+    let (code, text) = code_and_output(&output(old.path(), &["metadata", "backup", file]));
     assert_eq!(code, Some(0), "{text}");
-    let (code, text) = text_of(&output(old.path(), &["metadata", "verify"]));
+    let (code, text) = code_and_output(&output(old.path(), &["metadata", "verify"]));
     assert_eq!(code, Some(0), "{text}");
     assert!(text.starts_with("sound: 1 inodes"), "{text}");
     let dumped = output(old.path(), &["metadata", "dump", "--family", "nodes,meta"]);
-    let (code, text) = text_of(&dumped);
+    let (code, text) = code_and_output(&dumped);
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains(r#""family":"nodes""#), "{text}");
 
-    let (code, text) = text_of(&output(old.path(), &["metadata", "restore", file]));
+    let (code, text) = code_and_output(&output(old.path(), &["metadata", "restore", file]));
     assert_eq!(code, Some(4), "{text}");
     assert!(text.contains("empty data folder"), "{text}");
 
     let data = new.path().join("data");
-    let (code, text) = text_of(&output(&data, &["metadata", "restore", file]));
+    let (code, text) = code_and_output(&output(&data, &["metadata", "restore", file]));
     assert_eq!(code, Some(0), "{text}");
     assert!(text.contains("start it with: arustio-server"), "{text}");
-    let (code, text) = text_of(&output(&data, &["metadata", "verify"]));
+    let (code, text) = code_and_output(&output(&data, &["metadata", "verify"]));
     assert_eq!(code, Some(0), "{text}");
     let daemon = Daemon::start(&data);
     assert!(daemon.ready.starts_with("ready: "), "{}", daemon.ready);
     let busy = output(&data, &["metadata", "verify"]);
-    assert_eq!(text_of(&busy).0, Some(6));
-    assert_eq!(daemon.end(Signal::TERM).0, Some(0));
+    assert_eq!(code_and_output(&busy).0, Some(6));
+    assert_eq!(daemon.stop(Signal::TERM).0, Some(0));
 
-    let cut = std::fs::read(file).unwrap();
-    std::fs::write(file, &cut[..cut.len() - 1]).unwrap();
+    let backup_bytes = std::fs::read(file).unwrap();
+    std::fs::write(file, &backup_bytes[..backup_bytes.len() - 1]).unwrap();
     let third = new.path().join("third");
-    let (code, text) = text_of(&output(&third, &["metadata", "restore", file]));
+    let (code, text) = code_and_output(&output(&third, &["metadata", "restore", file]));
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("cut short"), "{text}");
     assert!(!third.exists());
 }
 
 #[test]
-fn a_cluster_key_is_made_once_and_for_its_owner_alone() {
+fn make_key_creates_a_private_file_and_never_overwrites_it() {
     use std::os::unix::fs::PermissionsExt as _;
-    let folder = tempfile::tempdir().unwrap();
-    let key = folder.path().join("shared.key");
-    let make = || output(folder.path(), &["--make-key", key.to_str().unwrap()]);
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("shared.key");
+    let make = || output(dir.path(), &["--make-key", key.to_str().unwrap()]);
     assert!(make().status.success());
-    let made = std::fs::read(&key).unwrap();
+    let key_bytes = std::fs::read(&key).unwrap();
     let mode = std::fs::metadata(&key).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert!(
-        !folder.path().join("node.json").exists(),
-        "it does not start"
-    );
+    assert!(!dir.path().join("node.json").exists(), "it does not start");
     let again = make();
     let text = String::from_utf8(again.stderr).unwrap();
     assert_eq!(again.status.code(), Some(4), "{text}");
     assert!(text.contains("error[AlreadyExists]"), "{text}");
     assert!(text.contains("exists already"), "{text}");
-    assert_eq!(std::fs::read(&key).unwrap(), made);
+    assert_eq!(std::fs::read(&key).unwrap(), key_bytes);
 }
 
 #[test]
-fn a_server_that_waits_for_others_says_so_and_ends_with_0_on_sigterm() {
-    let folder = tempfile::tempdir().unwrap();
-    let key = folder.path().join("shared.key");
+fn a_server_waiting_for_peers_logs_why_and_exits_with_0_on_sigterm() {
+    let dir = tempfile::tempdir().unwrap();
+    let key = dir.path().join("shared.key");
     assert!(
-        output(folder.path(), &["--make-key", key.to_str().unwrap()])
+        output(dir.path(), &["--make-key", key.to_str().unwrap()])
             .status
             .success()
     );
-    let mut waiting = command(folder.path());
+    let mut waiting = command(dir.path());
     waiting.args(["--member", "1", "--members", "1=127.0.0.1:1,2=127.0.0.1:2"]);
     let mut child = waiting.arg("--key-file").arg(&key).spawn().unwrap();
     let mut err = BufReader::new(child.stderr.take().unwrap());

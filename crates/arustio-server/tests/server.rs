@@ -1,4 +1,4 @@
-//! A server in this process, on free ports, spoken to over gRPC.
+//! gRPC and HTTP tests against an in-process server that listens on free ports.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
@@ -25,8 +25,8 @@ use tonic::transport::Endpoint;
 
 const SECRET: &str = "a-secret-that-nobody-may-see";
 
-fn small(folder: &tempfile::TempDir) -> ServerConfig {
-    let mut config = ServerConfig::ephemeral(folder.path());
+fn small_config(dir: &tempfile::TempDir) -> ServerConfig {
+    let mut config = ServerConfig::ephemeral(dir.path());
     config.block.memory.capacity = Some(arustio_types::ByteSize::mib(8));
     config.block.disk.capacity = Some(arustio_types::ByteSize::mib(64));
     config.block.disk.min_free = arustio_types::ByteSize::mib(1);
@@ -43,7 +43,7 @@ async fn channel(server: &Server) -> Channel {
     net::connect_channel(&endpoint).await.unwrap()
 }
 
-/// Speaks to the metadata service as a client does.
+/// A minimal client of the metadata service.
 struct Client {
     service: MetadataServiceClient<Channel>,
     session: SessionId,
@@ -87,11 +87,11 @@ impl Client {
             command: convert::encode_command_with_secrets(command).into(),
             more: Vec::new(),
         };
-        let answer = self.service.propose(request).await;
-        let answer = answer
+        let response = self.service.propose(request).await;
+        let response = response
             .map_err(|status| Failure::from(&status))?
             .into_inner();
-        Ok(convert::decode_outcome(&answer.outcome).unwrap())
+        Ok(convert::decode_outcome(&response.outcome).unwrap())
     }
 
     async fn query(&mut self, query: &Query) -> QueryResponse {
@@ -100,8 +100,8 @@ impl Client {
             query: Some(query.into()),
             ..meta::QueryRequest::default()
         };
-        let answer = self.service.query(request).await.unwrap().into_inner();
-        answer.answer.unwrap().try_into().unwrap()
+        let response = self.service.query(request).await.unwrap().into_inner();
+        response.answer.unwrap().try_into().unwrap()
     }
 }
 
@@ -137,18 +137,23 @@ fn mount(text: &str) -> Command {
 
 async fn get(server: &Server, path: &str) -> (u16, String) {
     let address = server.addresses().http.to_string();
-    let answer = arustio_server::ask::ask(&address, path).await.unwrap();
-    (answer.status, answer.text)
+    let response = arustio_server::http_client::http_get(&address, path)
+        .await
+        .unwrap();
+    (response.status, response.text)
 }
 
 #[tokio::test]
-async fn names_are_made_and_found_over_grpc() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn mkdir_and_stat_work_over_grpc() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
 
-    let made = client.propose(&mkdir("/a/b")).await;
-    assert!(matches!(made, Outcome::DirectoryCreated { .. }), "{made:?}");
+    let outcome = client.propose(&mkdir("/a/b")).await;
+    assert!(
+        matches!(outcome, Outcome::DirectoryCreated { .. }),
+        "{outcome:?}"
+    );
     let QueryResponse::Status(status) = client
         .query(&Query::Stat {
             path: path("/a/b"),
@@ -160,10 +165,10 @@ async fn names_are_made_and_found_over_grpc() {
     };
     assert!(status.is_dir());
     let again = client.propose(&mkdir("/a/b")).await;
-    let Outcome::Rejected(refusal) = again else {
+    let Outcome::Rejected(rejection) = again else {
         panic!("{again:?}");
     };
-    assert_eq!(refusal.kind, ErrorKind::AlreadyExists);
+    assert_eq!(rejection.kind, ErrorKind::AlreadyExists);
 
     let hello = meta::HelloRequest::default();
     let hello = client.service.hello(hello).await.unwrap().into_inner();
@@ -173,9 +178,9 @@ async fn names_are_made_and_found_over_grpc() {
 }
 
 #[tokio::test]
-async fn a_client_of_an_earlier_release_gets_its_listing_as_it_reads_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn an_older_client_receives_listings_in_the_unpacked_format() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     for dir in ["/a/b", "/a/c"] {
         client.propose(&mkdir(dir)).await;
@@ -195,11 +200,11 @@ async fn a_client_of_an_earlier_release_gets_its_listing_as_it_reads_it() {
             }),
             ..meta::QueryRequest::default()
         };
-        let answer = client.service.query(request).await.unwrap().into_inner();
-        let answer = answer.answer.unwrap();
-        let is_packed = matches!(answer.kind, Some(meta::answer::Kind::PackedPage(_)));
-        assert_eq!(is_packed, packed > 0, "{answer:?}");
-        let QueryResponse::Page(page) = QueryResponse::try_from(answer).unwrap() else {
+        let response = client.service.query(request).await.unwrap().into_inner();
+        let response = response.answer.unwrap();
+        let is_packed = matches!(response.kind, Some(meta::answer::Kind::PackedPage(_)));
+        assert_eq!(is_packed, packed > 0, "{response:?}");
+        let QueryResponse::Page(page) = QueryResponse::try_from(response).unwrap() else {
             panic!("no page");
         };
         pages.push(page);
@@ -213,9 +218,9 @@ async fn a_client_of_an_earlier_release_gets_its_listing_as_it_reads_it() {
 }
 
 #[tokio::test]
-async fn names_that_are_asked_about_together_are_answered_in_order() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn batched_stat_queries_return_responses_in_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     client.propose(&mkdir("/a/b")).await;
     let stat = |name: &str| Query::Stat {
@@ -223,34 +228,36 @@ async fn names_that_are_asked_about_together_are_answered_in_order() {
         guards: Vec::new(),
     };
     let first = stat("/a");
-    let together = |more: &[Query]| meta::QueryRequest {
+    let batch = |more: &[Query]| meta::QueryRequest {
         query: Some((&first).into()),
         more: more.iter().map(Into::into).collect(),
         ..meta::QueryRequest::default()
     };
-    let asked = together(&[stat("/a/b"), stat("/none"), stat("/")]);
-    let answered = client.service.query(asked).await.unwrap().into_inner();
-    let all = answered.answer.into_iter().chain(answered.more);
-    let names = all.map(|answer| match QueryResponse::try_from(answer).unwrap() {
-        QueryResponse::Status(status) => status.path.to_string(),
-        QueryResponse::Absent(absent) => format!("no {}", absent.name),
-        other => panic!("neither: {other:?}"),
-    });
+    let request = batch(&[stat("/a/b"), stat("/none"), stat("/")]);
+    let batch_response = client.service.query(request).await.unwrap().into_inner();
+    let all = batch_response.answer.into_iter().chain(batch_response.more);
+    let names = all.map(
+        |response| match QueryResponse::try_from(response).unwrap() {
+            QueryResponse::Status(status) => status.path.to_string(),
+            QueryResponse::Absent(absent) => format!("no {}", absent.name),
+            other => panic!("neither: {other:?}"),
+        },
+    );
     assert_eq!(names.collect::<Vec<_>>(), ["/a", "/a/b", "no none", "/"]);
 
     for (count, query) in [(64, stat("/a")), (1, Query::Mounts)] {
         let more = vec![query; count];
-        let refused = client.service.query(together(&more)).await.unwrap_err();
-        let failure = Failure::from(&refused);
+        let error = client.service.query(batch(&more)).await.unwrap_err();
+        let failure = Failure::from(&error);
         assert_eq!(failure.kind(), ErrorKind::InvalidArgument, "{failure:?}");
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_view_names_the_block_node_of_this_process() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn the_cluster_view_includes_the_block_node_of_this_process() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     let QueryResponse::ClusterView(view) = client.query(&Query::ClusterView).await else {
         panic!("no view");
@@ -266,51 +273,51 @@ async fn a_view_names_the_block_node_of_this_process() {
 }
 
 #[tokio::test]
-async fn a_block_node_of_its_own_joins_the_view_and_leaves_it() {
+async fn a_standalone_block_node_joins_and_leaves_the_cluster_view() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut config = small(&one);
+    let mut config = small_config(&one);
     config.server.role = vec![Role::Metadata];
     let metadata = start(config, Engine::Memory).await.unwrap();
-    let mut config = small(&two);
+    let mut config = small_config(&two);
     config.server.role = vec![Role::Block];
     config.cluster.metadata = vec![metadata.addresses().grpc.to_string()];
     let blocks = start(config, Engine::Memory).await.unwrap();
 
     let mut client = Client::connect(&metadata).await;
-    let mut seen = async |wanted: usize| {
+    let mut wait_for_view = async |node_count: usize| {
         for _ in 0..6000 {
             if let QueryResponse::ClusterView(view) = client.query(&Query::ClusterView).await
-                && view.nodes.len() == wanted
+                && view.nodes.len() == node_count
             {
                 return view;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        panic!("the view never had {wanted} nodes");
+        panic!("the view never had {node_count} nodes");
     };
-    let view = seen(1).await;
+    let view = wait_for_view(1).await;
     assert_eq!(view.nodes[0].address, blocks.addresses().grpc.to_string());
     let frames = blocks.addresses().frames.map(|frames| frames.to_string());
     assert_eq!(view.nodes[0].data.frames, frames);
     assert!(metadata.addresses().frames.is_none(), "it has no bytes");
     blocks.stop().await;
-    let after = seen(0).await;
+    let after = wait_for_view(0).await;
     assert!(after.epoch > view.epoch);
     metadata.stop().await;
 }
 
 #[tokio::test]
-async fn c1_a_secret_is_returned_to_who_opens_the_mount_and_shown_to_nobody() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn c1_a_secret_is_returned_by_open_mount_but_never_listed() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     let outcome = client.propose(&mount("/data")).await;
     let Outcome::Mounted { entry, .. } = outcome else {
         panic!("{outcome:?}");
     };
-    let answer = client.query(&Query::OpenMount { mount: entry.id }).await;
-    let QueryResponse::OpenedMount { secrets, .. } = answer else {
-        panic!("{answer:?}");
+    let response = client.query(&Query::OpenMount { mount: entry.id }).await;
+    let QueryResponse::OpenedMount { secrets, .. } = response else {
+        panic!("{response:?}");
     };
     assert_eq!(secrets.reveal()["secret_access_key"], SECRET);
     let QueryResponse::Mounts(mounts) = client.query(&Query::Mounts).await else {
@@ -321,16 +328,16 @@ async fn c1_a_secret_is_returned_to_who_opens_the_mount_and_shown_to_nobody() {
 }
 
 #[tokio::test]
-async fn c2_a_mount_that_says_who_asks_or_leads_elsewhere_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn c2_a_mount_that_selects_an_identity_or_redirects_requests_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
-    let Command::Mount(sound) = mount("/data") else {
+    let Command::Mount(valid) = mount("/data") else {
         panic!("it mounts");
     };
     let file = |path: &str| ("web_identity_token_file".to_owned(), path.to_owned());
     let option = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-    for odd in [
+    for forbidden in [
         file("/etc/shadow"),
         option("role_arn", "arn:aws:iam::1:role/r"),
         option("profile", "production"),
@@ -338,68 +345,68 @@ async fn c2_a_mount_that_says_who_asks_or_leads_elsewhere_is_refused() {
         option("region", "evil.example/"),
         option("endpoint", "http://169.254.169.254"),
     ] {
-        let mut spec = sound.clone();
-        spec.options.insert(odd.0.clone(), odd.1);
-        let Err(refused) = client.try_propose(&Command::Mount(spec)).await else {
-            panic!("{} is taken", odd.0);
+        let mut spec = valid.clone();
+        spec.options.insert(forbidden.0.clone(), forbidden.1);
+        let Err(error) = client.try_propose(&Command::Mount(spec)).await else {
+            panic!("{} is taken", forbidden.0);
         };
         assert_eq!(
-            refused.kind,
+            error.kind,
             ErrorKind::InvalidArgument,
-            "{}: {refused}",
-            odd.0
+            "{}: {error}",
+            forbidden.0
         );
     }
     let sealed = MountSpec {
         credential: Credential::Sealed(vec![1; 40]),
-        ..sound.clone()
+        ..valid.clone()
     };
-    let adrift = MountSpec {
+    let unbound_local = MountSpec {
         uri: "file:///etc".to_owned(),
         credential: Credential::Provider,
-        ..sound.clone()
+        ..valid.clone()
     };
-    for spec in [sealed, adrift] {
+    for spec in [sealed, unbound_local] {
         client.try_propose(&Command::Mount(spec)).await.unwrap_err();
     }
-    client.try_propose(&Command::Mount(sound)).await.unwrap();
+    client.try_propose(&Command::Mount(valid)).await.unwrap();
     server.stop().await;
 }
 
-/// A stranger has no token, and speaks as any program does that knows gRPC.
+/// Uses a plain gRPC channel, like a third-party client that has no access token.
 #[tokio::test]
-async fn every_service_asks_strangers_for_a_token() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn every_service_rejects_requests_without_a_valid_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let address = format!("http://{}", server.addresses().grpc);
-    let stranger = Endpoint::from_shared(address).unwrap();
-    let stranger = stranger.connect().await.unwrap();
+    let anonymous = Endpoint::from_shared(address).unwrap();
+    let anonymous = anonymous.connect().await.unwrap();
     let hello = meta::HelloRequest::default();
-    let mut metadata = MetadataServiceClient::new(stranger.clone());
-    let mut said = vec![metadata.hello(hello).await.unwrap_err()];
-    for shown in ["Bearer", "Bearer 00", "Basic eDp5"] {
+    let mut metadata = MetadataServiceClient::new(anonymous.clone());
+    let mut errors = vec![metadata.hello(hello).await.unwrap_err()];
+    for authorization in ["Bearer", "Bearer 00", "Basic eDp5"] {
         let mut hello = tonic::Request::new(meta::HelloRequest::default());
         hello
             .metadata_mut()
-            .insert("authorization", shown.parse().unwrap());
-        said.push(metadata.hello(hello).await.unwrap_err());
+            .insert("authorization", authorization.parse().unwrap());
+        errors.push(metadata.hello(hello).await.unwrap_err());
     }
-    let mut nodes = NodeServiceClient::new(stranger.clone());
+    let mut nodes = NodeServiceClient::new(anonymous.clone());
     let heartbeat = HeartbeatRequest::default();
-    said.push(nodes.heartbeat(heartbeat).await.unwrap_err());
-    let mut admin = AdminClient::new(stranger);
-    let asked = GetGroupRequest::default();
-    said.push(admin.get_group(asked).await.unwrap_err());
-    for status in said {
+    errors.push(nodes.heartbeat(heartbeat).await.unwrap_err());
+    let mut admin = AdminClient::new(anonymous);
+    let request = GetGroupRequest::default();
+    errors.push(admin.get_group(request).await.unwrap_err());
+    for status in errors {
         assert_eq!(status.code(), tonic::Code::Unauthenticated, "{status:?}");
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn nonsense_is_answered_with_a_kind() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn invalid_proposals_fail_with_a_specific_error_kind() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = MetadataServiceClient::new(channel(&server).await);
     let request = meta::ProposeRequest {
         context: Some((&RequestContext::default()).into()),
@@ -424,9 +431,9 @@ async fn nonsense_is_answered_with_a_kind() {
 }
 
 #[tokio::test]
-async fn a_command_that_is_refused_keeps_none_back_that_came_with_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn a_rejected_command_does_not_block_the_rest_of_its_batch() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     let proposal = |sequence: u64, command: Bytes| {
         let mut context = RequestContext::default();
@@ -439,25 +446,25 @@ async fn a_command_that_is_refused_keeps_none_back_that_came_with_it() {
         }
     };
     let good = |path: &str| Bytes::from(convert::encode_command(&mkdir(path)).unwrap());
-    let nonsense = Bytes::from_static(b"\xff\xff\xff");
-    for [first, second] in [[good("/a"), nonsense.clone()], [nonsense, good("/b")]] {
+    let malformed = Bytes::from_static(b"\xff\xff\xff");
+    for [first, second] in [[good("/a"), malformed.clone()], [malformed, good("/b")]] {
         let expected = [&first, &second].map(|command| command.starts_with(b"\xff"));
         let request = meta::ProposeRequest {
             more: vec![proposal(2, second), proposal(3, good("/c"))],
             ..proposal(1, first)
         };
-        let answer = client.service.propose(request).await.unwrap().into_inner();
-        let refused = [answer.refused, answer.more[0].refused];
-        assert_eq!(refused, expected);
-        assert!(!answer.more[1].refused);
+        let response = client.service.propose(request).await.unwrap().into_inner();
+        let rejected = [response.refused, response.more[0].refused];
+        assert_eq!(rejected, expected);
+        assert!(!response.more[1].refused);
     }
     server.stop().await;
 }
 
 #[tokio::test]
 async fn health_metrics_and_version_are_served() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     Client::connect(&server).await;
     assert_eq!(get(&server, "/healthz").await.0, 200);
     assert_eq!(get(&server, "/readyz").await.0, 200);
@@ -481,8 +488,8 @@ async fn health_metrics_and_version_are_served() {
     server.stop().await;
 }
 
-/// Names that stand in the table of the operators' handbook.
-fn documented() -> BTreeSet<String> {
+/// Returns the metric names that are listed in the table in `docs/operations.md`.
+fn documented_metrics() -> BTreeSet<String> {
     let text = include_str!("../../../docs/operations.md");
     let row = |line: &str| {
         let name = line.strip_prefix("| `arustio_")?.split('`').next()?;
@@ -491,8 +498,9 @@ fn documented() -> BTreeSet<String> {
     text.lines().filter_map(row).collect()
 }
 
-/// Names that are told, as they are asked for: counters with what OpenMetrics adds.
-fn exported(text: &str) -> BTreeSet<String> {
+/// Returns the metric names in an OpenMetrics response as they appear in queries, with the `_total`
+/// suffix on counters.
+fn exported_metrics(text: &str) -> BTreeSet<String> {
     let family = |line: &str| {
         let (name, kind) = line.strip_prefix("# TYPE ")?.split_once(' ')?;
         let total = if kind == "counter" { "_total" } else { "" };
@@ -502,13 +510,13 @@ fn exported(text: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test]
-async fn every_metric_is_documented_and_every_documented_metric_is_told() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
+async fn exported_metrics_match_the_documented_metrics() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
     let mut client = Client::connect(&server).await;
     client.query(&Query::ClusterView).await;
     let (_, text) = get(&server, "/metrics").await;
-    assert_eq!(exported(&text), documented());
+    assert_eq!(exported_metrics(&text), documented_metrics());
     for line in [
         "arustio_server_nodes{state=\"registered\"} 1",
         "arustio_server_nodes{state=\"live\"} 1",
@@ -522,15 +530,15 @@ async fn every_metric_is_documented_and_every_documented_metric_is_told() {
 }
 
 #[tokio::test]
-async fn a_second_server_on_the_same_folder_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Memory).await.unwrap();
-    let error = start(small(&folder), Engine::Memory).await.unwrap_err();
+async fn a_second_server_on_the_same_data_dir_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Memory).await.unwrap();
+    let error = start(small_config(&dir), Engine::Memory).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
     let pid = std::process::id().to_string();
     assert!(error.to_string().contains(&pid), "{error}");
     server.stop().await;
-    start(small(&folder), Engine::Memory)
+    start(small_config(&dir), Engine::Memory)
         .await
         .unwrap()
         .stop()
@@ -539,29 +547,32 @@ async fn a_second_server_on_the_same_folder_is_refused() {
 
 #[cfg(feature = "rocksdb")]
 #[tokio::test]
-async fn a_restart_keeps_everything_and_no_file_holds_a_secret() {
-    let folder = tempfile::tempdir().unwrap();
-    let server = start(small(&folder), Engine::Rocks).await.unwrap();
+async fn metadata_survives_a_restart_and_no_file_contains_a_secret() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = start(small_config(&dir), Engine::Rocks).await.unwrap();
     let mut client = Client::connect(&server).await;
     client.propose(&mkdir("/kept")).await;
     let Outcome::Mounted { entry, .. } = client.propose(&mount("/data")).await else {
         panic!("not mounted");
     };
     server.stop().await;
-    assert_no_file_has(folder.path(), SECRET.as_bytes());
+    assert_no_file_has(dir.path(), SECRET.as_bytes());
 
-    let server = start(small(&folder), Engine::Rocks).await.unwrap();
+    let server = start(small_config(&dir), Engine::Rocks).await.unwrap();
     let mut client = Client::connect(&server).await;
-    let kept = client
+    let stat_response = client
         .query(&Query::Stat {
             guards: Vec::new(),
             path: path("/kept"),
         })
         .await;
-    assert!(matches!(kept, QueryResponse::Status(_)), "{kept:?}");
-    let answer = client.query(&Query::OpenMount { mount: entry.id }).await;
-    let QueryResponse::OpenedMount { secrets, .. } = answer else {
-        panic!("{answer:?}");
+    assert!(
+        matches!(stat_response, QueryResponse::Status(_)),
+        "{stat_response:?}"
+    );
+    let response = client.query(&Query::OpenMount { mount: entry.id }).await;
+    let QueryResponse::OpenedMount { secrets, .. } = response else {
+        panic!("{response:?}");
     };
     assert_eq!(secrets.reveal()["secret_access_key"], SECRET);
     let QueryResponse::ClusterView(view) = client.query(&Query::ClusterView).await else {
@@ -573,8 +584,8 @@ async fn a_restart_keeps_everything_and_no_file_holds_a_secret() {
 }
 
 #[cfg(feature = "rocksdb")]
-fn assert_no_file_has(folder: &std::path::Path, secret: &[u8]) {
-    for entry in std::fs::read_dir(folder).unwrap() {
+fn assert_no_file_has(dir: &std::path::Path, secret: &[u8]) {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             assert_no_file_has(&path, secret);

@@ -1,7 +1,7 @@
-//! What is typed on the command line of `arustio-server`.
+//! Command-line arguments of `arustio-server`.
 //!
-//! Without arguments: metadata, block node and HTTP in one process, on loopback.
-//! Every flag overrides the same setting of the environment and of the file.
+//! Without arguments, one process runs the metadata server, the block node and the HTTP endpoints
+//! on loopback. A flag overrides the same setting in the environment and in the configuration file.
 
 use std::path::PathBuf;
 
@@ -9,113 +9,116 @@ use clap::{Parser, Subcommand};
 
 use crate::config::{LogFormat, Role};
 
-/// The Arustio daemon. Without arguments it serves everything on loopback.
+/// The Arustio server. Without arguments, it runs a metadata server and a block node on loopback.
 #[derive(Debug, Clone, Default, Parser)]
 #[command(name = "arustio-server", version, max_term_width = 100)]
 pub struct Args {
-    /// Something else than serving.
+    /// A subcommand to run instead of starting the server.
     #[command(subcommand)]
     pub command: Option<ServerCommand>,
 
-    /// What this process does.
+    /// Roles that this process runs.
     #[arg(long, value_delimiter = ',', value_name = "ROLE,...")]
     pub role: Option<Vec<Role>>,
 
-    /// Settings to read; otherwise the user's or the system's server.toml, if there is one.
+    /// Configuration file. Defaults to ~/.config/arustio/server.toml or /etc/arustio/server.toml,
+    /// whichever is found first.
     #[arg(long, value_name = "FILE", env = "ARUSTIO_CONFIG", global = true)]
     pub config: Option<PathBuf>,
 
-    /// Where everything that lasts is kept.
+    /// Directory for persistent state (metadata and the disk cache).
     #[arg(long, value_name = "DIR", global = true)]
     pub data_dir: Option<PathBuf>,
 
-    /// Where gRPC is served; port 0 picks a free one (and for frames and HTTP too, unless
-    /// they are given).
+    /// Listen address for gRPC. Port 0 picks a free port, and does so for the frame protocol and
+    /// HTTP too unless their addresses are set.
     #[arg(long, value_name = "HOST:PORT")]
     pub listen: Option<String>,
 
-    /// Where block frames are spoken, unless at the port after the one of gRPC.
+    /// Listen address for block data (the frame protocol). Defaults to the gRPC port plus one.
     #[arg(long, value_name = "HOST:PORT")]
     pub frames_listen: Option<String>,
 
-    /// Where health, metrics and version are served.
+    /// Listen address for the HTTP endpoints (health, metrics and version).
     #[arg(long, value_name = "HOST:PORT")]
     pub http_listen: Option<String>,
 
-    /// The address that others reach this server's gRPC at, if it is not the one it listens on.
+    /// The gRPC address that clients and other servers connect to, if it differs from the listen
+    /// address.
     #[arg(long, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
 
-    /// Metadata servers of the cluster, for a process that is a block node only.
+    /// Addresses of the cluster's metadata servers, for a block-only node.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
     pub metadata: Option<Vec<String>>,
 
-    /// The number of this metadata server in its cluster.
+    /// Member ID of this metadata server.
     #[arg(long, value_name = "N")]
     pub member: Option<u64>,
 
-    /// The metadata servers that found the cluster, or, for one that joins it, where they are.
+    /// IDs and addresses of the cluster's initial metadata servers. A server that is not in the
+    /// list uses it to find the cluster to join.
     #[arg(long, value_delimiter = ',', value_name = "N=HOST:PORT,...")]
     pub members: Option<Vec<String>>,
 
-    /// The cluster key, which has to be the same on every metadata server.
+    /// Cluster key file. Every metadata server must have the same key.
     #[arg(long, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
 
-    /// Make a cluster key in a new file, and end. Copy it to every metadata server.
+    /// Generate a cluster key in a new file and exit. Copy the file to every metadata server.
     #[arg(long, value_name = "FILE")]
     pub make_key: Option<PathBuf>,
 
-    /// Listen beyond loopback without TLS, and answer everybody who reaches a port. Secrets and data
-    /// then travel in clear.
+    /// Allow non-loopback addresses without TLS and disable client authentication. Secrets and data
+    /// are sent unencrypted.
     #[arg(long)]
     pub insecure: bool,
 
-    /// How log lines look.
+    /// Log format.
     #[arg(long, value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
 
-    /// Print every setting with its source, as a file that could be given back, and end.
+    /// Print every setting and its source as a valid configuration file, and exit.
     #[arg(long)]
     pub print_config: bool,
 }
 
-/// What can be done instead of serving.
+/// Subcommands that run instead of the server.
 #[derive(Debug, Clone, Subcommand)]
 pub enum ServerCommand {
-    /// The metadata in the data folder of a server that is stopped
+    /// Back up, restore or inspect the metadata of a stopped server
     Metadata {
-        /// What to do with it.
+        /// The operation to run on the metadata.
         #[command(subcommand)]
         verb: MetadataCommand,
     },
-    /// Ask the server with the same settings at its HTTP address, within seconds: exit 0 when it
-    /// answers, else 1
+    /// Check the HTTP endpoint of the server that uses the same settings; exit 0 if it is healthy,
+    /// otherwise 1
     Health {
-        /// Whether it takes requests, and else what it waits for
+        /// Check that the server accepts requests; if it does not, print what it is waiting for
         #[arg(long)]
         ready: bool,
     },
 }
 
-/// `arustio-server metadata ...`
+/// Subcommands of `arustio-server metadata`, which work on the data directory of a stopped server.
 #[derive(Debug, Clone, Subcommand)]
 pub enum MetadataCommand {
-    /// Write everything but credentials and sessions into one file
+    /// Write all metadata except credentials and sessions to a file
     Backup {
-        /// A file that does not exist yet
+        /// Backup file to create; must not exist
         file: PathBuf,
     },
-    /// Make a new life of a cluster from a backup, in an empty data folder
+    /// Restore a backup into an empty data directory, as a new incarnation of the cluster
     Restore {
-        /// What backup wrote
+        /// Backup file to restore
         file: PathBuf,
     },
-    /// Check every invariant; exit 0 when all hold, else 1
+    /// Check the metadata for consistency; exit 0 if all invariants hold, otherwise 1
     Verify,
-    /// Print every record as a line of JSON, without secrets
+    /// Print every metadata record as a line of JSON, without secrets
     Dump {
-        /// Only these families, such as inodes,dentries
+        /// Print only these column families, such as inodes,dentries
         #[arg(long, value_delimiter = ',', value_name = "FAMILY,...")]
         family: Vec<String>,
     },

@@ -1,9 +1,9 @@
-//! Which metadata servers make up the cluster, and which of them this process is.
+//! Cluster settings: the list of metadata servers, and this server's member ID.
 //!
-//! `members` has one meaning and two uses. A server whose own number stands in it founds
-//! the cluster together with the others; one whose number does not stand in it joins, and
-//! reads there where to ask. Once a data folder belongs to a cluster, the list only helps
-//! to find servers that have moved: who belongs to the group is replicated.
+//! `members` has two uses. A server whose member ID is in the list bootstraps the cluster together
+//! with the other listed servers. A server whose ID is not in the list contacts the listed servers
+//! to join their cluster. Once a data directory belongs to a cluster, membership is replicated
+//! through Raft, and the list only helps to find servers whose address has changed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,48 +11,51 @@ use std::path::PathBuf;
 use arustio_types::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::refuse;
+use super::invalid_setting;
 use crate::error::ServerError;
 
-/// More voters make every write slower and tolerate faults that do not happen.
-const MOST_FOUNDERS: usize = 9;
-/// Longest `host:port`: a name of 253 bytes, a colon, five digits.
-const LONGEST_ADDRESS: usize = 259;
+/// Maximum number of servers in `cluster.members`. More voters would slow down every write to
+/// tolerate an unrealistic number of failures.
+const MAX_INITIAL_MEMBERS: usize = 9;
+/// Maximum length of a `host:port` address: a 253-byte host name, a colon and five digits.
+const MAX_ADDRESS_BYTES: usize = 259;
 
-/// The cluster that a process belongs to.
+/// The `[cluster]` section: cluster membership and the cluster key.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {
-    /// Metadata servers, `host:port` each, for a process that is a block node only. Empty:
-    /// those in `members`.
+    /// Addresses (`host:port`) of the metadata servers, for a block-only node. If empty, the
+    /// addresses in `members` are used.
     pub metadata: Vec<String>,
-    /// The number of this metadata server; never 0, never used again for another.
+    /// Member ID of this metadata server. It must not be 0 and must never be reused for another
+    /// server. Defaults to 1 in a single-server cluster.
     pub member: Option<u64>,
-    /// The metadata servers that found the cluster, `number=host:port` each; for a server
-    /// whose number is not among them, where it finds the cluster that it joins. Empty: a
-    /// cluster of one.
+    /// The cluster's initial metadata servers, each as `ID=host:port`. A server whose ID is not in
+    /// the list contacts these servers to join their cluster. Leave empty for a single-server
+    /// cluster.
     pub members: Vec<String>,
-    /// The cluster key, which seals credentials. Unset: `cluster.key` in the data folder.
+    /// Path of the cluster key, which encrypts mount credentials. Every metadata server must have
+    /// the same key. Defaults to `cluster.key` in the data directory.
     pub key_file: Option<PathBuf>,
 }
 
-/// A cluster that can be founded or joined.
+/// Validated cluster settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckedCluster {
-    /// The number that was given.
+    /// This server's member ID, if `cluster.member` is set.
     pub(crate) member: Option<NodeId>,
-    /// The servers of `members`.
+    /// The addresses in `cluster.members`, by member ID.
     pub(crate) listed: BTreeMap<NodeId, String>,
-    /// Metadata servers, for a block node.
+    /// Addresses of the metadata servers that a block node registers with.
     pub(crate) metadata: Vec<String>,
     pub(crate) key_file: Option<PathBuf>,
 }
 
 impl ClusterConfig {
     pub(super) fn check(&self, is_metadata: bool) -> Result<CheckedCluster, ServerError> {
-        let listed = self.listed()?;
+        let listed = self.parse_members()?;
         if self.member == Some(0) {
-            return Err(refuse(
+            return Err(invalid_setting(
                 "cluster.member",
                 "0 is no number of a server; use 1, 2, ...",
             ));
@@ -60,7 +63,7 @@ impl ClusterConfig {
         if is_metadata && self.member.is_none() && !listed.is_empty() {
             let reason = "say which of cluster.members this server is, or which new number it \
                           joins with: --member N";
-            return Err(refuse("cluster.member", reason));
+            return Err(invalid_setting("cluster.member", reason));
         }
         let mut metadata = self.metadata.clone();
         if metadata.is_empty() {
@@ -69,7 +72,7 @@ impl ClusterConfig {
         if !is_metadata && metadata.is_empty() {
             let reason = "a block node needs the addresses of the metadata servers: \
                           --metadata HOST:PORT";
-            return Err(refuse("cluster.metadata", reason));
+            return Err(invalid_setting("cluster.metadata", reason));
         }
         Ok(CheckedCluster {
             member: self.member.map(NodeId::new),
@@ -79,85 +82,85 @@ impl ClusterConfig {
         })
     }
 
-    fn listed(&self) -> Result<BTreeMap<NodeId, String>, ServerError> {
+    fn parse_members(&self) -> Result<BTreeMap<NodeId, String>, ServerError> {
         let mut listed = BTreeMap::new();
         for text in &self.members {
-            let (number, address) = entry(text).map_err(|why| {
+            let (member_id, address) = parse_member(text).map_err(|why| {
                 let reason = format!("{text:?} {why}; write NUMBER=HOST:PORT, as in 1=node1:7411");
-                refuse("cluster.members", reason)
+                invalid_setting("cluster.members", reason)
             })?;
             if listed.values().any(|known| known == address) {
                 let reason = format!("{address} stands there twice; each server has its own");
-                return Err(refuse("cluster.members", reason));
+                return Err(invalid_setting("cluster.members", reason));
             }
-            if listed.insert(number, address.to_owned()).is_some() {
+            if listed.insert(member_id, address.to_owned()).is_some() {
                 let reason = format!(
-                    "two servers have the number {number}; give each a number of its own, and \
+                    "two servers have the number {member_id}; give each a number of its own, and \
                      never one that was used before"
                 );
-                return Err(refuse("cluster.members", reason));
+                return Err(invalid_setting("cluster.members", reason));
             }
         }
-        if listed.len() > MOST_FOUNDERS {
+        if listed.len() > MAX_INITIAL_MEMBERS {
             let reason = format!(
                 "{} servers are too many: 3 survive the loss of one, 5 of two; at most \
-                 {MOST_FOUNDERS} are taken",
+                 {MAX_INITIAL_MEMBERS} are taken",
                 listed.len()
             );
-            return Err(refuse("cluster.members", reason));
+            return Err(invalid_setting("cluster.members", reason));
         }
         Ok(listed)
     }
 }
 
-fn entry(text: &str) -> Result<(NodeId, &str), &'static str> {
-    let (number, address) = text.split_once('=').ok_or("has no number")?;
-    let number: u64 = number
+fn parse_member(text: &str) -> Result<(NodeId, &str), &'static str> {
+    let (member_id, address) = text.split_once('=').ok_or("has no number")?;
+    let member_id: u64 = member_id
         .trim()
         .parse()
         .map_err(|_| "does not start with a number")?;
-    if number == 0 {
+    if member_id == 0 {
         return Err("has the number 0, which no server can have");
     }
     let address = address.trim();
     match is_address(address) {
-        true => Ok((NodeId::new(number), address)),
+        true => Ok((NodeId::new(member_id), address)),
         false => Err("has no address"),
     }
 }
 
-/// Whether a text has the form `host:port`.
+/// Returns whether `text` has the form `host:port`.
 pub(crate) fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else {
         return false;
     };
-    let odd = |c: char| c.is_whitespace() || c.is_control() || "/=,@?#".contains(c);
+    let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || "/=,@?#".contains(c);
     !host.is_empty()
-        && text.len() <= LONGEST_ADDRESS
-        && !text.contains(odd)
+        && text.len() <= MAX_ADDRESS_BYTES
+        && !text.contains(is_forbidden)
         && port.parse::<u16>().is_ok_and(|port| port != 0)
 }
 
 impl CheckedCluster {
-    /// Whether the settings name other metadata servers.
+    /// Returns whether `cluster.members` lists any metadata server other than this one.
     pub(crate) fn has_others(&self) -> bool {
         self.listed
             .keys()
-            .any(|number| Some(*number) != self.member)
+            .any(|member_id| Some(*member_id) != self.member)
     }
 
-    /// Where the list says that this server is reached.
+    /// Returns this server's address in `cluster.members`, or `None` if it is not listed.
     pub(crate) fn own_address(&self) -> Option<&str> {
         self.listed.get(&self.member?).map(String::as_str)
     }
 
-    /// What works, and is a bad idea.
+    /// Returns a warning if this server would bootstrap a cluster with an even number of members.
     pub(crate) fn warning(&self) -> Option<String> {
-        let founds = self
+        let is_initial_member = self
             .member
             .is_some_and(|member| self.listed.contains_key(&member));
         let count = self.listed.len();
-        (founds && count > 1 && count.is_multiple_of(2)).then(|| {
+        (is_initial_member && count > 1 && count.is_multiple_of(2)).then(|| {
             format!(
                 "cluster.members lists {count} metadata servers: an even number survives the loss \
                  of no more servers than {} would, and needs one more to agree",
@@ -179,27 +182,27 @@ mod tests {
         }
     }
 
-    fn refused(member: Option<u64>, members: &[&str]) -> String {
+    fn check_error(member: Option<u64>, members: &[&str]) -> String {
         let error = config(member, members).check(true).unwrap_err();
         error.to_string()
     }
 
     #[test]
-    fn one_list_serves_founders_joiners_and_block_nodes() {
+    fn one_member_list_works_for_initial_members_joiners_and_block_nodes() {
         let all = ["1=a:1", "2=b:2", "3=[::1]:3"];
-        let founder = config(Some(2), &all).check(true).unwrap();
-        assert_eq!(founder.own_address(), Some("b:2"));
-        assert!(founder.has_others() && founder.warning().is_none());
+        let initial_member = config(Some(2), &all).check(true).unwrap();
+        assert_eq!(initial_member.own_address(), Some("b:2"));
+        assert!(initial_member.has_others() && initial_member.warning().is_none());
         let joiner = config(Some(4), &all).check(true).unwrap();
         assert_eq!(joiner.own_address(), None);
         let block = config(None, &all).check(false).unwrap();
         assert_eq!(block.metadata, ["a:1", "b:2", "[::1]:3"]);
-        let alone = config(Some(7), &[]).check(true).unwrap();
-        assert!(!alone.has_others());
+        let single = config(Some(7), &[]).check(true).unwrap();
+        assert!(!single.has_others());
     }
 
     #[test]
-    fn lists_that_make_no_sense_are_refused() {
+    fn invalid_member_lists_are_rejected() {
         let cases: [(&[&str], &str); 8] = [
             (&["1=a:1", "1=b:1"], "two servers have the number 1"),
             (&["1=a:1", "2=a:1"], "stands there twice"),
@@ -211,18 +214,18 @@ mod tests {
             (&["1=http://a:1"], "has no address"),
         ];
         for (members, why) in cases {
-            let error = refused(Some(1), members);
+            let error = check_error(Some(1), members);
             assert!(error.contains(why), "{members:?}: {error}");
         }
-        assert!(refused(None, &["1=a:1"]).contains("--member"));
-        assert!(refused(Some(0), &[]).contains("cluster.member"));
+        assert!(check_error(None, &["1=a:1"]).contains("--member"));
+        assert!(check_error(Some(0), &[]).contains("cluster.member"));
         let many: Vec<String> = (1..=10).map(|n| format!("{n}=h{n}:1")).collect();
         let many: Vec<&str> = many.iter().map(String::as_str).collect();
-        assert!(refused(Some(1), &many).contains("too many"));
+        assert!(check_error(Some(1), &many).contains("too many"));
     }
 
     #[test]
-    fn an_even_number_of_founders_is_warned_about() {
+    fn an_even_number_of_initial_members_causes_a_warning() {
         let two = config(Some(1), &["1=a:1", "2=b:2"]).check(true).unwrap();
         assert!(two.warning().unwrap().contains("even number"));
         let joining = config(Some(3), &["1=a:1", "2=b:2"]).check(true).unwrap();

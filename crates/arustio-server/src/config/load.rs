@@ -1,7 +1,7 @@
-//! Where settings come from: a file, the environment, the flags.
+//! Loads settings from the configuration file, the environment and the command-line flags.
 //!
-//! Each source becomes a table and is checked alone, so that a mistake is reported with
-//! the place where it stands; then the tables are laid over each other.
+//! Each source is parsed into a TOML table and validated separately, so that an error can name its
+//! source. The tables are then merged.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,18 +9,19 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 use toml::{Table, Value};
 
-use super::{LONGEST_SOCKET_PATH, SOCKET_NAME, ServerConfig, refuse};
+use super::{MAX_SOCKET_PATH_BYTES, SOCKET_NAME, ServerConfig, invalid_setting};
 use crate::config::args::Args;
 use crate::error::ServerError;
 
-/// Variables with this in front, and two underscores behind it, are settings.
+/// Prefix of the environment variables that hold settings. The rest of the name must contain a
+/// double underscore.
 const PREFIX: &str = "ARUSTIO_";
-/// A key is taken for a misspelt one up to this distance.
-const NEAR: usize = 3;
+/// Maximum edit distance at which a known key is suggested for a misspelled one.
+const MAX_SUGGESTION_DISTANCE: usize = 3;
 
-/// Settings of the release before that do nothing any more, and what holds instead. A file that has them
-/// is still taken; the release after this one refuses it as it does every unknown key.
-const RETIRED: [(&str, &str); 6] = [
+/// Settings of the previous release that no longer have any effect, each with an explanation. This
+/// release accepts them with a warning; the next one will reject them as unknown keys.
+const REMOVED_SETTINGS: [(&str, &str); 6] = [
     ("block.disk.eviction", "there is one order of eviction"),
     ("block.memory.eviction", "there is one order of eviction"),
     ("block.fetch.concurrency", "block nodes never read a store"),
@@ -32,53 +33,59 @@ const RETIRED: [(&str, &str); 6] = [
     ),
 ];
 
-/// Settings, and where each of them came from.
+/// The merged settings, with the source of each one.
 #[derive(Debug, Clone)]
 pub struct LoadedConfig {
-    /// The settings.
+    /// The merged settings, not yet validated.
     pub config: ServerConfig,
-    /// Where they came from.
+    /// The file, environment variable or flag that provided each setting.
     pub sources: Sources,
-    /// What was given and does nothing, each in a sentence.
+    /// One warning for each removed setting that was specified and ignored.
     pub warnings: Vec<String>,
 }
 
-/// The source of each setting by its dotted key; what is not in here is a default.
+/// The source of each setting, by dotted key. A setting without an entry has its default value.
 #[derive(Debug, Clone, Default)]
 pub struct Sources(pub(super) BTreeMap<String, String>);
 
 impl Sources {
-    /// The source of one setting.
+    /// Returns the source of the setting `key`, such as `flag --listen` or `default`.
     pub fn of(&self, key: &str) -> &str {
         self.0.get(key).map_or("default", String::as_str)
     }
 }
 
-/// Reads file, environment and flags, in that order of override.
+/// Loads settings from the configuration file, the environment and the flags. Later sources
+/// override earlier ones.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read or parsed, or if any source has an unknown key or a value of
+/// the wrong type.
 pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig, ServerError> {
     let mut sources = Sources::default();
     let mut merged = Table::new();
     let mut warnings = Vec::new();
-    if let Some(path) = find(args, env) {
-        let table = read(&path, &mut warnings)?;
-        note(&mut sources, &table, &format!("file {}", path.display()));
-        lay_over(&mut merged, table);
+    if let Some(path) = find_config_file(args, env) {
+        let table = read_file(&path, &mut warnings)?;
+        record_source(&mut sources, &table, &format!("file {}", path.display()));
+        merge_into(&mut merged, table);
     }
     for (name, table) in from_env(env, &mut warnings)? {
-        note(&mut sources, &table, &format!("environment {name}"));
-        lay_over(&mut merged, table);
+        record_source(&mut sources, &table, &format!("environment {name}"));
+        merge_into(&mut merged, table);
     }
     for (flag, table) in from_args(args)? {
-        note(&mut sources, &table, &format!("flag {flag}"));
-        lay_over(&mut merged, table);
+        record_source(&mut sources, &table, &format!("flag {flag}"));
+        merge_into(&mut merged, table);
     }
-    let mut config = take(merged, "the settings together")?;
-    free_http_port(&mut config, &mut sources);
+    let mut config = deserialize(merged, "the settings together")?;
+    use_free_http_port(&mut config, &mut sources);
     if config.server.data_dir.is_none() {
         config.server.data_dir = default_data_dir(env);
     }
     if config.frames.socket.is_none() {
-        config.frames.socket = short_socket(&config, env);
+        config.frames.socket = short_socket_path(&config, env);
     }
     Ok(LoadedConfig {
         config,
@@ -87,41 +94,46 @@ pub fn load(args: &Args, env: &BTreeMap<String, String>) -> Result<LoadedConfig,
     })
 }
 
-/// The file that was named, or the first usual one that exists.
-fn find(args: &Args, env: &BTreeMap<String, String>) -> Option<PathBuf> {
+/// Returns the file given with `--config`, or else the first default configuration file that
+/// exists.
+fn find_config_file(args: &Args, env: &BTreeMap<String, String>) -> Option<PathBuf> {
     if args.config.is_some() {
         return args.config.clone();
     }
-    let own = folder(env, "XDG_CONFIG_HOME", ".config");
-    let own = own.map(|folder| folder.join("arustio").join("server.toml"));
+    let user_file = xdg_dir(env, "XDG_CONFIG_HOME", ".config");
+    let user_file = user_file.map(|dir| dir.join("arustio").join("server.toml"));
     let system = Some(PathBuf::from("/etc/arustio/server.toml"));
-    [own, system].into_iter().flatten().find(|p| p.is_file())
+    [user_file, system]
+        .into_iter()
+        .flatten()
+        .find(|p| p.is_file())
 }
 
-fn folder(env: &BTreeMap<String, String>, xdg: &str, below_home: &str) -> Option<PathBuf> {
+fn xdg_dir(env: &BTreeMap<String, String>, xdg: &str, home_relative: &str) -> Option<PathBuf> {
     let given = |name: &str| env.get(name).filter(|value| value.starts_with('/'));
     given(xdg)
         .map(PathBuf::from)
-        .or_else(|| given("HOME").map(|home| Path::new(home).join(below_home)))
+        .or_else(|| given("HOME").map(|home| Path::new(home).join(home_relative)))
 }
 
 fn default_data_dir(env: &BTreeMap<String, String>) -> Option<PathBuf> {
-    folder(env, "XDG_DATA_HOME", ".local/share").map(|folder| folder.join("arustio"))
+    xdg_dir(env, "XDG_DATA_HOME", ".local/share").map(|dir| dir.join("arustio"))
 }
 
-/// A socket for a data folder whose own path would be too long for one.
-fn short_socket(config: &ServerConfig, env: &BTreeMap<String, String>) -> Option<PathBuf> {
-    let folder = config.server.data_dir.as_ref()?.as_os_str();
-    if folder.len() + 1 + SOCKET_NAME.len() <= LONGEST_SOCKET_PATH {
+/// Returns a socket path in `XDG_RUNTIME_DIR` if the path in the data directory would be too long
+/// for a UNIX socket. Returns `None` if it fits or the variable is not set.
+fn short_socket_path(config: &ServerConfig, env: &BTreeMap<String, String>) -> Option<PathBuf> {
+    let dir = config.server.data_dir.as_ref()?.as_os_str();
+    if dir.len() + 1 + SOCKET_NAME.len() <= MAX_SOCKET_PATH_BYTES {
         return None;
     }
     let runtime = env.get("XDG_RUNTIME_DIR").filter(|v| v.starts_with('/'))?;
-    let sum = crc32c::crc32c(folder.as_encoded_bytes());
-    Some(Path::new(runtime).join(format!("arustio-{sum:08x}.sock")))
+    let hash = crc32c::crc32c(dir.as_encoded_bytes());
+    Some(Path::new(runtime).join(format!("arustio-{hash:08x}.sock")))
 }
 
-/// Whoever asks for a free port of gRPC does not want the usual one of HTTP.
-fn free_http_port(config: &mut ServerConfig, sources: &mut Sources) {
+/// Makes HTTP listen on a free port too if gRPC uses port 0 and `http.listen` is not set.
+fn use_free_http_port(config: &mut ServerConfig, sources: &mut Sources) {
     let key = "http.listen";
     if config.server.listen.ends_with(":0") && sources.of(key) == "default" {
         config.http.listen = "127.0.0.1:0".to_owned();
@@ -130,47 +142,53 @@ fn free_http_port(config: &mut ServerConfig, sources: &mut Sources) {
     }
 }
 
-/// Takes retired settings out of a table, with a warning for each.
-fn retire(table: &mut Table, place: &str, warnings: &mut Vec<String>) {
-    for (key, instead) in RETIRED {
-        if take_out(table, key).is_some() {
-            warnings.push(format!("{place} sets {key}, which is gone: {instead}"));
+/// Drops the settings listed in `REMOVED_SETTINGS` from `table` and adds a warning for each one
+/// found.
+fn drop_removed_settings(table: &mut Table, source: &str, warnings: &mut Vec<String>) {
+    for (key, explanation) in REMOVED_SETTINGS {
+        if remove_key(table, key).is_some() {
+            warnings.push(format!("{source} sets {key}, which is gone: {explanation}"));
         }
     }
 }
 
-/// The value of a dotted key; a table that is empty without it goes as well.
-fn take_out(table: &mut Table, key: &str) -> Option<Value> {
+/// Removes a dotted key from `table` and returns its value. Also removes sections that become
+/// empty.
+fn remove_key(table: &mut Table, key: &str) -> Option<Value> {
     let Some((first, rest)) = key.split_once('.') else {
         return table.remove(key);
     };
-    let below = table.get_mut(first)?.as_table_mut()?;
-    let value = take_out(below, rest)?;
-    if below.is_empty() {
+    let section = table.get_mut(first)?.as_table_mut()?;
+    let value = remove_key(section, rest)?;
+    if section.is_empty() {
         table.remove(first);
     }
     Some(value)
 }
 
-fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Table, ServerError> {
-    let refuse = |reason: String| ServerError::ConfigFile {
+fn read_file(path: &Path, warnings: &mut Vec<String>) -> Result<Table, ServerError> {
+    let file_error = |reason: String| ServerError::ConfigFile {
         path: path.to_owned(),
         reason,
     };
-    let text = std::fs::read_to_string(path).map_err(|error| refuse(error.to_string()))?;
-    let mut table: Table = text.parse().map_err(|error| refuse(explain(&error)))?;
-    let known = warnings.len();
-    retire(&mut table, &path.display().to_string(), warnings);
-    let checked = match warnings.len() == known {
+    let text = std::fs::read_to_string(path).map_err(|error| file_error(error.to_string()))?;
+    let mut table: Table = text
+        .parse()
+        .map_err(|error| file_error(error_with_suggestion(&error)))?;
+    let previous_warnings = warnings.len();
+    drop_removed_settings(&mut table, &path.display().to_string(), warnings);
+    let checked = match warnings.len() == previous_warnings {
         true => toml::from_str(&text),
-        // The text has keys that are unknown by now, so a mistake is told without its line.
+        // The text still contains removed keys, so validate the table instead. Errors then have no
+        // line number.
         false => Value::Table(table.clone()).try_into(),
     };
-    let _: ServerConfig = checked.map_err(|error| refuse(explain(&error)))?;
+    let _: ServerConfig = checked.map_err(|error| file_error(error_with_suggestion(&error)))?;
     Ok(table)
 }
 
-/// One table for each variable, so that a mistake names its variable.
+/// Parses the configuration variables in `env`. Returns a separate table for each variable name, so
+/// that an error can name the variable.
 fn from_env(
     env: &BTreeMap<String, String>,
     warnings: &mut Vec<String>,
@@ -181,159 +199,179 @@ fn from_env(
             continue;
         };
         let keys: Vec<String> = key.split("__").map(str::to_ascii_lowercase).collect();
-        let mut table = one_setting(&keys, text);
-        retire(&mut table, name, warnings);
-        take(table.clone(), &format!("the variable {name}"))?;
+        let mut table = parse_setting(&keys, text);
+        drop_removed_settings(&mut table, name, warnings);
+        deserialize(table.clone(), &format!("the variable {name}"))?;
         found.push((name.clone(), table));
     }
     Ok(found)
 }
 
-/// A setting given as text: as what its default is, or as the first that is accepted.
-fn one_setting(keys: &[String], text: &str) -> Table {
-    let candidates = [literal(text), list(text), Value::String(text.to_owned())];
-    let tables = candidates.map(|value| nest(keys, value));
-    let fits = |table: &&Table| take((*table).clone(), "").is_ok();
+/// Parses `text` as the value of the setting at the path `keys`. Tries a TOML value, a
+/// comma-separated list and a plain string, and uses the first that the setting accepts.
+fn parse_setting(keys: &[String], text: &str) -> Table {
+    let candidates = [
+        parse_toml_value(text),
+        parse_list(text),
+        Value::String(text.to_owned()),
+    ];
+    let tables = candidates.map(|value| nested_table(keys, value));
+    let is_valid = |table: &&Table| deserialize((*table).clone(), "").is_ok();
     let last = tables.last().cloned().unwrap_or_default();
-    tables.iter().find(fits).cloned().unwrap_or(last)
+    tables.iter().find(is_valid).cloned().unwrap_or(last)
 }
 
-/// As TOML would read it: numbers, booleans, arrays.
-fn literal(text: &str) -> Value {
+/// Parses `text` as a TOML value (such as a number, boolean or array), falling back to a string.
+fn parse_toml_value(text: &str) -> Value {
     let parsed: Option<Table> = format!("value = {text}").parse().ok();
     let value = parsed.and_then(|mut table| table.remove("value"));
     value.unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
-fn list(text: &str) -> Value {
+fn parse_list(text: &str) -> Value {
     let items = text
         .split(',')
         .map(|item| Value::String(item.trim().to_owned()));
     Value::Array(items.collect())
 }
 
-fn nest(keys: &[String], value: Value) -> Table {
+fn nested_table(keys: &[String], value: Value) -> Table {
     let Some((first, rest)) = keys.split_first() else {
         return Table::new();
     };
     let value = if rest.is_empty() {
         value
     } else {
-        Value::Table(nest(rest, value))
+        Value::Table(nested_table(rest, value))
     };
     Table::from_iter([(first.clone(), value)])
 }
 
 fn from_args(args: &Args) -> Result<Vec<(&'static str, Table)>, ServerError> {
-    let role = named(&args.role)?;
+    let role = serialize_flag(&args.role)?;
     let data_dir = path_value("server.data_dir", args.data_dir.as_deref())?;
     let member = args.member.map(number).transpose()?;
     let key_file = path_value("cluster.key_file", args.key_file.as_deref())?;
     let insecure = args.insecure.then_some(Value::Boolean(true));
-    let log_format = named(&args.log_format)?;
+    let log_format = serialize_flag(&args.log_format)?;
     let given = [
         ("--role", "server.role", role),
         ("--data-dir", "server.data_dir", data_dir),
-        ("--listen", "server.listen", set(&args.listen)),
-        ("--frames-listen", "frames.listen", set(&args.frames_listen)),
-        ("--http-listen", "http.listen", set(&args.http_listen)),
-        ("--advertise", "server.advertise", set(&args.advertise)),
-        ("--metadata", "cluster.metadata", set(&args.metadata)),
+        ("--listen", "server.listen", flag_value(&args.listen)),
+        (
+            "--frames-listen",
+            "frames.listen",
+            flag_value(&args.frames_listen),
+        ),
+        (
+            "--http-listen",
+            "http.listen",
+            flag_value(&args.http_listen),
+        ),
+        (
+            "--advertise",
+            "server.advertise",
+            flag_value(&args.advertise),
+        ),
+        ("--metadata", "cluster.metadata", flag_value(&args.metadata)),
         ("--member", "cluster.member", member),
-        ("--members", "cluster.members", set(&args.members)),
+        ("--members", "cluster.members", flag_value(&args.members)),
         ("--key-file", "cluster.key_file", key_file),
         ("--insecure", "server.insecure", insecure),
         ("--log-format", "log.format", log_format),
     ];
-    let set = given.into_iter().filter_map(|(flag, key, value)| {
+    let tables = given.into_iter().filter_map(|(flag, key, value)| {
         let keys: Vec<String> = key.split('.').map(str::to_owned).collect();
-        value.map(|value| (flag, nest(&keys, value)))
+        value.map(|value| (flag, nested_table(&keys, value)))
     });
-    Ok(set.collect())
+    Ok(tables.collect())
 }
 
-/// A text, or several.
-fn set<T: Clone + Into<Value>>(given: &Option<T>) -> Option<Value> {
+/// Converts an optional flag that holds a string or a list of strings to a TOML value.
+fn flag_value<T: Clone + Into<Value>>(given: &Option<T>) -> Option<Value> {
     given.clone().map(Into::into)
 }
 
-/// What has the same names on the command line as in a file.
-fn named<T: Serialize>(given: &Option<T>) -> Result<Option<Value>, ServerError> {
+/// Serializes an optional flag whose values are spelled the same on the command line and in the
+/// configuration file.
+fn serialize_flag<T: Serialize>(given: &Option<T>) -> Result<Option<Value>, ServerError> {
     let value = given.as_ref().map(Value::try_from).transpose();
-    value.map_err(|error| refuse("the command line", error.to_string()))
+    value.map_err(|error| invalid_setting("the command line", error.to_string()))
 }
 
 fn path_value(setting: &'static str, path: Option<&Path>) -> Result<Option<Value>, ServerError> {
     let Some(path) = path else { return Ok(None) };
-    let odd = || refuse(setting, format!("{} is not UTF-8", path.display()));
-    Ok(Some(path.to_str().ok_or_else(odd)?.into()))
+    let not_utf8 = || invalid_setting(setting, format!("{} is not UTF-8", path.display()));
+    Ok(Some(path.to_str().ok_or_else(not_utf8)?.into()))
 }
 
-/// TOML has signed numbers only.
+/// Converts a member ID to a TOML integer. Fails above `i64::MAX`, because TOML integers are
+/// signed.
 fn number(number: u64) -> Result<Value, ServerError> {
-    let large = |_| refuse("cluster.member", format!("{number} is too large"));
-    i64::try_from(number).map(Value::Integer).map_err(large)
+    let too_large = |_| invalid_setting("cluster.member", format!("{number} is too large"));
+    i64::try_from(number).map(Value::Integer).map_err(too_large)
 }
 
-fn take(table: Table, place: &str) -> Result<ServerConfig, ServerError> {
-    let taken = Value::Table(table).try_into();
-    taken.map_err(|error| ServerError::Setting {
-        setting: place.to_owned(),
-        reason: explain(&error),
+fn deserialize(table: Table, source: &str) -> Result<ServerConfig, ServerError> {
+    let result = Value::Table(table).try_into();
+    result.map_err(|error| ServerError::Setting {
+        setting: source.to_owned(),
+        reason: error_with_suggestion(&error),
     })
 }
 
-/// The parser's words, with the nearest known key where one is unknown.
-fn explain(error: &toml::de::Error) -> String {
+/// Returns the parser's error message. For an unknown key, appends the closest known key.
+fn error_with_suggestion(error: &toml::de::Error) -> String {
     let text = error.to_string().trim_end().to_owned();
     match suggestion(error.message()) {
-        Some(near) => format!("{text}\ndid you mean `{near}`?"),
+        Some(closest) => format!("{text}\ndid you mean `{closest}`?"),
         None => text,
     }
 }
 
-/// From "unknown field `a`, expected one of `b`, `c`".
+/// Returns the known key that is closest to the unknown one in a serde error message of the form
+/// "unknown field `a`, expected one of `b`, `c`". Returns `None` if no key is close enough.
 pub(super) fn suggestion(message: &str) -> Option<&str> {
     if !message.starts_with("unknown ") {
         return None;
     }
     let mut quoted = message.split('`').skip(1).step_by(2);
-    let wrong = quoted.next()?;
+    let unknown = quoted.next()?;
     quoted
-        .map(|known| (strsim::damerau_levenshtein(wrong, known), known))
-        .filter(|(distance, _)| *distance <= NEAR)
+        .map(|known| (strsim::damerau_levenshtein(unknown, known), known))
+        .filter(|(distance, _)| *distance <= MAX_SUGGESTION_DISTANCE)
         .min()
         .map(|(_, known)| known)
 }
 
-fn lay_over(below: &mut Table, above: Table) {
-    for (key, value) in above {
-        match (below.get_mut(&key), value) {
-            (Some(Value::Table(below)), Value::Table(above)) => lay_over(below, above),
+fn merge_into(base: &mut Table, overrides: Table) {
+    for (key, value) in overrides {
+        match (base.get_mut(&key), value) {
+            (Some(Value::Table(base)), Value::Table(overrides)) => merge_into(base, overrides),
             (_, value) => {
-                below.insert(key, value);
+                base.insert(key, value);
             }
         }
     }
 }
 
-fn note(sources: &mut Sources, table: &Table, source: &str) {
-    for (key, _) in flat(table, "") {
+fn record_source(sources: &mut Sources, table: &Table, source: &str) {
+    for (key, _) in flatten(table, "") {
         sources.0.insert(key, source.to_owned());
     }
 }
 
-/// Every value by its dotted key.
-pub(super) fn flat(table: &Table, below: &str) -> Vec<(String, Value)> {
+/// Returns every value in `table` with its dotted key, prefixed with `prefix`.
+pub(super) fn flatten(table: &Table, prefix: &str) -> Vec<(String, Value)> {
     let mut found = Vec::new();
     for (key, value) in table {
-        let key = if below.is_empty() {
+        let key = if prefix.is_empty() {
             key.clone()
         } else {
-            format!("{below}.{key}")
+            format!("{prefix}.{key}")
         };
         match value {
-            Value::Table(inner) => found.extend(flat(inner, &key)),
+            Value::Table(inner) => found.extend(flatten(inner, &key)),
             value => found.push((key, value.clone())),
         }
     }

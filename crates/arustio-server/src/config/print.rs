@@ -1,14 +1,15 @@
-//! Every setting with its source, as a file that could be given back.
+//! Implements `--print-config`: prints every setting and its source as a valid configuration file.
 
 use std::fmt::Write as _;
 
 use toml::{Table, Value};
 
-use super::load::{LoadedConfig, flat};
+use super::load::{LoadedConfig, flatten};
 use crate::error::ServerError;
 
-/// Settings that are chosen from the machine or the address when they are not given.
-const CHOSEN: [(&str, &str); 8] = [
+/// Settings whose default depends on the machine or on other settings, each with a description of
+/// that default.
+const COMPUTED_DEFAULTS: [(&str, &str); 8] = [
     (
         "block.disk.capacity",
         "the smaller of 10GiB and 10 % of the free space",
@@ -31,7 +32,11 @@ const CHOSEN: [(&str, &str); 8] = [
     ),
 ];
 
-/// The settings as TOML, one per line, each with its source behind it.
+/// Formats the settings as TOML, one per line, each followed by a comment that names its source.
+///
+/// # Errors
+///
+/// Fails if a value cannot be represented in TOML.
 pub fn print(loaded: &LoadedConfig) -> Result<String, ServerError> {
     let failed = |error: toml::ser::Error| ServerError::Setting {
         setting: "the settings".to_owned(),
@@ -39,22 +44,22 @@ pub fn print(loaded: &LoadedConfig) -> Result<String, ServerError> {
     };
     let table = Table::try_from(&loaded.config).map_err(failed)?;
     let mut lines: Vec<(String, String)> = Vec::new();
-    for (key, value) in flat(&table, "") {
+    for (key, value) in flatten(&table, "") {
         let source = loaded.sources.of(&key).to_owned();
         lines.push((key.clone(), line(&key, &value, &source)));
     }
-    for (key, how) in CHOSEN {
+    for (key, description) in COMPUTED_DEFAULTS {
         if !lines.iter().any(|(known, _)| known == key) {
-            let name = last(key);
-            lines.push((key.to_owned(), format!("# {name}: {how}")));
+            let name = key_name(key);
+            lines.push((key.to_owned(), format!("# {name}: {description}")));
         }
     }
-    // Keys of one section together; the sections in order.
+    // Sort by section, then by key.
     lines.sort_by(|a, b| (section(&a.0), &a.0).cmp(&(section(&b.0), &b.0)));
-    Ok(sections(&lines))
+    Ok(format_sections(&lines))
 }
 
-fn sections(lines: &[(String, String)]) -> String {
+fn format_sections(lines: &[(String, String)]) -> String {
     let mut text = String::new();
     let mut current = "";
     for (key, line) in lines {
@@ -70,13 +75,13 @@ fn sections(lines: &[(String, String)]) -> String {
 }
 
 fn line(key: &str, value: &Value, source: &str) -> String {
-    format!("{} = {value}  # {source}", last(key))
+    format!("{} = {value}  # {source}", key_name(key))
 }
 
 fn section(key: &str) -> &str {
     key.rsplit_once('.').map_or("", |(section, _)| section)
 }
 
-fn last(key: &str) -> &str {
+fn key_name(key: &str) -> &str {
     key.rsplit_once('.').map_or(key, |(_, last)| last)
 }

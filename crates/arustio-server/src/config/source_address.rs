@@ -6,7 +6,7 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
-use super::refuse;
+use super::invalid_setting;
 use crate::error::ServerError;
 
 /// Returns the local address of the route to one of `servers` (`host:port` each), in an address
@@ -25,7 +25,7 @@ pub(super) fn detect(wildcard: IpAddr, servers: &[String]) -> Result<IpAddr, Ser
              addresses, or pass --advertise HOST:PORT",
             servers.join(", ")
         );
-        refuse("server.advertise", reason)
+        invalid_setting("server.advertise", reason)
     })
 }
 

@@ -1,4 +1,4 @@
-//! Precedence, sources, suggestions.
+//! Tests for the precedence, source tracking and validation of settings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use super::*;
 use crate::config::args::Args;
 
 fn env(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-    let own = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
-    pairs.iter().map(own).collect()
+    let to_owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
+    pairs.iter().map(to_owned).collect()
 }
 
 fn args(flags: &[&str]) -> Args {
@@ -18,15 +18,15 @@ fn args(flags: &[&str]) -> Args {
 }
 
 fn with_file(text: &str) -> (tempfile::TempDir, PathBuf) {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("server.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("server.toml");
     std::fs::write(&path, text).unwrap();
-    (folder, path)
+    (dir, path)
 }
 
 #[test]
 fn flags_override_the_environment_which_overrides_the_file() {
-    let (_folder, path) = with_file(
+    let (_dir, path) = with_file(
         "[server]\nlisten = '127.0.0.1:1'\ndata_dir = '/from/file'\nshutdown_grace = '7s'\n\
          [block.disk]\ncapacity = '1GiB'\n",
     );
@@ -67,8 +67,8 @@ fn flags_override_the_environment_which_overrides_the_file() {
 }
 
 #[test]
-fn an_unknown_key_is_refused_with_its_place_and_the_nearest_known_one() {
-    let (_folder, path) = with_file("[server]\nlitsen = '127.0.0.1:1'\n");
+fn an_unknown_key_error_names_the_source_and_suggests_a_key() {
+    let (_dir, path) = with_file("[server]\nlitsen = '127.0.0.1:1'\n");
     let flags = args(&["--config", path.to_str().unwrap()]);
     let error = load(&flags, &env(&[])).unwrap_err().to_string();
     assert!(error.contains("server.toml"), "{error}");
@@ -81,10 +81,10 @@ fn an_unknown_key_is_refused_with_its_place_and_the_nearest_known_one() {
 }
 
 #[test]
-fn a_setting_of_the_release_before_is_taken_with_a_warning() {
+fn a_removed_setting_is_accepted_with_a_warning() {
     let text =
         "[block.fetch]\nmin_fetch = \"1MiB\"\n[block.memory]\neviction = \"lru\"\nmemfd = false";
-    let (_folder, path) = with_file(text);
+    let (_dir, path) = with_file(text);
     let flags = args(&["--config", path.to_str().unwrap()]);
     let env = env(&[("ARUSTIO_BLOCK__DISK__EVICTION", "fifo")]);
     let loaded = load(&flags, &env).unwrap();
@@ -101,14 +101,14 @@ fn a_setting_of_the_release_before_is_taken_with_a_warning() {
 }
 
 #[test]
-fn a_value_of_the_wrong_kind_names_its_place() {
+fn an_invalid_value_error_names_the_source() {
     let wrong = env(&[("ARUSTIO_GRPC__WINDOW", "many")]);
     let error = load(&args(&[]), &wrong).unwrap_err().to_string();
     assert!(error.contains("ARUSTIO_GRPC__WINDOW"), "{error}");
 }
 
 #[test]
-fn what_is_printed_can_be_given_back() {
+fn the_printed_config_can_be_loaded_again() {
     let flags = args(&["--listen", "127.0.0.1:0", "--role", "metadata"]);
     let home = env(&[("HOME", "/ada")]);
     let loaded = load(&flags, &home).unwrap();
@@ -122,13 +122,13 @@ fn what_is_printed_can_be_given_back() {
         "{text}"
     );
     assert!(text.contains("tick = \"50ms\"  # default"), "{text}");
-    let (_folder, path) = with_file(&text);
-    let again = load(&args(&["--config", path.to_str().unwrap()]), &home).unwrap();
-    assert_eq!(again.config, loaded.config);
+    let (_dir, path) = with_file(&text);
+    let reloaded = load(&args(&["--config", path.to_str().unwrap()]), &home).unwrap();
+    assert_eq!(reloaded.config, loaded.config);
 }
 
 #[test]
-fn a_free_port_of_grpc_frees_the_port_of_http_too() {
+fn grpc_port_zero_makes_http_use_a_free_port_too() {
     let loaded = load(&args(&["--listen", "127.0.0.1:0"]), &env(&[])).unwrap();
     assert_eq!(loaded.config.http.listen, "127.0.0.1:0");
     let given = args(&["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:9"]);
@@ -137,24 +137,24 @@ fn a_free_port_of_grpc_frees_the_port_of_http_too() {
 }
 
 #[test]
-fn the_data_folder_comes_from_the_environment_alone() {
-    let folder = |pairs: &[(&str, &str)]| {
+fn the_default_data_dir_depends_only_on_the_environment() {
+    let data_dir = |pairs: &[(&str, &str)]| {
         let loaded = load(&args(&[]), &env(pairs)).unwrap();
         loaded.config.server.data_dir
     };
     let xdg = [("XDG_DATA_HOME", "/x"), ("HOME", "/h")];
-    assert_eq!(folder(&xdg), Some("/x/arustio".into()));
+    assert_eq!(data_dir(&xdg), Some("/x/arustio".into()));
     assert_eq!(
-        folder(&[("HOME", "/h")]),
+        data_dir(&[("HOME", "/h")]),
         Some("/h/.local/share/arustio".into())
     );
-    assert_eq!(folder(&[]), None);
+    assert_eq!(data_dir(&[]), None);
     let error = ServerConfig::default().validate().unwrap_err().to_string();
     assert!(error.contains("--data-dir"), "{error}");
 }
 
 #[test]
-fn listening_beyond_loopback_has_to_be_asked_for() {
+fn a_non_loopback_address_requires_insecure() {
     let mut config = ServerConfig::ephemeral("/d");
     config.server.listen = "0.0.0.0:7411".to_owned();
     let error = config.clone().validate().unwrap_err().to_string();
@@ -164,7 +164,7 @@ fn listening_beyond_loopback_has_to_be_asked_for() {
 }
 
 #[test]
-fn a_block_node_alone_needs_a_cluster() {
+fn a_block_only_node_requires_metadata_server_addresses() {
     let mut config = ServerConfig::ephemeral("/d");
     config.server.role = vec![Role::Block];
     let error = config.validate().unwrap_err().to_string();
@@ -177,18 +177,18 @@ fn the_sample_file_names_every_setting_with_its_default() {
     let text = std::fs::read_to_string(path).unwrap();
     let sample: ServerConfig = toml::from_str(&text).unwrap();
     assert_eq!(sample, ServerConfig::default());
-    // What is left out has no default that could be written, and stands there all the same.
+    // Settings without a fixed default must still appear in the file, commented out.
     let uncommented = text
         .lines()
         .map(|line| line.strip_prefix("# ").unwrap_or(line));
-    let named = |key: &str| uncommented.clone().any(|line| line.starts_with(key));
+    let has_line = |key: &str| uncommented.clone().any(|line| line.starts_with(key));
     let given = toml::Table::try_from(ServerConfig::default()).unwrap();
     let mut tables = vec![given];
     while let Some(table) = tables.pop() {
         for (key, value) in table {
             match value {
                 toml::Value::Table(inner) => tables.push(inner),
-                _ => assert!(named(&format!("{key} = ")), "{key} is missing"),
+                _ => assert!(has_line(&format!("{key} = ")), "{key} is missing"),
             }
         }
     }
@@ -199,31 +199,34 @@ fn the_sample_file_names_every_setting_with_its_default() {
         "member = ",
         "key_file = ",
     ] {
-        assert!(named(unset), "{unset} is missing");
+        assert!(has_line(unset), "{unset} is missing");
     }
 }
 
 #[test]
-fn frames_are_spoken_beside_grpc_unless_told_otherwise() {
+fn the_frames_address_defaults_to_the_grpc_port_plus_one() {
     let checked = |flags: &[&str]| {
         let all = [&["--data-dir", "/tmp"], flags].concat();
         let config = load(&args(&all), &env(&[])).unwrap().config;
         config.validate()
     };
-    let spoken = |flags: &[&str]| {
+    let frames_addresses = |flags: &[&str]| {
         let checked = checked(flags).unwrap();
-        let at = checked.frames?;
-        Some((at.to_string(), checked.advertised_frames(at)))
+        let address = checked.frames?;
+        Some((address.to_string(), checked.advertised_frames(address)))
     };
     let same = |address: &str| Some((address.to_owned(), address.to_owned()));
-    assert_eq!(spoken(&[]), same("127.0.0.1:7412"));
+    assert_eq!(frames_addresses(&[]), same("127.0.0.1:7412"));
     assert_eq!(
-        spoken(&["--listen", "127.0.0.1:9000"]),
+        frames_addresses(&["--listen", "127.0.0.1:9000"]),
         same("127.0.0.1:9001")
     );
-    assert_eq!(spoken(&["--listen", "127.0.0.1:0"]), same("127.0.0.1:0"));
     assert_eq!(
-        spoken(&[
+        frames_addresses(&["--listen", "127.0.0.1:0"]),
+        same("127.0.0.1:0")
+    );
+    assert_eq!(
+        frames_addresses(&[
             "--frames-listen",
             "127.0.0.1:5",
             "--advertise",
@@ -231,20 +234,26 @@ fn frames_are_spoken_beside_grpc_unless_told_otherwise() {
         ]),
         same("127.0.0.1:5")
     );
-    let anywhere = [
+    let wildcard = [
         "--insecure",
         "--listen",
         "0.0.0.0:7411",
         "--advertise",
         "node1:80",
     ];
-    let reached = ("0.0.0.0:7412".to_owned(), "node1:7412".to_owned());
-    assert_eq!(spoken(&anywhere), Some(reached));
-    assert_eq!(spoken(&["--role", "metadata"]), None);
-    let none = checked(&["--listen", "127.0.0.1:65535"]).unwrap_err();
-    assert!(none.to_string().contains("--frames-listen"), "{none}");
-    let open = checked(&["--frames-listen", "0.0.0.0:7412"]).unwrap_err();
-    assert!(open.to_string().contains("--insecure"), "{open}");
+    let expected = ("0.0.0.0:7412".to_owned(), "node1:7412".to_owned());
+    assert_eq!(frames_addresses(&wildcard), Some(expected));
+    assert_eq!(frames_addresses(&["--role", "metadata"]), None);
+    let no_port_error = checked(&["--listen", "127.0.0.1:65535"]).unwrap_err();
+    assert!(
+        no_port_error.to_string().contains("--frames-listen"),
+        "{no_port_error}"
+    );
+    let insecure_error = checked(&["--frames-listen", "0.0.0.0:7412"]).unwrap_err();
+    assert!(
+        insecure_error.to_string().contains("--insecure"),
+        "{insecure_error}"
+    );
 }
 
 #[test]
@@ -281,11 +290,16 @@ fn a_block_node_on_all_interfaces_advertises_its_route_to_the_metadata_servers()
 }
 
 #[test]
-fn a_long_data_folder_has_its_socket_where_the_user_has_short_names() {
+fn a_long_data_dir_path_moves_the_socket_to_the_runtime_dir() {
     let long = format!("/{}", "a".repeat(100));
     let flags = args(&["--data-dir", &long]);
-    let with = env(&[("XDG_RUNTIME_DIR", "/run/user/1")]);
-    let socket = load(&flags, &with).unwrap().config.frames.socket.unwrap();
+    let runtime_env = env(&[("XDG_RUNTIME_DIR", "/run/user/1")]);
+    let socket = load(&flags, &runtime_env)
+        .unwrap()
+        .config
+        .frames
+        .socket
+        .unwrap();
     let text = socket.to_str().unwrap();
     assert!(
         text.starts_with("/run/user/1/arustio-") && text.ends_with(".sock"),
@@ -293,5 +307,8 @@ fn a_long_data_folder_has_its_socket_where_the_user_has_short_names() {
     );
     assert_eq!(load(&flags, &env(&[])).unwrap().config.frames.socket, None);
     let short = args(&["--data-dir", "/data"]);
-    assert_eq!(load(&short, &with).unwrap().config.frames.socket, None);
+    assert_eq!(
+        load(&short, &runtime_env).unwrap().config.frames.socket,
+        None
+    );
 }

@@ -1,9 +1,9 @@
-//! Bytes set aside, so that a server whose disk is full can be started once more.
+//! Reserves disk space so that a server with a full disk can still start once.
 //!
-//! An engine that opens writes what its log still holds into tables. Without room for that a
-//! server could not start, and without the server nobody could remove anything. So there is a
-//! file that holds nothing but room: it goes when there is too little, and is made at a start
-//! that finds plenty. A server works with and without it.
+//! When RocksDB opens, it flushes its write-ahead log to table files. Without free space for that,
+//! the server could not start, and without the server, nothing could be deleted. A placeholder file
+//! therefore reserves space. It is deleted at startup if free space is low, and created at startup
+//! if there is plenty. The server works with or without the file.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,22 +11,23 @@ use std::path::Path;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::data_dir::if_there;
+use crate::data_dir::ignore_not_found;
 use crate::raft_transport::free_space;
 
-/// As much as an engine writes when it opens.
-const SIZE: u64 = 128 << 20;
-/// No more than this part of what is free.
-const PART: u64 = 256;
-const NAME: &str = "reserve";
+/// Maximum size of the reserve file, in bytes. This is how much an engine may write while it opens.
+const MAX_RESERVE_BYTES: u64 = 128 << 20;
+/// The reserve file takes at most the free disk space divided by this number.
+const FREE_SPACE_DIVISOR: u64 = 256;
+const FILE_NAME: &str = "reserve";
 
-/// Before the engines open.
-pub(super) fn give_up_if_full(folder: &Path) {
-    let given_up = free_space(folder).and_then(|left| give_up(folder, left.get()));
-    match if_there(given_up) {
+/// Deletes the reserve file in `dir` if the disk is almost full. Call this before opening the
+/// engines.
+pub(super) fn release_if_disk_full(dir: &Path) {
+    let released = free_space(dir).and_then(|free_bytes| release(dir, free_bytes.get()));
+    match ignore_not_found(released) {
         Ok(None | Some(false)) => {}
         Ok(Some(true)) => tracing::warn!(
-            folder = %folder.display(),
+            folder = %dir.display(),
             "the disk is full; this start uses the room that was set aside for it: remove files, \
              or give the folder more room, before the next one"
         ),
@@ -34,28 +35,33 @@ pub(super) fn give_up_if_full(folder: &Path) {
     }
 }
 
-/// When the engines are open.
-pub(super) fn set_aside_if_free(folder: &Path) {
-    let done = free_space(folder).and_then(|left| set_aside(folder, left.get()));
-    if let Err(error) = done {
+/// Creates the reserve file in `dir` if there is enough free space. Call this after opening the
+/// engines.
+pub(super) fn reserve_if_space_available(dir: &Path) {
+    let result = free_space(dir).and_then(|free_bytes| reserve(dir, free_bytes.get()));
+    if let Err(error) = result {
         tracing::warn!("cannot set room aside for a start with a full disk: {error}");
     }
 }
 
-/// Gives the room up if less than that is left; says whether it did.
-fn give_up(folder: &Path, left: u64) -> io::Result<bool> {
-    if left >= SIZE {
+/// Deletes the reserve file if `free_bytes` is below `MAX_RESERVE_BYTES`. Returns whether a file
+/// was deleted.
+fn release(dir: &Path, free_bytes: u64) -> io::Result<bool> {
+    if free_bytes >= MAX_RESERVE_BYTES {
         return Ok(false);
     }
-    let removed = if_there(fs::remove_file(folder.join(NAME)))?;
+    let removed = ignore_not_found(fs::remove_file(dir.join(FILE_NAME)))?;
     Ok(removed.is_some())
 }
 
-/// Sets room aside where there is none and enough is left. A store of files that cannot do it
-/// goes without.
-fn set_aside(folder: &Path, left: u64) -> io::Result<()> {
-    let (path, size) = (folder.join(NAME), SIZE.min(left / PART));
-    if size == 0 || left < SIZE || path.exists() {
+/// Creates the reserve file if it does not exist and there is enough free space. Creates nothing on
+/// a file system that does not support `fallocate`.
+fn reserve(dir: &Path, free_bytes: u64) -> io::Result<()> {
+    let (path, size) = (
+        dir.join(FILE_NAME),
+        MAX_RESERVE_BYTES.min(free_bytes / FREE_SPACE_DIVISOR),
+    );
+    if size == 0 || free_bytes < MAX_RESERVE_BYTES || path.exists() {
         return Ok(());
     }
     let file = File::create_new(&path)?;
@@ -71,23 +77,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_set_aside_while_there_is_plenty_and_given_up_when_there_is_none() {
-        let folder = tempfile::tempdir().unwrap();
-        let held = || fs::metadata(folder.path().join(NAME)).map_or(0, |file| file.len());
+    fn space_is_reserved_when_available_and_released_when_the_disk_is_full() {
+        let dir = tempfile::tempdir().unwrap();
+        let reserved_bytes =
+            || fs::metadata(dir.path().join(FILE_NAME)).map_or(0, |file| file.len());
         let plenty = 256 << 20;
         assert!(
-            !give_up(folder.path(), 0).unwrap(),
+            !release(dir.path(), 0).unwrap(),
             "there is nothing to give up"
         );
-        set_aside(folder.path(), SIZE - 1).unwrap();
-        assert_eq!(held(), 0);
-        set_aside(folder.path(), plenty).unwrap();
-        // Some file systems cannot set anything aside.
-        let size = held();
-        assert!(size == 0 || size == plenty / PART);
-        assert!(!give_up(folder.path(), plenty).unwrap());
-        assert_eq!(held(), size);
-        assert_eq!(give_up(folder.path(), 1_000).unwrap(), size > 0);
-        assert_eq!(held(), 0);
+        reserve(dir.path(), MAX_RESERVE_BYTES - 1).unwrap();
+        assert_eq!(reserved_bytes(), 0);
+        reserve(dir.path(), plenty).unwrap();
+        // Some file systems do not support `fallocate`.
+        let size = reserved_bytes();
+        assert!(size == 0 || size == plenty / FREE_SPACE_DIVISOR);
+        assert!(!release(dir.path(), plenty).unwrap());
+        assert_eq!(reserved_bytes(), size);
+        assert_eq!(release(dir.path(), 1_000).unwrap(), size > 0);
+        assert_eq!(reserved_bytes(), 0);
     }
 }

@@ -36,7 +36,7 @@ use super::pass::Holds;
 use super::request::{self, Reply};
 use super::running::{RunningReads, Working};
 use super::{Endpoint, Peer};
-use crate::blocks::Budget;
+use crate::blocks::ByteBudget;
 use crate::metrics::{OpenConnection, Traffic};
 use crate::token::Token;
 
@@ -83,7 +83,7 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
     let running = RunningReads::new(Arc::clone(&sender));
     let mut connection = Connection {
         permits: Arc::new(Semaphore::new(endpoint.config.concurrency_per_connection)),
-        share: Budget::new(endpoint.config.window),
+        share: ByteBudget::new(endpoint.config.window),
         receiver: FrameReceiver::new(read, endpoint.buffers.clone()),
         endpoint,
         sender,
@@ -125,7 +125,7 @@ struct Connection<R> {
     descriptors: ReceivedFds,
     permits: Arc<Semaphore>,
     /// Bytes of reads from disk that are worked on or wait to be sent.
-    share: Budget,
+    share: ByteBudget,
     /// Descriptors that the peer has; `None` if it gets none.
     holds: Option<Arc<Holds>>,
     /// What the peer has to show.
@@ -350,7 +350,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         let working = self.running.enter(header.request_id);
         // One peer's share of the bytes that may be read from disk and not be sent yet.
         let share = self.share.clone();
-        let held = self.meanwhile(share.wait(request::most(&header))).await;
+        let held = self.meanwhile(share.acquire(request::most(&header))).await;
         let held = held.into_iter().collect();
         let endpoint = Arc::clone(&self.endpoint);
         let work = async move { request::read(&endpoint, &header, held).await };
@@ -426,7 +426,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         // so that whoever only announces them takes no room.
         let (budget, mut held) = (self.endpoint.receiving.clone(), Vec::new());
         let room = |more| {
-            let taken = budget.try_take(more as u64);
+            let taken = budget.try_acquire(more as u64);
             taken.map(|taken| held.push(taken)).is_some()
         };
         let stall = self.endpoint.config.stall_timeout;

@@ -16,27 +16,27 @@ use tokio::time::Instant;
 
 use super::Endpoint;
 use super::request::{AGAIN, Reply, busy, heed, key, patience};
-use crate::blocks::{self, Budget, MOST_WAIT};
+use crate::blocks::{self, ByteBudget, MAX_FILL_WAIT};
 use crate::error::failure;
 
 /// The answer to a reader who would bring what is missing, and the leases in it. Where
 /// others bring it, it is waited for: safe to drop.
 pub(super) async fn want(
     endpoint: &Endpoint,
-    share: &Budget,
+    share: &ByteBudget,
     header: &Header,
     holder: FillHolder,
 ) -> Result<(Reply, Vec<LeaseId>), Failure> {
-    let until = Instant::now() + patience(header).min(MOST_WAIT);
+    let until = Instant::now() + patience(header).min(MAX_FILL_WAIT);
     let key = key(header)?;
     let want = FillQuery {
         key,
-        range: blocks::clipped(&key, header.offset, header.length),
+        range: blocks::clip_to_block(&key, header.offset, header.length),
         block_len: header.block_length.into(),
         holder,
     };
     let budgets = [share, &endpoint.sending];
-    let (offer, held) = blocks::wanted(&endpoint.fills, &budgets, &want, until).await?;
+    let (offer, held) = blocks::wait_for_offer(&endpoint.fills, &budgets, &want, until).await?;
     let leases = offer.grants.iter().map(|grant| grant.lease).collect();
     let reply = offered(header, offer, held).at_epoch(endpoint.identity.epoch());
     Ok((reply, leases))
@@ -46,7 +46,7 @@ pub(super) async fn want(
 fn offered(header: &Header, offer: FillOffer, held: Vec<OwnedSemaphorePermit>) -> Reply {
     let answer = |status| Header::response(FrameOperation::Read, header.request_id, status);
     let words = |status, why| {
-        let words = body::encode_text(blocks::refusal(why));
+        let words = body::encode_text(blocks::fill_rejection_message(why));
         (answer(status).with_payload(&words), Bytes::from(words))
     };
     let grant = |grant: &arustio_block::FillGrant| body::LeaseGrant {
@@ -89,7 +89,11 @@ pub(super) async fn fill(
         FillOutcome::Late {
             matches_cache: false,
         } => Reply::status(header, Status::Miss),
-        FillOutcome::Rejected(why) => Reply::words(header, Status::Rejected, blocks::reason(why)),
+        FillOutcome::Rejected(why) => Reply::words(
+            header,
+            Status::Rejected,
+            blocks::write_rejection_message(why),
+        ),
     };
     Ok(reply.awaited(awaited))
 }

@@ -12,7 +12,7 @@ use arustio_block::BlockPin;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::blocks::Share;
+use crate::blocks::SharedBytesGuard;
 use crate::config::Passing;
 
 /// Whether a peer may have descriptors.
@@ -25,7 +25,7 @@ pub(super) fn may_have(passing: Passing, peer: Option<u32>, own: u32) -> bool {
 }
 
 /// What keeps a block for a client: its bytes, their share of the tier, a place of the connection.
-pub(super) type Lent = (BlockPin, Share, OwnedSemaphorePermit);
+pub(super) type Lent = (BlockPin, SharedBytesGuard, OwnedSemaphorePermit);
 
 /// What one connection has.
 pub(super) struct Holds {

@@ -179,7 +179,7 @@ pub(super) fn in_memory(endpoint: &Endpoint, header: &Header) -> Option<Reply> {
         Ok(key) => key,
         Err(failure) => return Some(Reply::refused(header, &failure)),
     };
-    let range = blocks::clipped(&key, header.offset, header.length);
+    let range = blocks::clip_to_block(&key, header.offset, header.length);
     let parts = endpoint.store.try_read_memory(key, range)?;
     let reply = Reply::parts(header, parts, Vec::new());
     Some(reply.at_epoch(endpoint.identity.epoch()))
@@ -192,9 +192,9 @@ pub(super) async fn read(
     mut held: Vec<OwnedSemaphorePermit>,
 ) -> Result<Reply, Failure> {
     let key = key(header)?;
-    let range = blocks::clipped(&key, header.offset, header.length);
+    let range = blocks::clip_to_block(&key, header.offset, header.length);
     // Bytes from disk are ours until they are sent; those from memory are shared.
-    held.extend(endpoint.sending.wait(range.end - range.start).await);
+    held.extend(endpoint.sending.acquire(range.end - range.start).await);
     let parts = endpoint.store.read(key, range).await.map_err(failure)?;
     Ok(Reply::parts(header, parts, held).at_epoch(endpoint.identity.epoch()))
 }
@@ -226,7 +226,9 @@ pub(super) async fn pass(
     let usage = endpoint.store.usage();
     let usage = usage.iter().find(|usage| usage.tier == file.tier);
     let capacity = usage.map_or(0, |usage| usage.capacity);
-    let share = endpoint.lending.take(file.tier, there.block_len, capacity);
+    let share = endpoint
+        .lending
+        .try_reserve(file.tier, there.block_len, capacity);
     let Some(share) = share else {
         // About this tier, and so about this block: others may lie on another one.
         return miss();
@@ -248,7 +250,7 @@ pub(super) async fn pass(
 
 /// The most bytes that the answer to a read can have.
 pub(super) fn most(header: &Header) -> u64 {
-    let range = key(header).map(|key| blocks::clipped(&key, header.offset, header.length));
+    let range = key(header).map(|key| blocks::clip_to_block(&key, header.offset, header.length));
     range.map_or(0, |range| range.end - range.start)
 }
 
@@ -296,7 +298,11 @@ pub(super) async fn write(
             Reply::status(header, Status::Ok)
         }
         WriteOutcome::AlreadyPresent => Reply::status(header, Status::AlreadyPresent),
-        WriteOutcome::Rejected(why) => Reply::words(header, Status::Rejected, blocks::reason(why)),
+        WriteOutcome::Rejected(why) => Reply::words(
+            header,
+            Status::Rejected,
+            blocks::write_rejection_message(why),
+        ),
     })
 }
 
@@ -339,7 +345,7 @@ pub(super) async fn stat(
         (key, extent.blocks)
     };
     let extents: Vec<_> = extents.iter().map(first).collect();
-    let counts = blocks::present(&*endpoint.store, &extents, regard(header)).await?;
+    let counts = blocks::count_cached_bytes(&*endpoint.store, &extents, regard(header)).await?;
     let payload = body::encode_counts(&counts);
     let answer = Header::response(FrameOperation::Stat, header.request_id, Status::Ok);
     Ok(Reply::one(answer.with_payload(&payload), payload.into()))

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::config::{LONGEST_SOCKET_PATH, Passing};
+use crate::config::{MAX_SOCKET_PATH_BYTES, Passing};
 use crate::error::ServerError;
 
 /// Read and written by its owner.
@@ -29,10 +29,10 @@ pub(crate) struct Socket {
 impl Socket {
     /// Listens at a path. `None`, with a line in the log, where the path is too long.
     pub(crate) fn bind(path: &Path, passing: Passing) -> Result<Option<Self>, ServerError> {
-        if path.as_os_str().len() > LONGEST_SOCKET_PATH {
+        if path.as_os_str().len() > MAX_SOCKET_PATH_BYTES {
             tracing::info!(
                 path = %path.display(),
-                "no UNIX socket for block frames: its path is longer than {LONGEST_SOCKET_PATH} bytes; \
+                "no UNIX socket for block frames: its path is longer than {MAX_SOCKET_PATH_BYTES} bytes; \
                  frames.socket names another one"
             );
             return Ok(None);

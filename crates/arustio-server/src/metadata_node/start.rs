@@ -1,11 +1,11 @@
-//! The metadata node on its way up, and what keeps it a good member afterwards.
+//! Starts the metadata node and keeps its membership entry up to date.
 //!
 //! ```text
-//! data folder -> who this is -> form (found, adopt, join) -> engines -> consensus -> Late
-//!                                                            then: bound to its folder and
-//!                                                            address, and people told while
-//!                                                            there is no leader
+//! data directory -> member ID -> create, adopt or join -> engines -> consensus -> Deferred
 //! ```
+//!
+//! After startup, the task keeps the member bound to its data directory and address, and logs
+//! warnings while the group has no leader.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -23,32 +23,32 @@ use arustio_types::{ErrorKind, NodeId, SystemClock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{MetadataNode, leaderless};
+use super::{MetadataNode, describe_missing_leader};
+use crate::bootstrap::{JoinError, LocalMember};
 use crate::config::{CheckedServer, MetadataConfig, ServerConfig, StateConfig};
 use crate::data_dir::{DataDir, DataDirOwner, KeyFile};
-use crate::engines::{Engine, Pair};
+use crate::deferred::Deferred;
+use crate::engines::{Engine, EnginePair};
 use crate::error::ServerError;
-use crate::founding::{JoinError, LocalMember};
 use crate::introduction::Introduction;
-use crate::late::Deferred;
 use crate::liveness::Liveness;
-use crate::metadata_node::forming::Bootstrap;
+use crate::metadata_node::bootstrap_runner::Bootstrap;
 use crate::metrics::Metrics;
 use crate::raft_transport::GrpcTransport;
 use crate::random::random;
 use crate::seal::Sealer;
 use crate::tasks::blocking;
 
-/// Without a leader for so long, people are told.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// And told again after this.
-const REMIND: Duration = Duration::from_secs(15);
-/// Between two tries to be bound.
-const PAUSE: Duration = Duration::from_millis(500);
-/// How long a binding may take.
-const CHANGE: Duration = Duration::from_secs(8);
+/// How long the group may be without a leader before the first warning is logged.
+const NO_LEADER_WARNING_DELAY: Duration = Duration::from_secs(3);
+/// Interval between further warnings while the group has no leader.
+const NO_LEADER_WARNING_INTERVAL: Duration = Duration::from_secs(15);
+/// Delay between attempts to bind this member to its data directory and address.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for the membership change that binds this member.
+const BIND_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Everything that a metadata node is made from.
+/// Holds everything needed to start a metadata node.
 pub(crate) struct MetadataNodeStarter {
     settings: ServerConfig,
     raft: CheckedMetaConfig,
@@ -57,13 +57,14 @@ pub(crate) struct MetadataNodeStarter {
     sealer: Sealer,
     metrics: Metrics,
     pub(crate) introduction: Arc<Introduction>,
-    pub(crate) late: Arc<Deferred<MetadataNode>>,
-    /// Why it cannot be a member, or no longer.
+    pub(crate) deferred: Arc<Deferred<MetadataNode>>,
+    /// Holds the error if this server cannot become or remain a member.
     pub(crate) failure: watch::Sender<Option<Arc<ServerError>>>,
 }
 
 impl MetadataNodeStarter {
-    /// Checks what can be checked without asking anybody. Blocks on the disk.
+    /// Validates the Raft settings, member ID and cluster key without contacting other servers.
+    /// Does blocking I/O.
     pub(crate) fn prepare(
         checked: &CheckedServer,
         data: Arc<DataDir>,
@@ -78,24 +79,26 @@ impl MetadataNodeStarter {
             setting: "metadata.raft".to_owned(),
             reason: error.to_string(),
         })?;
-        let belonging = data.belonging()?;
-        let member = member(belonging.as_ref(), cluster.member, &data)?;
-        let alone = belonging.as_ref().is_none_or(DataDirOwner::founded_alone);
+        let owner = data.owner()?;
+        let member = resolve_member_id(owner.as_ref(), cluster.member, &data)?;
+        let single_node = owner
+            .as_ref()
+            .is_none_or(DataDirOwner::bootstrapped_single_node);
         let sealer = data.sealer(&KeyFile {
             path: cluster.key_file.clone(),
-            may_mint: alone && !cluster.has_others(),
+            may_generate: single_node && !cluster.has_others(),
         })?;
-        if let Some(warning) = cluster.warning().filter(|_| belonging.is_none()) {
+        if let Some(warning) = cluster.warning().filter(|_| owner.is_none()) {
             tracing::warn!("{warning}");
         }
-        let me = LocalMember {
+        let local = LocalMember {
             member,
             instance: data.instance()?,
             address,
             key: sealer.fingerprint(),
             listed: cluster.listed.clone(),
         };
-        let introduction = Arc::new(Introduction::new(me, sealer.members()));
+        let introduction = Arc::new(Introduction::new(local, sealer.member_key()));
         Ok(Self {
             settings,
             raft,
@@ -104,50 +107,50 @@ impl MetadataNodeStarter {
             sealer,
             metrics,
             introduction,
-            late: Arc::new(Deferred::new("its own start")),
+            deferred: Arc::new(Deferred::new("its own start")),
             failure: watch::Sender::new(None),
         })
     }
 
-    /// Brings the node up and keeps it a good member until it is stopped.
+    /// Starts the metadata node, then maintains its membership entry until `stop` is canceled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        let (late, failure) = (Arc::clone(&self.late), self.failure.clone());
+        let (deferred, failure) = (Arc::clone(&self.deferred), self.failure.clone());
         let introduction = Arc::clone(&self.introduction);
-        let mut forming = Bootstrap {
+        let mut bootstrap_runner = Bootstrap {
             introduction: &self.introduction,
             data: &self.data,
-            late: &self.late,
-            told: None,
+            deferred: &self.deferred,
+            last_logged: None,
         };
-        let belonging = tokio::select! {
-            formed = forming.run() => formed,
+        let owner = tokio::select! {
+            result = bootstrap_runner.run() => result,
             () = stop.cancelled() => return,
         };
-        // From here to the end of it nothing is interrupted: engines are being opened.
-        let opened = match belonging {
-            Ok(belonging) => self.open(belonging).await,
+        // Opening the engines must not be interrupted, so this step ignores `stop`.
+        let node = match owner {
+            Ok(owner) => self.open(owner).await,
             Err(error) => Err(error),
         };
-        match opened {
-            Ok(opened) => late.set(opened),
+        match node {
+            Ok(node) => deferred.set(node),
             Err(error) => {
                 failure.send_replace(Some(Arc::new(error)));
                 return;
             }
         }
-        let opened = late.come().await;
+        let node = deferred.wait().await;
         tokio::select! {
-            unfit = keep_bound(opened, &introduction) => {
-                failure.send_replace(Some(Arc::new(unfit.into())));
+            error = keep_bound(node, &introduction) => {
+                failure.send_replace(Some(Arc::new(error.into())));
             }
-            () = watch_leader(opened, &introduction) => {}
+            () = watch_leader(node, &introduction) => {}
             () = stop.cancelled() => {}
         }
     }
 
-    async fn open(self, belonging: DataDirOwner) -> Result<MetadataNode, ServerError> {
-        self.late.wait_for("its metadata to be opened");
-        let identity = belonging.identity();
+    async fn open(self, owner: DataDirOwner) -> Result<MetadataNode, ServerError> {
+        self.deferred.set_waiting_for("its metadata to be opened");
+        let identity = owner.identity();
         let seed = u64::from_le_bytes(random()?);
         let introduction = Arc::clone(&self.introduction);
         let transport = GrpcTransport::new(identity, introduction, self.raft.snapshot_rate, seed);
@@ -157,27 +160,29 @@ impl MetadataNodeStarter {
             ..
         } = self.settings.metadata;
         let (engine, data, raft) = (self.engine, self.data, self.raft);
-        let sends = Arc::new(transport.clone());
+        let raft_transport = Arc::new(transport.clone());
         let store = blocking(move || {
-            let (log, state) = open_engines(&engine, &tuning, &belonging, &data)?;
+            let (log, state) = open_engines(&engine, &tuning, &owner, &data)?;
             let (cluster, incarnation) = (identity.cluster, identity.incarnation);
             let namespace = Namespace::open(Arc::clone(&state), cluster, incarnation);
-            let namespace = engine.bound(namespace.map_err(FatalError::Apply)?);
-            let founders = match belonging.joined {
+            let namespace = engine.apply_limits(namespace.map_err(FatalError::Apply)?);
+            let initial_members = match owner.joined {
                 true => Vec::new(),
-                false => belonging.founding.founders.clone().into_iter().collect(),
+                false => owner
+                    .bootstrap
+                    .initial_members
+                    .clone()
+                    .into_iter()
+                    .collect(),
             };
             let store = ConsensusBuilder::new(raft, identity, log, namespace, seed)
-                .initial_members(founders)
+                .initial_members(initial_members)
                 .snapshot_dir(data.snapshots())
-                .transport(sends)
+                .transport(raft_transport)
                 .start()?;
-            if !belonging.started {
+            if !owner.started {
                 let started = true;
-                data.settle(&DataDirOwner {
-                    started,
-                    ..belonging
-                })?;
+                data.set_owner(&DataDirOwner { started, ..owner })?;
             }
             Ok::<_, ServerError>((store, state))
         });
@@ -185,19 +190,20 @@ impl MetadataNodeStarter {
         let store = Arc::new(store);
         transport.attach(&store);
         if store.membership().removed.contains(&identity.member) {
-            // It had learnt of that before it ended, and has nobody to tell it again.
+            // The member learned of its removal before it last stopped, and no peer will notify it
+            // again.
             store.report_removed();
         }
         self.metrics.watch_metadata(store.watch());
         let liveness = Arc::new(Liveness::new(nodes.expiry, Arc::new(SystemClock)));
         self.metrics
             .watch_nodes(Arc::clone(&liveness), store.watch());
-        let tickets = u64::from_le_bytes(random()?);
+        let first_ticket = u64::from_le_bytes(random()?);
         Ok(MetadataNode {
             store,
             state,
             sealer: self.sealer,
-            syncs: SyncTable::new(SyncLimits::default(), tickets),
+            syncs: SyncTable::new(SyncLimits::default(), first_ticket),
             monotonic: SystemMonotonic::new(),
             liveness,
             transport,
@@ -205,92 +211,95 @@ impl MetadataNodeStarter {
     }
 }
 
-/// Which member this is: a folder that belongs to one is never given to another.
-fn member(
-    belonging: Option<&DataDirOwner>,
-    given: Option<NodeId>,
+/// Returns this server's member ID: the one in the data directory, else the configured one, else 1.
+/// Fails if the directory belongs to a different member than the configured one.
+fn resolve_member_id(
+    owner: Option<&DataDirOwner>,
+    configured: Option<NodeId>,
     data: &DataDir,
 ) -> Result<NodeId, ServerError> {
-    match (belonging, given) {
-        (Some(known), Some(given)) if known.member != given => {
+    match (owner, configured) {
+        (Some(known), Some(configured)) if known.member != configured => {
             let reason = format!(
                 "this data folder belongs to member {} of cluster {}, and the settings say that \
-                 this server is member {given}: use the folder of member {given}, an empty one, or \
+                 this server is member {configured}: use the folder of member {configured}, an empty one, or \
                  correct cluster.member",
-                known.member, known.founding.cluster
+                known.member, known.bootstrap.cluster
             );
             Err(ServerError::data_file(data.path(), reason))
         }
         (Some(known), _) => Ok(known.member),
-        (None, given) => Ok(given.unwrap_or(NodeId::new(1))),
+        (None, configured) => Ok(configured.unwrap_or(NodeId::new(1))),
     }
 }
 
-/// Opens the engines; a log that is gone although this member has taken part is refused.
+/// Opens the log and state engines. Fails if this member has run before but its Raft log is
+/// missing.
 fn open_engines(
     engine: &Engine,
     tuning: &StateConfig,
-    belonging: &DataDirOwner,
+    owner: &DataDirOwner,
     data: &DataDir,
-) -> Result<Pair, ServerError> {
+) -> Result<EnginePair, ServerError> {
     let (log, state) = engine.open(data, tuning)?;
-    let forgets = engine.forgets() && belonging.founded_alone();
-    if belonging.started && !forgets && MemberIdentity::read(log.as_ref())?.is_none() {
+    let loss_expected = engine.is_volatile() && owner.bootstrapped_single_node();
+    if owner.started && !loss_expected && MemberIdentity::read(log.as_ref())?.is_none() {
         let reason = format!(
             "the log of member {0} is gone, and with it its votes: bring the folder back. If it is \
              lost and the cluster has other members, remove this one (arustio admin raft remove \
              {0}), add a number that was never used (arustio admin raft add NEW ADDRESS), and start \
              this server with that number and an empty data folder",
-            belonging.member
+            owner.member
         );
         return Err(ServerError::data_file(&data.log(), reason));
     }
     Ok((log, state))
 }
 
-/// Has the group know the folder and the address of this member; returns why it never will.
-async fn keep_bound(opened: &MetadataNode, introduction: &Introduction) -> JoinError {
-    let me = &introduction.me;
+/// Keeps this member's instance ID, address and feature level up to date in the Raft membership.
+/// Returns only if the group rejects them permanently.
+async fn keep_bound(node: &MetadataNode, introduction: &Introduction) -> JoinError {
+    let local = &introduction.me;
     let wanted = MemberInfo {
-        address: me.address.clone(),
-        instance: me.instance,
+        address: local.address.clone(),
+        instance: local.instance,
     };
-    let mut members = opened.store.watch_membership();
+    let mut members = node.store.watch_membership();
     loop {
         let unbound = members.wait_for(|members| {
-            let known = members.members.get(&me.member);
-            let older = members.supported_level(me.member) != Limits::NEWEST;
-            known.is_some_and(|known| *known != wanted || older)
+            let known = members.members.get(&local.member);
+            let level_differs = members.supported_level(local.member) != Limits::NEWEST;
+            known.is_some_and(|known| *known != wanted || level_differs)
         });
         if unbound.await.is_err() {
             return pending().await;
         }
-        if let Err(unfit) = bind(opened, introduction).await {
-            return unfit;
+        if let Err(error) = bind(node, introduction).await {
+            return error;
         }
-        // Applied here a little later, or refused for now.
-        tokio::time::sleep(PAUSE).await;
+        // The change is either applied locally a little later or was rejected temporarily.
+        tokio::time::sleep(BIND_RETRY_INTERVAL).await;
     }
 }
 
-async fn bind(opened: &MetadataNode, introduction: &Introduction) -> Result<(), JoinError> {
-    let me = &introduction.me;
+async fn bind(node: &MetadataNode, introduction: &Introduction) -> Result<(), JoinError> {
+    let local = &introduction.me;
     let change = MembershipChange::Bind {
-        id: me.member,
-        instance: me.instance,
-        address: me.address.clone(),
+        id: local.member,
+        instance: local.instance,
+        address: local.address.clone(),
         level: Limits::NEWEST,
     };
-    let (kind, reason) = match opened.store.change_membership(change, CHANGE).await {
+    let (kind, reason) = match node.store.change_membership(change, BIND_TIMEOUT).await {
         Ok(_) => return Ok(()),
         Err(StoreError::NotLeader {
             leader: Some(leader),
         }) => {
-            let members = opened.store.membership();
+            let members = node.store.membership();
             let Some(address) = members.address(leader).map(str::to_owned) else {
                 return Ok(());
             };
-            match introduction.bind(&address, opened.store.identity()).await {
+            match introduction.bind(&address, node.store.identity()).await {
                 Ok(()) => return Ok(()),
                 Err(failure) => (failure.kind, failure.message),
             }
@@ -309,9 +318,10 @@ async fn bind(opened: &MetadataNode, introduction: &Introduction) -> Result<(), 
     }
 }
 
-/// Tells people while there is no leader, and why that may be.
-async fn watch_leader(opened: &MetadataNode, introduction: &Introduction) {
-    let mut status = opened.store.watch();
+/// Logs warnings, with possible causes, while the Raft group has no leader. Also checks whether
+/// this member has been removed.
+async fn watch_leader(node: &MetadataNode, introduction: &Introduction) {
+    let mut status = node.store.watch();
     loop {
         if status
             .wait_for(|status| status.leader.is_none())
@@ -320,12 +330,14 @@ async fn watch_leader(opened: &MetadataNode, introduction: &Introduction) {
         {
             return pending().await;
         }
-        let mut patience = PATIENCE;
+        let mut warning_delay = NO_LEADER_WARNING_DELAY;
         loop {
-            let led = status.wait_for(|status| status.leader.is_some());
-            if let Ok(led) = tokio::time::timeout(patience, led).await {
-                if let Ok(led) = led
-                    && let Some(leader) = led.leader.filter(|_| patience == REMIND)
+            let has_leader = status.wait_for(|status| status.leader.is_some());
+            if let Ok(has_leader) = tokio::time::timeout(warning_delay, has_leader).await {
+                if let Ok(has_leader) = has_leader
+                    && let Some(leader) = has_leader
+                        .leader
+                        .filter(|_| warning_delay == NO_LEADER_WARNING_INTERVAL)
                 {
                     tracing::info!(%leader, "the metadata group has a leader");
                 }
@@ -333,36 +345,36 @@ async fn watch_leader(opened: &MetadataNode, introduction: &Introduction) {
             }
             tracing::warn!(
                 "waiting for {}",
-                leaderless(&opened.store, &opened.transport)
+                describe_missing_leader(&node.store, &node.transport)
             );
-            patience = REMIND;
-            if is_removed(opened, introduction).await {
-                opened.store.report_removed();
+            warning_delay = NO_LEADER_WARNING_INTERVAL;
+            if is_removed(node, introduction).await {
+                node.store.report_removed();
             }
         }
     }
 }
 
-/// Whether a server of this cluster says that this member was removed. A member without a
-/// vote asks for none, so that nobody would tell it by himself.
-async fn is_removed(opened: &MetadataNode, introduction: &Introduction) -> bool {
-    let me = &introduction.me;
-    let members = opened.store.membership();
-    let others = members.others(me.member);
+/// Returns whether any server in this cluster reports that this member was removed. A learner never
+/// requests votes, so it would not find out otherwise.
+async fn is_removed(node: &MetadataNode, introduction: &Introduction) -> bool {
+    let local = &introduction.me;
+    let members = node.store.membership();
+    let others = members.others(local.member);
     let known = others.filter_map(|other| members.address(other));
-    let listed = me.others().map(|(_, address)| address);
-    let asked: BTreeSet<&str> = known.chain(listed).collect();
-    let own = opened.store.identity();
-    for address in asked {
-        let Ok(heard) = introduction.hello(address).await else {
+    let listed = local.others().map(|(_, address)| address);
+    let addresses: BTreeSet<&str> = known.chain(listed).collect();
+    let own_identity = node.store.identity();
+    for address in addresses {
+        let Ok(hello) = introduction.hello(address).await else {
             continue;
         };
-        let founding = heard.founding.unwrap_or_default();
-        let same = founding.identity(me.member) == own;
-        if same
-            && heard
+        let bootstrap = hello.bootstrap.unwrap_or_default();
+        let same_cluster = bootstrap.identity(local.member) == own_identity;
+        if same_cluster
+            && hello
                 .members
-                .is_some_and(|known| known.removed.contains(&me.member))
+                .is_some_and(|known| known.removed.contains(&local.member))
         {
             return true;
         }

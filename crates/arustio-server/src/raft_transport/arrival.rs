@@ -19,7 +19,7 @@ use arustio_proto::raft::v1 as wire;
 use arustio_types::{ByteSize, ErrorKind};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-use crate::data_dir::if_there;
+use crate::data_dir::ignore_not_found;
 
 /// More files than a checkpoint has.
 const MOST_FILES: usize = 1 << 16;
@@ -177,7 +177,7 @@ fn parts(folder: &Path, files: &[wire::SnapshotFile]) -> io::Result<Vec<wire::Sn
     let mut parts = Vec::new();
     for (file, expected) in (0..).zip(files) {
         let path = folder.join(&expected.name);
-        let Some(found) = if_there(File::open(&path))? else {
+        let Some(found) = ignore_not_found(File::open(&path))? else {
             continue;
         };
         if found.metadata()?.len() > expected.bytes {

@@ -4,8 +4,8 @@ use arustio_meta::consensus::MemberInfo;
 use arustio_types::{ClusterId, Incarnation};
 
 use super::*;
-use crate::founding::LocalMember;
-use crate::proof::MemberKey;
+use crate::bootstrap::LocalMember;
+use crate::member_auth::MemberKey;
 
 fn id(number: u64) -> NodeId {
     NodeId::new(number)

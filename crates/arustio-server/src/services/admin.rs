@@ -34,7 +34,7 @@ pub(crate) use copies::Copies;
 use super::forward::{Destination, Forwarder};
 use super::{answer, from_store, given_or};
 use crate::config::is_address;
-use crate::late::Deferred;
+use crate::deferred::Deferred;
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
 use copies::Answers;
@@ -278,7 +278,7 @@ impl AdminService for Admin {
 
 impl Admin {
     fn store(&self) -> Result<&Consensus<Namespace>, Failure> {
-        Ok(&self.late.there()?.store)
+        Ok(&self.late.get_or_unavailable()?.store)
     }
 }
 

@@ -27,8 +27,8 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use super::kind_of;
+use crate::deferred::Deferred;
 use crate::introduction::endpoint;
-use crate::late::Deferred;
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
 

@@ -20,7 +20,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
-use crate::proof::{Caller, Held};
+use crate::member_auth::{BufferedBytes, Caller};
 
 /// Bytes of unfinished messages of all peers.
 const MOST: u64 = 256 << 20;
@@ -35,7 +35,7 @@ const PREFIX: usize = 5;
 
 /// Watches the messages of all requests.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Intake(Held);
+pub(crate) struct Intake(BufferedBytes);
 
 impl<S> Layer<S> for Intake {
     type Service = Watched<S>;
@@ -50,7 +50,7 @@ impl<S> Layer<S> for Intake {
 #[derive(Debug, Clone)]
 pub(crate) struct Watched<S> {
     inner: S,
-    all: Held,
+    all: BufferedBytes,
 }
 
 impl<S: Service<Request<Body>>> Service<Request<Body>> for Watched<S> {
@@ -64,7 +64,9 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for Watched<S> {
 
     fn call(&mut self, request: Request<Body>) -> S::Future {
         let caller = request.extensions().get::<Caller>();
-        let own = caller.map(|caller| caller.held.clone()).unwrap_or_default();
+        let own = caller
+            .map(|caller| caller.buffered.clone())
+            .unwrap_or_default();
         let all = self.all.clone();
         let request = request.map(|body| Body::new(Messages::new(body, all, own)));
         self.inner.call(request)
@@ -76,8 +78,8 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for Watched<S> {
 struct Messages {
     body: Body,
     message: Unfinished,
-    all: Held,
-    own: Held,
+    all: BufferedBytes,
+    own: BufferedBytes,
     /// What this one is counted with.
     counted: u64,
     /// While nothing comes.
@@ -85,7 +87,7 @@ struct Messages {
 }
 
 impl Messages {
-    fn new(body: Body, all: Held, own: Held) -> Self {
+    fn new(body: Body, all: BufferedBytes, own: BufferedBytes) -> Self {
         Self {
             body,
             message: Unfinished::default(),
@@ -97,8 +99,8 @@ impl Messages {
     }
 
     fn count(&mut self, now: u64) -> Result<(), Status> {
-        let own = self.own.change(self.counted, now, SHARE);
-        let all = self.all.change(self.counted, now, MOST);
+        let own = self.own.update(self.counted, now, SHARE);
+        let all = self.all.update(self.counted, now, MOST);
         self.counted = now;
         if now > 0 && (own || all) {
             let message =
@@ -223,20 +225,20 @@ mod tests {
 
     type Sender = mpsc::Sender<Vec<u8>>;
 
-    fn stream(all: &Held, own: &Held) -> (Sender, Messages) {
+    fn stream(all: &BufferedBytes, own: &BufferedBytes) -> (Sender, Messages) {
         let (sender, pieces) = mpsc::channel::<Vec<u8>>(0);
         let frames = pieces.map(|piece| Ok::<_, Status>(Frame::data(Bytes::from(piece))));
         let body = Body::new(StreamBody::new(frames));
         (sender, Messages::new(body, all.clone(), own.clone()))
     }
 
-    fn bytes(held: &Held) -> u64 {
+    fn bytes(held: &BufferedBytes) -> u64 {
         held.0.load(Ordering::Relaxed)
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_rests_between_messages_and_not_within_one() {
-        let held = Held::default();
+        let held = BufferedBytes::default();
         let (mut sender, mut body) = stream(&held, &held);
         let hour = Duration::from_secs(3_600);
         for _ in 0..2 {
@@ -278,7 +280,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_reads_late_does_not_blame_the_sender() {
-        let held = Held::default();
+        let held = BufferedBytes::default();
         let (mut sender, mut body) = stream(&held, &held);
         let whole = message(1_000);
         let send = async {
@@ -297,7 +299,11 @@ mod tests {
 
     #[tokio::test]
     async fn one_connection_has_its_share_and_leaves_room_to_others() {
-        let (all, one, other) = (Held::default(), Held::default(), Held::default());
+        let (all, one, other) = (
+            BufferedBytes::default(),
+            BufferedBytes::default(),
+            BufferedBytes::default(),
+        );
         let mut there = Vec::new();
         let most = SHARE as usize;
         let piece = message(most)[..most / 4].to_vec();

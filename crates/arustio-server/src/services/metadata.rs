@@ -40,8 +40,8 @@ use tonic::{Request, Response, Status};
 use super::forward::{Destination, Forwarder};
 use super::node::unrivalled;
 use super::{ENVELOPE, answer, from_store, given, leading, unless_stopped};
+use crate::deferred::Deferred;
 use crate::error::failure;
-use crate::late::Deferred;
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
 
@@ -64,7 +64,7 @@ impl MetadataService for Metadata {
         &self,
         _: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
-        let work = async { Ok(self.late.there()?.hello()) };
+        let work = async { Ok(self.late.get_or_unavailable()?.hello()) };
         answer(&self.metrics, "hello", work).await
     }
 
@@ -82,7 +82,7 @@ impl MetadataService for Metadata {
         }
         let request = request.into_inner();
         let work = async {
-            let node = self.late.there()?;
+            let node = self.late.get_or_unavailable()?;
             unless_stopped(&self.stop, &node.store, node.propose_all(request)).await
         };
         answer(&self.metrics, "propose", work).await
@@ -99,7 +99,7 @@ impl MetadataService for Metadata {
         }
         let request = request.into_inner();
         let work = async {
-            let node = self.late.there()?;
+            let node = self.late.get_or_unavailable()?;
             unless_stopped(&self.stop, &node.store, node.query(request)).await
         };
         answer(&self.metrics, "query", work).await
@@ -118,7 +118,7 @@ impl MetadataService for Metadata {
             return result;
         }
         let request = request.into_inner();
-        let work = async { self.late.there()?.begin_sync(request).await };
+        let work = async { self.late.get_or_unavailable()?.begin_sync(request).await };
         answer(&self.metrics, "begin_sync", work).await
     }
 
@@ -138,7 +138,7 @@ impl MetadataService for Metadata {
         let work = async {
             // A turn of a server that led before has passed on, and its ticket names none
             // here.
-            let syncs = &self.late.there()?.syncs;
+            let syncs = &self.late.get_or_unavailable()?.syncs;
             let below = request.below.into_iter().take(MAX_SYNCED_SUBDIRS);
             let below: Vec<InodeId> = below.map(InodeId::new).collect();
             syncs.record_synced_subdirs(request.ticket, &below);
@@ -162,7 +162,7 @@ impl MetadataService for Metadata {
         }
         let work = async {
             // Answered by the leader, so that it alone has the sum.
-            leading(&self.late.there()?.store)?;
+            leading(&self.late.get_or_unavailable()?.store)?;
             let used: ClientUsage = given(request.into_inner().used, "what was used")?;
             self.metrics.clients().count(&used);
             Ok(wire::TellUsedResponse {})

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use super::forward::{Destination, Forwarder};
 use super::{answer, from_store, leading};
-use crate::late::Deferred;
+use crate::deferred::Deferred;
 use crate::liveness::{LastHeartbeat, Liveness, Rival};
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
@@ -67,7 +67,7 @@ impl Nodes {
     ) -> Result<wire::HeartbeatResponse, Failure> {
         let MetadataNode {
             store, liveness, ..
-        } = self.late.there()?;
+        } = self.late.get_or_unavailable()?;
         let term = leading(store)?.term;
         let node = NodeId::new(request.node);
         let entries = entries(store).await?;

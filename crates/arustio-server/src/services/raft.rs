@@ -27,11 +27,11 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{answer, answer_at_end, from_store, given_or, misdirected, stopping, unless_stopped};
 use crate::config::is_address;
+use crate::deferred::Deferred;
 use crate::introduction::{Introduction, check_peer};
-use crate::late::Deferred;
+use crate::member_auth::Caller;
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
-use crate::proof::Caller;
 use crate::raft_transport::{Arrival, Arrivals, free_space};
 use crate::tasks::blocking;
 
@@ -85,7 +85,7 @@ impl RaftService for Raft {
                 let message = "that does not prove the key of this cluster";
                 return Err(Failure::new(ErrorKind::Unauthenticated, message));
             }
-            caller.admit();
+            caller.mark_authenticated();
             Ok(wire::ProveResponse {})
         };
         answer(&self.metrics, "raft_prove", work).await
@@ -143,7 +143,7 @@ fn refuse(message: impl Into<String>) -> Failure {
 
 impl Raft {
     async fn bound(&self, request: wire::BindRequest) -> Result<wire::BindResponse, Failure> {
-        let opened = self.late.there()?;
+        let opened = self.late.get_or_unavailable()?;
         let from = check_peer(request.from, opened.store.identity())?;
         let instance = given_or(request.instance.map(u128::from), "the instance")?;
         if instance == 0 || !is_address(&request.address) {
@@ -167,7 +167,7 @@ impl Raft {
         from: Option<wire::Peer>,
         to: u64,
     ) -> Result<(&MetadataNode, MemberIdentity, bool), Failure> {
-        let opened = self.late.there()?;
+        let opened = self.late.get_or_unavailable()?;
         let own = opened.store.identity();
         let from = check_peer(from, own)?;
         if NodeId::new(to) != own.member {
@@ -261,7 +261,10 @@ async fn take(
     }
     let folder = blocking(move || arrival.finish()).await?;
     tracing::info!(member = %from, "received a snapshot");
-    late.there()?.store.receive_snapshot(envelope, folder).await;
+    late.get_or_unavailable()?
+        .store
+        .receive_snapshot(envelope, folder)
+        .await;
     Ok(respond(Answer::Taken(wire::SnapshotTaken {})))
 }
 

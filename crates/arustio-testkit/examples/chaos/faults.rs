@@ -417,7 +417,9 @@ async fn nft(host: &Host, script: &str) -> Result<String> {
 
 async fn detected_corruptions(http: &str) -> Result<f64> {
     const METRIC: &str = "arustio_block_corruptions_total{tier=\"disk\"} ";
-    let metrics = arustio_server::ask::ask(http, "/metrics").await?.text;
+    let metrics = arustio_server::http_client::http_get(http, "/metrics")
+        .await?
+        .text;
     let value = metrics.lines().find_map(|line| line.strip_prefix(METRIC));
     Ok(value.context("the corruption metric is missing")?.parse()?)
 }

@@ -7,7 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use arustio_server::ask::{HttpAnswer, ask};
+use arustio_server::http_client::{HttpTextResponse, http_get};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -33,8 +33,8 @@ impl Counter {
         match self {
             Self::Builtin(address) => Requests::of_stats(&stats(address).await?).map(Some),
             Self::Minio(endpoint) => match look(endpoint, MINIO_METRICS).await? {
-                HttpAnswer { status: 404, .. } => Ok(None),
-                HttpAnswer { status, text } => {
+                HttpTextResponse { status: 404, .. } => Ok(None),
+                HttpTextResponse { status, text } => {
                     ensure!(status == 200, "MinIO shows no metrics: {status} {text}");
                     Requests::of_metrics(&text).map(Some)
                 }
@@ -50,10 +50,10 @@ pub async fn stats(address: &str) -> Result<Value> {
 }
 
 /// One answer of whoever listens at an address such as `http://127.0.0.1:1/anything`.
-async fn look(address: &str, path: &str) -> Result<HttpAnswer> {
+async fn look(address: &str, path: &str) -> Result<HttpTextResponse> {
     let address = address.trim_start_matches("http://");
     let address = address.split('/').next().unwrap_or_default();
-    let answer = timeout(PATIENCE, ask(address, path)).await;
+    let answer = timeout(PATIENCE, http_get(address, path)).await;
     let answer = answer.with_context(|| format!("no answer from {address} in {PATIENCE:?}"))?;
     answer.with_context(|| format!("no answer from {address}"))
 }

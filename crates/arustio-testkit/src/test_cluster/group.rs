@@ -15,7 +15,7 @@ impl TestCluster {
     pub async fn group(count: u64, change: impl Fn(&mut ServerConfig)) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let key = folder.path().join("cluster.key");
-        data_dir::make_key(&key).unwrap();
+        data_dir::create_key_file(&key).unwrap();
         let mut servers: Vec<_> = (1..=count).map(TestServer::member).collect();
         let listed = |server: &TestServer| format!("{}={}", server.number(), server.address());
         let listed: Vec<_> = servers.iter().map(listed).collect();
@@ -109,7 +109,7 @@ impl TestServer {
             config.server.shutdown_grace = 10 * LIMIT;
             config.cluster.member = Some(number);
         });
-        server.engine = Engine::kept();
+        server.engine = Engine::retained();
         server
     }
 

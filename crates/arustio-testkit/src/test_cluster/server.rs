@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use arustio_meta::consensus::Consensus;
 use arustio_meta::namespace::Namespace;
-use arustio_server::{Engine, Server, ServerConfig, ServerError, ask};
+use arustio_server::{Engine, Server, ServerConfig, ServerError, http_client};
 use arustio_types::ByteSize;
 use tempfile::TempDir;
 use tracing_subscriber::filter::Targets;
@@ -117,7 +117,7 @@ impl TestServer {
     pub fn wipe(&mut self) {
         fs::remove_dir_all(self.folder()).unwrap();
         fs::create_dir(self.folder()).unwrap();
-        self.engine = Engine::kept();
+        self.engine = Engine::retained();
     }
 
     /// The value of a metric; the name with its labels.
@@ -128,7 +128,10 @@ impl TestServer {
 
 /// The value of a metric of the server that serves HTTP there; the name with its labels.
 pub async fn metric(address: &str, name: &str) -> f64 {
-    let answer = ask::ask(address, "/metrics").await.unwrap().text;
+    let answer = http_client::http_get(address, "/metrics")
+        .await
+        .unwrap()
+        .text;
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
     let value = answer.lines().find_map(value);
     value.unwrap_or_else(|| panic!("no {name} in {answer}"))

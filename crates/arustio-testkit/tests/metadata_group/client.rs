@@ -8,7 +8,7 @@ use arustio_proto::convert;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
-use arustio_server::{Server, ServerConfig, ask};
+use arustio_server::{Server, ServerConfig, http_client};
 use arustio_testkit::test_cluster::{self, TestCluster, TestServer, p};
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
@@ -156,7 +156,7 @@ pub(crate) fn mkdir(path: &str) -> Command {
 }
 
 /// What `/readyz` says.
-pub(crate) async fn readyz(server: &Server) -> ask::HttpAnswer {
+pub(crate) async fn readyz(server: &Server) -> http_client::HttpTextResponse {
     let address = server.addresses().http.to_string();
-    ask::ask(&address, "/readyz").await.unwrap()
+    http_client::http_get(&address, "/readyz").await.unwrap()
 }

@@ -75,7 +75,7 @@ async fn a_member_whose_log_alone_is_gone_is_refused() {
     let mut cluster = TestCluster::founded(3).await;
     let at = cluster.follower().await;
     cluster.servers[at].stop().await;
-    cluster.servers[at].engine = Engine::kept();
+    cluster.servers[at].engine = Engine::retained();
     cluster.servers[at].open().await.unwrap();
     let error = cluster.servers[at].ready().await.unwrap_err().to_string();
     assert!(error.contains("is gone, and with it its votes"), "{error}");
@@ -87,7 +87,7 @@ async fn who_has_another_cluster_key_is_refused() {
     let mut cluster = TestCluster::group(3, |_| ()).await;
     let home = tempfile::tempdir().unwrap();
     let other = home.path().join("other.key");
-    arustio_server::data_dir::make_key(&other).unwrap();
+    arustio_server::data_dir::create_key_file(&other).unwrap();
     cluster.servers[0].open().await.unwrap();
     cluster.servers[1].open().await.unwrap();
     let mut config = cluster.servers[2].config.clone();

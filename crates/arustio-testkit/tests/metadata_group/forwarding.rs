@@ -11,7 +11,7 @@ use arustio_proto::failure::Failure;
 use arustio_proto::forwarding::{FORWARDED_IN_CLUSTER, FORWARDED_TO_MEMBER};
 use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
-use arustio_server::ask;
+use arustio_server::http_client;
 use arustio_testkit::test_cluster::{
     self, LIMIT, TestCluster, client_config, free_address, p, within,
 };
@@ -46,7 +46,10 @@ async fn forwarded_requests(cluster: &TestCluster) -> u64 {
     let mut total = 0;
     for server in &cluster.servers {
         let address = server.server().addresses().http.to_string();
-        let metrics = ask::ask(&address, "/metrics").await.unwrap().text;
+        let metrics = http_client::http_get(&address, "/metrics")
+            .await
+            .unwrap()
+            .text;
         let count = metrics.lines().find_map(|line| line.strip_prefix(prefix));
         total += count.map_or(0, |count| count.parse().unwrap());
     }

@@ -134,7 +134,7 @@ async fn slow() -> TestCluster {
     let mut cluster = TestCluster::group(1, |_| ()).await;
     cluster.servers[0].start().await;
     cluster.stop_all().await;
-    let Engine::Kept { state, .. } = &cluster.servers[0].engine else {
+    let Engine::Retained { state, .. } = &cluster.servers[0].engine else {
         panic!("an engine of tests");
     };
     let mut batch = Batch::new();
@@ -243,7 +243,7 @@ async fn tampered(cluster: &mut TestCluster, change: impl FnOnce(&Arc<dyn KvEngi
     same_applied(cluster).await;
     let at = cluster.follower().await;
     cluster.servers[at].stop().await;
-    let Engine::Kept { state, .. } = &cluster.servers[at].engine else {
+    let Engine::Retained { state, .. } = &cluster.servers[at].engine else {
         panic!("an engine of tests");
     };
     change(state);

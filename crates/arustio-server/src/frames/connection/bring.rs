@@ -43,7 +43,7 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
                 return self.refuse(&header, failure.kind, &failure.message);
             }
         };
-        let Some(held) = self.endpoint.receiving.try_take(header.length) else {
+        let Some(held) = self.endpoint.receiving.try_acquire(header.length) else {
             end(&self.endpoint, &header, LeaseEndReason::NoCapacity);
             return self.say(&request::busy(&header, AGAIN), Bytes::new());
         };

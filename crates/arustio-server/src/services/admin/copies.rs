@@ -80,7 +80,7 @@ impl Copies {
         };
         let (to, from) = mpsc::channel(WAITING);
         let watch = Arc::new(ScanMonitor::default());
-        let stop = self.tasks.stopping();
+        let stop = self.tasks.stop_token();
         let out = Out {
             to,
             stop: stop.clone(),

@@ -24,7 +24,7 @@ impl Admin {
     pub(super) async fn nodes(&self) -> Result<wire::ListNodesResponse, Failure> {
         let MetadataNode {
             store, liveness, ..
-        } = self.late.there()?;
+        } = self.late.get_or_unavailable()?;
         let term = leading(store)?.term;
         let newest = store.query(Query::Nodes, Consistency::Linearizable.into());
         let QueryResponse::Nodes(entries) = from_store(store, newest.await)? else {
@@ -47,7 +47,7 @@ impl Admin {
     ) -> Result<wire::ChangeNodeResponse, Failure> {
         let change = given_or(request.change, "the change")?;
         let command = convert::decode_node_change(change).map_err(failure)?;
-        let store = &self.late.there()?.store;
+        let store = &self.late.get_or_unavailable()?.store;
         let deadline = bounded(request.deadline_millis);
         let proposed = store.propose(context(deadline), command).await;
         match from_store(store, proposed)?.outcome {

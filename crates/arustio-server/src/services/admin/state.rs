@@ -34,7 +34,7 @@ const MOST_BYTES: usize = 1 << 20;
 impl Admin {
     /// The metadata node, if it is the one that is meant; 0 means any.
     fn meant(&self, member: u64) -> Result<&MetadataNode, Failure> {
-        let opened = self.late.there()?;
+        let opened = self.late.get_or_unavailable()?;
         let own = opened.store.identity().member;
         match member == 0 || own.get() == member {
             true => Ok(opened),

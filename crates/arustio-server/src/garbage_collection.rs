@@ -1,7 +1,8 @@
-//! Freeing the records of removed trees while nobody else sends commands.
+//! Garbage-collects the records of deleted trees while no client is sending commands.
 //!
-//! Commands free a few each, so that every member frees the same ones. In a cluster that is only read
-//! they would stay for ever, and so the leader renews a session of its own until they are gone.
+//! Each command frees a few records, so all members free the same ones. In a cluster that only
+//! serves reads, the records would never be freed. The leader therefore opens its own session and
+//! keeps renewing it until no garbage is left.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -14,26 +15,28 @@ use arustio_types::meta::{Command, Outcome};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::late::Deferred;
-use crate::metadata_node::{MetadataNode, leads};
+use crate::deferred::Deferred;
+use crate::metadata_node::{MetadataNode, is_leader};
 use crate::random::random;
 use crate::registration::context;
 
-/// Rounds of recovery between two looks: mostly the commands of clients have done it by then.
-const ROUNDS: u32 = 60;
-/// Of a command, and of the session.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Number of recovery intervals between checks for garbage. Client commands have usually freed it
+/// by then.
+const RECOVERY_INTERVALS_PER_CHECK: u32 = 60;
+/// Timeout for each command, and the TTL of the collector's session.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Goes on until it is stopped; `interval` is that of recovery.
+/// Periodically frees garbage while this server is the leader, until `stop` is canceled. `interval`
+/// is the `recovery.interval` setting.
 pub(crate) async fn collect(
-    late: Arc<Deferred<MetadataNode>>,
+    deferred: Arc<Deferred<MetadataNode>>,
     interval: Duration,
     stop: CancellationToken,
 ) {
     let rounds = async {
         loop {
-            sleep(interval.saturating_mul(ROUNDS)).await;
-            if let Some(node) = late.get().filter(|node| leads(node))
+            sleep(interval.saturating_mul(RECOVERY_INTERVALS_PER_CHECK)).await;
+            if let Some(node) = deferred.get().filter(|node| is_leader(node))
                 && let Err(error) = free_all(node).await
             {
                 tracing::debug!(%error, "removed trees are freed later");
@@ -49,10 +52,10 @@ async fn free_all(node: &MetadataNode) -> Result<(), Box<dyn Error + Send + Sync
     if !has_garbage()? {
         return Ok(());
     }
-    let mut context = context(PATIENCE);
+    let mut context = context(TIMEOUT);
     let open = Command::OpenSession {
         nonce: u128::from_le_bytes(random()?),
-        ttl: PATIENCE,
+        ttl: TIMEOUT,
     };
     let opened = store.propose(context.clone(), open).await?.outcome;
     let Outcome::SessionOpened { session } = opened else {
@@ -61,8 +64,8 @@ async fn free_all(node: &MetadataNode) -> Result<(), Box<dyn Error + Send + Sync
     context.id.session = session;
     while has_garbage()? {
         sleep(Limits::SERVER.free_interval).await;
-        let kept = store.propose(context.clone(), Command::KeepSession).await?;
-        if kept.outcome == Outcome::SessionExpired {
+        let renewed = store.propose(context.clone(), Command::KeepSession).await?;
+        if renewed.outcome == Outcome::SessionExpired {
             return Err("the session has expired".into());
         }
     }
