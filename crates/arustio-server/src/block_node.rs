@@ -60,11 +60,11 @@ impl BlockNode {
         metrics: &Metrics,
     ) -> Endpoint {
         let shared_bytes = SharedBytes::default();
-        metrics.watch_lending(shared_bytes.clone());
+        metrics.watch_shared_blocks(shared_bytes.clone());
         Endpoint {
             store: Arc::clone(&self.store),
             fills: Arc::clone(&self.fills),
-            holders: AtomicU64::new(0),
+            last_holder_id: AtomicU64::new(0),
             identity: self.identity.clone(),
             token,
             cluster: Box::new(move || {
@@ -72,9 +72,9 @@ impl BlockNode {
                 let identity = metadata_node.map(|metadata_node| metadata_node.store.identity());
                 identity.map_or_else(Default::default, |own| (own.cluster, own.incarnation))
             }),
-            receiving: self.receiving.clone(),
-            sending: self.sending.clone(),
-            lending: shared_bytes,
+            receive_budget: self.receiving.clone(),
+            send_budget: self.sending.clone(),
+            share_limiter: shared_bytes,
             buffers: BufferPool::default(),
             config,
             metrics: metrics.clone(),

@@ -26,7 +26,7 @@ use crate::metrics::Metrics;
 use crate::recovery;
 use crate::registration::{self, Registrar};
 use crate::server::{MetadataPart, Server};
-use crate::services::admin::Copies;
+use crate::services::admin::StateScanner;
 use crate::services::forward::Forwarder;
 use crate::services::{self, Services, admin, metadata, node, raft};
 use crate::tasks::{Tasks, blocking};
@@ -206,28 +206,28 @@ impl Server {
             self.serving.stop_token(),
         ));
         Some(Services {
-            metadata: metadata::Metadata {
-                late: Arc::clone(deferred),
+            metadata: metadata::MetadataHandler {
+                node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),
                 stop: self.serving.stop_token(),
             },
-            node: node::Nodes {
-                late: Arc::clone(deferred),
+            node: node::NodeHandler {
+                metadata_node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
-                heartbeat: settings.nodes.heartbeat,
+                heartbeat_interval: settings.nodes.heartbeat,
                 metrics: metrics.clone(),
             },
-            admin: admin::Admin {
-                late: Arc::clone(deferred),
+            admin: admin::AdminHandler {
+                node: Arc::clone(deferred),
                 forwarder: Arc::clone(&forwarder),
                 metrics: metrics.clone(),
-                copies: Copies::new(settings.raft.snapshot_rate, self.serving.clone()),
+                scanner: StateScanner::new(settings.raft.snapshot_rate, self.serving.clone()),
             },
-            raft: raft::Raft {
-                introduction: Arc::clone(&part.introduction),
-                late: Arc::clone(deferred),
-                arrivals: Arc::default(),
+            raft: raft::RaftHandler {
+                handshake: Arc::clone(&part.introduction),
+                node: Arc::clone(deferred),
+                snapshot_receiver: Arc::default(),
                 metrics: metrics.clone(),
                 stop: self.serving.stop_token(),
             },
@@ -251,7 +251,7 @@ impl Server {
         {
             let node = block_node::register(metadata_node, blocks, &self.advertised).await?;
             *blocks.identity.node.lock() = node;
-            metadata_node.liveness.own(node);
+            metadata_node.liveness.set_local_node(node);
         }
         let (servers, own_address) = (self.servers.clone(), self.addresses.grpc.to_string());
         let registrar = Registrar {

@@ -1,18 +1,19 @@
-//! So many connections at a time, so that peers cannot use up the descriptors of the process.
+//! Limits the number of open connections, so that peers cannot exhaust the process's file
+//! descriptors.
 //!
-//! A connection beyond that is taken and closed at once: a queue of the system in which it
-//! waits for ever would tell nobody anything. Where the system itself has no descriptor left,
-//! taking is tried again after a pause; without one the attempt would cost a core for as long
-//! as that lasts.
+//! A connection over the limit is accepted and closed immediately. Leaving it in the kernel's
+//! accept queue would make the peer hang without an error. If `accept` fails because the system is
+//! out of descriptors, it is retried after a delay, since a tight loop would occupy a CPU core.
 //!
-//! A peer that says nothing at first would keep its place for ever: what is spoken on top asks
-//! for signs of life only once it has been greeted. So the first bytes have to come in time.
+//! A peer that never sends anything would hold its slot indefinitely, because the protocols on top
+//! only start their keepalives after the handshake. The first bytes therefore have a timeout.
 //!
-//! Another host may take half of the places and no more. Where all are taken at the port of health
-//! and metrics, the oldest connection there makes room: an orchestrator that gets no answer ends a
-//! healthy server.
+//! A remote host may use at most half of the slots. When the health and metrics port is full, its
+//! oldest connection is evicted, because an orchestrator kills a healthy server that does not
+//! respond to probes.
 //!
-//! Frames are bounded where they are spoken ([`crate::frames`]), since they can say "busy".
+//! The frame endpoint ([`crate::frames`]) applies the limit itself, because its protocol has a
+//! `Busy` response.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -33,206 +34,220 @@ use tonic::transport::server::Connected;
 
 use crate::member_auth::Caller;
 
-/// After the system refused a connection, for lack of descriptors for example.
-pub(crate) const PAUSE: Duration = Duration::from_millis(100);
+/// Delay before retrying a failed `accept`, for example when the system is out of descriptors.
+pub(crate) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Peers may be turned away by the thousand, and places come and go meanwhile: that is said so often.
-const REMIND: Duration = Duration::from_secs(60);
+/// Minimum time between warnings about rejected connections, which can occur by the thousand.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long a peer may take for its first bytes.
-const GREETING: Duration = Duration::from_secs(10);
-/// Bytes with which a peer of HTTP/2 begins, and the least that one of HTTP/1 says.
-const FIRST_BYTES: usize = 16;
+/// Time that a new connection has to send its first `MIN_FIRST_BYTES` bytes.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of bytes that a new connection must send in time. Both the HTTP/2 preface and the
+/// shortest HTTP/1 request are at least this long.
+const MIN_FIRST_BYTES: usize = 16;
 
-/// How many places each other host has.
+/// Counts open connections per host and enforces the per-host limit.
 #[derive(Debug, Clone)]
-struct Hosts {
-    most: usize,
-    taken: Arc<Mutex<HashMap<IpAddr, usize>>>,
+struct HostLimiter {
+    max_per_host: usize,
+    connections_by_host: Arc<Mutex<HashMap<IpAddr, usize>>>,
 }
 
-/// One place of a host, given back when it is dropped.
+/// One connection counted against a host's limit. Released on drop.
 #[derive(Debug)]
-pub(crate) struct OfHost {
-    hosts: Hosts,
+pub(crate) struct HostPermit {
+    hosts: HostLimiter,
     host: IpAddr,
 }
 
-impl Hosts {
-    /// Where there are so many places in all.
-    fn new(places: usize) -> Self {
+impl HostLimiter {
+    /// Creates a limiter that allows each remote host half of `total_slots`.
+    fn new(total_slots: usize) -> Self {
         Self {
-            most: places.div_ceil(2),
-            taken: Arc::default(),
+            max_per_host: total_slots.div_ceil(2),
+            connections_by_host: Arc::default(),
         }
     }
 
-    /// A place for a host; `None` where it has its share. This machine may have all.
-    fn take(&self, peer: IpAddr) -> Option<OfHost> {
+    /// Counts a connection from `peer`, or returns `None` if the host is at its limit. Loopback
+    /// addresses are exempt.
+    fn try_acquire(&self, peer: IpAddr) -> Option<HostPermit> {
         let host = match peer.to_canonical() {
-            // Whoever has one address of such a network has all of them.
+            // Treat a /64 network as one host, since a host usually controls all of its addresses.
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address => address,
         };
-        let mut taken = self.taken.lock();
-        let count = taken.entry(host).or_default();
-        if *count >= self.most && !peer.to_canonical().is_loopback() {
+        let mut connections_by_host = self.connections_by_host.lock();
+        let count = connections_by_host.entry(host).or_default();
+        if *count >= self.max_per_host && !peer.to_canonical().is_loopback() {
             return None;
         }
         *count += 1;
         let hosts = self.clone();
-        Some(OfHost { hosts, host })
+        Some(HostPermit { hosts, host })
     }
 }
 
-impl Drop for OfHost {
+impl Drop for HostPermit {
     fn drop(&mut self) {
-        let mut taken = self.hosts.taken.lock();
-        if let Some(count) = taken.get_mut(&self.host) {
+        let mut connections_by_host = self.hosts.connections_by_host.lock();
+        if let Some(count) = connections_by_host.get_mut(&self.host) {
             *count -= 1;
             if *count == 0 {
-                taken.remove(&self.host);
+                connections_by_host.remove(&self.host);
             }
         }
     }
 }
 
-/// Places for connections of one port.
+/// Limits the number of open connections on one port.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimiter {
     port: &'static str,
-    count: usize,
-    free: Arc<Semaphore>,
-    hosts: Hosts,
-    /// Ends connections, the oldest first, where those have to make room.
-    oldest: Option<VecDeque<CancellationToken>>,
-    /// When it was last said that peers are turned away.
-    said: Option<Instant>,
+    capacity: usize,
+    slots: Arc<Semaphore>,
+    hosts: HostLimiter,
+    /// Tokens that close the open connections, oldest first. `None` if eviction is disabled.
+    eviction_queue: Option<VecDeque<CancellationToken>>,
+    /// When the warning about rejected connections was last logged.
+    last_warning: Option<Instant>,
 }
 
-/// A connection that gives its place back when it ends.
+/// A TCP connection that releases its slot in the [`ConnectionLimiter`] when dropped.
 #[derive(Debug)]
 pub(crate) struct LimitedStream {
     stream: TcpStream,
-    /// Bytes that have to come, and until when; `None` once they did.
-    greeting: Option<(usize, Pin<Box<Sleep>>)>,
-    /// It has to make room.
-    ended: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
-    _place: (OwnedSemaphorePermit, Option<OfHost>),
-    /// Says that there is nothing to end any more.
-    _over: Option<DropGuard>,
+    /// The number of initial bytes still expected, and their deadline. `None` once they have
+    /// arrived.
+    handshake: Option<(usize, Pin<Box<Sleep>>)>,
+    /// Completes when this connection is evicted in favor of a new one.
+    evicted: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    _permits: (OwnedSemaphorePermit, Option<HostPermit>),
+    /// Cancels the eviction token on drop, so that the limiter skips this connection.
+    _close_guard: Option<DropGuard>,
 }
 
 impl ConnectionLimiter {
-    /// `port` is for the log.
-    pub(crate) fn new(port: &'static str, count: usize) -> Self {
+    /// Creates a limiter that rejects connections beyond `capacity`. `port` is the name used in
+    /// logs.
+    pub(crate) fn new(port: &'static str, capacity: usize) -> Self {
         Self {
             port,
-            count,
-            free: Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS))),
-            hosts: Hosts::new(count),
-            oldest: None,
-            said: None,
+            capacity,
+            slots: Arc::new(Semaphore::new(capacity.min(Semaphore::MAX_PERMITS))),
+            hosts: HostLimiter::new(capacity),
+            eviction_queue: None,
+            last_warning: None,
         }
     }
 
-    /// Places of which the oldest is given up for a newcomer.
-    pub(crate) fn making_room(port: &'static str, count: usize) -> Self {
+    /// Creates a limiter that evicts the oldest connection when a new one would exceed `capacity`.
+    pub(crate) fn with_eviction(port: &'static str, capacity: usize) -> Self {
         Self {
-            oldest: Some(VecDeque::new()),
-            ..Self::new(port, count)
+            eviction_queue: Some(VecDeque::new()),
+            ..Self::new(port, capacity)
         }
     }
 
-    /// A place for a connection, which is closed where there is none.
-    async fn seat(&mut self, stream: TcpStream) -> Option<LimitedStream> {
+    /// Assigns a slot to a new connection. Closes it and returns `None` if no slot is available.
+    async fn admit(&mut self, stream: TcpStream) -> Option<LimitedStream> {
         let peer = stream.peer_addr().ok().map(|peer| peer.ip());
-        let place = self.place_for(peer).await;
+        let permit = self.acquire_slot(peer).await;
         let port = self.port;
-        if place.is_none() && self.said.is_none_or(|said| said.elapsed() >= REMIND) {
+        if permit.is_none()
+            && self
+                .last_warning
+                .is_none_or(|last_warning| last_warning.elapsed() >= WARNING_INTERVAL)
+        {
             tracing::warn!(port, "all connections are taken; more are closed at once");
-            self.said = Some(Instant::now());
+            self.last_warning = Some(Instant::now());
         }
-        let place = place?;
-        let over = self.oldest.as_mut().map(|oldest| {
-            // Those that ended by themselves are passed over now and then.
-            if oldest.len() >= self.count * 2 {
-                oldest.retain(|other| !other.is_cancelled());
+        let permit = permit?;
+        let eviction = self.eviction_queue.as_mut().map(|eviction_queue| {
+            // Periodically prune the tokens of connections that have already closed.
+            if eviction_queue.len() >= self.capacity * 2 {
+                eviction_queue.retain(|other| !other.is_cancelled());
             }
-            let end = CancellationToken::new();
-            oldest.push_back(end.clone());
-            end
+            let token = CancellationToken::new();
+            eviction_queue.push_back(token.clone());
+            token
         });
         Some(LimitedStream {
             stream,
-            greeting: Some((FIRST_BYTES, Box::pin(sleep(GREETING)))),
-            ended: over.clone().map(|end| Box::pin(end.cancelled_owned())),
-            _place: place,
-            _over: over.map(CancellationToken::drop_guard),
+            handshake: Some((MIN_FIRST_BYTES, Box::pin(sleep(FIRST_BYTES_TIMEOUT)))),
+            evicted: eviction
+                .clone()
+                .map(|token| Box::pin(token.cancelled_owned())),
+            _permits: permit,
+            _close_guard: eviction.map(CancellationToken::drop_guard),
         })
     }
 
-    /// The share of its host comes first: nobody has to go for a peer that gets no place.
-    pub(crate) async fn place_for(
+    /// Acquires a connection slot for `peer`, or returns `None` if a limit is reached.
+    ///
+    /// The per-host limit is checked first, so that no connection is evicted for a peer that is
+    /// then rejected.
+    pub(crate) async fn acquire_slot(
         &mut self,
         peer: Option<IpAddr>,
-    ) -> Option<(OwnedSemaphorePermit, Option<OfHost>)> {
+    ) -> Option<(OwnedSemaphorePermit, Option<HostPermit>)> {
         let host = match peer {
-            Some(peer) => Some(self.hosts.take(peer)?),
+            Some(peer) => Some(self.hosts.try_acquire(peer)?),
             None => None,
         };
-        let place = match Arc::clone(&self.free).try_acquire_owned() {
-            Ok(place) => place,
-            Err(_) => self.make_room().await?,
+        let permit = match Arc::clone(&self.slots).try_acquire_owned() {
+            Ok(permit) => permit,
+            Err(_) => self.evict_oldest().await?,
         };
-        Some((place, host))
+        Some((permit, host))
     }
 
-    /// The place of the oldest connection, where that is how it is done.
-    async fn make_room(&mut self) -> Option<OwnedSemaphorePermit> {
-        let oldest = self.oldest.as_mut()?;
-        while let Some(end) = oldest.pop_front() {
-            if !end.is_cancelled() {
-                end.cancel();
+    /// Evicts the oldest connection and returns its slot, or `None` if eviction is disabled.
+    async fn evict_oldest(&mut self) -> Option<OwnedSemaphorePermit> {
+        let eviction_queue = self.eviction_queue.as_mut()?;
+        while let Some(token) = eviction_queue.pop_front() {
+            if !token.is_cancelled() {
+                token.cancel();
                 break;
             }
         }
-        // It ends as soon as its task runs.
-        Arc::clone(&self.free).acquire_owned().await.ok()
+        // The evicted connection releases its slot as soon as its task runs.
+        Arc::clone(&self.slots).acquire_owned().await.ok()
     }
 
-    async fn pause(&self, error: &io::Error) {
+    async fn back_off(&self, error: &io::Error) {
         let port = self.port;
         tracing::warn!(port, "cannot take a connection: {error}");
-        sleep(PAUSE).await;
+        sleep(ACCEPT_RETRY_DELAY).await;
     }
 }
 
-/// Connections of gRPC as they come; never an error.
-pub(crate) fn seated(
+/// Applies `limiter` to incoming gRPC connections. Accept errors are logged and retried, so the
+/// stream never yields an error.
+pub(crate) fn limit_incoming(
     incoming: impl Stream<Item = io::Result<TcpStream>> + Send,
-    places: ConnectionLimiter,
+    limiter: ConnectionLimiter,
 ) -> impl Stream<Item = io::Result<LimitedStream>> {
     let incoming = Box::pin(incoming);
-    stream::unfold((incoming, places), |(mut incoming, mut places)| async {
+    stream::unfold((incoming, limiter), |(mut incoming, mut limiter)| async {
         loop {
             match incoming.next().await? {
                 Ok(stream) => {
-                    if let Some(placed) = places.seat(stream).await {
-                        return Some((Ok(placed), (incoming, places)));
+                    if let Some(admitted) = limiter.admit(stream).await {
+                        return Some((Ok(admitted), (incoming, limiter)));
                     }
                 }
-                Err(error) => places.pause(&error).await,
+                Err(error) => limiter.back_off(&error).await,
             }
         }
     })
 }
 
-/// Connections of HTTP.
+/// An HTTP listener with a connection limit.
 #[derive(Debug)]
 pub(crate) struct LimitedListener {
     pub(crate) listener: TcpListener,
-    pub(crate) places: ConnectionLimiter,
+    pub(crate) limiter: ConnectionLimiter,
 }
 
 impl axum::serve::Listener for LimitedListener {
@@ -243,11 +258,11 @@ impl axum::serve::Listener for LimitedListener {
         loop {
             match self.listener.accept().await {
                 Ok((stream, peer)) => {
-                    if let Some(placed) = self.places.seat(stream).await {
-                        return (placed, peer);
+                    if let Some(admitted) = self.limiter.admit(stream).await {
+                        return (admitted, peer);
                     }
                 }
-                Err(error) => self.places.pause(&error).await,
+                Err(error) => self.limiter.back_off(&error).await,
             }
         }
     }
@@ -258,9 +273,14 @@ impl axum::serve::Listener for LimitedListener {
 }
 
 impl LimitedStream {
-    /// Fails, now or when it is woken, once it has to make room.
-    fn has_ended(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        match self.ended.as_mut().map(|ended| ended.as_mut().poll(cx)) {
+    /// Fails with `ConnectionAborted` if this connection was evicted. Otherwise registers the task
+    /// to be woken on eviction.
+    fn check_evicted(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        match self
+            .evicted
+            .as_mut()
+            .map(|evicted| evicted.as_mut().poll(cx))
+        {
             Some(Poll::Ready(())) => Err(io::ErrorKind::ConnectionAborted.into()),
             Some(Poll::Pending) | None => Ok(()),
         }
@@ -281,19 +301,19 @@ impl AsyncRead for LimitedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.has_ended(cx)?;
+        self.check_evicted(cx)?;
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        let Some((left, patience)) = &mut self.greeting else {
+        let Some((remaining, deadline)) = &mut self.handshake else {
             return read;
         };
-        *left = left.saturating_sub(buf.filled().len() - before);
-        if *left == 0 {
-            self.greeting = None;
+        *remaining = remaining.saturating_sub(buf.filled().len() - before);
+        if *remaining == 0 {
+            self.handshake = None;
             return read;
         }
-        // Also for one that sends a byte now and then.
-        match patience.as_mut().poll(cx) {
+        // Check the deadline even after a successful read, in case the peer trickles bytes.
+        match deadline.as_mut().poll(cx) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Poll::Pending => read,
         }
@@ -306,7 +326,7 @@ impl AsyncWrite for LimitedStream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.has_ended(cx)?;
+        self.check_evicted(cx)?;
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
@@ -315,7 +335,7 @@ impl AsyncWrite for LimitedStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.has_ended(cx)?;
+        self.check_evicted(cx)?;
         Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
     }
 
@@ -339,59 +359,62 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_host_has_half_of_the_places_and_this_one_all() {
-        let hosts = Hosts::new(4);
+    fn remote_host_is_limited_to_half_the_slots_and_loopback_is_exempt() {
+        let hosts = HostLimiter::new(4);
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        let first = hosts.take(ip("10.0.0.1"));
-        let second = hosts.take(ip("::ffff:10.0.0.1"));
+        let first = hosts.try_acquire(ip("10.0.0.1"));
+        let second = hosts.try_acquire(ip("::ffff:10.0.0.1"));
         assert!(first.is_some() && second.is_some());
-        assert!(hosts.take(ip("10.0.0.1")).is_none());
-        assert!(hosts.take(ip("10.0.0.2")).is_some());
+        assert!(hosts.try_acquire(ip("10.0.0.1")).is_none());
+        assert!(hosts.try_acquire(ip("10.0.0.2")).is_some());
         drop(first);
-        assert!(hosts.take(ip("10.0.0.1")).is_some());
+        assert!(hosts.try_acquire(ip("10.0.0.1")).is_some());
         let network: Vec<_> = (1..=3)
-            .map(|at| hosts.take(ip(&format!("2001:db8::{at}"))))
+            .map(|at| hosts.try_acquire(ip(&format!("2001:db8::{at}"))))
             .collect();
         assert!(network[1].is_some() && network[2].is_none());
-        let here: Vec<_> = (0..9).map(|_| hosts.take(ip("127.0.0.1"))).collect();
-        assert!(here.iter().all(Option::is_some));
-        drop((second, network, here));
-        assert!(hosts.taken.lock().is_empty());
+        let local: Vec<_> = (0..9).map(|_| hosts.try_acquire(ip("127.0.0.1"))).collect();
+        assert!(local.iter().all(Option::is_some));
+        drop((second, network, local));
+        assert!(hosts.connections_by_host.lock().is_empty());
     }
 
     #[tokio::test]
-    async fn nobody_makes_room_for_a_host_that_has_its_share() {
+    async fn no_connection_is_evicted_for_a_host_at_its_limit() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = TcpStream::connect(listener.local_addr().unwrap()).await;
         let _peer = peer.unwrap();
-        let mut places = ConnectionLimiter::making_room("http", 2);
-        let placed = places.seat(listener.accept().await.unwrap().0).await;
+        let mut limiter = ConnectionLimiter::with_eviction("http", 2);
+        let admitted = limiter.admit(listener.accept().await.unwrap().0).await;
         let greedy = Some(IpAddr::from([10, 0, 0, 1]));
-        let first = places.place_for(greedy).await;
+        let first = limiter.acquire_slot(greedy).await;
         assert!(first.is_some());
-        assert!(places.place_for(greedy).await.is_none());
-        let oldest = places.oldest.unwrap();
-        assert!(oldest.len() == 1 && !oldest[0].is_cancelled());
-        drop(placed);
+        assert!(limiter.acquire_slot(greedy).await.is_none());
+        let eviction_queue = limiter.eviction_queue.unwrap();
+        assert!(eviction_queue.len() == 1 && !eviction_queue[0].is_cancelled());
+        drop(admitted);
     }
 
     #[tokio::test]
-    async fn the_oldest_makes_room_where_all_places_are_taken() {
+    async fn oldest_connection_is_evicted_when_all_slots_are_taken() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let mut places = ConnectionLimiter::making_room("http", 2);
+        let mut limiter = ConnectionLimiter::with_eviction("http", 2);
         let mut peers = Vec::new();
         let mut waiting = tokio::task::JoinSet::new();
         for number in 0..5 {
             peers.push(TcpStream::connect(address).await.unwrap());
             let (stream, _) = listener.accept().await.unwrap();
-            let mut placed = places.seat(stream).await.unwrap();
-            waiting.spawn(async move { (number, placed.read_u8().await) });
+            let mut admitted = limiter.admit(stream).await.unwrap();
+            waiting.spawn(async move { (number, admitted.read_u8().await) });
         }
         for _ in 0..3 {
-            let (number, ended) = waiting.join_next().await.unwrap().unwrap();
+            let (number, evicted) = waiting.join_next().await.unwrap().unwrap();
             assert!(number < 3);
-            assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+            assert_eq!(
+                evicted.unwrap_err().kind(),
+                io::ErrorKind::ConnectionAborted
+            );
         }
         assert_eq!(waiting.len(), 2);
     }

@@ -1,27 +1,26 @@
-//! The framed endpoint: block bytes for our own clients.
+//! The frame endpoint, which transfers block data to and from Arustio clients.
 //!
-//! One task for each connection reads requests and answers at once what is in memory;
-//! what needs the disk is worked on beside it, a bounded number at a time, and answered
-//! when it is done, in any order. A peer that does not take its answers is not read from
-//! any more, and closed after a while: it holds up nobody else. Bytes go out as the store
-//! lends them, without a copy.
+//! Each connection has one task that reads requests and serves memory hits inline. Requests that
+//! need the disk run in separate tasks with bounded concurrency, so responses may be out of order.
+//! If a peer does not read its responses, the server stops reading its requests (backpressure) and
+//! eventually closes the connection; other peers are unaffected. Data is sent from the block
+//! store's buffers without copying.
 //!
-//! - [`socket`]: the UNIX socket in the data folder.
-//! - `connection`: greeting, reading, and how it ends.
-//! - `request`: from a header to an answer.
-//! - `pass`: who gets descriptors, and what is kept for them.
-//! - `fill`: leases of clients that bring what is missing.
-//! - `running`: reads that a client may give up.
+//! - [`socket`]: the UNIX socket in the data directory.
+//! - `connection`: handshake, request loop and shutdown.
+//! - `request`: request handlers.
+//! - `pass`: access control and bookkeeping for shared file descriptors.
+//! - `fill`: fill leases for clients that fetch missing data.
+//! - `running`: in-flight reads that a client can cancel.
 //!
-//! # Not here yet
-//! What a peer may read is not checked, as everywhere in this release. Bytes of the disk tier
-//! are read and sent, not sent with `sendfile`: what the store lends of a file has a
-//! checksum only for whole chunks, and a client compares every byte that comes through a
-//! socket.
+//! # Limitations
+//! Reads are not authorized, like everything else in this release. Data on the disk tier is read
+//! into memory rather than sent with `sendfile`: block files only have checksums for whole chunks,
+//! and the client verifies every byte that it receives through a socket.
 
 mod connection;
+mod fd_sharing;
 mod fill;
-mod pass;
 mod request;
 mod running;
 pub(crate) mod socket;
@@ -43,37 +42,37 @@ use tokio_util::task::TaskTracker;
 use crate::blocks::{BlockNodeIdentity, ByteBudget, SharedBytes};
 use crate::config::FramesConfig;
 use crate::connection_limit::{self, ConnectionLimiter};
-use crate::metrics::{Metrics, Traffic, Way};
+use crate::metrics::{FrameTransport, Metrics, TrafficMetrics};
 use crate::token::Token;
-use pass::{Holds, may_have};
+use fd_sharing::{SharedBlocks, may_receive_descriptors};
 use socket::Socket;
 
-/// When a client that found no place may come again.
-const AGAIN: u32 = 1000;
+/// Retry delay suggested to a client that is rejected by the connection limit, in milliseconds.
+const RETRY_AFTER_MILLIS: u32 = 1000;
 
-/// The cluster, as far as this process knows it by now.
-type Cluster = Box<dyn Fn() -> (ClusterId, Incarnation) + Send + Sync>;
+/// Returns the cluster ID and incarnation as currently known to this process.
+type ClusterIdentityFn = Box<dyn Fn() -> (ClusterId, Incarnation) + Send + Sync>;
 
-/// What all connections share.
+/// State shared by all frame connections.
 pub(crate) struct Endpoint {
     pub(crate) store: Arc<dyn BlockStore>,
     pub(crate) fills: Arc<FillCoordinator>,
-    /// Connections that there were: each holds its leases under a number of its own.
-    pub(crate) holders: AtomicU64,
+    /// The last lease holder ID assigned. Each connection holds its fill leases under its own ID.
+    pub(crate) last_holder_id: AtomicU64,
     pub(crate) identity: BlockNodeIdentity,
-    /// What peers of TCP have to show.
+    /// The token that TCP peers must present, if any.
     pub(crate) token: Option<Arc<Token>>,
-    pub(crate) cluster: Cluster,
-    pub(crate) receiving: ByteBudget,
-    pub(crate) sending: ByteBudget,
-    pub(crate) lending: SharedBytes,
-    /// What writes are received into.
+    pub(crate) cluster: ClusterIdentityFn,
+    pub(crate) receive_budget: ByteBudget,
+    pub(crate) send_budget: ByteBudget,
+    pub(crate) share_limiter: SharedBytes,
+    /// Receive buffers for write payloads.
     pub(crate) buffers: BufferPool,
     pub(crate) config: FramesConfig,
     pub(crate) metrics: Metrics,
 }
 
-/// Where frames are spoken.
+/// The sockets on which frame connections are accepted.
 #[derive(Debug)]
 pub(crate) struct Listeners {
     pub(crate) tcp: TcpListener,
@@ -86,7 +85,7 @@ enum Stream {
 }
 
 impl Listeners {
-    /// The next peer. Safe to drop.
+    /// Accepts the next connection on either socket. Cancel safe.
     async fn accept(&self) -> io::Result<Stream> {
         let local = async {
             match &self.unix {
@@ -101,20 +100,22 @@ impl Listeners {
     }
 }
 
-/// Serves until it is stopped, and until the requests that are under way have ended.
+/// Serves frame connections until `stop` is cancelled, then waits for in-flight requests to finish.
 pub(crate) async fn serve(listeners: Listeners, endpoint: Arc<Endpoint>, stop: CancellationToken) {
     let connections = TaskTracker::new();
-    let mut places = ConnectionLimiter::new("frames", endpoint.config.connections);
+    let mut limiter = ConnectionLimiter::new("frames", endpoint.config.connections);
     loop {
         let accepted = tokio::select! {
             accepted = listeners.accept() => accepted,
             () = stop.cancelled() => break,
         };
         match accepted {
-            Ok(stream) => welcome(stream, &mut places, &connections, &endpoint, &stop).await,
+            Ok(stream) => {
+                accept_connection(stream, &mut limiter, &connections, &endpoint, &stop).await
+            }
             Err(error) => {
                 tracing::warn!("cannot take a connection for frames: {error}");
-                tokio::time::sleep(connection_limit::PAUSE).await;
+                tokio::time::sleep(connection_limit::ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -123,10 +124,11 @@ pub(crate) async fn serve(listeners: Listeners, endpoint: Arc<Endpoint>, stop: C
     connections.wait().await;
 }
 
-/// Gives a peer a task of its own, or tells it that there is no place.
-async fn welcome(
+/// Spawns a task for a new connection, or rejects it with `Busy` if the connection limit is
+/// reached.
+async fn accept_connection(
     stream: Stream,
-    places: &mut ConnectionLimiter,
+    limiter: &mut ConnectionLimiter,
     connections: &TaskTracker,
     endpoint: &Arc<Endpoint>,
     stop: &CancellationToken,
@@ -135,82 +137,86 @@ async fn welcome(
         Stream::Tcp(_, peer) => Some(peer.ip()),
         Stream::Unix(_) => None,
     };
-    let Some(place) = places.place_for(host).await else {
+    let Some(permit) = limiter.acquire_slot(host).await else {
         tracing::debug!("no place for another connection of frames");
-        turn_away(&stream);
+        send_busy(&stream);
         return;
     };
     let (endpoint, stop) = (Arc::clone(endpoint), stop.clone());
     connections.spawn(async move {
         match stream {
             Stream::Tcp(stream, peer) => {
-                // Without it small answers wait for acknowledgements; they still arrive.
+                // Disable Nagle's algorithm. If this fails, small responses are delayed but still
+                // arrive.
                 let _ = stream.set_nodelay(true);
                 net::use_cubic_on_loopback(&stream);
                 let (read, write) = stream.into_split();
                 let write = WriteHalf::Tcp(write);
                 let peer = Peer {
                     name: peer.to_string(),
-                    is_here: peer.ip().is_loopback(),
+                    is_local: peer.ip().is_loopback(),
                     token: endpoint.token.clone(),
-                    holds: None,
+                    shared_blocks: None,
                     descriptors: ReceivedFds::default(),
-                    traffic: endpoint.metrics.traffic(Way::Tcp),
+                    traffic: endpoint.metrics.traffic(FrameTransport::Tcp),
                 };
                 connection::serve(endpoint, read, write, peer, stop).await;
             }
             Stream::Unix(stream) => {
-                let peer = Peer::neighbour(&stream, &endpoint);
+                let peer = Peer::from_unix_stream(&stream, &endpoint);
                 let (read, write) = stream.into_split();
                 let read = FdReader::new(read, peer.descriptors.clone());
                 let write = WriteHalf::Unix(write);
                 connection::serve(endpoint, read, write, peer, stop).await;
             }
         }
-        drop(place);
+        drop(permit);
     });
 }
 
-/// Who is at the other end.
+/// The client at the other end of a frame connection.
 struct Peer {
     name: String,
-    /// On this host.
-    is_here: bool,
-    /// What it has to show; nothing where the system says who it is.
+    /// Whether the peer runs on this host.
+    is_local: bool,
+    /// The token that the peer must present. `None` if none is required, as on the UNIX socket,
+    /// where the kernel identifies the peer.
     token: Option<Arc<Token>>,
-    /// What is kept for it; `None` for one that gets no descriptors.
-    holds: Option<Arc<Holds>>,
-    /// Descriptors that it sends; over TCP there are none.
+    /// Blocks pinned for the descriptors shared with the peer. `None` if it may not receive
+    /// descriptors.
+    shared_blocks: Option<Arc<SharedBlocks>>,
+    /// Descriptors received from the peer. Always empty over TCP.
     descriptors: ReceivedFds,
-    /// Counts what goes to it and comes from it.
-    traffic: Traffic,
+    /// Traffic metrics for the peer's transport.
+    traffic: TrafficMetrics,
 }
 
 impl Peer {
-    /// Somebody on this host, whose user the system tells.
-    fn neighbour(stream: &UnixStream, endpoint: &Endpoint) -> Self {
+    /// Creates the peer for a UNIX socket connection, using the UID reported by the kernel.
+    fn from_unix_stream(stream: &UnixStream, endpoint: &Endpoint) -> Self {
         let config = &endpoint.config;
         let uid = stream.peer_cred().ok().map(|peer| peer.uid());
-        let own = rustix::process::geteuid().as_raw();
-        let may = may_have(config.pass, uid, own);
+        let server_uid = rustix::process::geteuid().as_raw();
+        let can_receive_fds = may_receive_descriptors(config.pass, uid, server_uid);
         let user = uid.map_or_else(|| "unknown".to_owned(), |uid| uid.to_string());
         Self {
             name: format!("this host, user {user}"),
-            is_here: true,
+            is_local: true,
             token: None,
-            holds: may.then(|| Arc::new(Holds::new(config.passes_per_connection))),
+            shared_blocks: can_receive_fds
+                .then(|| Arc::new(SharedBlocks::new(config.passes_per_connection))),
             descriptors: ReceivedFds::default(),
-            traffic: endpoint.metrics.traffic(Way::Unix),
+            traffic: endpoint.metrics.traffic(FrameTransport::Unix),
         }
     }
 }
 
-/// One frame, as far as it is taken at once.
-fn turn_away(stream: &Stream) {
+/// Sends a `Busy` frame to a rejected connection, best effort and without blocking.
+fn send_busy(stream: &Stream) {
     let mut busy = Header::response(FrameOperation::Hello, 0, Status::Busy);
-    busy.millis = AGAIN;
+    busy.millis = RETRY_AFTER_MILLIS;
     let bytes = busy.encode();
-    // Whoever does not get it sees that the connection is closed.
+    // If the write fails, the peer still sees the connection close.
     let _ = match stream {
         Stream::Tcp(stream, _) => stream.try_write(&bytes),
         Stream::Unix(stream) => stream.try_write(&bytes),

@@ -67,7 +67,7 @@ pub(crate) async fn serve(listener: TcpListener, state: HttpState, stop: Cancell
         .with_state(state);
     let limited_listener = LimitedListener {
         listener,
-        places: ConnectionLimiter::making_room("http", MAX_CONNECTIONS),
+        limiter: ConnectionLimiter::with_eviction("http", MAX_CONNECTIONS),
     };
     let served =
         axum::serve(limited_listener, routes).with_graceful_shutdown(stop.cancelled_owned());

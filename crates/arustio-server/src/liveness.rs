@@ -1,15 +1,14 @@
-//! Which block nodes live: soft state of the leading metadata server.
+//! Tracks which block nodes are alive. This is soft state on the metadata leader.
 //!
-//! Who a node *is* is replicated; whether it lives is known here, from its signs of
-//! life, and forgotten with the leadership. A view names the registered nodes that gave one
-//! within the expiry; in the first while of a leadership it names those, too, from whom
-//! nothing was heard yet, since they may not have found the new leader. Its epoch rises
-//! with every change; with each leadership it starts from the wall clock, so that it does
-//! not fall behind what an earlier leader gave out. Correctness never depends on any of
-//! this.
+//! Node registrations are replicated. Liveness is derived from heartbeats, held only here, and
+//! reset when the leader changes. A cluster view contains the registered nodes that sent a
+//! heartbeat within the expiry time. During the first expiry period of a term it also contains
+//! nodes that have not sent one yet, since they may not have found the new leader. The view's epoch
+//! increases with every change. Each new leader starts it from the wall clock, so that it does not
+//! fall behind an earlier leader's. Correctness never depends on any of this.
 //!
-//! A data folder that two processes use, and an address that two of them give, show here:
-//! the one that lives is believed, and the other one refused for as long as it lives.
+//! Heartbeats also reveal two processes that use the same data directory or the same address. The
+//! live node wins, and the other one is rejected for as long as the first is alive.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use arustio_types::{NodeId, WallClock};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Signs of life.
+/// Tracks block node heartbeats and derives the set of live nodes.
 #[derive(Debug)]
 pub(crate) struct Liveness {
     expiry: Duration,
@@ -31,83 +30,94 @@ pub(crate) struct Liveness {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The block node of this process lives as long as it does.
-    own: Option<NodeId>,
-    /// The term of the leadership, and when it was first noticed.
-    leads: Option<(u64, Instant)>,
-    /// The last sign of life of each.
-    beats: HashMap<NodeId, LastHeartbeat>,
-    /// Nodes that said that they leave.
-    left: HashSet<NodeId>,
-    last: Vec<NodeInfo>,
-    /// Those that are registered, as they were seen last.
+    /// The block node in this process, which always counts as alive.
+    local_node: Option<NodeId>,
+    /// The term in which this server is the leader, and when that term was first observed.
+    leadership: Option<(u64, Instant)>,
+    /// The latest heartbeat from each node.
+    heartbeats: HashMap<NodeId, LastHeartbeat>,
+    /// Nodes that reported that they are shutting down.
+    departed: HashSet<NodeId>,
+    last_live: Vec<NodeInfo>,
+    /// The registered nodes as of the last call to `live_view`.
     registered: Vec<NodeInfo>,
     epoch: u64,
 }
 
-/// A sign of life.
+/// The latest heartbeat received from a block node.
 #[derive(Debug, Clone)]
 pub(crate) struct LastHeartbeat {
-    pub(crate) at: Instant,
-    /// Where the node is reached.
+    pub(crate) received_at: Instant,
+    /// The node's advertised address.
     pub(crate) address: String,
-    /// How full it is, passed on to whoever asks as it came.
+    /// The node's tier usage, which is reported to operators unchanged.
     pub(crate) tiers: Vec<TierUsage>,
 }
 
-/// How many block nodes there are.
+/// Block node counts by state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NodeStates {
-    /// Registered, and not removed.
+    /// Nodes that are registered and not removed.
     pub(crate) registered: usize,
-    /// Of those, the ones in the view that clients are given.
+    /// Registered nodes that are in the cluster view returned to clients.
     pub(crate) live: usize,
-    /// Of those, the ones that drain.
+    /// Live nodes that are draining.
     pub(crate) draining: usize,
 }
 
-/// A node that lives and makes another one impossible.
+/// A live node that prevents another node from registering.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Rival {
-    /// It has the same data folder, and is elsewhere.
-    SameFolder { node: NodeId, address: String },
-    /// It has another data folder, and is at the same address.
+pub(crate) enum NodeConflict {
+    /// The live node uses the same data directory at a different address.
+    SameDataDir { node: NodeId, address: String },
+    /// The live node uses the same address with a different data directory.
     SameAddress { node: NodeId },
 }
 
 impl Inner {
-    /// What was heard in an earlier leadership says nothing; returns since when this one
-    /// lasts.
-    fn lead(&mut self, term: u64, wall: &dyn WallClock) -> Instant {
-        if let Some((known, since)) = self.leads
-            && known == term
+    /// Returns when `term` was first observed. On a new term, discards all earlier heartbeats and
+    /// advances the epoch.
+    fn observe_term(&mut self, term: u64, wall: &dyn WallClock) -> Instant {
+        if let Some((known_term, since)) = self.leadership
+            && known_term == term
         {
             return since;
         }
         let since = Instant::now();
-        self.leads = Some((term, since));
-        self.beats.clear();
-        self.left.clear();
+        self.leadership = Some((term, since));
+        self.heartbeats.clear();
+        self.departed.clear();
         let floor = u64::try_from(wall.now().millis()).unwrap_or_default();
         self.epoch = floor.max(self.epoch + 1);
         since
     }
 
-    /// Its last sign of life, if that is young enough and it did not leave since.
-    fn alive(&self, node: NodeId, now: Instant, expiry: Duration) -> Option<&LastHeartbeat> {
-        let heard = self.beats.get(&node)?;
-        let young = now.duration_since(heard.at) < expiry;
-        (young && !self.left.contains(&node)).then_some(heard)
+    /// Returns the node's latest heartbeat, unless it has expired or the node has shut down since.
+    fn recent_heartbeat(
+        &self,
+        node: NodeId,
+        now: Instant,
+        expiry: Duration,
+    ) -> Option<&LastHeartbeat> {
+        let heartbeat = self.heartbeats.get(&node)?;
+        let is_recent = now.duration_since(heartbeat.received_at) < expiry;
+        (is_recent && !self.departed.contains(&node)).then_some(heartbeat)
     }
 
-    /// Those of these nodes that live, in a leadership that lasts since then.
-    fn living(&self, mut nodes: Vec<NodeInfo>, since: Instant, expiry: Duration) -> Vec<NodeInfo> {
+    /// Returns the nodes in `nodes` that count as alive, given that the current term started at
+    /// `since`.
+    fn filter_live(
+        &self,
+        mut nodes: Vec<NodeInfo>,
+        since: Instant,
+        expiry: Duration,
+    ) -> Vec<NodeInfo> {
         let now = Instant::now();
-        let new_here = now.duration_since(since) < expiry;
+        let in_grace_period = now.duration_since(since) < expiry;
         nodes.retain(|node| {
-            self.own == Some(node.id)
-                || self.alive(node.id, now, expiry).is_some()
-                || new_here && !self.left.contains(&node.id)
+            self.local_node == Some(node.id)
+                || self.recent_heartbeat(node.id, now, expiry).is_some()
+                || in_grace_period && !self.departed.contains(&node.id)
         });
         nodes
     }
@@ -122,70 +132,76 @@ impl Liveness {
         }
     }
 
-    /// The block node of this process.
-    pub(crate) fn own(&self, node: Option<NodeId>) {
-        self.inner.lock().own = node;
+    /// Sets the block node that runs in this process, which always counts as alive.
+    pub(crate) fn set_local_node(&self, node: Option<NodeId>) {
+        self.inner.lock().local_node = node;
     }
 
-    /// A node gave a sign of life to the leader of this term, or says that it leaves.
-    pub(crate) fn beat(&self, term: u64, node: NodeId, heard: Option<LastHeartbeat>) {
+    /// Records a heartbeat received in `term`. `None` means that the node is shutting down.
+    pub(crate) fn record_heartbeat(
+        &self,
+        term: u64,
+        node: NodeId,
+        heartbeat: Option<LastHeartbeat>,
+    ) {
         let mut inner = self.inner.lock();
-        inner.lead(term, &*self.wall);
-        match heard {
+        inner.observe_term(term, &*self.wall);
+        match heartbeat {
             None => {
-                inner.left.insert(node);
+                inner.departed.insert(node);
             }
-            Some(heard) => {
-                inner.left.remove(&node);
-                inner.beats.insert(node, heard);
+            Some(heartbeat) => {
+                inner.departed.remove(&node);
+                inner.heartbeats.insert(node, heartbeat);
             }
         }
     }
 
-    /// The last sign of life of each, as the leader of this term heard it.
-    pub(crate) fn heard(&self, term: u64) -> HashMap<NodeId, LastHeartbeat> {
+    /// Returns the latest heartbeat of each node in `term`, including expired ones.
+    pub(crate) fn last_heartbeats(&self, term: u64) -> HashMap<NodeId, LastHeartbeat> {
         let mut inner = self.inner.lock();
-        inner.lead(term, &*self.wall);
-        inner.beats.clone()
+        inner.observe_term(term, &*self.wall);
+        inner.heartbeats.clone()
     }
 
-    /// Who lives and stands in the way of a node with this data folder at this address.
-    pub(crate) fn rival(
+    /// Returns a live node that has either the data directory `instance` or `address`, but not
+    /// both.
+    pub(crate) fn find_conflict(
         &self,
         term: u64,
         instance: u128,
         address: &str,
         registered: &[NodeEntry],
-    ) -> Option<Rival> {
+    ) -> Option<NodeConflict> {
         let mut inner = self.inner.lock();
-        inner.lead(term, &*self.wall);
+        inner.observe_term(term, &*self.wall);
         let now = Instant::now();
-        // One that was removed never comes back, and says so itself when it is asked to.
-        let mut staying = registered.iter().filter(|entry| !entry.removed);
-        staying.find_map(|entry| {
+        // A removed node cannot conflict: it never rejoins, and is rejected if it tries.
+        let mut not_removed = registered.iter().filter(|entry| !entry.removed);
+        not_removed.find_map(|entry| {
             let node = entry.node.id;
-            let heard = inner.alive(node, now, self.expiry)?;
-            match (entry.instance == instance, heard.address == address) {
-                (true, false) => Some(Rival::SameFolder {
+            let heartbeat = inner.recent_heartbeat(node, now, self.expiry)?;
+            match (entry.instance == instance, heartbeat.address == address) {
+                (true, false) => Some(NodeConflict::SameDataDir {
                     node,
-                    address: heard.address.clone(),
+                    address: heartbeat.address.clone(),
                 }),
-                (false, true) => Some(Rival::SameAddress { node }),
+                (false, true) => Some(NodeConflict::SameAddress { node }),
                 _ => None,
             }
         })
     }
 
-    /// After how long without a sign of life a node is no longer taken to live.
+    /// Returns the time without a heartbeat after which a node is considered down.
     pub(crate) fn expiry(&self) -> Duration {
         self.expiry
     }
 
-    /// How many nodes there are, as the leader of this term saw them last.
+    /// Counts nodes by state, using the last known registrations and current heartbeats.
     pub(crate) fn states(&self, term: u64) -> NodeStates {
         let mut inner = self.inner.lock();
-        let since = inner.lead(term, &*self.wall);
-        let live = inner.living(inner.registered.clone(), since, self.expiry);
+        let since = inner.observe_term(term, &*self.wall);
+        let live = inner.filter_live(inner.registered.clone(), since, self.expiry);
         NodeStates {
             registered: inner.registered.len(),
             live: live.len(),
@@ -193,17 +209,18 @@ impl Liveness {
         }
     }
 
-    /// The registered nodes that live, as the leader of this term knows.
-    pub(crate) fn living(&self, term: u64, registered: ClusterView) -> ClusterView {
+    /// Returns the cluster view for clients: the live nodes of `registered`, with an epoch that
+    /// increases whenever they change.
+    pub(crate) fn live_view(&self, term: u64, registered: ClusterView) -> ClusterView {
         let mut inner = self.inner.lock();
-        let since = inner.lead(term, &*self.wall);
+        let since = inner.observe_term(term, &*self.wall);
         if inner.registered != registered.nodes {
             inner.registered.clone_from(&registered.nodes);
         }
-        let nodes = inner.living(registered.nodes, since, self.expiry);
-        if nodes != inner.last {
+        let nodes = inner.filter_live(registered.nodes, since, self.expiry);
+        if nodes != inner.last_live {
             inner.epoch += 1;
-            inner.last.clone_from(&nodes);
+            inner.last_live.clone_from(&nodes);
         }
         ClusterView {
             epoch: inner.epoch.saturating_add(registered.epoch),
@@ -237,9 +254,9 @@ mod tests {
         view.nodes.iter().map(|node| node.id.get()).collect()
     }
 
-    fn sign(id: u64) -> Option<LastHeartbeat> {
+    fn test_heartbeat(id: u64) -> Option<LastHeartbeat> {
         Some(LastHeartbeat {
-            at: Instant::now(),
+            received_at: Instant::now(),
             address: format!("node{id}:1"),
             tiers: Vec::new(),
         })
@@ -260,11 +277,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn states_are_counted_as_they_are_and_not_as_they_were_asked_for() {
+    async fn node_counts_reflect_current_heartbeats_not_the_last_view() {
         let liveness = liveness();
         let mut view = registered();
         view.nodes[2].draining = true;
-        liveness.living(1, view);
+        liveness.live_view(1, view);
         let all = NodeStates {
             registered: 3,
             live: 3,
@@ -276,82 +293,90 @@ mod tests {
             "they may not have found the leader yet"
         );
         tokio::time::advance(Duration::from_secs(8)).await;
-        liveness.beat(1, NodeId::new(3), sign(3));
+        liveness.record_heartbeat(1, NodeId::new(3), test_heartbeat(3));
         tokio::time::advance(Duration::from_secs(8)).await;
         let one = NodeStates { live: 1, ..all };
         assert_eq!(liveness.states(1), one);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_view_names_who_lives_and_its_epoch_rises_with_each_change() {
+    async fn view_lists_live_nodes_and_its_epoch_increases_on_each_change() {
         let liveness = liveness();
-        liveness.living(1, registered());
+        liveness.live_view(1, registered());
         tokio::time::advance(Duration::from_secs(11)).await;
-        let nobody = liveness.living(1, registered());
-        assert!(nobody.nodes.is_empty());
-        liveness.own(Some(NodeId::new(2)));
-        liveness.beat(1, NodeId::new(3), sign(3));
-        let two = liveness.living(1, registered());
+        let empty = liveness.live_view(1, registered());
+        assert!(empty.nodes.is_empty());
+        liveness.set_local_node(Some(NodeId::new(2)));
+        liveness.record_heartbeat(1, NodeId::new(3), test_heartbeat(3));
+        let two = liveness.live_view(1, registered());
         assert_eq!(ids(&two), [2, 3]);
-        assert!(two.epoch > nobody.epoch);
-        assert_eq!(liveness.living(1, registered()).epoch, two.epoch);
+        assert!(two.epoch > empty.epoch);
+        assert_eq!(liveness.live_view(1, registered()).epoch, two.epoch);
         tokio::time::advance(Duration::from_secs(11)).await;
-        let one = liveness.living(1, registered());
+        let one = liveness.live_view(1, registered());
         assert_eq!(ids(&one), [2]);
         assert!(one.epoch > two.epoch);
-        liveness.beat(1, NodeId::new(3), sign(3));
-        liveness.beat(1, NodeId::new(3), None);
-        assert_eq!(ids(&liveness.living(1, registered())), [2]);
+        liveness.record_heartbeat(1, NodeId::new(3), test_heartbeat(3));
+        liveness.record_heartbeat(1, NodeId::new(3), None);
+        assert_eq!(ids(&liveness.live_view(1, registered())), [2]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_new_leader_gives_nodes_the_time_to_find_it() {
+    async fn new_leader_gives_nodes_a_grace_period() {
         let liveness = liveness();
-        liveness.beat(1, NodeId::new(1), None);
-        let first = liveness.living(1, registered());
+        liveness.record_heartbeat(1, NodeId::new(1), None);
+        let first = liveness.live_view(1, registered());
         assert_eq!(
             ids(&first),
             [2, 3],
             "one has left, and nobody has had the time"
         );
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert!(liveness.living(1, registered()).nodes.is_empty());
-        let again = liveness.living(5, registered());
+        assert!(liveness.live_view(1, registered()).nodes.is_empty());
+        let again = liveness.live_view(5, registered());
         assert_eq!(ids(&again), [1, 2, 3]);
         assert!(again.epoch > first.epoch);
-        liveness.beat(5, NodeId::new(1), sign(1));
+        liveness.record_heartbeat(5, NodeId::new(1), test_heartbeat(1));
         tokio::time::advance(Duration::from_secs(9)).await;
-        liveness.beat(5, NodeId::new(1), sign(1));
+        liveness.record_heartbeat(5, NodeId::new(1), test_heartbeat(1));
         tokio::time::advance(Duration::from_secs(2)).await;
-        assert_eq!(ids(&liveness.living(5, registered())), [1]);
+        assert_eq!(ids(&liveness.live_view(5, registered())), [1]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_data_folder_and_an_address_belong_to_who_lives() {
+    async fn live_node_owns_its_data_directory_and_address() {
         let liveness = liveness();
-        let rival = |instance, address: &str| liveness.rival(1, instance, address, &entries());
-        assert_eq!(rival(72, "elsewhere:1"), None, "nobody was heard yet");
-        liveness.beat(1, NodeId::new(2), sign(2));
-        assert_eq!(rival(72, "node2:1"), None, "it is that node itself");
+        let conflict =
+            |instance, address: &str| liveness.find_conflict(1, instance, address, &entries());
+        assert_eq!(conflict(72, "elsewhere:1"), None, "nobody was heard yet");
+        liveness.record_heartbeat(1, NodeId::new(2), test_heartbeat(2));
+        assert_eq!(conflict(72, "node2:1"), None, "it is that node itself");
         let node = NodeId::new(2);
         let address = "node2:1".to_owned();
         assert_eq!(
-            rival(72, "elsewhere:1"),
-            Some(Rival::SameFolder { node, address })
+            conflict(72, "elsewhere:1"),
+            Some(NodeConflict::SameDataDir { node, address })
         );
-        assert_eq!(rival(99, "node2:1"), Some(Rival::SameAddress { node }));
+        assert_eq!(
+            conflict(99, "node2:1"),
+            Some(NodeConflict::SameAddress { node })
+        );
         let mut removed = entries();
         removed[1].removed = true;
         for (instance, address) in [(72, "elsewhere:1"), (99, "node2:1")] {
-            let rival = liveness.rival(1, instance, address, &removed);
-            assert_eq!(rival, None, "it was removed for good");
+            let conflict = liveness.find_conflict(1, instance, address, &removed);
+            assert_eq!(conflict, None, "it was removed for good");
         }
-        assert_eq!(rival(99, "node3:1"), None, "whoever was there is silent");
-        liveness.beat(1, node, None);
-        assert_eq!(rival(72, "elsewhere:1"), None, "it has left");
-        liveness.beat(1, node, sign(2));
+        assert_eq!(conflict(99, "node3:1"), None, "whoever was there is silent");
+        liveness.record_heartbeat(1, node, None);
+        assert_eq!(conflict(72, "elsewhere:1"), None, "it has left");
+        liveness.record_heartbeat(1, node, test_heartbeat(2));
         tokio::time::advance(Duration::from_secs(11)).await;
-        assert_eq!(rival(72, "elsewhere:1"), None, "it died");
-        assert_eq!(liveness.heard(1).len(), 1, "and when is still known");
+        assert_eq!(conflict(72, "elsewhere:1"), None, "it died");
+        assert_eq!(
+            liveness.last_heartbeats(1).len(),
+            1,
+            "and when is still known"
+        );
     }
 }

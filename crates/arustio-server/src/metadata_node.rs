@@ -103,7 +103,7 @@ pub(crate) fn describe_missing_leader(
 ) -> String {
     let members = store.membership();
     let voters = members.voters.len();
-    let unreachable = transport.silent(&members);
+    let unreachable = transport.unreachable_voters(&members);
     let mut text = format!(
         "a leader of the metadata group: {} of its {voters} voters have to run and reach one another",
         voters / 2 + 1

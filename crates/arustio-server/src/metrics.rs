@@ -1,8 +1,8 @@
-//! What the daemon counts, and the text in which it is read.
+//! The server's Prometheus metrics and their text encoding.
 //!
-//! Names are `arustio_<crate>_<thing>_<unit>`; labels are bounded: methods, kinds of
-//! failure, tiers, ways, states. Never a path. All of them stand in a table of
-//! `docs/operations.md`, and a test compares the two.
+//! Metric names follow `arustio_<crate>_<thing>_<unit>`. Labels have low cardinality (method, error
+//! kind, tier, transport, state) and never contain a path. Every metric is listed in a table in
+//! `docs/operations.md`, and a test keeps the two in sync.
 
 mod clients;
 mod traffic;
@@ -25,23 +25,23 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::watch;
 
-use self::clients::Clients;
+use self::clients::ClientMetrics;
 use self::traffic::BlockTraffic;
-pub(crate) use self::traffic::{OpenConnection, Traffic, Way};
+pub(crate) use self::traffic::{FrameTransport, OpenConnection, TrafficMetrics};
 use crate::blocks::SharedBytes;
 use crate::liveness::{Liveness, NodeStates};
 
-/// The names and values of the labels of a metric.
+/// The labels of a metric, as name and value pairs.
 type Labels<const N: usize> = [(&'static str, &'static str); N];
 
-/// The counters of one server.
+/// The metrics registry of one server. Clones share the same metrics.
 #[derive(Clone)]
 pub struct Metrics {
     registry: Arc<Mutex<Registry>>,
     requests: Family<Labels<2>, Counter>,
-    seconds: Family<Labels<1>, Histogram>,
+    latency: Family<Labels<1>, Histogram>,
     traffic: BlockTraffic,
-    clients: Clients,
+    clients: ClientMetrics,
 }
 
 impl fmt::Debug for Metrics {
@@ -51,12 +51,12 @@ impl fmt::Debug for Metrics {
 }
 
 impl Metrics {
-    /// Counters at zero.
+    /// Creates a registry with all counters at zero.
     pub fn new() -> Self {
         let mut registry = Registry::default();
         let requests = Family::default();
-        // From 50 µs to 26 s.
-        let seconds: Family<Labels<1>, _> =
+        // Histogram buckets range from 50 µs to 26 s.
+        let latency: Family<Labels<1>, _> =
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(5e-5, 2.0, 20)));
         registry.register(
             "arustio_server_requests",
@@ -67,47 +67,53 @@ impl Metrics {
             "arustio_server_request",
             "Time to the answer, or to the first byte of a stream",
             Unit::Seconds,
-            seconds.clone(),
+            latency.clone(),
         );
         let traffic = BlockTraffic::register(&mut registry);
-        let clients = Clients::register(&mut registry);
+        let clients = ClientMetrics::register(&mut registry);
         Self {
             registry: Arc::new(Mutex::new(registry)),
             traffic,
             clients,
             requests,
-            seconds,
+            latency,
         }
     }
 
-    /// Counts an answered request, and how long its answer took.
-    pub(crate) fn request(&self, method: &'static str, failed: Option<ErrorKind>, took: Duration) {
-        self.ended(method, failed);
-        let seconds = self.seconds.get_or_create(&[("method", method)]);
-        seconds.observe(took.as_secs_f64());
+    /// Counts a completed request and records its latency. `error_kind` is `None` on success.
+    pub(crate) fn record_request(
+        &self,
+        method: &'static str,
+        error_kind: Option<ErrorKind>,
+        elapsed: Duration,
+    ) {
+        self.count_request(method, error_kind);
+        let latency = self.latency.get_or_create(&[("method", method)]);
+        latency.observe(elapsed.as_secs_f64());
     }
 
-    /// Counts a request that lasts as long as its sender likes: how long says nothing.
-    pub(crate) fn ended(&self, method: &'static str, failed: Option<ErrorKind>) {
-        let kind = failed.map_or("ok", ErrorKind::name);
+    /// Counts a completed request without recording its latency. Use this when the duration is not
+    /// meaningful, as for a long-lived stream.
+    pub(crate) fn count_request(&self, method: &'static str, error_kind: Option<ErrorKind>) {
+        let kind = error_kind.map_or("ok", ErrorKind::name);
         let labels = [("method", method), ("kind", kind)];
         self.requests.get_or_create(&labels).inc();
     }
 
-    /// The counters of block bytes that go one way.
-    pub(crate) fn traffic(&self, way: Way) -> Traffic {
-        self.traffic.of(way)
+    /// Returns the block traffic counters for one transport.
+    pub(crate) fn traffic(&self, transport: FrameTransport) -> TrafficMetrics {
+        self.traffic.for_transport(transport)
     }
 
-    /// What clients tell of themselves.
-    pub(crate) fn clients(&self) -> &Clients {
+    /// Returns the usage counters that clients report.
+    pub(crate) fn clients(&self) -> &ClientMetrics {
         &self.clients
     }
 
-    /// Shows what clients have descriptors of, too.
-    pub(crate) fn watch_lending(&self, lending: SharedBytes) {
-        self.watch(move || {
-            vec![Reading {
+    /// Exports the size of the blocks whose descriptors are shared with clients.
+    pub(crate) fn watch_shared_blocks(&self, lending: SharedBytes) {
+        self.register_collector(move || {
+            vec![MetricSample {
                 name: "arustio_server_block_lent_bytes",
                 help: "Bytes of blocks whose descriptors clients have",
                 kind: MetricType::Gauge,
@@ -116,13 +122,14 @@ impl Metrics {
         });
     }
 
-    /// Shows which block nodes live, too, while this member leads.
+    /// Exports the number of block nodes by state. The values are 0 unless this server is the
+    /// leader.
     pub(crate) fn watch_nodes(
         &self,
         liveness: Arc<Liveness>,
         status: watch::Receiver<StoreStatus>,
     ) {
-        self.watch(move || {
+        self.register_collector(move || {
             let status = *status.borrow();
             let states = match status.role == RaftRole::Leader {
                 true => liveness.states(status.term),
@@ -134,7 +141,7 @@ impl Metrics {
                 ("draining", states.draining),
             ];
             let value = |(state, count)| (Some([("state", state)]), count as u64);
-            vec![Reading {
+            vec![MetricSample {
                 name: "arustio_server_nodes",
                 help: "Block nodes as the leader sees them; 0 on other members",
                 kind: MetricType::Gauge,
@@ -143,21 +150,24 @@ impl Metrics {
         });
     }
 
-    /// Shows the tiers of a block store, too.
+    /// Exports the counters and usage of each tier of a block store.
     pub(crate) fn watch_blocks(&self, store: Arc<dyn BlockStore>) {
-        self.watch(move || {
-            let (counted, usage) = (store.metrics(), store.usage());
-            let names = counted.first().into_iter().flat_map(|tier| tier.values());
-            let counters = names.enumerate().map(|(at, (name, _))| {
-                let value = |tier: &TierMetrics| Some((tier.tier, tier.values().nth(at)?.1));
-                Reading {
+        self.register_collector(move || {
+            let (tier_metrics, usage) = (store.metrics(), store.usage());
+            let names = tier_metrics
+                .first()
+                .into_iter()
+                .flat_map(|tier| tier.values());
+            let counters = names.enumerate().map(|(index, (name, _))| {
+                let value = |tier: &TierMetrics| Some((tier.tier, tier.values().nth(index)?.1));
+                MetricSample {
                     name: name.trim_end_matches("_total"),
                     help: "Counted by the block cache",
                     kind: MetricType::Counter,
-                    values: by_tier(counted.iter().filter_map(value)),
+                    values: by_tier(tier_metrics.iter().filter_map(value)),
                 }
             });
-            let gauges = OF_A_TIER.iter().map(|(name, help, value)| Reading {
+            let gauges = TIER_GAUGES.iter().map(|(name, help, value)| MetricSample {
                 name,
                 help,
                 kind: MetricType::Gauge,
@@ -167,10 +177,10 @@ impl Metrics {
         });
     }
 
-    /// Shows what became of leases, too.
+    /// Exports the fill lease counters.
     pub(crate) fn watch_fills(&self, fills: Arc<FillCoordinator>) {
-        self.watch(move || {
-            let counters = fills.metrics().values().map(|(name, value)| Reading {
+        self.register_collector(move || {
+            let counters = fills.metrics().values().map(|(name, value)| MetricSample {
                 name: name.trim_end_matches("_total"),
                 help: "Leases of clients that bring what is missing",
                 kind: MetricType::Counter,
@@ -180,30 +190,34 @@ impl Metrics {
         });
     }
 
-    /// Shows the state of the metadata node, too.
+    /// Exports this metadata server's Raft role and term.
     pub(crate) fn watch_metadata(&self, status: watch::Receiver<StoreStatus>) {
-        self.watch(move || {
+        self.register_collector(move || {
             let status = *status.borrow();
-            let leads = u64::from(status.role == RaftRole::Leader);
-            let gauge = |name, help, value| Reading {
+            let is_leader = u64::from(status.role == RaftRole::Leader);
+            let gauge = |name, help, value| MetricSample {
                 name,
                 help,
                 kind: MetricType::Gauge,
                 values: vec![(None, value)],
             };
             vec![
-                gauge("arustio_meta_leading", "1 while this member leads", leads),
+                gauge(
+                    "arustio_meta_leading",
+                    "1 while this member leads",
+                    is_leader,
+                ),
                 gauge("arustio_meta_term", "The current term", status.term),
             ]
         });
     }
 
-    fn watch(&self, read: impl Fn() -> Vec<Reading> + Send + Sync + 'static) {
-        let watched = Box::new(Watched(Box::new(read)));
-        self.registry.lock().register_collector(watched);
+    fn register_collector(&self, read: impl Fn() -> Vec<MetricSample> + Send + Sync + 'static) {
+        let collector = Box::new(CallbackCollector(Box::new(read)));
+        self.registry.lock().register_collector(collector);
     }
 
-    /// Everything in the OpenMetrics text format.
+    /// Returns all metrics in the OpenMetrics text format.
     pub fn text(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         encode(&mut text, &self.registry.lock())?;
@@ -217,10 +231,10 @@ impl Default for Metrics {
     }
 }
 
-/// What a gauge shows of a tier: its name, its help, its value.
-type OfTier = (&'static str, &'static str, fn(&TierUsage) -> u64);
+/// A per-tier gauge: its name, its help text, and a function that extracts its value.
+type TierGauge = (&'static str, &'static str, fn(&TierUsage) -> u64);
 
-const OF_A_TIER: [OfTier; 5] = [
+const TIER_GAUGES: [TierGauge; 5] = [
     (
         "arustio_block_capacity_bytes",
         "Bytes that a tier may use",
@@ -246,34 +260,34 @@ const OF_A_TIER: [OfTier; 5] = [
     ),
 ];
 
-/// A metric that somebody else keeps, as it is now.
-struct Reading {
+/// The current values of a metric that is maintained outside this registry.
+struct MetricSample {
     name: &'static str,
     help: &'static str,
     kind: MetricType,
-    values: Values,
+    values: LabeledValues,
 }
 
-/// Each with its label, or one without.
-type Values = Vec<(Option<Labels<1>>, u64)>;
+/// A metric's values: one per label value, or a single unlabeled one.
+type LabeledValues = Vec<(Option<Labels<1>>, u64)>;
 
-fn by_tier(values: impl IntoIterator<Item = (Tier, u64)>) -> Values {
-    let labelled = |(tier, value): (Tier, u64)| (Some([("tier", tier.name())]), value);
-    values.into_iter().map(labelled).collect()
+fn by_tier(values: impl IntoIterator<Item = (Tier, u64)>) -> LabeledValues {
+    let labeled = |(tier, value): (Tier, u64)| (Some([("tier", tier.name())]), value);
+    values.into_iter().map(labeled).collect()
 }
 
-/// Reads metrics whenever somebody asks for them.
-struct Watched(Box<dyn Fn() -> Vec<Reading> + Send + Sync>);
+/// A collector that invokes a callback on every scrape.
+struct CallbackCollector(Box<dyn Fn() -> Vec<MetricSample> + Send + Sync>);
 
-impl fmt::Debug for Watched {
+impl fmt::Debug for CallbackCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Watched")
     }
 }
 
-impl Collector for Watched {
+impl Collector for CallbackCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        for Reading {
+        for MetricSample {
             name,
             help,
             kind,
@@ -283,8 +297,8 @@ impl Collector for Watched {
             let mut metric = encoder.encode_descriptor(name, help, None, kind)?;
             for (labels, value) in &values {
                 match labels {
-                    Some(labels) => write(&mut metric.encode_family(labels)?, kind, *value)?,
-                    None => write(&mut metric, kind, *value)?,
+                    Some(labels) => encode_value(&mut metric.encode_family(labels)?, kind, *value)?,
+                    None => encode_value(&mut metric, kind, *value)?,
                 }
             }
         }
@@ -292,7 +306,7 @@ impl Collector for Watched {
     }
 }
 
-fn write(metric: &mut MetricEncoder<'_>, kind: MetricType, value: u64) -> fmt::Result {
+fn encode_value(metric: &mut MetricEncoder<'_>, kind: MetricType, value: u64) -> fmt::Result {
     match kind {
         MetricType::Counter => metric.encode_counter::<NoLabelSet, _, u64>(&value, None),
         _ => metric.encode_gauge(&i64::try_from(value).unwrap_or(i64::MAX)),

@@ -1,21 +1,20 @@
-//! How members of the metadata group reach one another: the transport over gRPC.
+//! The gRPC transport between the members of the Raft group.
 //!
 //! ```text
-//! consensus thread --send--> queue of one peer --its task--> one stream of batches
-//!                  --send_snapshot--> a task, in line     --> one stream of chunks
+//!   consensus thread --send----------> per-peer queue --task--> one stream of batches
+//!                    --send_snapshot-> queued task ------------> one stream of chunks
 //! ```
 //!
-//! Nothing here blocks the consensus thread, and nothing grows: a message that finds its
-//! queue full is dropped, which the protocol survives. A stream that breaks is made anew
-//! after a pause with some chance in it; what had queued up for it is dropped, since it is
-//! old, and the peer is reported as unreachable. Peers and their addresses follow the
-//! group; where it knows none, or only one that a server has moved away from, the list of
-//! the settings and what a peer says of itself are tried.
+//! The transport never blocks the consensus thread, and its memory is bounded: a message is dropped
+//! if its queue is full, which Raft tolerates. A broken stream is reopened after a backoff with
+//! jitter. Its queued messages are dropped as outdated, and the peer is reported as unreachable.
+//! Peer addresses come from the Raft membership. If it has no address for a peer, or an outdated
+//! one, the transport falls back to the configured address or the one that the peer advertises.
 
-mod arrival;
 mod link;
 mod queue;
-mod shipping;
+mod snapshot_receiver;
+mod snapshot_sender;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -32,66 +31,68 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use arrival::{Arrival, Arrivals, free_space};
 use link::Link;
+pub(crate) use snapshot_receiver::{IncomingSnapshot, SnapshotReceiver, free_space};
 
-use crate::introduction::Introduction;
+use crate::handshake::PeerHandshake;
 use crate::tasks::Tasks;
 
-/// Bytes of one piece of a copy of the state.
-pub(crate) const PIECE: usize = 1 << 20;
-/// Pauses after a stream broke: short, so that a member that was started
-/// again is heard before anybody calls an election.
-const PAUSES: Backoff = Backoff {
+/// Maximum size of one chunk of a snapshot, backup or dump stream, in bytes.
+pub(crate) const SNAPSHOT_CHUNK_SIZE: usize = 1 << 20;
+/// Backoff for reopening a broken stream. It is short so that a restarted member is reconnected
+/// before an election starts.
+const RECONNECT_BACKOFF: Backoff = Backoff {
     initial: Duration::from_millis(50),
     max: Duration::from_millis(500),
 };
-/// Peers outside the group whose addresses are remembered.
-const MOST_HINTS: usize = 64;
-/// Snapshots that wait in line, with the one that is on its way.
-const MOST_SHIPMENTS: usize = 16;
+/// Maximum number of peers for which a fallback address is stored.
+const MAX_ADDRESS_HINTS: usize = 64;
+/// Maximum number of outgoing snapshots, counting those queued and the one being sent.
+const MAX_PENDING_SNAPSHOTS: usize = 16;
 
-/// The transport of one member.
+/// Sends one member's Raft messages and snapshots to its peers over gRPC.
 #[derive(Debug, Clone)]
 pub(crate) struct GrpcTransport(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     identity: MemberIdentity,
-    introduction: Arc<Introduction>,
-    rate: ByteSize,
+    handshake: Arc<PeerHandshake>,
+    snapshot_rate: ByteSize,
     runtime: Handle,
     tasks: Tasks,
     links: Mutex<Links>,
     member: watch::Sender<Option<Weak<Consensus<Namespace>>>>,
-    /// One snapshot at a time.
-    shipping: tokio::sync::Mutex<()>,
-    in_line: Arc<Semaphore>,
-    /// Names the snapshots of this process.
-    run: u64,
-    chance: Mutex<StdRng>,
+    /// Ensures that only one snapshot is sent at a time.
+    snapshot_lock: tokio::sync::Mutex<()>,
+    snapshot_slots: Arc<Semaphore>,
+    /// A value unique to this process, from which snapshot IDs are derived.
+    run_id: u64,
+    rng: Mutex<StdRng>,
 }
 
 #[derive(Debug, Default)]
 struct Links {
     open: BTreeMap<NodeId, Arc<Link>>,
-    /// What the group knows.
+    /// Peer addresses from the Raft membership.
     members: BTreeMap<NodeId, String>,
-    /// What the settings say, and what peers say of themselves.
+    /// Fallback addresses, from the configuration or advertised by the peers.
     hints: BTreeMap<NodeId, String>,
     removed: BTreeSet<NodeId>,
 }
 
 impl GrpcTransport {
-    /// Its tasks live in the runtime that it is made in. At most `rate` bytes of snapshots leave in a
-    /// second; `seed` is chance for pauses, and a name for this run.
+    /// Creates a transport that spawns its tasks on the current Tokio runtime.
+    ///
+    /// `snapshot_rate` limits outgoing snapshots, in bytes per second. `seed` seeds the backoff
+    /// jitter and identifies this process in snapshot IDs.
     pub(crate) fn new(
         identity: MemberIdentity,
-        introduction: Arc<Introduction>,
-        rate: ByteSize,
+        handshake: Arc<PeerHandshake>,
+        snapshot_rate: ByteSize,
         seed: u64,
     ) -> Self {
-        let listed = introduction.me.others();
+        let listed = handshake.me.others();
         let hints = listed.map(|(member, address)| (member, address.to_owned()));
         let links = Links {
             hints: hints.collect(),
@@ -99,45 +100,49 @@ impl GrpcTransport {
         };
         Self(Arc::new(Inner {
             identity,
-            introduction,
-            rate,
+            handshake,
+            snapshot_rate,
             runtime: Handle::current(),
             tasks: Tasks::default(),
             links: Mutex::new(links),
             member: watch::Sender::new(None),
-            shipping: tokio::sync::Mutex::default(),
-            in_line: Arc::new(Semaphore::new(MOST_SHIPMENTS)),
-            run: seed,
-            chance: Mutex::new(StdRng::seed_from_u64(seed)),
+            snapshot_lock: tokio::sync::Mutex::default(),
+            snapshot_slots: Arc::new(Semaphore::new(MAX_PENDING_SNAPSHOTS)),
+            run_id: seed,
+            rng: Mutex::new(StdRng::seed_from_u64(seed)),
         }))
     }
 
-    /// Reports to this member from now on.
+    /// Sets the Raft member that is notified of unreachable peers and snapshot results.
     pub(crate) fn attach(&self, member: &Arc<Consensus<Namespace>>) {
         self.0.member.send_replace(Some(Arc::downgrade(member)));
     }
 
-    /// A peer says where it is reached; used where the group does not say so.
-    pub(crate) fn hint(&self, member: NodeId, address: &str) {
+    /// Records the address that a peer advertises, as a fallback for the one in the membership.
+    /// Ignores malformed addresses.
+    pub(crate) fn add_address_hint(&self, member: NodeId, address: &str) {
         let mut links = self.0.links.lock();
         let known = links.hints.contains_key(&member);
-        if !crate::config::is_address(address) || !known && links.hints.len() >= MOST_HINTS {
+        if !crate::config::is_address(address) || !known && links.hints.len() >= MAX_ADDRESS_HINTS {
             return;
         }
         links.hints.insert(member, address.to_owned());
-        links.readdress(member);
+        links.update_addresses(member);
     }
 
-    /// The voters that do not answer at the moment, and why, in words.
-    pub(crate) fn silent(&self, members: &Membership) -> Vec<String> {
+    /// Returns a description of each currently unreachable voter, with its address and the error.
+    pub(crate) fn unreachable_voters(&self, members: &Membership) -> Vec<String> {
         let links = self.0.links.lock();
         let voters = links.open.iter().filter(|(id, _)| members.is_voter(**id));
-        voters.filter_map(|(_, link)| link.silent()).collect()
+        voters
+            .filter_map(|(_, link)| link.describe_error())
+            .collect()
     }
 
-    /// Ends every stream and waits. False: something still runs.
-    pub(crate) async fn close(&self, most: Duration) -> bool {
-        self.0.tasks.close(most).await
+    /// Closes all streams and waits up to `timeout` for their tasks. Returns `false` if a task is
+    /// still running.
+    pub(crate) async fn close(&self, timeout: Duration) -> bool {
+        self.0.tasks.close(timeout).await
     }
 }
 
@@ -152,16 +157,16 @@ impl RaftTransport for GrpcTransport {
 
     fn send_snapshot(&self, shipment: OutgoingSnapshot) {
         let inner = Arc::clone(&self.0);
-        let in_line = Arc::clone(&inner.in_line).try_acquire_owned();
-        let _in = self.0.runtime.enter();
+        let snapshot_permit = Arc::clone(&inner.snapshot_slots).try_acquire_owned();
+        let _runtime_guard = self.0.runtime.enter();
         self.0.tasks.spawn("snapshot", async move {
             let to = shipment.envelope.to;
-            let arrived = match in_line {
-                Ok(_in_line) => shipping::ship(&inner, shipment).await,
+            let delivered = match snapshot_permit {
+                Ok(_permit) => snapshot_sender::send_snapshot(&inner, shipment).await,
                 Err(_) => false,
             };
             if let Some(member) = inner.member().await {
-                member.snapshot_sent(to, arrived).await;
+                member.snapshot_sent(to, delivered).await;
             }
         });
     }
@@ -174,35 +179,35 @@ impl RaftTransport for GrpcTransport {
             .keys()
             .filter_map(|member| Some((*member, members.address(*member)?.to_owned())))
             .collect();
-        let gone: Vec<_> = links.open.keys().copied().collect();
-        for member in gone {
+        let linked: Vec<_> = links.open.keys().copied().collect();
+        for member in linked {
             match links.addresses(member).is_empty() || members.removed.contains(&member) {
                 true => drop(links.open.remove(&member).map(|link| link.stop.cancel())),
-                false => links.readdress(member),
+                false => links.update_addresses(member),
             }
         }
     }
 }
 
 impl Links {
-    /// Where a member may be reached, the likeliest address first.
+    /// Returns the known addresses of `member`, the one from the membership first.
     fn addresses(&self, member: NodeId) -> Vec<String> {
-        let known = [&self.members, &self.hints].map(|of| of.get(&member));
+        let known = [&self.members, &self.hints].map(|source| source.get(&member));
         let mut addresses: Vec<_> = known.into_iter().flatten().cloned().collect();
         addresses.dedup();
         addresses
     }
 
-    fn readdress(&self, member: NodeId) {
+    fn update_addresses(&self, member: NodeId) {
         if let Some(link) = self.open.get(&member) {
-            link.readdress(self.addresses(member));
+            link.set_addresses(self.addresses(member));
         }
     }
 }
 
 impl Inner {
-    /// The link to a member, opened where there is none; `None` where there is no address,
-    /// or the member was removed.
+    /// Returns the link to member `to`, opening it if necessary. Returns `None` if the member has
+    /// no known address, was removed, or is this server.
     fn link(this: &Arc<Self>, to: NodeId) -> Option<Arc<Link>> {
         let mut links = this.links.lock();
         if let Some(link) = links.open.get(&to) {
@@ -214,14 +219,14 @@ impl Inner {
         }
         let link = Arc::new(Link::new(to, addresses));
         links.open.insert(to, Arc::clone(&link));
-        let _in = this.runtime.enter();
+        let _runtime_guard = this.runtime.enter();
         let work = link::run(Arc::clone(this), Arc::clone(&link));
         this.tasks.spawn("raft link", work);
         Some(link)
     }
 
-    /// The member that this transport works for; `None` when it is no more, or everything
-    /// stops before it was there.
+    /// Waits for the Raft member to be attached and returns it. Returns `None` if it has been
+    /// dropped or the transport stops first.
     async fn member(&self) -> Option<Arc<Consensus<Namespace>>> {
         let mut member = self.member.subscribe();
         let stop = self.stopping();
@@ -235,11 +240,11 @@ impl Inner {
         self.tasks.stop_token()
     }
 
-    /// The pause after a failure that so many came before in a row, with jitter.
-    fn pause(&self, failures: u32) -> Duration {
-        PAUSES
+    /// Returns the retry delay, with jitter, after `failures` earlier consecutive failures.
+    fn backoff_delay(&self, failures: u32) -> Duration {
+        RECONNECT_BACKOFF
             .delay(failures)
-            .mul_f64(self.chance.lock().random_range(0.5..1.0))
+            .mul_f64(self.rng.lock().random_range(0.5..1.0))
     }
 }
 

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocks::{self, BlockNodeIdentity};
 use crate::error::{ServerError, failure};
-use crate::introduction::connect;
+use crate::handshake::connect;
 
 /// The placement weight that a node registers with. It determines the node's share of the blocks.
 pub(crate) const DEFAULT_WEIGHT: u32 = 100;

@@ -20,8 +20,8 @@ use crate::config::ServerConfig;
 use crate::data_dir::DataDir;
 use crate::deferred::Deferred;
 use crate::error::ServerError;
+use crate::handshake::PeerHandshake;
 use crate::http::Readiness;
-use crate::introduction::Introduction;
 use crate::listen::Addresses;
 use crate::metadata_node::{MetadataNode, transfer_leadership};
 use crate::metrics::Metrics;
@@ -57,7 +57,7 @@ pub struct Server {
 #[derive(Debug)]
 pub(crate) struct MetadataPart {
     pub(crate) deferred: Arc<Deferred<MetadataNode>>,
-    pub(crate) introduction: Arc<Introduction>,
+    pub(crate) introduction: Arc<PeerHandshake>,
     pub(crate) failure: watch::Receiver<Option<Arc<ServerError>>>,
 }
 

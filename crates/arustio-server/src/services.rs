@@ -1,14 +1,15 @@
-//! The gRPC services: each converts, calls what it was given, converts back.
+//! The gRPC services. Each decodes a request, calls the component behind it, and encodes the
+//! result.
 //!
-//! Every failure leaves here as a status whose details are a [`Failure`]; every answer
-//! is counted.
+//! Every error is returned as a gRPC status whose details contain a [`Failure`], and every request
+//! is counted in the metrics.
 
 pub(crate) mod admin;
 pub(crate) mod forward;
-pub(crate) mod intake;
 pub(crate) mod metadata;
 pub(crate) mod node;
 pub(crate) mod raft;
+pub(crate) mod receive_limits;
 
 use std::future::Future;
 use std::io;
@@ -37,49 +38,52 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Response, Status};
 
-use self::intake::Intake;
+use self::receive_limits::ReceiveLimitLayer;
 use crate::config::GrpcConfig;
 use crate::connection_limit::{self, ConnectionLimiter};
 use crate::error::failure;
 use crate::metrics::Metrics;
-use crate::token::{Guard, Token};
+use crate::token::{Token, TokenInterceptor};
 
-/// Largest HTTP/2 frame that a peer may send: fewer, larger pieces of a snapshot cost less.
-const FRAME: u32 = 1 << 20;
-/// What a message may be larger than its payload.
-const ENVELOPE: usize = 64 * 1024;
+/// Largest HTTP/2 frame that a peer may send, in bytes. Large frames make snapshot transfers
+/// cheaper.
+const MAX_HTTP2_FRAME_SIZE: u32 = 1 << 20;
+/// Allowance for the bytes of a gRPC message in addition to its payload.
+const MESSAGE_OVERHEAD: usize = 64 * 1024;
 
-/// Largest message between metadata servers: a batch is closed at 1 MiB, and what closes it is a
-/// message of `max_message` or of one command.
-const MAX_RAFT: usize = (1 << 20) + arustio_meta::config::MAX_MESSAGE + MAX_COMMAND_BYTES;
+/// Maximum payload size between metadata servers, in bytes. A batch is full at 1 MiB, and its last
+/// message can add up to `max_message` or one command.
+const MAX_RAFT_MESSAGE_SIZE: usize =
+    (1 << 20) + arustio_meta::config::MAX_MESSAGE + MAX_COMMAND_BYTES;
 
-/// The services of a metadata server.
+/// The gRPC services of a metadata server.
 #[derive(Debug)]
 pub(crate) struct Services {
-    pub(crate) metadata: metadata::Metadata,
-    pub(crate) node: node::Nodes,
-    pub(crate) admin: admin::Admin,
-    pub(crate) raft: raft::Raft,
+    pub(crate) metadata: metadata::MetadataHandler,
+    pub(crate) node: node::NodeHandler,
+    pub(crate) admin: admin::AdminHandler,
+    pub(crate) raft: raft::RaftHandler,
 }
 
 impl Services {
-    fn routes(self, guard: Guard) -> Routes {
+    fn routes(self, guard: TokenInterceptor) -> Routes {
         let metadata = MetadataServiceServer::new(self.metadata)
-            .max_decoding_message_size(MAX_COMMAND_BYTES + ENVELOPE)
-            .max_encoding_message_size(MAX_OUTCOME_BYTES + ENVELOPE);
-        let raft = RaftServiceServer::new(self.raft).max_decoding_message_size(MAX_RAFT + ENVELOPE);
+            .max_decoding_message_size(MAX_COMMAND_BYTES + MESSAGE_OVERHEAD)
+            .max_encoding_message_size(MAX_OUTCOME_BYTES + MESSAGE_OVERHEAD);
+        let raft = RaftServiceServer::new(self.raft)
+            .max_decoding_message_size(MAX_RAFT_MESSAGE_SIZE + MESSAGE_OVERHEAD);
         Routes::new(InterceptedService::new(metadata, guard.clone()))
             .add_service(NodeServiceServer::with_interceptor(
                 self.node,
                 guard.clone(),
             ))
             .add_service(AdminServer::with_interceptor(self.admin, guard))
-            // Its callers prove the key of the cluster.
+            // No token check: Raft peers authenticate with the cluster key.
             .add_service(raft)
     }
 }
 
-/// Serves until it is stopped, and until the requests that are under way have ended.
+/// Serves gRPC until `stop` is cancelled, then waits for in-flight requests to finish.
 pub(crate) async fn serve(
     listener: TcpListener,
     config: GrpcConfig,
@@ -87,18 +91,19 @@ pub(crate) async fn serve(
     token: Option<Arc<Token>>,
     stop: CancellationToken,
 ) {
-    let routes = services.map(|services| services.routes(Guard(token)));
+    let routes = services.map(|services| services.routes(TokenInterceptor(token)));
     let window = u32::try_from(config.window.get()).unwrap_or(u32::MAX);
-    let places = ConnectionLimiter::new("grpc", config.connections);
-    let incoming = connection_limit::seated(incoming(listener, config.keepalive_interval), places);
+    let limiter = ConnectionLimiter::new("grpc", config.connections);
+    let incoming =
+        connection_limit::limit_incoming(incoming(listener, config.keepalive_interval), limiter);
     let served = Server::builder()
         .concurrency_limit_per_connection(config.concurrency_per_connection)
         .http2_keepalive_interval(Some(config.keepalive_interval))
         .http2_keepalive_timeout(Some(config.keepalive_timeout))
-        .max_frame_size(FRAME)
+        .max_frame_size(MAX_HTTP2_FRAME_SIZE)
         .initial_stream_window_size(window)
         .initial_connection_window_size(window.saturating_mul(4))
-        .layer(Intake::default())
+        .layer(ReceiveLimitLayer::default())
         .add_routes(routes.unwrap_or_default())
         .serve_with_incoming_shutdown(incoming, stop.cancelled_owned());
     if let Err(error) = served.await {
@@ -106,7 +111,8 @@ pub(crate) async fn serve(
     }
 }
 
-/// Connections as they come, each set up for its peer.
+/// Returns the stream of accepted connections, with `TCP_NODELAY`, keepalive and congestion control
+/// configured.
 fn incoming(
     listener: TcpListener,
     keepalive: Duration,
@@ -117,26 +123,27 @@ fn incoming(
         .inspect_ok(net::use_cubic_on_loopback)
 }
 
-/// Times and counts a request, and turns its failure into a status.
-async fn answer<T>(
+/// Runs a request handler, records its result and latency, and converts an error to a gRPC status.
+async fn handle_request<T>(
     metrics: &Metrics,
     method: &'static str,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<Response<T>, Status> {
-    let began = Instant::now();
+    let started = Instant::now();
     let result = work.await;
-    metrics.request(method, kind_of(&result), began.elapsed());
+    metrics.record_request(method, kind_of(&result), started.elapsed());
     respond(method, result)
 }
 
-/// As [`answer`], of a stream that is only answered at its end: it is counted and not timed.
-async fn answer_at_end<T>(
+/// Runs the handler of a stream that only responds at its end. Unlike [`handle_request`], it
+/// records no latency.
+async fn handle_stream_request<T>(
     metrics: &Metrics,
     method: &'static str,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<Response<T>, Status> {
     let result = work.await;
-    metrics.ended(method, kind_of(&result));
+    metrics.count_request(method, kind_of(&result));
     respond(method, result)
 }
 
@@ -146,22 +153,22 @@ fn kind_of<T>(result: &Result<T, Failure>) -> Option<ErrorKind> {
 
 fn respond<T>(method: &'static str, result: Result<T, Failure>) -> Result<Response<T>, Status> {
     if let Err(failure) = &result {
-        let level = failure.kind;
-        tracing::debug!(method, kind = %level, "{failure}");
+        let kind = failure.kind;
+        tracing::debug!(method, kind = %kind, "{failure}");
     }
     result.map(Response::new).map_err(Status::from)
 }
 
-/// What the store has answered, or what a client is told where it did not.
-fn from_store<T>(
+/// Converts the error in a metadata store result to a [`Failure`] for the client.
+fn map_store_result<T>(
     store: &Consensus<Namespace>,
-    answered: Result<T, StoreError>,
+    result: Result<T, StoreError>,
 ) -> Result<T, Failure> {
-    answered.map_err(|error| store_failure(store, &error))
+    result.map_err(|error| store_failure(store, &error))
 }
 
-/// What a failed request of the store tells a client: where the leader is, and whether the
-/// request may have been carried out.
+/// Converts a metadata store error to a [`Failure`], adding the leader's address or marking the
+/// outcome as unknown where appropriate.
 fn store_failure(store: &Consensus<Namespace>, error: &StoreError) -> Failure {
     let failure = Failure::of(error);
     match error {
@@ -184,17 +191,17 @@ fn store_failure(store: &Consensus<Namespace>, error: &StoreError) -> Failure {
     }
 }
 
-/// What comes of a request that may need other members, or that this one is stopping.
+/// Runs a request that may depend on other members, and fails it if this server stops first.
 ///
-/// A server that stops ends the streams of the others, and what they would have answered never
-/// comes: who waits for it repeats elsewhere, at once instead of at its deadline. A member that is
-/// alone needs nobody, and finishes what it has begun.
+/// A stopping server closes its Raft streams, so the request could never complete. Failing it lets
+/// the client retry elsewhere immediately instead of at its deadline. In a single-voter group the
+/// request needs no other member, so it is allowed to finish.
 async fn unless_stopped<T>(
     stop: &CancellationToken,
     store: &Consensus<Namespace>,
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    let left_alone = async {
+    let stopped = async {
         stop.cancelled().await;
         if store.membership().voters.len() < 2 {
             std::future::pending::<()>().await;
@@ -203,12 +210,13 @@ async fn unless_stopped<T>(
     tokio::select! {
         biased;
         done = work => done,
-        () = left_alone => Err(store_failure(store, &StoreError::Stopped)),
+        () = stopped => Err(store_failure(store, &StoreError::Stopped)),
     }
 }
 
-/// The status of a member that leads; any other one says who does.
-fn leading(store: &Consensus<Namespace>) -> Result<StoreStatus, Failure> {
+/// Returns this member's status if it is the leader. Otherwise fails with an error that identifies
+/// the leader, if known.
+fn require_leader(store: &Consensus<Namespace>) -> Result<StoreStatus, Failure> {
     let status = store.status();
     if status.role == RaftRole::Leader {
         return Ok(status);
@@ -217,29 +225,35 @@ fn leading(store: &Consensus<Namespace>) -> Result<StoreStatus, Failure> {
     Err(store_failure(store, &StoreError::NotLeader { leader }))
 }
 
-/// A value that has to be there.
-fn given_or<T>(value: Option<T>, what: &str) -> Result<T, Failure> {
-    value.ok_or_else(|| Failure::new(ErrorKind::InvalidArgument, format!("{what} is missing")))
+/// Unwraps a required request field, or fails with `InvalidArgument`.
+fn required<T>(value: Option<T>, field_name: &str) -> Result<T, Failure> {
+    value.ok_or_else(|| {
+        Failure::new(
+            ErrorKind::InvalidArgument,
+            format!("{field_name} is missing"),
+        )
+    })
 }
 
-/// A message that has to be there.
-fn given<W, T>(message: Option<W>, what: &str) -> Result<T, Failure>
+/// Converts a required request field to its domain type. Fails if it is missing or invalid.
+fn decode_required<W, T>(message: Option<W>, field_name: &str) -> Result<T, Failure>
 where
     T: TryFrom<W>,
     T::Error: Classify,
 {
-    T::try_from(given_or(message, what)?).map_err(failure)
+    T::try_from(required(message, field_name)?).map_err(failure)
 }
 
-/// A request that was meant for the server that had this address before.
-fn misdirected(own: NodeId, member: u64) -> Failure {
+/// Returns the error for a request addressed to a different member, which presumably used this
+/// address before.
+fn wrong_member_error(own: NodeId, member: u64) -> Failure {
     let message = format!(
         "this is member {own}, not member {member}: the address belongs to another server now"
     );
     Failure::new(ErrorKind::InvalidArgument, message)
 }
 
-fn stopping() -> Failure {
+fn stopping_error() -> Failure {
     Failure::new(ErrorKind::Unavailable, "this metadata server is stopping")
 }
 
@@ -250,18 +264,20 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_that_lasts_is_counted_and_does_not_pass_for_a_slow_request() {
+    async fn long_lived_stream_is_counted_but_not_timed() {
         let metrics = Metrics::new();
         let hour = || async {
             tokio::time::sleep(Duration::from_secs(3_600)).await;
             Ok(())
         };
-        answer_at_end(&metrics, "lasts", hour()).await.unwrap();
-        answer(&metrics, "slow", hour()).await.unwrap();
+        handle_stream_request(&metrics, "lasts", hour())
+            .await
+            .unwrap();
+        handle_request(&metrics, "slow", hour()).await.unwrap();
         let text = metrics.text().unwrap();
-        for counted in ["lasts", "slow"] {
+        for method in ["lasts", "slow"] {
             let line =
-                format!("arustio_server_requests_total{{method=\"{counted}\",kind=\"ok\"}} 1");
+                format!("arustio_server_requests_total{{method=\"{method}\",kind=\"ok\"}} 1");
             assert!(text.contains(&line), "{text}");
         }
         assert!(text.contains("_seconds_count{method=\"slow\"} 1"), "{text}");
@@ -269,16 +285,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_on_this_machine_are_answered_with_cubic() {
+    async fn loopback_connections_use_cubic_congestion_control() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let to_be_had = set_tcp_congestion(&listener, "cubic").is_ok();
-        // What it accepts inherits this; every kernel has it.
+        let has_cubic = set_tcp_congestion(&listener, "cubic").is_ok();
+        // Accepted sockets inherit this setting. Every kernel supports Reno.
         set_tcp_congestion(&listener, "reno").unwrap();
         let address = listener.local_addr().unwrap();
         let mut incoming = Box::pin(incoming(listener, Duration::from_secs(10)));
         let _client = TcpStream::connect(address).await.unwrap();
         let accepted = incoming.try_next().await.unwrap().unwrap();
-        let expected = if to_be_had { "cubic" } else { "reno" };
+        let expected = if has_cubic { "cubic" } else { "reno" };
         assert_eq!(tcp_congestion(&accepted).unwrap(), expected);
         assert!(accepted.nodelay().unwrap());
     }

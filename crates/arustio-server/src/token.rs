@@ -1,9 +1,10 @@
-//! The token that callers of a server on loopback have to show.
+//! The access token that clients of a loopback server must present.
 //!
-//! A port of loopback is open to every user of the machine. So each start of a server makes a token,
-//! and writes it where its own user can read it, or the group of a service:
-//! [`arustio_client::token`] says which folders that are, and reads it there. Without `--insecure`
-//! every port asks for it, but for health and metrics; members of a cluster prove its key instead.
+//! Every user on a machine can connect to a loopback port. The server therefore generates a token
+//! at each start and writes it to a file that only its own user, or the service's group, can read.
+//! [`arustio_client::token`] defines the directories and reads the token. Unless the server runs
+//! with `--insecure`, every port except health and metrics requires it. Cluster members
+//! authenticate with the cluster key instead.
 //!
 //! The system deletes a user's runtime directory at logout, while the server may keep running. The
 //! server therefore writes the same token again when one of its files is missing.
@@ -33,7 +34,7 @@ use crate::tasks::blocking;
 /// How often the server checks that its token files exist.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Removes its files when it is dropped.
+/// A server's access token. Removes its token files when dropped.
 #[derive(Debug)]
 pub(crate) struct Token {
     secret: Secret,
@@ -55,10 +56,10 @@ struct Directory {
 
 impl Directory {
     fn record_access(&self) {
-        if let Ok(found) = fs::symlink_metadata(&self.path)
+        if let Ok(metadata) = fs::symlink_metadata(&self.path)
             && check_token_dir(&self.path).is_ok()
         {
-            *self.access.lock() = Some((found.gid(), found.permissions()));
+            *self.access.lock() = Some((metadata.gid(), metadata.permissions()));
         }
     }
 
@@ -80,7 +81,7 @@ impl Directory {
     }
 }
 
-/// Never shown.
+/// The token value, which is redacted from `Debug` output.
 struct Secret(String);
 
 impl std::fmt::Debug for Secret {
@@ -90,26 +91,26 @@ impl std::fmt::Debug for Secret {
 }
 
 impl Token {
-    /// Makes a token for a server that listens at these addresses.
+    /// Generates a token and writes one file for each listening address. Fails if no token
+    /// directory is usable.
     pub(crate) fn write(addresses: &[SocketAddr]) -> Result<Self, ServerError> {
         let shared = Path::new(SHARED_TOKEN_DIR);
-        // It is made for a service, and belongs to its user.
+        // The shared directory is created for the system service. Use it only if this user owns it.
         let user = rustix::process::geteuid().as_raw();
-        let ours = fs::metadata(shared).is_ok_and(|folder| folder.uid() == user);
-        let shared = ours.then(|| (shared.to_owned(), 0o640));
-        let own = user_token_dirs()
-            .iter()
-            .map(|folder| (folder.clone(), 0o600));
-        Self::write_within(shared.into_iter().chain(own), addresses)
+        let is_ours = fs::metadata(shared).is_ok_and(|dir| dir.uid() == user);
+        let shared = is_ours.then(|| (shared.to_owned(), 0o640));
+        let user_dirs = user_token_dirs().iter().map(|dir| (dir.clone(), 0o600));
+        Self::write_to_first_usable(shared.into_iter().chain(user_dirs), addresses)
     }
 
-    /// Into the first of these folders that can be used, with the mode that its files have there.
-    fn write_within(
-        folders: impl IntoIterator<Item = (PathBuf, u32)>,
+    /// Generates a token and writes it to the first usable directory in `dirs`. Each directory is
+    /// paired with the mode for its token files.
+    fn write_to_first_usable(
+        dirs: impl IntoIterator<Item = (PathBuf, u32)>,
         addresses: &[SocketAddr],
     ) -> Result<Self, ServerError> {
         let secret: [u8; 32] = random()?;
-        let directories = folders.into_iter().map(|(path, file_mode)| Directory {
+        let directories = dirs.into_iter().map(|(path, file_mode)| Directory {
             path,
             file_mode,
             access: Mutex::default(),
@@ -194,31 +195,33 @@ impl Token {
     }
 
     fn write_files(&self, directory: &Directory, paths: &[PathBuf]) -> Result<(), ServerError> {
-        let (folder, mode) = (directory.path.as_path(), directory.file_mode);
+        let (dir, mode) = (directory.path.as_path(), directory.file_mode);
         let created = directory.create();
-        created.map_err(ServerError::io("create the directory", folder))?;
-        check_token_dir(folder).map_err(ServerError::io("use the folder", folder))?;
+        created.map_err(ServerError::io("create the directory", dir))?;
+        check_token_dir(dir).map_err(ServerError::io("use the folder", dir))?;
         for path in paths {
             write_atomically(path, 0o600, |file| {
-                // A service has a mask that would keep its group out.
-                let opened = file.get_ref().set_permissions(Permissions::from_mode(mode));
-                let written = opened.and_then(|()| writeln!(file, "{}", self.secret.0));
+                // Set the mode explicitly, because the service's umask would deny access to its
+                // group.
+                let permissions_set = file.get_ref().set_permissions(Permissions::from_mode(mode));
+                let written = permissions_set.and_then(|()| writeln!(file, "{}", self.secret.0));
                 written.map_err(ServerError::io("write", path))
             })?;
         }
         Ok(())
     }
 
-    /// Refused unless it is this one that a caller shows.
-    pub(crate) fn check(&self, shown: &[u8]) -> Result<(), Failure> {
-        if bool::from(shown.ct_eq(self.secret.0.as_bytes())) {
+    /// Compares `presented` with the token in constant time. On a mismatch, fails with
+    /// `Unauthenticated` and explains how to get access.
+    pub(crate) fn check(&self, presented: &[u8]) -> Result<(), Failure> {
+        if bool::from(presented.ct_eq(self.secret.0.as_bytes())) {
             return Ok(());
         }
         // Clients retry once after a rejection, so restoring the files now hides their deletion
         // from the owner. `maintain_files` logs a failure.
         let _ = self.ensure_files();
         let file = self.files.lock().first().cloned().unwrap_or_default();
-        let how = if file.starts_with(SHARED_TOKEN_DIR) {
+        let advice = if file.starts_with(SHARED_TOKEN_DIR) {
             "do this as root, or have root let you in with `usermod --append --groups arustio NAME`, \
              from your next login on"
                 .to_owned()
@@ -229,7 +232,7 @@ impl Token {
             )
         };
         let message = format!(
-            "this server answers those who can read its token, {}: {how}. Without tokens, with \
+            "this server answers those who can read its token, {}: {advice}. Without tokens, with \
              --insecure, it answers everybody who reaches it",
             file.display()
         );
@@ -243,16 +246,17 @@ impl Drop for Token {
     }
 }
 
-/// Asks every request of gRPC for the token, where there is one.
+/// A gRPC interceptor that requires the bearer token on every request, if the server has a token.
 #[derive(Debug, Clone)]
-pub(crate) struct Guard(pub(crate) Option<Arc<Token>>);
+pub(crate) struct TokenInterceptor(pub(crate) Option<Arc<Token>>);
 
-impl Interceptor for Guard {
+impl Interceptor for TokenInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         if let Some(token) = &self.0 {
-            let shown = request.metadata().get("authorization");
-            let shown = shown.and_then(|shown| shown.as_bytes().strip_prefix(b"Bearer "));
-            token.check(shown.unwrap_or_default())?;
+            let presented = request.metadata().get("authorization");
+            let presented =
+                presented.and_then(|presented| presented.as_bytes().strip_prefix(b"Bearer "));
+            token.check(presented.unwrap_or_default())?;
         }
         Ok(request)
     }
@@ -264,55 +268,55 @@ mod tests {
 
     const ADDRESSES: [&str; 2] = ["127.0.0.1:7411", "127.0.0.1:7412"];
 
-    fn write(folders: &[&Path]) -> Result<Token, ServerError> {
+    fn write(dirs: &[&Path]) -> Result<Token, ServerError> {
         let addresses = ADDRESSES.map(|address| address.parse().unwrap());
-        let folders = folders.iter().map(|folder| (folder.to_path_buf(), 0o600));
-        Token::write_within(folders, &addresses)
+        let dirs = dirs.iter().map(|dir| (dir.to_path_buf(), 0o600));
+        Token::write_to_first_usable(dirs, &addresses)
     }
 
     #[test]
-    fn a_token_is_for_its_user_and_gone_with_its_server() {
+    fn token_files_are_private_and_removed_on_drop() {
         let home = tempfile::tempdir().unwrap();
-        let folder = home.path().join("arustio");
-        let token = write(&[&folder]).unwrap();
-        assert_eq!(fs::metadata(&folder).unwrap().mode() & 0o777, 0o700);
-        let files = ADDRESSES.map(|address| folder.join(format!("{address}.token")));
+        let dir = home.path().join("arustio");
+        let token = write(&[&dir]).unwrap();
+        assert_eq!(fs::metadata(&dir).unwrap().mode() & 0o777, 0o700);
+        let files = ADDRESSES.map(|address| dir.join(format!("{address}.token")));
         for file in &files {
             assert_eq!(fs::metadata(file).unwrap().mode() & 0o777, 0o600);
             let text = fs::read_to_string(file).unwrap();
             token.check(text.trim().as_bytes()).unwrap();
         }
         for wrong in [&b""[..], b"x", &[b'0'; 64]] {
-            let refused = token.check(wrong).unwrap_err();
-            assert_eq!(refused.kind, ErrorKind::Unauthenticated);
-            assert!(!refused.message.contains(&token.secret.0));
+            let rejection = token.check(wrong).unwrap_err();
+            assert_eq!(rejection.kind, ErrorKind::Unauthenticated);
+            assert!(!rejection.message.contains(&token.secret.0));
         }
-        // A second server takes the address over before the first has ended.
-        let second = write(&[&folder]).unwrap();
+        // A second server takes over the address before the first one has exited.
+        let second = write(&[&dir]).unwrap();
         drop(token);
         let text = fs::read_to_string(&files[0]).unwrap();
         second.check(text.trim().as_bytes()).unwrap();
         drop(second);
-        assert_eq!(fs::read_dir(&folder).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
     }
 
     #[test]
-    fn who_is_refused_is_told_how_he_gets_in() {
-        let refused = |folder: &str| {
+    fn rejection_explains_how_to_get_access() {
+        let rejection_message = |dir: &str| {
             let token = Token {
                 secret: Secret("right".to_owned()),
                 addresses: Vec::new(),
                 directories: Vec::new(),
-                files: Mutex::new(vec![Path::new(folder).join("127.0.0.1:7411.token")]),
+                files: Mutex::new(vec![Path::new(dir).join("127.0.0.1:7411.token")]),
             };
             token.check(b"wrong").unwrap_err().message
         };
-        assert!(refused("/run/user/7/arustio").contains("the user who started it"));
-        assert!(refused(SHARED_TOKEN_DIR).contains("--groups arustio"));
+        assert!(rejection_message("/run/user/7/arustio").contains("the user who started it"));
+        assert!(rejection_message(SHARED_TOKEN_DIR).contains("--groups arustio"));
     }
 
     #[test]
-    fn a_folder_that_cannot_be_used_is_passed_over_and_none_is_an_error() {
+    fn unusable_directories_are_skipped_and_having_none_is_an_error() {
         let home = tempfile::tempdir().unwrap();
         let missing = home.path().join("no/arustio");
         let open = home.path().join("open");
@@ -321,8 +325,8 @@ mod tests {
         let link = home.path().join("link");
         std::os::unix::fs::symlink(home.path(), &link).unwrap();
         let error = write(&[&missing, &open, &link]).unwrap_err().to_string();
-        for told in ["no/arustio", "open: ", "link: ", "--insecure"] {
-            assert!(error.contains(told), "{error}");
+        for expected in ["no/arustio", "open: ", "link: ", "--insecure"] {
+            assert!(error.contains(expected), "{error}");
         }
         let good = home.path().join("good");
         let token = write(&[&missing, &open, &link, &good]).unwrap();

@@ -1,12 +1,12 @@
-//! One connection: greeting, requests, end.
+//! A single frame connection: handshake, request loop and shutdown.
 //!
-//! The task that reads is also the one that holds back: while too many bytes of answers
-//! wait, or too many requests are worked on, it reads nothing, and the peer's own sending
-//! comes to a halt. What breaks the protocol is answered where that makes sense, logged
-//! once, and ends the connection; a peer that just goes away is not worth a line.
+//! The reading task also applies backpressure. It stops reading while too many response bytes are
+//! queued or too many requests are in progress, which eventually blocks the peer's sends. A
+//! protocol violation gets an error response where possible, is logged once, and closes the
+//! connection. A peer that simply disconnects is only logged at debug level.
 
-mod ahead;
-mod bring;
+mod lookahead;
+mod memfd_write;
 
 use std::io;
 use std::pin::pin;
@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use ahead::{Ahead, Request};
 use arustio_block::{FillHolder, LeaseEndReason, SealedMemfd};
 use arustio_proto::failure::Failure;
 use arustio_proto::frame::body::{self, Hello};
@@ -24,6 +23,7 @@ use arustio_proto::frame::io::{
 use arustio_proto::frame::{Flags, FrameError, FrameOperation, HEADER_LEN, Header, Status};
 use arustio_types::{ClusterId, ErrorKind};
 use bytes::Bytes;
+use lookahead::{Lookahead, Request};
 use tokio::io::AsyncRead;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -31,40 +31,40 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::fd_sharing::SharedBlocks;
 use super::fill;
-use super::pass::Holds;
 use super::request::{self, Reply};
-use super::running::{RunningReads, Working};
+use super::running::{ReadGuard, RunningReads};
 use super::{Endpoint, Peer};
 use crate::blocks::ByteBudget;
-use crate::metrics::{OpenConnection, Traffic};
+use crate::metrics::{OpenConnection, TrafficMetrics};
 use crate::token::Token;
 
-/// How long a peer may take to say who it is.
-const GREETING: Duration = Duration::from_secs(5);
-/// How long answers that are under way may take when a connection ends.
-const LAST_WORDS: Duration = Duration::from_secs(1);
-/// Readers of one connection that wait at a time for what others bring. They hold nothing,
-/// and a client has no more of them than readers of cold blocks.
-const WAITS: usize = 256;
-/// When to come back, in milliseconds, for whom there is no memory now.
-const AGAIN: u32 = 50;
+/// Time that a new connection has to complete the `Hello` handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for in-flight responses to be sent when a connection closes.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of reads per connection that wait for another client's fill. Waiting reads hold
+/// no resources, and a client has at most one for each of its cache-miss readers.
+const MAX_FILL_WAITERS: usize = 256;
+/// Retry delay suggested to a writer when the receive budget is exhausted, in milliseconds.
+const RETRY_AFTER_MILLIS: u32 = 50;
 
-/// Why a connection ends before its peer closes it.
+/// The reason why a connection ended without a clean close by the peer.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProtocolError {
-    /// The peer is gone, or takes or sends nothing any more.
+    /// The peer disconnected, or stalled while sending or receiving.
     #[error("it is gone: {0}")]
-    Gone(#[from] io::Error),
-    /// It does not keep to the protocol.
+    Disconnected(#[from] io::Error),
+    /// The peer sent a malformed frame.
     #[error("{0}")]
     Protocol(#[from] FrameError),
-    /// It does not keep to the order of things.
+    /// The peer sent a frame or descriptor that is not valid in the current state.
     #[error("{0}")]
-    Disorder(&'static str),
+    UnexpectedFrame(&'static str),
 }
 
-/// Serves a peer until it goes, breaks the protocol, or the server stops.
+/// Serves one connection until the peer disconnects, violates the protocol, or the server stops.
 pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
     endpoint: Arc<Endpoint>,
     read: R,
@@ -73,88 +73,91 @@ pub(super) async fn serve<R: AsyncRead + Unpin + Send>(
     stop: CancellationToken,
 ) {
     let sender = FrameSender::new(write);
-    let sender = Arc::new(match peer.is_here {
+    let sender = Arc::new(match peer.is_local {
         true => sender.without_sendfile(),
         false => sender,
     });
-    let (sending, stall) = (Arc::clone(&sender), endpoint.config.stall_timeout);
-    let _sender = AbortOnDropHandle::new(tokio::spawn(async move { sending.run(stall).await }));
-    let holder = endpoint.holders.fetch_add(1, Ordering::Relaxed) + 1;
+    let (sending, stall_timeout) = (Arc::clone(&sender), endpoint.config.stall_timeout);
+    let _sender = AbortOnDropHandle::new(tokio::spawn(
+        async move { sending.run(stall_timeout).await },
+    ));
+    let holder = endpoint.last_holder_id.fetch_add(1, Ordering::Relaxed) + 1;
     let running = RunningReads::new(Arc::clone(&sender));
     let mut connection = Connection {
         permits: Arc::new(Semaphore::new(endpoint.config.concurrency_per_connection)),
-        share: ByteBudget::new(endpoint.config.window),
+        read_budget: ByteBudget::new(endpoint.config.window),
         receiver: FrameReceiver::new(read, endpoint.buffers.clone()),
         endpoint,
         sender,
-        work: JoinSet::new(),
+        tasks: JoinSet::new(),
         running,
-        ahead: Ahead::default(),
+        lookahead: Lookahead::default(),
         descriptors: peer.descriptors,
-        holds: peer.holds,
+        shared_blocks: peer.shared_blocks,
         token: peer.token,
-        waits: Arc::new(Semaphore::new(WAITS)),
-        gone: CancellationToken::new(),
+        fill_waiter_permits: Arc::new(Semaphore::new(MAX_FILL_WAITERS)),
+        closed: CancellationToken::new(),
         holder: FillHolder(holder),
-        asked: false,
+        may_hold_leases: false,
         traffic: peer.traffic,
     };
-    let _opened: OpenConnection = connection.traffic.opened();
+    let _opened: OpenConnection = connection.traffic.track_connection();
     let peer = &peer.name;
-    match connection.live(&stop).await {
+    match connection.run(&stop).await {
         Ok(()) => tracing::debug!(peer, "a connection of frames ended"),
-        Err(ProtocolError::Gone(error)) => {
+        Err(ProtocolError::Disconnected(error)) => {
             tracing::debug!(peer, "a peer of frames is gone: {error}")
         }
-        Err(trouble) => tracing::warn!(peer, "closed a connection of frames: {trouble}"),
+        Err(error) => tracing::warn!(peer, "closed a connection of frames: {error}"),
     }
-    connection.end().await;
+    connection.shut_down().await;
 }
 
 struct Connection<R> {
     endpoint: Arc<Endpoint>,
     receiver: FrameReceiver<R>,
     sender: Arc<FrameSender>,
-    /// Requests that are worked on beside the reading.
-    work: JoinSet<()>,
-    /// Which of them are reads, so that the peer can give them up.
+    /// Tasks of the requests that run concurrently with the read loop.
+    tasks: JoinSet<()>,
+    /// The in-flight reads, tracked so that the peer can cancel them.
     running: Arc<RunningReads>,
-    /// Requests that were read before their turn.
-    ahead: Ahead,
-    /// Descriptors that came with requests.
+    /// Requests that were read early while looking for `Cancel` frames.
+    lookahead: Lookahead,
+    /// File descriptors received with requests.
     descriptors: ReceivedFds,
     permits: Arc<Semaphore>,
-    /// Bytes of reads from disk that are worked on or wait to be sent.
-    share: ByteBudget,
-    /// Descriptors that the peer has; `None` if it gets none.
-    holds: Option<Arc<Holds>>,
-    /// What the peer has to show.
+    /// Limits the bytes of this connection's disk reads that are in progress or queued for sending.
+    read_budget: ByteBudget,
+    /// Blocks pinned for the descriptors shared with the peer. `None` if it may not receive
+    /// descriptors.
+    shared_blocks: Option<Arc<SharedBlocks>>,
+    /// The token that the peer must present, if any.
     token: Option<Arc<Token>>,
-    /// Readers that may wait for what others bring.
-    waits: Arc<Semaphore>,
-    /// Ends their waiting: nobody hears the answer any more.
-    gone: CancellationToken,
-    /// Who holds the peer's leases, if it ever asked for any.
+    /// Limits the number of reads that wait for another client's fill.
+    fill_waiter_permits: Arc<Semaphore>,
+    /// Cancelled when the connection closes, to abort reads that wait for a fill.
+    closed: CancellationToken,
+    /// The ID under which this connection holds fill leases.
     holder: FillHolder,
-    asked: bool,
-    /// Counts what it sends and gets.
-    traffic: Traffic,
+    may_hold_leases: bool,
+    /// Traffic metrics for this connection's transport.
+    traffic: TrafficMetrics,
 }
 
 impl<R: AsyncRead + Unpin + Send> Connection<R> {
-    async fn live(&mut self, stop: &CancellationToken) -> Result<(), ProtocolError> {
-        let greeted = tokio::select! {
-            greeted = timeout(GREETING, self.greeting()) => greeted,
+    async fn run(&mut self, stop: &CancellationToken) -> Result<(), ProtocolError> {
+        let accepted = tokio::select! {
+            accepted = timeout(HANDSHAKE_TIMEOUT, self.handshake()) => accepted,
             () = stop.cancelled() => return Ok(()),
         };
-        let silent = |_| ProtocolError::Gone(io::ErrorKind::TimedOut.into());
-        if !greeted.map_err(silent)?? {
+        let timed_out = |_| ProtocolError::Disconnected(io::ErrorKind::TimedOut.into());
+        if !accepted.map_err(timed_out)?? {
             return Ok(());
         }
         loop {
-            while self.work.try_join_next().is_some() {}
+            while self.tasks.try_join_next().is_some() {}
             let next = tokio::select! {
-                next = self.next() => next?,
+                next = self.next_request() => next?,
                 () = stop.cancelled() => return Ok(()),
             };
             let Some(request) = next else {
@@ -167,110 +170,128 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         }
     }
 
-    /// Lets go: what is under way is given a moment, then everything is dropped.
-    async fn end(mut self) {
-        self.gone.cancel();
-        self.abandon();
-        let quiet = async {
-            while self.work.join_next().await.is_some() {}
+    /// Closes the connection. In-flight requests get `DRAIN_TIMEOUT` to finish and are then
+    /// aborted.
+    async fn shut_down(mut self) {
+        self.closed.cancel();
+        self.release_leases();
+        let drain = async {
+            while self.tasks.join_next().await.is_some() {}
             self.sender.wait_for_capacity(1).await;
             self.sender.finish();
-            // What was sent last is lost if what came last was not read.
+            // Closing a socket with unread input resets it, which can discard the last responses.
             self.receiver.discard_until_eof().await;
         };
-        // Whoever takes nothing by then has lost it.
-        let _ = timeout(LAST_WORDS, quiet).await;
+        // Responses that the peer has not read by the deadline are dropped.
+        let _ = timeout(DRAIN_TIMEOUT, drain).await;
         self.sender.close();
-        // A lease may have been given while the connection ended.
-        self.work.shutdown().await;
-        self.abandon();
+        // Release leases again below: a task may have been granted one during the drain.
+        self.tasks.shutdown().await;
+        self.release_leases();
     }
 
-    /// The peer brings nothing any more.
-    fn abandon(&self) {
-        if self.asked {
+    /// Releases all fill leases held by this connection.
+    fn release_leases(&self) {
+        if self.may_hold_leases {
             self.endpoint.fills.abandon(self.holder);
         }
     }
 
-    /// The next request, once there is room for its answer; `None` when the peer is done.
-    async fn next(&mut self) -> Result<Option<Request>, ProtocolError> {
+    /// Waits for space in the send window, then returns the next request. Returns `None` if the
+    /// peer closed the connection or was idle for too long.
+    async fn next_request(&mut self) -> Result<Option<Request>, ProtocolError> {
         let window = self.endpoint.config.window.get();
         let window = usize::try_from(window).unwrap_or(usize::MAX);
         let sender = Arc::clone(&self.sender);
-        self.meanwhile(sender.wait_for_capacity(window)).await;
+        self.wait_processing_cancels(sender.wait_for_capacity(window))
+            .await;
         if self.sender.is_closed() {
-            return Err(ProtocolError::Gone(io::ErrorKind::BrokenPipe.into()));
+            return Err(ProtocolError::Disconnected(
+                io::ErrorKind::BrokenPipe.into(),
+            ));
         }
         let next = loop {
-            if let Some(next) = self.ahead.next() {
+            if let Some(next) = self.lookahead.next() {
                 break next;
             }
-            match self.header().await {
-                Some(bytes) => self.heard(bytes),
+            match self.next_header().await {
+                Some(bytes) => self.enqueue_header(bytes),
                 None => return Ok(None),
             }
         };
         if let Err(ProtocolError::Protocol(error)) = &next
-            && let Some((header, words)) = error.to_response()
+            && let Some((header, message)) = error.to_response()
         {
-            self.say(&header, words.into())?;
+            self.send_frame(&header, message.into())?;
         }
         next
     }
 
-    /// What comes next; `None` from a peer that is silent for too long. One that has
-    /// descriptors may be silent: it reads by itself.
-    async fn header(&mut self) -> Option<io::Result<Option<[u8; HEADER_LEN]>>> {
+    /// Reads the next frame header, or returns `None` after the idle timeout.
+    ///
+    /// The timeout does not apply to a peer that holds shared descriptors, since it reads from them
+    /// without sending requests.
+    async fn next_header(&mut self) -> Option<io::Result<Option<[u8; HEADER_LEN]>>> {
         let idle = self.endpoint.config.idle_timeout;
         let mut header = pin!(self.receiver.header());
         loop {
             if let Ok(bytes) = timeout(idle, &mut header).await {
                 return Some(bytes);
             }
-            if self.holds.as_ref().is_none_or(|holds| holds.is_empty()) {
+            if self
+                .shared_blocks
+                .as_ref()
+                .is_none_or(|shared_blocks| shared_blocks.is_empty())
+            {
                 return None;
             }
         }
     }
 
-    /// The first frame has to be a `Hello`. False: the peer went without a word, or is told
-    /// why it has to go.
-    async fn greeting(&mut self) -> Result<bool, ProtocolError> {
-        match self.next().await? {
+    /// Performs the handshake, which requires the first frame to be a `Hello`. Returns `false` if
+    /// the peer disconnected without sending one or was rejected.
+    async fn handshake(&mut self) -> Result<bool, ProtocolError> {
+        match self.next_request().await? {
             None => Ok(false),
             Some(Request { header, .. }) if header.operation == FrameOperation::Hello => {
                 self.hello(&header).await
             }
             Some(Request { header, .. }) => {
-                self.refuse(&header, ErrorKind::InvalidArgument, "say hello first")?;
-                Err(ProtocolError::Disorder("a peer did not say hello first"))
+                self.reject(&header, ErrorKind::InvalidArgument, "say hello first")?;
+                Err(ProtocolError::UnexpectedFrame(
+                    "a peer did not say hello first",
+                ))
             }
         }
     }
 
     async fn hello(&mut self, header: &Header) -> Result<bool, ProtocolError> {
-        let payload = self.payload(header).await?;
+        let payload = self.read_payload(header).await?;
         if payload.crc32c != header.payload_crc32c {
             return Err(FrameError::ChecksumMismatch.into());
         }
-        let theirs = Hello::decode(&payload.bytes)?;
-        let shown = self.token.as_ref().map(|token| token.check(&theirs.token));
-        if let Some(Err(refusal)) = shown {
-            self.refuse(header, refusal.kind, &refusal.message)?;
+        let client_hello = Hello::decode(&payload.bytes)?;
+        let token_check = self
+            .token
+            .as_ref()
+            .map(|token| token.check(&client_hello.token));
+        if let Some(Err(rejection)) = token_check {
+            self.reject(header, rejection.kind, &rejection.message)?;
             return Ok(false);
         }
         let (cluster, incarnation) = (self.endpoint.cluster)();
         let unknown = ClusterId::default();
-        if cluster != theirs.cluster && cluster != unknown && theirs.cluster != unknown {
-            let words = "this node belongs to another cluster";
-            self.refuse(header, ErrorKind::Conflict, words)?;
+        if cluster != client_hello.cluster && cluster != unknown && client_hello.cluster != unknown
+        {
+            let message = "this node belongs to another cluster";
+            self.reject(header, ErrorKind::Conflict, message)?;
             return Ok(false);
         }
         let known = Hello::default().features;
-        // A peer that speaks none of our versions sees that here, and goes.
-        let ours = Hello {
-            features: match self.takes_files() {
+        // A peer with no protocol version in common detects that from this response and
+        // disconnects.
+        let server_hello = Hello {
+            features: match self.accepts_memfds() {
                 true => known | body::FILES,
                 false => known,
             },
@@ -280,208 +301,229 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
             instance: self.endpoint.identity.instance,
             ..Hello::default()
         };
-        let payload = ours.encode();
-        let answer = Header::response(FrameOperation::Hello, header.request_id, Status::Ok)
+        let payload = server_hello.encode();
+        let response = Header::response(FrameOperation::Hello, header.request_id, Status::Ok)
             .with_payload(&payload);
-        self.say(&answer, payload.into())?;
+        self.send_frame(&response, payload.into())?;
         Ok(true)
     }
 
     async fn request(&mut self, request: Request) -> Result<(), ProtocolError> {
         let header = request.header;
         if header.flags.unsupported() != Flags::NONE {
-            let words = format!(
+            let message = format!(
                 "the flags {:#06x} are not known here",
                 header.flags.unsupported().bits()
             );
-            return self.unsupported(&header, &words).await;
+            return self.unsupported(&header, &message).await;
         }
         if header.flags.has(Flags::IN_FILE) {
-            return self.bring(request).await;
+            return self.write_from_memfd(request).await;
         }
         match header.operation {
-            FrameOperation::Read if fill::is_want(&header) => self.want(header),
+            FrameOperation::Read if fill::is_lease_request(&header) => self.read_or_lease(header),
             FrameOperation::Read => self.read(header).await,
             FrameOperation::Stat => {
-                let payload = self.payload(&header).await?;
+                let payload = self.read_payload(&header).await?;
                 let endpoint = Arc::clone(&self.endpoint);
                 let work = async move { request::stat(&endpoint, &header, &payload).await };
-                self.beside(header, work).await
+                self.spawn_request(header, work).await
             }
             FrameOperation::Remove => {
                 let endpoint = Arc::clone(&self.endpoint);
                 let work = async move { request::remove(&endpoint, &header).await };
-                self.beside(header, work).await
+                self.spawn_request(header, work).await
             }
             FrameOperation::Ping => {
-                let answer = Header::response(FrameOperation::Ping, header.request_id, Status::Ok);
-                self.say(&answer, Bytes::new())
+                let response =
+                    Header::response(FrameOperation::Ping, header.request_id, Status::Ok);
+                self.send_frame(&response, Bytes::new())
             }
             FrameOperation::Hello => self.hello(&header).await.map(drop),
             FrameOperation::Pass => self.pass(header).await,
             FrameOperation::Release => {
                 let released = self
-                    .holds
+                    .shared_blocks
                     .as_ref()
-                    .map(|holds| holds.release(header.offset));
-                let mut answer =
+                    .map(|shared_blocks| shared_blocks.release(header.offset));
+                let mut response =
                     Header::response(FrameOperation::Release, header.request_id, Status::Ok);
-                answer.length = released.unwrap_or(0);
-                self.say(&answer, Bytes::new())
+                response.length = released.unwrap_or(0);
+                self.send_frame(&response, Bytes::new())
             }
             FrameOperation::Fill if header.payload_length == 0 => {
-                let answer = fill::word(&self.endpoint, &header);
-                let reply = answer.unwrap_or_else(|failure| Reply::refused(&header, &failure));
-                reply.send(&self.sender, &self.traffic).map_err(gone)
+                let response = fill::update_lease(&self.endpoint, &header);
+                let reply =
+                    response.unwrap_or_else(|failure| Reply::from_failure(&header, &failure));
+                reply
+                    .send(&self.sender, &self.traffic)
+                    .map_err(disconnected)
             }
             FrameOperation::Write | FrameOperation::Fill => self.write(header).await,
-            // It was heard before its turn.
+            // Already handled by `enqueue_header` when the frame was read.
             FrameOperation::Cancel => Ok(()),
         }
     }
 
     async fn read(&mut self, header: Header) -> Result<(), ProtocolError> {
-        let began = Instant::now();
-        if let Some(reply) = request::in_memory(&self.endpoint, &header) {
+        let started = Instant::now();
+        if let Some(reply) = request::try_read_memory(&self.endpoint, &header) {
             let (metrics, name) = (&self.endpoint.metrics, header.operation.name());
-            metrics.request(name, reply.failed(), began.elapsed());
-            return reply.send(&self.sender, &self.traffic).map_err(gone);
+            metrics.record_request(name, reply.error_kind(), started.elapsed());
+            return reply
+                .send(&self.sender, &self.traffic)
+                .map_err(disconnected);
         }
-        let working = self.running.enter(header.request_id);
-        // One peer's share of the bytes that may be read from disk and not be sent yet.
-        let share = self.share.clone();
-        let held = self.meanwhile(share.acquire(request::most(&header))).await;
-        let held = held.into_iter().collect();
+        let read_guard = self.running.register(header.request_id);
+        // Reserve from this connection's budget for bytes read from disk but not yet sent.
+        let read_budget = self.read_budget.clone();
+        let permits_held = self
+            .wait_processing_cancels(read_budget.acquire(request::max_response_len(&header)))
+            .await;
+        let permits_held = permits_held.into_iter().collect();
         let endpoint = Arc::clone(&self.endpoint);
-        let work = async move { request::read(&endpoint, &header, held).await };
-        self.work_on(header, Some(working), work).await
+        let work = async move { request::read(&endpoint, &header, permits_held).await };
+        self.spawn_cancellable_request(header, Some(read_guard), work)
+            .await
     }
 
-    /// A reader that may have to wait takes none of the places of those who do not.
-    fn want(&mut self, header: Header) -> Result<(), ProtocolError> {
-        let Ok(place) = Arc::clone(&self.waits).try_acquire_owned() else {
-            return self.say(&request::busy(&header, request::AGAIN), Bytes::new());
+    /// Handles a `Read` with `WANT_FILL`. It may wait for another client's fill, so it has a
+    /// separate concurrency limit and cannot block other requests.
+    fn read_or_lease(&mut self, header: Header) -> Result<(), ProtocolError> {
+        let Ok(permit) = Arc::clone(&self.fill_waiter_permits).try_acquire_owned() else {
+            return self.send_frame(
+                &request::busy(&header, request::RETRY_AFTER_MILLIS),
+                Bytes::new(),
+            );
         };
-        self.asked = true;
+        self.may_hold_leases = true;
         let endpoint = Arc::clone(&self.endpoint);
-        let (share, gone, holder) = (self.share.clone(), self.gone.clone(), self.holder);
+        let (read_budget, closed, holder) =
+            (self.read_budget.clone(), self.closed.clone(), self.holder);
         let traffic = self.traffic.clone();
-        let working = self.running.enter(header.request_id);
-        self.work.spawn(async move {
-            let work = fill::want(&endpoint, &share, &header, holder);
-            let work = working.until_given_up(gone.run_until_cancelled(work));
+        let read_guard = self.running.register(header.request_id);
+        self.tasks.spawn(async move {
+            let work = fill::read_or_lease(&endpoint, &read_budget, &header, holder);
+            let work = read_guard.run_until_cancelled(closed.run_until_cancelled(work));
             let Some(Some(result)) = work.await else {
                 return;
             };
-            let refused = |failure| (Reply::refused(&header, &failure), Vec::new());
-            let (reply, leases) = result.unwrap_or_else(refused);
-            endpoint.metrics.ended("frame_want", reply.failed());
-            for lease in working.answer(reply, leases, &traffic) {
+            let rejected = |failure| (Reply::from_failure(&header, &failure), Vec::new());
+            let (reply, leases) = result.unwrap_or_else(rejected);
+            endpoint
+                .metrics
+                .count_request("frame_want", reply.error_kind());
+            for lease in read_guard.respond(reply, leases, &traffic) {
                 endpoint.fills.end(lease, LeaseEndReason::Released);
             }
-            drop(place);
+            drop(permit);
         });
         Ok(())
     }
 
     async fn pass(&mut self, header: Header) -> Result<(), ProtocolError> {
-        let Some(holds) = self.holds.clone() else {
-            let words = "descriptors are passed over the UNIX socket, to the user that the \
+        let Some(shared_blocks) = self.shared_blocks.clone() else {
+            let message = "descriptors are passed over the UNIX socket, to the user that the \
                          server runs as";
-            return self.unsupported(&header, words).await;
+            return self.unsupported(&header, message).await;
         };
         let endpoint = Arc::clone(&self.endpoint);
-        let work = async move { request::pass(&endpoint, &holds, &header).await };
-        self.beside(header, work).await
+        let work = async move { request::pass(&endpoint, &shared_blocks, &header).await };
+        self.spawn_request(header, work).await
     }
 
-    /// Keeps bytes that come as a payload, under a lease or without one.
+    /// Handles a `Write` or `Fill` whose data is in the frame payload.
     async fn write(&mut self, header: Header) -> Result<(), ProtocolError> {
-        let Some((payload, held)) = self.receive(&header).await? else {
-            bring::end(&self.endpoint, &header, LeaseEndReason::NoCapacity);
+        let Some((payload, permits_held)) = self.receive_write_payload(&header).await? else {
+            memfd_write::end_lease(&self.endpoint, &header, LeaseEndReason::NoCapacity);
             return Ok(());
         };
         let endpoint = Arc::clone(&self.endpoint);
         let work = async move {
-            let reply = keep(&endpoint, &header, payload.bytes, None).await;
-            drop(held);
+            let reply = store_payload(&endpoint, &header, payload.bytes, None).await;
+            drop(permits_held);
             reply
         };
-        self.beside(header, work).await
+        self.spawn_request(header, work).await
     }
 
-    /// The payload of a write, where there is room for it, which counts until the permits are
-    /// dropped. Whoever sent one that cannot be taken was told so.
-    async fn receive(
+    /// Reads the payload of a write and returns it with its receive budget permits.
+    ///
+    /// Returns `None` after sending an error response if the range is invalid or the budget is
+    /// exhausted.
+    async fn receive_write_payload(
         &mut self,
         header: &Header,
     ) -> Result<Option<(ReceivedPayload, Vec<OwnedSemaphorePermit>)>, ProtocolError> {
         let length = header.payload_length.into();
-        if let Err(failure) = request::check_place(header, length) {
+        if let Err(failure) = request::validate_range(header, length) {
             self.skip(header).await?;
-            self.refuse(header, failure.kind, &failure.message)?;
+            self.reject(header, failure.kind, &failure.message)?;
             return Ok(None);
         }
-        // Filling a cache never waits: who comes too many is turned away. Bytes count as they come,
-        // so that whoever only announces them takes no room.
-        let (budget, mut held) = (self.endpoint.receiving.clone(), Vec::new());
-        let room = |more| {
-            let taken = budget.try_acquire(more as u64);
-            taken.map(|taken| held.push(taken)).is_some()
+        // Cache writes never wait for memory; they get `Busy` instead. Bytes are counted as they
+        // arrive, so a peer cannot reserve memory just by declaring a large payload.
+        let (budget, mut permits_held) = (self.endpoint.receive_budget.clone(), Vec::new());
+        let reserve = |additional| {
+            let taken = budget.try_acquire(additional as u64);
+            taken.map(|taken| permits_held.push(taken)).is_some()
         };
-        let stall = self.endpoint.config.stall_timeout;
-        let payload = in_time(stall, self.receiver.payload_within(header, room)).await?;
+        let stall_timeout = self.endpoint.config.stall_timeout;
+        let payload =
+            with_stall_timeout(stall_timeout, self.receiver.payload_within(header, reserve))
+                .await?;
         let Some(payload) = payload else {
-            self.say(&request::busy(header, AGAIN), Bytes::new())?;
+            self.send_frame(&request::busy(header, RETRY_AFTER_MILLIS), Bytes::new())?;
             return Ok(None);
         };
-        self.traffic.taken(length);
-        Ok(Some((payload, held)))
+        self.traffic.record_received(length);
+        Ok(Some((payload, permits_held)))
     }
 
-    /// Works on a request beside the reading, within the time that its client waits.
-    async fn beside(
+    /// Runs a request in its own task, limited by the client's timeout, and sends the response.
+    async fn spawn_request(
         &mut self,
         header: Header,
         work: impl Future<Output = Result<Reply, Failure>> + Send + 'static,
     ) -> Result<(), ProtocolError> {
-        self.work_on(header, None, work).await
+        self.spawn_cancellable_request(header, None, work).await
     }
 
-    /// The same for what may be given up.
-    async fn work_on(
+    /// Runs a request in its own task, limited by the client's timeout. If `read_guard` is set, the
+    /// peer can cancel the request.
+    async fn spawn_cancellable_request(
         &mut self,
         header: Header,
-        working: Option<Working>,
+        read_guard: Option<ReadGuard>,
         work: impl Future<Output = Result<Reply, Failure>> + Send + 'static,
     ) -> Result<(), ProtocolError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let permits = Arc::clone(&self.permits);
-        let Ok(permit) = self.meanwhile(permits.acquire_owned()).await else {
-            return Err(ProtocolError::Disorder("the connection is closing"));
+        let Ok(permit) = self.wait_processing_cancels(permits.acquire_owned()).await else {
+            return Err(ProtocolError::UnexpectedFrame("the connection is closing"));
         };
         let sender = Arc::clone(&self.sender);
         let (metrics, traffic) = (self.endpoint.metrics.clone(), self.traffic.clone());
-        self.work.spawn(async move {
-            let within = request::patience(&header);
-            let late = |_| Err(Failure::new(ErrorKind::Timeout, "it took too long"));
-            let work = timeout(within, work);
-            let result = match &working {
-                Some(working) => working.until_given_up(work).await,
+        self.tasks.spawn(async move {
+            let time_limit = request::request_timeout(&header);
+            let timed_out = |_| Err(Failure::new(ErrorKind::Timeout, "it took too long"));
+            let work = timeout(time_limit, work);
+            let result = match &read_guard {
+                Some(read_guard) => read_guard.run_until_cancelled(work).await,
                 None => Some(work.await),
             };
             let Some(result) = result else {
                 return;
             };
-            let result = result.unwrap_or_else(late);
-            let reply = result.unwrap_or_else(|failure| Reply::refused(&header, &failure));
+            let result = result.unwrap_or_else(timed_out);
+            let reply = result.unwrap_or_else(|failure| Reply::from_failure(&header, &failure));
             let name = header.operation.name();
-            metrics.request(name, reply.failed(), began.elapsed());
-            match working {
-                // It grants nothing, so that nothing comes back.
-                Some(working) => drop(working.answer(reply, Vec::new(), &traffic)),
+            metrics.record_request(name, reply.error_kind(), started.elapsed());
+            match read_guard {
+                // The response grants no leases, so there are none to release.
+                Some(read_guard) => drop(read_guard.respond(reply, Vec::new(), &traffic)),
                 None => {
-                    // A peer that is gone needs no answer.
+                    // Sending only fails if the peer has disconnected.
                     let _ = reply.send(&sender, &traffic);
                 }
             }
@@ -490,62 +532,66 @@ impl<R: AsyncRead + Unpin + Send> Connection<R> {
         Ok(())
     }
 
-    /// A payload whose length was accepted; it has to come without long pauses.
-    async fn payload(&mut self, header: &Header) -> Result<ReceivedPayload, ProtocolError> {
-        let stall = self.endpoint.config.stall_timeout;
-        in_time(stall, self.receiver.payload(header, || {})).await
+    /// Reads a payload whose length has been validated. Fails after the stall timeout.
+    async fn read_payload(&mut self, header: &Header) -> Result<ReceivedPayload, ProtocolError> {
+        let stall_timeout = self.endpoint.config.stall_timeout;
+        with_stall_timeout(stall_timeout, self.receiver.payload(header, || {})).await
     }
 
     async fn skip(&mut self, header: &Header) -> Result<(), ProtocolError> {
-        let stall = self.endpoint.config.stall_timeout;
-        in_time(stall, self.receiver.skip(header)).await
+        let stall_timeout = self.endpoint.config.stall_timeout;
+        with_stall_timeout(stall_timeout, self.receiver.skip(header)).await
     }
 
-    async fn unsupported(&mut self, header: &Header, words: &str) -> Result<(), ProtocolError> {
+    async fn unsupported(&mut self, header: &Header, message: &str) -> Result<(), ProtocolError> {
         self.skip(header).await?;
-        let words = body::encode_text(words);
-        let answer = Header::response(header.operation, header.request_id, Status::Unsupported);
-        self.say(&answer.with_payload(&words), words.into())
+        let message = body::encode_text(message);
+        let response = Header::response(header.operation, header.request_id, Status::Unsupported);
+        self.send_frame(&response.with_payload(&message), message.into())
     }
 
-    fn refuse(&self, header: &Header, kind: ErrorKind, words: &str) -> Result<(), ProtocolError> {
-        let reply = Reply::refused(header, &Failure::new(kind, words));
+    fn reject(&self, header: &Header, kind: ErrorKind, message: &str) -> Result<(), ProtocolError> {
+        let reply = Reply::from_failure(header, &Failure::new(kind, message));
         let name = header.operation.name();
         let metrics = &self.endpoint.metrics;
-        metrics.request(name, reply.failed(), Duration::ZERO);
-        reply.send(&self.sender, &self.traffic).map_err(gone)
+        metrics.record_request(name, reply.error_kind(), Duration::ZERO);
+        reply
+            .send(&self.sender, &self.traffic)
+            .map_err(disconnected)
     }
 
-    fn say(&self, header: &Header, payload: Bytes) -> Result<(), ProtocolError> {
-        self.traffic.answered(header);
+    fn send_frame(&self, header: &Header, payload: Bytes) -> Result<(), ProtocolError> {
+        self.traffic.record_response(header);
         let sent = self.sender.send(header, [payload], Vec::new());
-        sent.map_err(gone)
+        sent.map_err(disconnected)
     }
 }
 
-/// What a peer has announced, as long as it does not stall.
-async fn in_time<T>(
-    stall: Duration,
+/// Awaits a read from the peer, and treats the peer as disconnected if it takes longer than
+/// `stall_timeout`.
+async fn with_stall_timeout<T>(
+    stall_timeout: Duration,
     work: impl Future<Output = io::Result<T>>,
 ) -> Result<T, ProtocolError> {
-    let late = |_| io::Error::from(io::ErrorKind::TimedOut);
-    Ok(timeout(stall, work).await.map_err(late)??)
+    let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
+    Ok(timeout(stall_timeout, work).await.map_err(timed_out)??)
 }
 
-/// Gives the cache bytes that were brought, and the file that they came in, if they came in one.
-async fn keep(
+/// Stores the data of a `Write` or `Fill` in the cache. `sealed` is the memfd that holds the data,
+/// if it was passed as a descriptor.
+async fn store_payload(
     endpoint: &Endpoint,
     header: &Header,
     payload: Bytes,
     sealed: Option<SealedMemfd>,
 ) -> Result<Reply, Failure> {
-    let write = request::brought(header, payload, sealed)?;
+    let write = request::to_block_write(header, payload, sealed)?;
     match header.operation {
         FrameOperation::Fill => fill::fill(endpoint, header, write).await,
         _ => request::write(endpoint, header, write).await,
     }
 }
 
-fn gone(broken: arustio_proto::frame::io::SenderClosed) -> ProtocolError {
-    ProtocolError::Gone(io::Error::new(io::ErrorKind::BrokenPipe, broken))
+fn disconnected(broken: arustio_proto::frame::io::SenderClosed) -> ProtocolError {
+    ProtocolError::Disconnected(io::Error::new(io::ErrorKind::BrokenPipe, broken))
 }

@@ -1,5 +1,5 @@
-//! Leases over frames: who would bring what is missing, bytes that are brought, and words
-//! about a lease. The rules are those of [`arustio_block::fills`].
+//! Frame handlers for fill leases: requesting a lease, filling under it, and renewing or ending it.
+//! The lease rules are in [`arustio_block::fills`].
 
 use std::sync::Arc;
 
@@ -15,19 +15,20 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::Endpoint;
-use super::request::{AGAIN, Reply, busy, heed, key, patience};
+use super::request::{RETRY_AFTER_MILLIS, Reply, apply_eviction_hint, busy, key, request_timeout};
 use crate::blocks::{self, ByteBudget, MAX_FILL_WAIT};
 use crate::error::failure;
 
-/// The answer to a reader who would bring what is missing, and the leases in it. Where
-/// others bring it, it is waited for: safe to drop.
-pub(super) async fn want(
+/// Handles a `Read` with `WANT_FILL`, and returns the response and the leases that it grants.
+///
+/// Waits if another client is already filling the range. Cancel safe.
+pub(super) async fn read_or_lease(
     endpoint: &Endpoint,
-    share: &ByteBudget,
+    read_budget: &ByteBudget,
     header: &Header,
     holder: FillHolder,
 ) -> Result<(Reply, Vec<LeaseId>), Failure> {
-    let until = Instant::now() + patience(header).min(MAX_FILL_WAIT);
+    let deadline = Instant::now() + request_timeout(header).min(MAX_FILL_WAIT);
     let key = key(header)?;
     let want = FillQuery {
         key,
@@ -35,19 +36,24 @@ pub(super) async fn want(
         block_len: header.block_length.into(),
         holder,
     };
-    let budgets = [share, &endpoint.sending];
-    let (offer, held) = blocks::wait_for_offer(&endpoint.fills, &budgets, &want, until).await?;
+    let budgets = [read_budget, &endpoint.send_budget];
+    let (offer, permits) =
+        blocks::wait_for_offer(&endpoint.fills, &budgets, &want, deadline).await?;
     let leases = offer.grants.iter().map(|grant| grant.lease).collect();
-    let reply = offered(header, offer, held).at_epoch(endpoint.identity.epoch());
+    let reply = offer_to_reply(header, offer, permits).at_epoch(endpoint.identity.epoch());
     Ok((reply, leases))
 }
 
-/// One frame for each part, and one for what else there is to say.
-fn offered(header: &Header, offer: FillOffer, held: Vec<OwnedSemaphorePermit>) -> Reply {
-    let answer = |status| Header::response(FrameOperation::Read, header.request_id, status);
-    let words = |status, why| {
-        let words = body::encode_text(blocks::fill_rejection_message(why));
-        (answer(status).with_payload(&words), Bytes::from(words))
+/// Builds the response for `offer`: one frame per cached part, and a final frame with the granted
+/// leases or the rejection, if any.
+fn offer_to_reply(header: &Header, offer: FillOffer, permits: Vec<OwnedSemaphorePermit>) -> Reply {
+    let response = |status| Header::response(FrameOperation::Read, header.request_id, status);
+    let with_reason = |status, reason| {
+        let message = body::encode_text(blocks::fill_rejection_message(reason));
+        (
+            response(status).with_payload(&message),
+            Bytes::from(message),
+        )
     };
     let grant = |grant: &arustio_block::FillGrant| body::LeaseGrant {
         lease: grant.lease.0,
@@ -58,19 +64,21 @@ fn offered(header: &Header, offer: FillOffer, held: Vec<OwnedSemaphorePermit>) -
         (Some(first), _) => {
             let grants: Vec<_> = offer.grants.iter().map(grant).collect();
             let payload = body::encode_grants(&grants);
-            let mut yours = answer(Status::YouFill).with_payload(&payload);
-            yours.millis = u32::try_from(first.duration.as_millis()).unwrap_or(u32::MAX);
-            Some((yours, Bytes::from(payload)))
+            let mut lease_header = response(Status::YouFill).with_payload(&payload);
+            lease_header.millis = u32::try_from(first.duration.as_millis()).unwrap_or(u32::MAX);
+            Some((lease_header, Bytes::from(payload)))
         }
-        (None, Some(why @ FillRejection::Stale)) => Some(words(Status::Stale, why)),
-        (None, Some(why @ FillRejection::Uncacheable)) => Some(words(Status::Rejected, why)),
-        (None, Some(FillRejection::Busy)) => Some((busy(header, AGAIN), Bytes::new())),
+        (None, Some(reason @ FillRejection::Stale)) => Some(with_reason(Status::Stale, reason)),
+        (None, Some(reason @ FillRejection::Uncacheable)) => {
+            Some(with_reason(Status::Rejected, reason))
+        }
+        (None, Some(FillRejection::Busy)) => Some((busy(header, RETRY_AFTER_MILLIS), Bytes::new())),
         (None, None) => None,
     };
-    Reply::parts(header, offer.parts, held).and(last)
+    Reply::parts(header, offer.parts, permits).with_final_frame(last)
 }
 
-/// The answer to bytes that were brought.
+/// Handles a `Fill` with data by storing it under the request's lease.
 pub(super) async fn fill(
     endpoint: &Endpoint,
     header: &Header,
@@ -79,7 +87,7 @@ pub(super) async fn fill(
     let key = write.key;
     let awaited = endpoint.fills.has_waiters(&key);
     let outcome = endpoint.fills.fill(LeaseId(header.epoch), write).await;
-    heed(endpoint, header, key);
+    apply_eviction_hint(endpoint, header, key);
     let reply = match outcome.map_err(failure)? {
         FillOutcome::Stored => Reply::status(header, Status::Ok),
         FillOutcome::AlreadyPresent
@@ -89,19 +97,20 @@ pub(super) async fn fill(
         FillOutcome::Late {
             matches_cache: false,
         } => Reply::status(header, Status::Miss),
-        FillOutcome::Rejected(why) => Reply::words(
+        FillOutcome::Rejected(reason) => Reply::message(
             header,
             Status::Rejected,
-            blocks::write_rejection_message(why),
+            blocks::write_rejection_message(reason),
         ),
     };
     Ok(reply.awaited(awaited))
 }
 
-/// The answer to a word about a lease.
-pub(super) fn word(endpoint: &Arc<Endpoint>, header: &Header) -> Result<Reply, Failure> {
+/// Handles a `Fill` without data, which renews or ends a lease depending on its status. Responds
+/// with `Miss` if the lease is no longer held.
+pub(super) fn update_lease(endpoint: &Arc<Endpoint>, header: &Header) -> Result<Reply, Failure> {
     let (fills, lease) = (&endpoint.fills, LeaseId(header.epoch));
-    let held = match header.status {
+    let was_held = match header.status {
         Status::Ok => fills.renew(lease),
         Status::Miss => fills.end(lease, LeaseEndReason::Released),
         Status::Stale => fills.end(lease, LeaseEndReason::Stale),
@@ -117,13 +126,13 @@ pub(super) fn word(endpoint: &Arc<Endpoint>, header: &Header) -> Result<Reply, F
             return Err(Failure::new(ErrorKind::InvalidArgument, message));
         }
     };
-    Ok(match held {
+    Ok(match was_held {
         true => Reply::status(header, Status::Ok),
         false => Reply::status(header, Status::Miss),
     })
 }
 
-/// Whether a read is one of a reader who would bring what is missing.
-pub(super) fn is_want(header: &Header) -> bool {
+/// Returns whether the request is a `Read` whose client offers to fill the missing data.
+pub(super) fn is_lease_request(header: &Header) -> bool {
     header.operation == FrameOperation::Read && header.flags.has(Flags::WANT_FILL)
 }

@@ -1,5 +1,5 @@
-//! From a header to an answer: look at what was asked for, ask the store, put the answer
-//! into frames. No reading and no writing of sockets here.
+//! Frame request handlers. Each validates a request, calls the block store and builds the response
+//! frames. There is no socket I/O in this module.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -14,76 +14,82 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::Endpoint;
-use super::pass::Holds;
+use super::fd_sharing::SharedBlocks;
 use crate::blocks;
 use crate::error::failure;
-use crate::metrics::Traffic;
+use crate::metrics::TrafficMetrics;
 
-/// Longest time that a request is worked on, whatever its client says.
-const MOST_PATIENCE: Duration = Duration::from_secs(60);
+/// Upper limit on a request's timeout, and the default if the client sets none.
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// When to come back, in milliseconds, for whom there is no descriptor or no place now.
-pub(super) const AGAIN: u32 = 1000;
+/// Retry delay suggested to a client that has reached its descriptor or fill waiter limit, in
+/// milliseconds.
+pub(super) const RETRY_AFTER_MILLIS: u32 = 1000;
 
-/// The frames that answer a request.
+/// The response frames for one request.
 #[derive(Debug)]
 pub(super) struct Reply {
     frames: Vec<(Header, PayloadSegment)>,
-    /// Bytes that are counted until they are sent.
-    held: Vec<OwnedSemaphorePermit>,
-    /// What goes with the only frame.
+    /// Memory budget permits, held until the frames have been sent.
+    permits: Vec<OwnedSemaphorePermit>,
+    /// A file descriptor to pass with the response, which then has exactly one frame.
     file: Option<Arc<File>>,
 }
 
 impl Reply {
-    fn one(header: Header, payload: Bytes) -> Self {
+    fn single(header: Header, payload: Bytes) -> Self {
         Self {
             frames: vec![(header, payload.into())],
-            held: Vec::new(),
+            permits: Vec::new(),
             file: None,
         }
     }
 
-    pub(super) fn status(asked: &Header, status: Status) -> Self {
-        let header = Header::response(asked.operation, asked.request_id, status);
-        Self::one(header, Bytes::new())
+    pub(super) fn status(request: &Header, status: Status) -> Self {
+        let header = Header::response(request.operation, request.request_id, status);
+        Self::single(header, Bytes::new())
     }
 
-    pub(super) fn words(asked: &Header, status: Status, words: &str) -> Self {
-        let words = body::encode_text(words);
+    pub(super) fn message(request: &Header, status: Status, message: &str) -> Self {
+        let message = body::encode_text(message);
         let header =
-            Header::response(asked.operation, asked.request_id, status).with_payload(&words);
-        Self::one(header, words.into())
+            Header::response(request.operation, request.request_id, status).with_payload(&message);
+        Self::single(header, message.into())
     }
 
-    /// What a failure says.
-    pub(super) fn refused(asked: &Header, failure: &Failure) -> Self {
-        Self::words(asked, Status::Failed(failure.kind), &failure.message)
+    /// Creates an error response with the kind and message of `failure`.
+    pub(super) fn from_failure(request: &Header, failure: &Failure) -> Self {
+        Self::message(request, Status::Failed(failure.kind), &failure.message)
     }
 
-    /// One frame for each part, or a miss.
-    pub(super) fn parts(asked: &Header, parts: Parts, held: Vec<OwnedSemaphorePermit>) -> Self {
+    /// Creates a read response with one frame per part, or a single `Miss` frame if there are no
+    /// parts.
+    pub(super) fn parts(
+        request: &Header,
+        parts: Parts,
+        permits: Vec<OwnedSemaphorePermit>,
+    ) -> Self {
         let block_length = parts
             .block_len
             .and_then(|length| u32::try_from(length).ok());
-        let answer = |status| Header {
-            content: asked.content,
-            size_log2: asked.size_log2,
-            index: asked.index,
+        let make_header = |status| Header {
+            content: request.content,
+            size_log2: request.size_log2,
+            index: request.index,
             block_length: block_length.unwrap_or(0),
-            ..Header::response(FrameOperation::Read, asked.request_id, status)
+            ..Header::response(FrameOperation::Read, request.request_id, status)
         };
         let Some(last) = parts.parts.len().checked_sub(1) else {
-            return Self::one(answer(Status::Miss), Bytes::new());
+            return Self::single(make_header(Status::Miss), Bytes::new());
         };
-        let frame = |(at, part): (usize, arustio_block::Part)| {
-            let mut header = answer(Status::Ok);
+        let frame = |(index, part): (usize, arustio_block::Part)| {
+            let mut header = make_header(Status::Ok);
             header.offset = part.range.start;
             header.length = part.bytes.len() as u64;
-            // A part lies in a block, and a block has at most 256 MiB.
+            // The cast is lossless: a part is within one block, and a block is at most 256 MiB.
             header.payload_length = part.bytes.len() as u32;
             header.payload_crc32c = part.checksum.0;
-            if at < last {
+            if index < last {
                 header.flags = header.flags.with(Flags::MORE);
             }
             let piece = match part.file {
@@ -94,14 +100,14 @@ impl Reply {
         };
         Self {
             frames: parts.parts.into_iter().enumerate().map(frame).collect(),
-            held,
+            permits,
             file: None,
         }
     }
 
-    /// With one frame more; a miss before it goes without saying.
-    pub(super) fn and(mut self, more: Option<(Header, Bytes)>) -> Self {
-        let Some(more) = more else {
+    /// Appends `final_frame`, if any. It replaces a preceding `Miss` frame, which it implies.
+    pub(super) fn with_final_frame(mut self, final_frame: Option<(Header, Bytes)>) -> Self {
+        let Some(final_frame) = final_frame else {
             return self;
         };
         self.frames
@@ -109,11 +115,12 @@ impl Reply {
         for (header, _) in &mut self.frames {
             header.flags = header.flags.with(Flags::MORE);
         }
-        self.frames.push((more.0, more.1.into()));
+        self.frames.push((final_frame.0, final_frame.1.into()));
         self
     }
 
-    /// Tells a peer that brings bytes that others wait for more of them.
+    /// Optionally sets the `AWAITED` flag, which notifies a filling client that readers are waiting
+    /// for more of the block.
     pub(super) fn awaited(mut self, awaited: bool) -> Self {
         if let Some((header, _)) = self.frames.first_mut().filter(|_| awaited) {
             header.flags = header.flags.with(Flags::AWAITED);
@@ -121,7 +128,7 @@ impl Reply {
         self
     }
 
-    /// Tells the peer of the newest view that this node heard of.
+    /// Sets the epoch in every frame, so that the client can detect an outdated cluster view.
     pub(super) fn at_epoch(mut self, epoch: u64) -> Self {
         for (header, _) in &mut self.frames {
             header.epoch = epoch;
@@ -129,55 +136,59 @@ impl Reply {
         self
     }
 
-    /// The kind of failure, where it is one.
-    pub(super) fn failed(&self) -> Option<ErrorKind> {
+    /// Returns the error kind if this is an error response.
+    pub(super) fn error_kind(&self) -> Option<ErrorKind> {
         match self.frames.first()?.0.status {
             Status::Failed(kind) => Some(kind),
             _ => None,
         }
     }
 
-    /// Hands it to the connection, and counts it.
-    pub(super) fn send(self, sender: &FrameSender, traffic: &Traffic) -> Result<(), SenderClosed> {
+    /// Queues the frames for sending and updates the traffic metrics.
+    pub(super) fn send(
+        self,
+        sender: &FrameSender,
+        traffic: &TrafficMetrics,
+    ) -> Result<(), SenderClosed> {
         let last = self.frames.len().saturating_sub(1);
-        let mut held = self.held;
+        let mut permits = self.permits;
         let mut file = self.file;
-        for (at, (header, payload)) in self.frames.into_iter().enumerate() {
-            let held = match at == last {
-                true => std::mem::take(&mut held),
+        for (index, (header, payload)) in self.frames.into_iter().enumerate() {
+            let permits = match index == last {
+                true => std::mem::take(&mut permits),
                 false => Vec::new(),
             };
-            traffic.answered(&header);
+            traffic.record_response(&header);
             match file.take() {
                 Some(file) => sender.send_with_fd(&header, payload, file)?,
-                None => sender.send_segment(&header, payload, held)?,
+                None => sender.send_segment(&header, payload, permits)?,
             }
         }
         Ok(())
     }
 }
 
-/// The answer to somebody for whom there is no room, who may come again after so many
-/// milliseconds.
-pub(super) fn busy(asked: &Header, again: u32) -> Header {
-    let mut busy = Header::response(asked.operation, asked.request_id, Status::Busy);
-    busy.millis = again;
+/// Returns a `Busy` response header with a suggested retry delay.
+pub(super) fn busy(request: &Header, retry_after_millis: u32) -> Header {
+    let mut busy = Header::response(request.operation, request.request_id, Status::Busy);
+    busy.millis = retry_after_millis;
     busy
 }
 
-/// How long a request may take.
-pub(super) fn patience(header: &Header) -> Duration {
+/// Returns the request's timeout, capped at `MAX_REQUEST_TIMEOUT`.
+pub(super) fn request_timeout(header: &Header) -> Duration {
     match header.millis {
-        0 => MOST_PATIENCE,
-        millis => Duration::from_millis(millis.into()).min(MOST_PATIENCE),
+        0 => MAX_REQUEST_TIMEOUT,
+        millis => Duration::from_millis(millis.into()).min(MAX_REQUEST_TIMEOUT),
     }
 }
 
-/// The answer to a read that needs no waiting: from memory, or a refusal.
-pub(super) fn in_memory(endpoint: &Endpoint, header: &Header) -> Option<Reply> {
+/// Serves a read from the memory tier, or rejects it if it is invalid. Returns `None` if the read
+/// cannot be served without waiting.
+pub(super) fn try_read_memory(endpoint: &Endpoint, header: &Header) -> Option<Reply> {
     let key = match key(header) {
         Ok(key) => key,
-        Err(failure) => return Some(Reply::refused(header, &failure)),
+        Err(failure) => return Some(Reply::from_failure(header, &failure)),
     };
     let range = blocks::clip_to_block(&key, header.offset, header.length);
     let parts = endpoint.store.try_read_memory(key, range)?;
@@ -185,38 +196,45 @@ pub(super) fn in_memory(endpoint: &Endpoint, header: &Header) -> Option<Reply> {
     Some(reply.at_epoch(endpoint.identity.epoch()))
 }
 
-/// The answer to a read, from wherever the bytes are. `held` is kept until it is sent.
+/// Serves a read from any tier. `permits` are held until the response has been sent.
 pub(super) async fn read(
     endpoint: &Endpoint,
     header: &Header,
-    mut held: Vec<OwnedSemaphorePermit>,
+    mut permits: Vec<OwnedSemaphorePermit>,
 ) -> Result<Reply, Failure> {
     let key = key(header)?;
     let range = blocks::clip_to_block(&key, header.offset, header.length);
-    // Bytes from disk are ours until they are sent; those from memory are shared.
-    held.extend(endpoint.sending.acquire(range.end - range.start).await);
+    // Data read from disk occupies our own buffers until sent, whereas the memory tier's are
+    // shared.
+    permits.extend(endpoint.send_budget.acquire(range.end - range.start).await);
     let parts = endpoint.store.read(key, range).await.map_err(failure)?;
-    Ok(Reply::parts(header, parts, held).at_epoch(endpoint.identity.epoch()))
+    Ok(Reply::parts(header, parts, permits).at_epoch(endpoint.identity.epoch()))
 }
 
-/// The answer to a peer that wants a descriptor: what the store lends, if it is all of the
-/// block, and kept for the peer from now on.
+/// Handles a `Pass` by sharing the descriptor of a complete block and pinning the block for the
+/// peer. Responds with `Miss` if the block cannot be shared, and `Busy` at the connection's
+/// descriptor limit.
 pub(super) async fn pass(
     endpoint: &Endpoint,
-    holds: &Holds,
+    shared_blocks: &SharedBlocks,
     header: &Header,
 ) -> Result<Reply, Failure> {
     let key = key(header)?;
-    let busy = || Ok(Reply::one(busy(header, AGAIN), Bytes::new()));
+    let busy = || {
+        Ok(Reply::single(
+            busy(header, RETRY_AFTER_MILLIS),
+            Bytes::new(),
+        ))
+    };
     let miss = || Ok(Reply::status(header, Status::Miss));
-    let Some(place) = holds.place() else {
+    let Some(slot) = shared_blocks.try_reserve() else {
         return busy();
     };
-    let there = endpoint.store.contains(key).await.map_err(failure)?;
-    let Some(there) = there.filter(|there| there.is_complete()) else {
+    let presence = endpoint.store.contains(key).await.map_err(failure)?;
+    let Some(presence) = presence.filter(|presence| presence.is_complete()) else {
         return miss();
     };
-    let borrowed = endpoint.store.share(key, 0..there.block_len).await;
+    let borrowed = endpoint.store.share(key, 0..presence.block_len).await;
     let Some(SharedRange::File(file)) = borrowed.map_err(failure)? else {
         return miss();
     };
@@ -227,35 +245,35 @@ pub(super) async fn pass(
     let usage = usage.iter().find(|usage| usage.tier == file.tier);
     let capacity = usage.map_or(0, |usage| usage.capacity);
     let share = endpoint
-        .lending
-        .try_reserve(file.tier, there.block_len, capacity);
+        .share_limiter
+        .try_reserve(file.tier, presence.block_len, capacity);
     let Some(share) = share else {
-        // About this tier, and so about this block: others may lie on another one.
+        // Not `Busy`: only this tier is at its limit, and other blocks may be on another tier.
         return miss();
     };
     let payload = body::encode_pass_checksum(checksum);
-    let mut answer =
+    let mut response =
         Header::response(FrameOperation::Pass, header.request_id, Status::Ok).with_key(&key);
-    answer.offset = file.offset;
-    answer.length = there.block_len;
-    // A block has at most 256 MiB.
-    answer.block_length = there.block_len as u32;
+    response.offset = file.offset;
+    response.length = presence.block_len;
+    // The cast is lossless: a block is at most 256 MiB.
+    response.block_length = presence.block_len as u32;
     let (file, hold) = file.into_parts();
-    holds.keep(header.request_id, (hold, share, place));
+    shared_blocks.insert(header.request_id, (hold, share, slot));
     Ok(Reply {
         file: Some(file),
-        ..Reply::one(answer.with_payload(&payload), payload.into())
+        ..Reply::single(response.with_payload(&payload), payload.into())
     })
 }
 
-/// The most bytes that the answer to a read can have.
-pub(super) fn most(header: &Header) -> u64 {
+/// Returns the maximum number of payload bytes in the response to a read.
+pub(super) fn max_response_len(header: &Header) -> u64 {
     let range = key(header).map(|key| blocks::clip_to_block(&key, header.offset, header.length));
     range.map_or(0, |range| range.end - range.start)
 }
 
-/// Whether so many bytes may come to where a header says: they have to lie inside their block.
-pub(super) fn check_place(header: &Header, length: u64) -> Result<(), Failure> {
+/// Checks that `length` bytes at the header's offset form a non-empty range within a valid block.
+pub(super) fn validate_range(header: &Header, length: u64) -> Result<(), Failure> {
     let (key, block_length) = (key(header)?, u64::from(header.block_length));
     let end = header.offset.saturating_add(length);
     if length == 0 || end > block_length || block_length > key.size.bytes() {
@@ -265,8 +283,9 @@ pub(super) fn check_place(header: &Header, length: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Bytes that were brought, as the cache takes them, and the file that they came in, if in one.
-pub(super) fn brought(
+/// Converts a `Write` or `Fill` request into a cache write. `sealed` is the memfd that holds the
+/// data, if any.
+pub(super) fn to_block_write(
     header: &Header,
     payload: Bytes,
     sealed: Option<SealedMemfd>,
@@ -279,11 +298,11 @@ pub(super) fn brought(
         block_len: header.block_length.into(),
         mount: header.mount,
         sealed,
-        wanted: regard(header) == Some(EvictionHint::Wanted),
+        wanted: eviction_hint(header) == Some(EvictionHint::Wanted),
     })
 }
 
-/// The answer to a write whose payload is there.
+/// Handles a `Write` whose data has been received.
 pub(super) async fn write(
     endpoint: &Endpoint,
     header: &Header,
@@ -291,51 +310,53 @@ pub(super) async fn write(
 ) -> Result<Reply, Failure> {
     let key = write.key;
     let outcome = endpoint.store.write(write).await;
-    heed(endpoint, header, key);
+    apply_eviction_hint(endpoint, header, key);
     Ok(match outcome.map_err(failure)? {
         WriteOutcome::Stored => {
             endpoint.fills.notify_written(&key);
             Reply::status(header, Status::Ok)
         }
         WriteOutcome::AlreadyPresent => Reply::status(header, Status::AlreadyPresent),
-        WriteOutcome::Rejected(why) => Reply::words(
+        WriteOutcome::Rejected(reason) => Reply::message(
             header,
             Status::Rejected,
-            blocks::write_rejection_message(why),
+            blocks::write_rejection_message(reason),
         ),
     })
 }
 
-/// What is expected of the blocks of a request.
-fn regard(header: &Header) -> Option<EvictionHint> {
-    let of = |flag| header.flags.has(flag);
-    match (of(Flags::WANTED), of(Flags::UNWANTED)) {
+/// Returns the eviction hint in the request's flags, if any.
+fn eviction_hint(header: &Header) -> Option<EvictionHint> {
+    let has_flag = |flag| header.flags.has(flag);
+    match (has_flag(Flags::WANTED), has_flag(Flags::UNWANTED)) {
         (true, false) => Some(EvictionHint::Wanted),
         (false, true) => Some(EvictionHint::Unwanted),
-        // Advice that contradicts itself is none.
+        // Contradictory flags are ignored.
         (true, true) | (false, false) => None,
     }
 }
 
-/// Tells the store what is expected of a block that was brought.
-pub(super) fn heed(endpoint: &Endpoint, header: &Header, key: BlockKey) {
-    if let Some(regard) = regard(header) {
-        endpoint.store.hint(key, regard);
+/// Passes the request's eviction hint for a block to the block store.
+pub(super) fn apply_eviction_hint(endpoint: &Endpoint, header: &Header, key: BlockKey) {
+    if let Some(hint) = eviction_hint(header) {
+        endpoint.store.hint(key, hint);
     }
 }
 
-/// How much is there of the contents that a payload names.
+/// Handles a `Stat` by returning the number of cached bytes for each extent in the payload.
 pub(super) async fn stat(
     endpoint: &Endpoint,
     header: &Header,
     payload: &ReceivedPayload,
 ) -> Result<Reply, Failure> {
-    let wrong = |what: String| Failure::new(ErrorKind::InvalidArgument, what);
+    let invalid = |message: String| Failure::new(ErrorKind::InvalidArgument, message);
     if payload.crc32c != header.payload_crc32c {
-        return Err(wrong("the payload does not match its checksum".to_owned()));
+        return Err(invalid(
+            "the payload does not match its checksum".to_owned(),
+        ));
     }
     let extents = body::decode_extents(&payload.bytes);
-    let extents = extents.map_err(|error| wrong(error.to_string()))?;
+    let extents = extents.map_err(|error| invalid(error.to_string()))?;
     let first = |extent: &BlockExtent| {
         let key = BlockKey {
             content: extent.content,
@@ -345,16 +366,20 @@ pub(super) async fn stat(
         (key, extent.blocks)
     };
     let extents: Vec<_> = extents.iter().map(first).collect();
-    let counts = blocks::count_cached_bytes(&*endpoint.store, &extents, regard(header)).await?;
+    let counts =
+        blocks::count_cached_bytes(&*endpoint.store, &extents, eviction_hint(header)).await?;
     let payload = body::encode_counts(&counts);
-    let answer = Header::response(FrameOperation::Stat, header.request_id, Status::Ok);
-    Ok(Reply::one(answer.with_payload(&payload), payload.into()))
+    let response = Header::response(FrameOperation::Stat, header.request_id, Status::Ok);
+    Ok(Reply::single(
+        response.with_payload(&payload),
+        payload.into(),
+    ))
 }
 
-/// Forgets blocks.
+/// Handles a `Remove` by dropping one block, all blocks of a content, or all blocks of a mount.
 pub(super) async fn remove(endpoint: &Endpoint, header: &Header) -> Result<Reply, Failure> {
-    let of = |flag| header.flags.has(flag);
-    let selector = match (of(Flags::OF_CONTENT), of(Flags::OF_MOUNT)) {
+    let has_flag = |flag| header.flags.has(flag);
+    let selector = match (has_flag(Flags::OF_CONTENT), has_flag(Flags::OF_MOUNT)) {
         (false, false) => BlockSelector::Block(key(header)?),
         (true, false) => BlockSelector::Content(header.content),
         (false, true) => BlockSelector::Mount(header.mount),
@@ -364,12 +389,12 @@ pub(super) async fn remove(endpoint: &Endpoint, header: &Header) -> Result<Reply
         }
     };
     let removed = endpoint.store.remove(selector).await.map_err(failure)?;
-    let mut answer = Header::response(FrameOperation::Remove, header.request_id, Status::Ok);
-    answer.length = removed.blocks;
-    Ok(Reply::one(answer, Bytes::new()))
+    let mut response = Header::response(FrameOperation::Remove, header.request_id, Status::Ok);
+    response.length = removed.blocks;
+    Ok(Reply::single(response, Bytes::new()))
 }
 
 pub(super) fn key(header: &Header) -> Result<BlockKey, Failure> {
-    let wrong = || Failure::new(ErrorKind::InvalidArgument, "no block is named");
-    header.key().ok_or_else(wrong)
+    let invalid = || Failure::new(ErrorKind::InvalidArgument, "no block is named");
+    header.key().ok_or_else(invalid)
 }

@@ -1,12 +1,12 @@
-//! Reads of one peer that are worked on, so that it can give them up.
+//! Tracks a connection's in-flight reads so that the peer can cancel them.
 //!
-//! A read is entered when its work begins, and leaves when its answer was handed to the
-//! connection. Giving up ends the work, takes out of the connection what it has not begun to
-//! send, and gives back the leases that the answer had, also when the answer has left
-//! already: the peer says that nobody waits for it, so nobody uses them.
+//! A read is registered when it starts and removed once its response is queued. Cancelling it
+//! aborts the work, drops the response frames that have not started sending, and releases the fill
+//! leases in the response. The leases are released even if the response was already sent, because
+//! the client has abandoned the read and will not use them.
 //!
-//! One lock, held while an answer is handed over, so that none slips past a `Cancel`; the
-//! sender's own is taken inside it.
+//! A single lock is held while a response is queued, so that no response can race past a `Cancel`.
+//! The sender's lock is acquired inside it.
 
 use arustio_proto::frame::io::FrameSender;
 use std::collections::{HashMap, VecDeque};
@@ -17,12 +17,13 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::request::Reply;
-use crate::metrics::Traffic;
+use crate::metrics::TrafficMetrics;
 
-/// Answers with leases that are remembered: a peer that gives up does it soon.
-const REMEMBERED: usize = 64;
+/// Number of recent lease-granting responses that are tracked for cancellation. A small number
+/// suffices, because a `Cancel` follows its read closely.
+const MAX_TRACKED_GRANTS: usize = 64;
 
-/// The reads of one peer.
+/// The in-flight reads of one connection.
 #[derive(Debug)]
 pub(super) struct RunningReads {
     sender: Arc<FrameSender>,
@@ -32,30 +33,30 @@ pub(super) struct RunningReads {
 #[derive(Debug, Default)]
 struct State {
     reads: HashMap<u64, CancellationToken>,
-    /// What the last answers granted, by request.
+    /// The leases granted by recent responses, by request ID, oldest first.
     granted: VecDeque<(u64, Vec<LeaseId>)>,
 }
 
 impl State {
-    fn remember(&mut self, request: u64, leases: Vec<LeaseId>) {
+    fn record_grant(&mut self, request: u64, leases: Vec<LeaseId>) {
         if leases.is_empty() {
             return;
         }
-        if self.granted.len() >= REMEMBERED {
+        if self.granted.len() >= MAX_TRACKED_GRANTS {
             self.granted.pop_front();
         }
         self.granted.push_back((request, leases));
     }
 
-    fn recall(&mut self, request: u64) -> Vec<LeaseId> {
-        let found = self.granted.iter().position(|(known, _)| *known == request);
-        let found = found.and_then(|at| self.granted.remove(at));
+    fn take_grant(&mut self, request: u64) -> Vec<LeaseId> {
+        let found = self.granted.iter().position(|(id, _)| *id == request);
+        let found = found.and_then(|index| self.granted.remove(index));
         found.map(|(_, leases)| leases).unwrap_or_default()
     }
 }
 
 impl RunningReads {
-    /// Nothing runs yet.
+    /// Creates an empty registry for the connection that `sender` writes to.
     pub(super) fn new(sender: Arc<FrameSender>) -> Arc<Self> {
         Arc::new(Self {
             sender,
@@ -63,73 +64,72 @@ impl RunningReads {
         })
     }
 
-    /// Enters a read. Its id is the peer's business: of two that have the same, the later
-    /// one is given up.
-    pub(super) fn enter(self: &Arc<Self>, request: u64) -> Working {
-        let given_up = CancellationToken::new();
-        let token = given_up.clone();
+    /// Registers a read. The peer chooses request IDs; if it reuses one, a `Cancel` applies to the
+    /// later read.
+    pub(super) fn register(self: &Arc<Self>, request: u64) -> ReadGuard {
+        let cancellation = CancellationToken::new();
+        let token = cancellation.clone();
         self.state.lock().reads.insert(request, token);
-        Working {
+        ReadGuard {
             running: Arc::clone(self),
             request,
-            given_up,
+            cancellation,
         }
     }
 
-    /// Nobody waits for the answer to this read any more; the leases that it had, to be
-    /// given back.
-    pub(super) fn give_up(&self, request: u64) -> Vec<LeaseId> {
+    /// Cancels a read. Returns the leases that its response granted, which the caller must release.
+    pub(super) fn cancel(&self, request: u64) -> Vec<LeaseId> {
         let mut state = self.state.lock();
         if let Some(read) = state.reads.remove(&request) {
             read.cancel();
         }
         self.sender.cancel_read(request);
-        state.recall(request)
+        state.take_grant(request)
     }
 }
 
-/// A read that is worked on.
+/// The registration of an in-flight read. Unregisters it on drop.
 #[derive(Debug)]
-pub(super) struct Working {
+pub(super) struct ReadGuard {
     running: Arc<RunningReads>,
     request: u64,
-    given_up: CancellationToken,
+    cancellation: CancellationToken,
 }
 
-impl Working {
-    /// Whether nobody waits for it any more.
-    pub(super) fn is_given_up(&self) -> bool {
-        self.given_up.is_cancelled()
+impl ReadGuard {
+    /// Returns whether the peer has cancelled this read.
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.cancellation.is_cancelled()
     }
 
-    /// What comes of the work; `None` when nobody waits for it any more.
-    pub(super) async fn until_given_up<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        self.given_up.run_until_cancelled(work).await
+    /// Runs `work` and returns its output, or `None` if the read is cancelled first.
+    pub(super) async fn run_until_cancelled<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        self.cancellation.run_until_cancelled(work).await
     }
 
-    /// Hands the answer over, and remembers what it grants. Leases that come back are for
-    /// nobody, and to be given back.
+    /// Queues the response and records the leases that it grants. If the read was cancelled, sends
+    /// nothing and returns the leases, which the caller must release.
     #[must_use]
-    pub(super) fn answer(
+    pub(super) fn respond(
         self,
         reply: Reply,
         leases: Vec<LeaseId>,
-        traffic: &Traffic,
+        traffic: &TrafficMetrics,
     ) -> Vec<LeaseId> {
         let mut state = self.running.state.lock();
-        if self.is_given_up() {
+        if self.is_cancelled() {
             return leases;
         }
-        state.remember(self.request, leases);
-        // A peer that is gone needs no answer.
+        state.record_grant(self.request, leases);
+        // Sending only fails if the peer has disconnected.
         let _ = reply.send(&self.running.sender, traffic);
         Vec::new()
     }
 }
 
-impl Drop for Working {
+impl Drop for ReadGuard {
     fn drop(&mut self) {
-        if !self.is_given_up() {
+        if !self.is_cancelled() {
             self.running.state.lock().reads.remove(&self.request);
         }
     }

@@ -1,8 +1,8 @@
-//! The UNIX socket, for clients on this host.
+//! The UNIX socket for clients on the same host.
 //!
-//! It lies in the data folder, which this process has locked, so a socket of that name is
-//! left over from a process that was killed. Only the user that the server runs as may
-//! connect, unless descriptors are for anyone.
+//! The socket is in the data directory, which this process has locked, so an existing socket at
+//! that path is left over from a killed process. Only the server's user may connect, unless
+//! descriptor sharing is enabled for all users.
 
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -14,12 +14,12 @@ use tokio::net::{UnixListener, UnixStream};
 use crate::config::{MAX_SOCKET_PATH_BYTES, Passing};
 use crate::error::ServerError;
 
-/// Read and written by its owner.
-const OURS: u32 = 0o600;
-/// Read and written by anyone.
-const ANYONES: u32 = 0o666;
+/// Socket file mode that allows only the owner to connect.
+const OWNER_ONLY_MODE: u32 = 0o600;
+/// Socket file mode that allows all users to connect.
+const ALL_USERS_MODE: u32 = 0o666;
 
-/// A socket that is removed when this is dropped.
+/// A listening UNIX socket whose file is removed on drop.
 #[derive(Debug)]
 pub(crate) struct Socket {
     listener: UnixListener,
@@ -27,7 +27,8 @@ pub(crate) struct Socket {
 }
 
 impl Socket {
-    /// Listens at a path. `None`, with a line in the log, where the path is too long.
+    /// Listens at `path`, replacing a stale socket. Logs a message and returns `None` if the path
+    /// is too long. Fails if another kind of file exists there or the socket cannot be created.
     pub(crate) fn bind(path: &Path, passing: Passing) -> Result<Option<Self>, ServerError> {
         if path.as_os_str().len() > MAX_SOCKET_PATH_BYTES {
             tracing::info!(
@@ -39,35 +40,36 @@ impl Socket {
         }
         let failed = |action| ServerError::io(action, path);
         match fs::symlink_metadata(path) {
-            Ok(found) if !found.file_type().is_socket() => {
-                let taken = io::Error::from(io::ErrorKind::AlreadyExists);
-                return Err(failed("listen on a socket where another file is")(taken));
+            Ok(metadata) if !metadata.file_type().is_socket() => {
+                let exists = io::Error::from(io::ErrorKind::AlreadyExists);
+                return Err(failed("listen on a socket where another file is")(exists));
             }
-            // Left over from a process that was killed, or nothing.
+            // Either a stale socket from a killed process, or nothing.
             Ok(_) | Err(_) => {}
         }
-        // Made where nobody else can reach it, and put in its place when its mode is right.
-        let mut nursery = path.as_os_str().to_owned();
-        nursery.push(".new");
-        let nursery = Path::new(&nursery);
-        let newborn = nursery.join("s");
-        // Left by a process that was killed just then. With anything else in it, it stays and is
-        // told below.
-        if fs::symlink_metadata(nursery).is_ok_and(|found| found.is_dir()) {
-            let _ = fs::remove_file(&newborn);
-            let _ = fs::remove_dir(nursery);
+        // Bind in a private directory, and move the socket into place once its mode is set.
+        let mut staging_dir = path.as_os_str().to_owned();
+        staging_dir.push(".new");
+        let staging_dir = Path::new(&staging_dir);
+        let staged_socket = staging_dir.join("s");
+        // Clean up after a process that was killed during this step. If the directory contains
+        // anything else, it is kept and creating it below fails.
+        if fs::symlink_metadata(staging_dir).is_ok_and(|metadata| metadata.is_dir()) {
+            let _ = fs::remove_file(&staged_socket);
+            let _ = fs::remove_dir(staging_dir);
         }
-        let made = DirBuilder::new().mode(0o700).create(nursery);
-        made.map_err(failed("make a folder for the socket"))?;
-        let listener = UnixListener::bind(&newborn).map_err(failed("listen on the socket"))?;
+        let created = DirBuilder::new().mode(0o700).create(staging_dir);
+        created.map_err(failed("make a folder for the socket"))?;
+        let listener =
+            UnixListener::bind(&staged_socket).map_err(failed("listen on the socket"))?;
         let mode = match passing {
-            Passing::Anyone => ANYONES,
-            Passing::Nobody | Passing::SameUser => OURS,
+            Passing::Anyone => ALL_USERS_MODE,
+            Passing::Nobody | Passing::SameUser => OWNER_ONLY_MODE,
         };
-        fs::set_permissions(&newborn, fs::Permissions::from_mode(mode))
+        fs::set_permissions(&staged_socket, fs::Permissions::from_mode(mode))
             .map_err(failed("set who may use the socket"))?;
-        fs::rename(&newborn, path).map_err(failed("put the socket in its place"))?;
-        let _ = fs::remove_dir(nursery);
+        fs::rename(&staged_socket, path).map_err(failed("put the socket in its place"))?;
+        let _ = fs::remove_dir(staging_dir);
         let socket = Self {
             listener,
             path: path.to_owned(),
@@ -79,7 +81,7 @@ impl Socket {
         &self.path
     }
 
-    /// The next peer. Safe to drop.
+    /// Accepts the next connection. Cancel safe.
     pub(super) async fn accept(&self) -> io::Result<UnixStream> {
         self.listener.accept().await.map(|(stream, _)| stream)
     }
@@ -87,7 +89,7 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // The next start removes it otherwise.
+        // If this fails, the next start replaces the socket.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -97,7 +99,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_socket_takes_the_place_of_its_like_and_of_nothing_else() {
+    async fn bind_replaces_a_stale_socket_but_no_other_file() {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("s.sock");
         let mode = || fs::metadata(&path).unwrap().permissions().mode() & 0o777;
@@ -106,20 +108,23 @@ mod tests {
         std::mem::forget(killed);
         let second = Socket::bind(&path, Passing::Anyone).unwrap().unwrap();
         assert_eq!(mode(), 0o666);
-        let (peer, met) = tokio::join!(UnixStream::connect(&path), second.accept());
+        let (peer, accepted) = tokio::join!(UnixStream::connect(&path), second.accept());
         peer.unwrap();
-        met.unwrap();
+        accepted.unwrap();
         drop(second);
         fs::write(&path, "a document").unwrap();
         Socket::bind(&path, Passing::SameUser).unwrap_err();
         assert_eq!(fs::read_to_string(&path).unwrap(), "a document");
         let left: Vec<_> = fs::read_dir(home.path()).unwrap().collect();
         assert_eq!(left.len(), 1);
-        // Nor is a folder emptied that happens to have the name of the one that it is made in.
-        let (other, theirs) = (home.path().join("t.sock"), home.path().join("t.sock.new"));
-        fs::create_dir(&theirs).unwrap();
-        fs::write(theirs.join("letter"), "theirs").unwrap();
+        // An unrelated directory with the name of the staging directory is also left intact.
+        let (other, foreign_dir) = (home.path().join("t.sock"), home.path().join("t.sock.new"));
+        fs::create_dir(&foreign_dir).unwrap();
+        fs::write(foreign_dir.join("letter"), "theirs").unwrap();
         Socket::bind(&other, Passing::SameUser).unwrap_err();
-        assert_eq!(fs::read_to_string(theirs.join("letter")).unwrap(), "theirs");
+        assert_eq!(
+            fs::read_to_string(foreign_dir.join("letter")).unwrap(),
+            "theirs"
+        );
     }
 }

@@ -19,7 +19,7 @@ use crate::bootstrap::{
 use crate::data_dir::{DataDir, DataDirOwner};
 use crate::deferred::Deferred;
 use crate::error::ServerError;
-use crate::introduction::Introduction;
+use crate::handshake::PeerHandshake;
 use crate::random::random;
 use crate::tasks::blocking;
 
@@ -30,7 +30,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Runs the process of bootstrapping or joining a cluster for this server.
 pub(crate) struct Bootstrap<'a> {
-    pub(crate) introduction: &'a Introduction,
+    pub(crate) introduction: &'a PeerHandshake,
     pub(crate) data: &'a Arc<DataDir>,
     /// Receives the description of what the server is waiting for, which is reported to clients.
     pub(crate) deferred: &'a Deferred<MetadataNode>,
@@ -41,7 +41,7 @@ impl Bootstrap<'_> {
     /// Waits until this server is a cluster member and returns its membership record. Cancel safe.
     pub(crate) async fn run(&mut self) -> Result<DataDirOwner, ServerError> {
         if let Some(owner) = self.data.owner()? {
-            self.introduction.belongs_to(&owner.bootstrap);
+            self.introduction.set_bootstrap_record(&owner.bootstrap);
             if owner.joined && !owner.started {
                 // The server may have stopped before the group bound it to its data directory.
                 self.bind(owner.identity(), &Members::default()).await?;
@@ -94,7 +94,7 @@ impl Bootstrap<'_> {
             ..
         } = &owner.bootstrap;
         tracing::info!(%cluster, member = %owner.member, founders = initial_members.len(), "belongs to a cluster from now on");
-        self.introduction.belongs_to(&owner.bootstrap);
+        self.introduction.set_bootstrap_record(&owner.bootstrap);
         if let Some(members) = joined {
             self.bind(owner.identity(), &members).await?;
         }

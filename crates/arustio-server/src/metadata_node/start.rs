@@ -30,7 +30,7 @@ use crate::data_dir::{DataDir, DataDirOwner, KeyFile};
 use crate::deferred::Deferred;
 use crate::engines::{Engine, EnginePair};
 use crate::error::ServerError;
-use crate::introduction::Introduction;
+use crate::handshake::PeerHandshake;
 use crate::liveness::Liveness;
 use crate::metadata_node::bootstrap_runner::Bootstrap;
 use crate::metrics::Metrics;
@@ -56,7 +56,7 @@ pub(crate) struct MetadataNodeStarter {
     engine: Engine,
     sealer: Sealer,
     metrics: Metrics,
-    pub(crate) introduction: Arc<Introduction>,
+    pub(crate) introduction: Arc<PeerHandshake>,
     pub(crate) deferred: Arc<Deferred<MetadataNode>>,
     /// Holds the error if this server cannot become or remain a member.
     pub(crate) failure: watch::Sender<Option<Arc<ServerError>>>,
@@ -98,7 +98,7 @@ impl MetadataNodeStarter {
             key: sealer.fingerprint(),
             listed: cluster.listed.clone(),
         };
-        let introduction = Arc::new(Introduction::new(local, sealer.member_key()));
+        let introduction = Arc::new(PeerHandshake::new(local, sealer.member_key()));
         Ok(Self {
             settings,
             raft,
@@ -258,7 +258,7 @@ fn open_engines(
 
 /// Keeps this member's instance ID, address and feature level up to date in the Raft membership.
 /// Returns only if the group rejects them permanently.
-async fn keep_bound(node: &MetadataNode, introduction: &Introduction) -> JoinError {
+async fn keep_bound(node: &MetadataNode, introduction: &PeerHandshake) -> JoinError {
     let local = &introduction.me;
     let wanted = MemberInfo {
         address: local.address.clone(),
@@ -282,7 +282,7 @@ async fn keep_bound(node: &MetadataNode, introduction: &Introduction) -> JoinErr
     }
 }
 
-async fn bind(node: &MetadataNode, introduction: &Introduction) -> Result<(), JoinError> {
+async fn bind(node: &MetadataNode, introduction: &PeerHandshake) -> Result<(), JoinError> {
     let local = &introduction.me;
     let change = MembershipChange::Bind {
         id: local.member,
@@ -320,7 +320,7 @@ async fn bind(node: &MetadataNode, introduction: &Introduction) -> Result<(), Jo
 
 /// Logs warnings, with possible causes, while the Raft group has no leader. Also checks whether
 /// this member has been removed.
-async fn watch_leader(node: &MetadataNode, introduction: &Introduction) {
+async fn watch_leader(node: &MetadataNode, introduction: &PeerHandshake) {
     let mut status = node.store.watch();
     loop {
         if status
@@ -357,7 +357,7 @@ async fn watch_leader(node: &MetadataNode, introduction: &Introduction) {
 
 /// Returns whether any server in this cluster reports that this member was removed. A learner never
 /// requests votes, so it would not find out otherwise.
-async fn is_removed(node: &MetadataNode, introduction: &Introduction) -> bool {
+async fn is_removed(node: &MetadataNode, introduction: &PeerHandshake) -> bool {
     let local = &introduction.me;
     let members = node.store.membership();
     let others = members.others(local.member);

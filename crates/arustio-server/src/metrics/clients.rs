@@ -1,5 +1,5 @@
-//! What clients tell of themselves: requests to stores and bytes of the cache go past the
-//! servers.
+//! Usage metrics reported by clients. Clients access stores and block nodes directly, so the
+//! metadata server cannot measure that traffic itself.
 
 use std::sync::Arc;
 
@@ -12,22 +12,23 @@ use tokio::time::Instant;
 
 use super::Labels;
 
-/// The sum of what clients told this server. Clones share it.
+/// The totals of the usage reports that this server has received from clients. Clones share the
+/// totals.
 #[derive(Debug, Clone)]
-pub(crate) struct Clients {
+pub(crate) struct ClientMetrics {
     since: Instant,
-    sum: Arc<Mutex<ClientUsage>>,
+    total: Arc<Mutex<ClientUsage>>,
     requests: Family<Labels<1>, Counter>,
     errors: Family<Labels<1>, Counter>,
     bytes: Family<Labels<1>, Counter>,
     cache_bytes: Counter,
 }
 
-impl Clients {
+impl ClientMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let clients = Self {
             since: Instant::now(),
-            sum: Arc::default(),
+            total: Arc::default(),
             requests: Family::default(),
             errors: Family::default(),
             bytes: Family::default(),
@@ -55,33 +56,33 @@ impl Clients {
             Unit::Bytes,
             clients.cache_bytes.clone(),
         );
-        clients.count(&ClientUsage::default());
+        clients.record(&ClientUsage::default());
         clients
     }
 
-    /// Adds what a client tells.
-    pub(crate) fn count(&self, news: &ClientUsage) {
-        for (operation, used) in UFS_OPERATIONS.into_iter().zip(&news.ufs) {
+    /// Adds a client's usage report to the totals.
+    pub(crate) fn record(&self, delta: &ClientUsage) {
+        for (operation, usage) in UFS_OPERATIONS.into_iter().zip(&delta.ufs) {
             let label = [("operation", operation)];
-            self.requests.get_or_create(&label).inc_by(used.requests);
-            self.errors.get_or_create(&label).inc_by(used.errors);
+            self.requests.get_or_create(&label).inc_by(usage.requests);
+            self.errors.get_or_create(&label).inc_by(usage.errors);
         }
         let StoreUsage {
             bytes_in,
             bytes_out,
             ..
-        } = news.ufs_total();
+        } = delta.ufs_total();
         for (direction, bytes) in [("in", bytes_in), ("out", bytes_out)] {
             let label = [("direction", direction)];
             self.bytes.get_or_create(&label).inc_by(bytes);
         }
-        self.cache_bytes.inc_by(news.cache_bytes);
-        let mut sum = self.sum.lock();
-        *sum = sum.plus(news);
+        self.cache_bytes.inc_by(delta.cache_bytes);
+        let mut total = self.total.lock();
+        *total = total.plus(delta);
     }
 
-    /// All that was told, and since when.
-    pub(crate) fn sum(&self) -> (ClientUsage, Instant) {
-        (self.sum.lock().clone(), self.since)
+    /// Returns the total reported usage and the time at which counting started.
+    pub(crate) fn total(&self) -> (ClientUsage, Instant) {
+        (self.total.lock().clone(), self.since)
     }
 }

@@ -1,9 +1,9 @@
-//! What passes between a block node and its clients, by way.
+//! Metrics for the traffic between a block node and its clients, by transport.
 //!
-//! Bytes are those of payloads: headers and what TLS or HTTP adds are not counted. A block
-//! whose descriptor is passed counts whole when it is passed, since nothing tells what its
-//! client reads of it; so does one that a client hands in. Counters of a way are looked up
-//! once for each connection, so that an answer costs an addition.
+//! Only payload bytes are counted, not headers or protocol overhead. A block whose descriptor is
+//! shared counts in full, since the server cannot see how much of it the client reads. So does a
+//! block that a client passes as a descriptor. Counters are looked up once per connection, so
+//! counting a response only costs an addition.
 
 use std::sync::Arc;
 
@@ -15,16 +15,16 @@ use prometheus_client::registry::Registry;
 
 use super::Labels;
 
-/// How bytes of blocks travel.
+/// The transport of a frame connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Way {
-    /// In frames over TCP.
+pub(crate) enum FrameTransport {
+    /// A TCP connection.
     Tcp,
-    /// In frames over the UNIX socket.
+    /// The UNIX socket, for clients on the same host.
     Unix,
 }
 
-impl Way {
+impl FrameTransport {
     const ALL: [Self; 2] = [Self::Tcp, Self::Unix];
 
     const fn name(self) -> &'static str {
@@ -35,11 +35,11 @@ impl Way {
     }
 }
 
-/// Blocks that are read, or brought, by their descriptors.
-const PASSED: &str = "passed";
+/// The `wire` label for blocks that are transferred as file descriptors.
+const DESCRIPTOR_WIRE_LABEL: &str = "passed";
 
-/// What frames are answered with, as labels.
-const ANSWERS: [&str; 9] = [
+/// The values of the `status` label, indexed by `status_index`.
+const STATUS_LABELS: [&str; 9] = [
     "ok",
     "miss",
     "you_fill",
@@ -51,7 +51,7 @@ const ANSWERS: [&str; 9] = [
     "failed",
 ];
 
-const fn position(status: Status) -> usize {
+const fn status_index(status: Status) -> usize {
     match status {
         Status::Ok => 0,
         Status::Miss => 1,
@@ -65,11 +65,11 @@ const fn position(status: Status) -> usize {
     }
 }
 
-/// The counters of all ways.
+/// The block traffic metric families for all transports.
 #[derive(Clone, Default)]
 pub(super) struct BlockTraffic {
     bytes: Family<Labels<2>, Counter>,
-    answers: Family<Labels<2>, Counter>,
+    responses: Family<Labels<2>, Counter>,
     connections: Family<Labels<1>, Gauge>,
 }
 
@@ -84,92 +84,93 @@ impl BlockTraffic {
         registry.register(
             "arustio_server_block_answers",
             "Answers in frames by way and status",
-            traffic.answers.clone(),
+            traffic.responses.clone(),
         );
         registry.register(
             "arustio_server_block_connections",
             "Connections of frames that are open",
             traffic.connections.clone(),
         );
-        // All of them are there from the start, so that none appears out of nowhere.
-        for way in Way::ALL {
-            traffic.of(way);
+        // Create every series up front, so that each is exported as 0 before its first use.
+        for transport in FrameTransport::ALL {
+            traffic.for_transport(transport);
         }
         traffic
     }
 
-    fn count(&self, wire: &'static str, direction: &'static str) -> Counter {
+    fn byte_counter(&self, wire: &'static str, direction: &'static str) -> Counter {
         let labels = [("wire", wire), ("direction", direction)];
         self.bytes.get_or_create(&labels).clone()
     }
 
-    pub(super) fn of(&self, way: Way) -> Traffic {
-        let wire = way.name();
-        let answer = |status| {
+    pub(super) fn for_transport(&self, transport: FrameTransport) -> TrafficMetrics {
+        let wire = transport.name();
+        let response_counter = |status| {
             let labels = [("wire", wire), ("status", status)];
-            self.answers.get_or_create(&labels).clone()
+            self.responses.get_or_create(&labels).clone()
         };
-        Traffic(Arc::new(Counted {
-            taken: self.count(wire, "in"),
-            given: self.count(wire, "out"),
-            passed: self.count(PASSED, "out"),
-            handed_in: self.count(PASSED, "in"),
-            answers: ANSWERS.map(answer),
+        TrafficMetrics(Arc::new(TrafficCounters {
+            bytes_received: self.byte_counter(wire, "in"),
+            bytes_sent: self.byte_counter(wire, "out"),
+            fd_bytes_sent: self.byte_counter(DESCRIPTOR_WIRE_LABEL, "out"),
+            fd_bytes_received: self.byte_counter(DESCRIPTOR_WIRE_LABEL, "in"),
+            responses: STATUS_LABELS.map(response_counter),
             open: self.connections.get_or_create(&[("wire", wire)]).clone(),
         }))
     }
 }
 
-struct Counted {
-    taken: Counter,
-    given: Counter,
-    passed: Counter,
-    handed_in: Counter,
-    answers: [Counter; 9],
+struct TrafficCounters {
+    bytes_received: Counter,
+    bytes_sent: Counter,
+    fd_bytes_sent: Counter,
+    fd_bytes_received: Counter,
+    responses: [Counter; 9],
     open: Gauge,
 }
 
-/// The counters of one way. Clones share them.
+/// The traffic counters for one transport. Clones share the counters.
 #[derive(Clone)]
-pub(crate) struct Traffic(Arc<Counted>);
+pub(crate) struct TrafficMetrics(Arc<TrafficCounters>);
 
-impl Traffic {
-    /// Bytes of a block came.
-    pub(crate) fn taken(&self, bytes: u64) {
-        self.0.taken.inc_by(bytes);
+impl TrafficMetrics {
+    /// Records block data received in a frame payload.
+    pub(crate) fn record_received(&self, bytes: u64) {
+        self.0.bytes_received.inc_by(bytes);
     }
 
-    /// Bytes of a block come in a file.
-    pub(crate) fn handed_in(&self, bytes: u64) {
-        self.0.handed_in.inc_by(bytes);
+    /// Records block data received as a file descriptor.
+    pub(crate) fn record_received_by_fd(&self, bytes: u64) {
+        self.0.fd_bytes_received.inc_by(bytes);
     }
 
-    /// A frame is sent.
-    pub(crate) fn answered(&self, header: &Header) {
+    /// Records an outgoing response frame: the block data that it carries, and its status if it is
+    /// the last frame.
+    pub(crate) fn record_response(&self, header: &Header) {
         match header.operation {
             FrameOperation::Read if header.status == Status::Ok => {
-                self.0.given.inc_by(header.payload_length.into());
+                self.0.bytes_sent.inc_by(header.payload_length.into());
             }
             FrameOperation::Pass if header.status == Status::Ok => {
-                self.0.passed.inc_by(header.length);
+                self.0.fd_bytes_sent.inc_by(header.length);
             }
             _ => {}
         }
-        // The last frame of an answer says what came of it.
+        // The last frame of a response carries the overall status.
         if !header.flags.has(Flags::MORE) {
-            self.0.answers[position(header.status)].inc();
+            self.0.responses[status_index(header.status)].inc();
         }
     }
 
-    /// A connection counts as open until this is dropped.
-    pub(crate) fn opened(&self) -> OpenConnection {
+    /// Increments the open connections gauge until the returned guard is dropped.
+    pub(crate) fn track_connection(&self) -> OpenConnection {
         self.0.open.inc();
         OpenConnection(self.clone())
     }
 }
 
-/// An open connection.
-pub(crate) struct OpenConnection(Traffic);
+/// A guard that decrements the open connections gauge on drop.
+pub(crate) struct OpenConnection(TrafficMetrics);
 
 impl Drop for OpenConnection {
     fn drop(&mut self) {

@@ -1,4 +1,4 @@
-//! The way to one peer: its queue, its stream, and what is wrong with it.
+//! The connection to one Raft peer: its send queue, its message stream and its last error.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,29 +15,29 @@ use tokio_util::sync::CancellationToken;
 
 use super::Inner;
 use super::queue::Queue;
-use crate::introduction::say_peer;
+use crate::handshake::encode_peer;
 
-/// A stream that lasted this long was a good one.
-const GOOD: Duration = Duration::from_secs(1);
-/// A peer that says that this member was removed is asked again after this.
-const REMOVED: Duration = Duration::from_secs(5);
+/// A stream that stays open this long is considered healthy, which resets the backoff.
+const HEALTHY_STREAM_AGE: Duration = Duration::from_secs(1);
+/// Delay before reconnecting to a peer that reported this member as removed.
+const REMOVED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The way to one peer.
+/// The outgoing connection to one Raft peer.
 #[derive(Debug)]
 pub(super) struct Link {
     to: NodeId,
     pub(super) queue: Queue,
     pub(super) stop: CancellationToken,
     addresses: watch::Sender<Vec<String>>,
-    /// The address that was tried last, and why nobody answered there.
-    broken: Mutex<Option<(String, String)>>,
+    /// The address last tried and the error that it produced. `None` while the peer is reachable.
+    last_error: Mutex<Option<(String, String)>>,
 }
 
-/// How a stream ended.
-enum End {
-    /// The peer is elsewhere now.
-    Moved,
-    /// The group has removed this member.
+/// The reason why a message stream ended.
+enum StreamEnd {
+    /// The peer's address has changed.
+    AddressChanged,
+    /// The peer reported that this member was removed from the group.
     Removed,
     Broken(String),
 }
@@ -49,58 +49,59 @@ impl Link {
             queue: Queue::default(),
             stop: CancellationToken::new(),
             addresses: watch::Sender::new(addresses),
-            broken: Mutex::default(),
+            last_error: Mutex::default(),
         }
     }
 
-    /// The peer may be reached here from now on.
-    pub(super) fn readdress(&self, addresses: Vec<String>) {
-        self.addresses.send_if_modified(|known| {
-            let changed = *known != addresses;
-            *known = addresses;
+    /// Replaces the peer's candidate addresses.
+    pub(super) fn set_addresses(&self, addresses: Vec<String>) {
+        self.addresses.send_if_modified(|current| {
+            let changed = *current != addresses;
+            *current = addresses;
             changed
         });
     }
 
-    /// That the peer does not answer, if that is so.
-    pub(super) fn silent(&self) -> Option<String> {
-        let broken = self.broken.lock();
-        let (address, why) = broken.as_ref()?;
-        Some(format!("member {} at {address} ({why})", self.to))
+    /// Returns the peer's ID, address and last error as text, or `None` if it is reachable.
+    pub(super) fn describe_error(&self) -> Option<String> {
+        let error = self.last_error.lock();
+        let (address, reason) = error.as_ref()?;
+        Some(format!("member {} at {address} ({reason})", self.to))
     }
 
-    /// Notes why the peer cannot be reached; says whether that is news.
-    fn note(&self, broken: Option<(String, String)>) -> bool {
-        let mut known = self.broken.lock();
-        let news = *known != broken;
-        *known = broken;
-        news
+    /// Sets or clears the last error, given as address and message. Returns `true` if it changed.
+    fn set_error(&self, error: Option<(String, String)>) -> bool {
+        let mut current = self.last_error.lock();
+        let changed = *current != error;
+        *current = error;
+        changed
     }
 }
 
-/// Sends what queues up, until everything stops or the peer is gone.
+/// Sends the link's queued messages, reconnecting with backoff, until the transport stops or the
+/// link is closed.
 pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>) {
     let work = async {
         let mut failures = 0;
         loop {
-            link.queue.filled().await;
-            let began = Instant::now();
+            link.queue.wait_for_message().await;
+            let started = Instant::now();
             let address = link.address(failures);
-            let end = stream(&inner, &link, &address).await;
-            if began.elapsed() >= GOOD {
+            let end = run_stream(&inner, &link, &address).await;
+            if started.elapsed() >= HEALTHY_STREAM_AGE {
                 failures = 0;
             }
             match end {
-                End::Moved => {}
-                End::Removed => {
+                StreamEnd::AddressChanged => {}
+                StreamEnd::Removed => {
                     if let Some(member) = inner.member().await {
                         member.report_removed();
                     }
-                    tokio::time::sleep(REMOVED).await;
+                    tokio::time::sleep(REMOVED_RETRY_DELAY).await;
                 }
-                End::Broken(why) => {
-                    broken(&inner, &link, address, why).await;
-                    tokio::time::sleep(inner.pause(failures)).await;
+                StreamEnd::Broken(reason) => {
+                    handle_stream_error(&inner, &link, address, reason).await;
+                    tokio::time::sleep(inner.backoff_delay(failures)).await;
                     failures += 1;
                 }
             }
@@ -114,60 +115,60 @@ pub(super) async fn run(inner: Arc<Inner>, link: Arc<Link>) {
     }
 }
 
-async fn broken(inner: &Inner, link: &Link, address: String, why: String) {
+async fn handle_stream_error(inner: &Inner, link: &Link, address: String, reason: String) {
     let member = link.to;
-    if link.note(Some((address.clone(), why.clone()))) {
-        tracing::warn!(%member, address, "another metadata server cannot be reached: {why}");
+    if link.set_error(Some((address.clone(), reason.clone()))) {
+        tracing::warn!(%member, address, "another metadata server cannot be reached: {reason}");
     }
     link.queue.clear();
-    if let Some(own) = inner.member().await {
-        own.report_unreachable(member);
+    if let Some(local_member) = inner.member().await {
+        local_member.report_unreachable(member);
     }
 }
 
 impl Link {
-    /// Where to try after so many failures: one address after the other.
+    /// Returns the address to try after `failures` consecutive failures, in round-robin order.
     pub(super) fn address(&self, failures: u32) -> String {
         let addresses = self.addresses.borrow();
-        let at = usize::try_from(failures).unwrap_or(0) % addresses.len().max(1);
-        addresses.get(at).cloned().unwrap_or_default()
+        let index = usize::try_from(failures).unwrap_or(0) % addresses.len().max(1);
+        addresses.get(index).cloned().unwrap_or_default()
     }
 }
 
-/// One stream, from the connection to its end.
-async fn stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> End {
+/// Connects to `address` and streams queued messages until the stream ends.
+async fn run_stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> StreamEnd {
     let mut addresses = link.addresses.subscribe();
     addresses.mark_unchanged();
-    let channel = match inner.introduction.connect(address).await {
+    let channel = match inner.handshake.connect(address).await {
         Ok(channel) => channel,
-        Err(failure) => return End::Broken(failure.message),
+        Err(failure) => return StreamEnd::Broken(failure.message),
     };
     let first = wire::MessagesRequest {
-        from: Some(say_peer(inner.identity)),
+        from: Some(encode_peer(inner.identity)),
         to: link.to.get(),
         messages: Vec::new(),
-        address: inner.introduction.me.address.clone(),
+        address: inner.handshake.me.address.clone(),
     };
     let mut client = RaftServiceClient::new(channel);
     let streamed = client.messages(requests(Arc::clone(inner), Arc::clone(link), first));
     tokio::pin!(streamed);
-    let greeted = tokio::time::sleep(GOOD);
-    tokio::pin!(greeted);
-    let mut fresh = true;
+    let healthy_timer = tokio::time::sleep(HEALTHY_STREAM_AGE);
+    tokio::pin!(healthy_timer);
+    let mut is_new = true;
     loop {
         tokio::select! {
-            ended = &mut streamed => return match ended {
-                Ok(answer) if answer.get_ref().removed => End::Removed,
-                Ok(_) => End::Broken("it has ended the stream".to_owned()),
-                Err(status) => End::Broken(Failure::from(status).message),
+            result = &mut streamed => return match result {
+                Ok(response) if response.get_ref().removed => StreamEnd::Removed,
+                Ok(_) => StreamEnd::Broken("it has ended the stream".to_owned()),
+                Err(status) => StreamEnd::Broken(Failure::from(status).message),
             },
             changed = addresses.changed() => if changed.is_err() || link.address(0) != address {
-                return End::Moved;
+                return StreamEnd::AddressChanged;
             },
-            // Not refused so far: it is taking what is sent.
-            () = &mut greeted, if fresh => {
-                fresh = false;
-                if link.note(None) {
+            // The stream has not been rejected so far, so the peer is accepting messages.
+            () = &mut healthy_timer, if is_new => {
+                is_new = false;
+                if link.set_error(None) {
                     tracing::info!(member = %link.to, address, "another metadata server is reached");
                 }
             }
@@ -175,7 +176,7 @@ async fn stream(inner: &Arc<Inner>, link: &Arc<Link>, address: &str) -> End {
     }
 }
 
-/// Batches, one after the other, for as long as the stream lasts.
+/// Returns an endless request stream: `first`, followed by batches from the link's queue.
 fn requests(
     inner: Arc<Inner>,
     link: Arc<Link>,
@@ -187,11 +188,11 @@ fn requests(
             if let Some(first) = first {
                 return Some((first, None));
             }
-            let messages = link.queue.take().await;
-            if link.queue.has_dropped()
-                && let Some(own) = inner.member().await
+            let messages = link.queue.next_batch().await;
+            if link.queue.take_dropped_flag()
+                && let Some(local_member) = inner.member().await
             {
-                own.report_unreachable(link.to);
+                local_member.report_unreachable(link.to);
             }
             let batch = wire::MessagesRequest {
                 messages,

@@ -1,4 +1,4 @@
-//! Whom a transport reaches, and where.
+//! Tests of peer address selection and reconnect backoff in the Raft transport.
 
 use arustio_meta::consensus::MemberInfo;
 use arustio_types::{ClusterId, Incarnation};
@@ -25,8 +25,8 @@ fn transport() -> GrpcTransport {
         incarnation: Incarnation::new(1),
         member: id(1),
     };
-    let introduction = Arc::new(Introduction::new(me, MemberKey::new(&[1; 32])));
-    GrpcTransport::new(identity, introduction, ByteSize::mib(1), 1)
+    let handshake = Arc::new(PeerHandshake::new(me, MemberKey::new(&[1; 32])));
+    GrpcTransport::new(identity, handshake, ByteSize::mib(1), 1)
 }
 
 fn group(members: &[(u64, &str)]) -> Membership {
@@ -43,30 +43,30 @@ fn addresses(transport: &GrpcTransport, number: u64) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn the_groups_own_address_comes_first_and_the_list_after_it() {
+async fn membership_address_is_preferred_over_the_configured_one() {
     let transport = transport();
     assert_eq!(addresses(&transport, 2), ["listed2:1"]);
     transport.members(&group(&[(1, "host1:1"), (2, "host2:1"), (3, "listed3:1")]));
     assert_eq!(addresses(&transport, 2), ["host2:1", "listed2:1"]);
     assert_eq!(addresses(&transport, 3), ["listed3:1"]);
-    transport.hint(id(2), "moved2:1");
+    transport.add_address_hint(id(2), "moved2:1");
     assert_eq!(addresses(&transport, 2), ["host2:1", "moved2:1"]);
     assert!(transport.close(Duration::from_secs(60)).await);
 }
 
 #[tokio::test]
-async fn what_peers_say_of_themselves_is_checked_and_bounded() {
+async fn address_hints_are_validated_and_bounded() {
     let transport = transport();
-    transport.hint(id(9), "http://nonsense");
+    transport.add_address_hint(id(9), "http://nonsense");
     assert!(addresses(&transport, 9).is_empty());
     for number in 10..1000 {
-        transport.hint(id(number), "host:1");
+        transport.add_address_hint(id(number), "host:1");
     }
-    assert_eq!(transport.0.links.lock().hints.len(), MOST_HINTS);
+    assert_eq!(transport.0.links.lock().hints.len(), MAX_ADDRESS_HINTS);
 }
 
 #[tokio::test]
-async fn nobody_is_spoken_to_who_was_removed_or_whom_nobody_knows() {
+async fn no_link_is_opened_to_removed_or_unknown_members() {
     let transport = transport();
     let mut members = group(&[(1, "host1:1"), (2, "host2:1")]);
     members.removed.insert(id(3));
@@ -82,13 +82,13 @@ async fn nobody_is_spoken_to_who_was_removed_or_whom_nobody_knows() {
 }
 
 #[tokio::test]
-async fn pauses_grow_up_to_a_bound() {
+async fn reconnect_backoff_is_bounded() {
     let transport = transport();
     for failures in [0, 1, 5, 100] {
-        let pause = transport.0.pause(failures);
+        let delay = transport.0.backoff_delay(failures);
         assert!(
-            pause >= PAUSES.initial / 2 && pause <= PAUSES.max,
-            "{pause:?}"
+            delay >= RECONNECT_BACKOFF.initial / 2 && delay <= RECONNECT_BACKOFF.max,
+            "{delay:?}"
         );
     }
 }

@@ -1,17 +1,16 @@
-//! What operators ask: how the group of metadata servers is, and to change it.
+//! The admin service, with which operators inspect and change the cluster.
 //!
-//! Each request is one call of the consensus; what it refuses, and why, is decided there.
-//! Only the leader takes changes: a follower forwards them, and any server forwards a request that
-//! names another member.
-//! A change that was taken goes on when its caller stops waiting, so nothing here is
-//! repeated on anybody's behalf.
+//! Each Raft request maps to one call to the consensus layer, which decides whether to reject it.
+//! Only the leader accepts changes, so followers forward them. Any server forwards a request that
+//! is addressed to another member. An accepted change continues even if its caller stops waiting,
+//! so this service never retries.
 //!
-//! Backup, dump and check of the state stand in `state`, and how they read it without being
-//! in anybody's way in `copies`.
+//! Backup, dump and verification of the metadata are in `state`. They read a copy of the state, so
+//! that they do not block the server.
 
-mod copies;
 mod nodes;
 mod state;
+mod state_scan;
 mod summary;
 
 use std::sync::Arc;
@@ -29,34 +28,34 @@ use arustio_types::{ErrorKind, NodeId};
 use async_trait::async_trait;
 use tonic::{Request, Response, Status};
 
-pub(crate) use copies::Copies;
+pub(crate) use state_scan::StateScanner;
 
 use super::forward::{Destination, Forwarder};
-use super::{answer, from_store, given_or};
+use super::{handle_request, map_store_result, required};
 use crate::config::is_address;
 use crate::deferred::Deferred;
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
-use copies::Answers;
+use state_scan::ResponseStream;
 
-/// How long a request waits that does not say.
-const USUAL: Duration = Duration::from_secs(30);
-/// The longest that a request may wait, whatever it says.
-const LONGEST: Duration = Duration::from_secs(600);
-/// Bytes of an address that are shown.
-const SHOWN: usize = 259;
+/// Timeout for an admin request that does not specify one.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Upper limit on the timeout of an admin request.
+const MAX_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum number of characters of an invalid address that are quoted in an error message.
+const MAX_ADDRESS_DISPLAY_LEN: usize = 259;
 
-/// The service.
+/// The implementation of the admin gRPC service.
 #[derive(Debug)]
-pub(crate) struct Admin {
-    pub(crate) late: Arc<Deferred<MetadataNode>>,
+pub(crate) struct AdminHandler {
+    pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) metrics: Metrics,
-    pub(crate) copies: Copies,
+    pub(crate) scanner: StateScanner,
 }
 
 #[async_trait]
-impl AdminService for Admin {
+impl AdminService for AdminHandler {
     async fn get_group(
         &self,
         request: Request<wire::GetGroupRequest>,
@@ -72,9 +71,12 @@ impl AdminService for Admin {
         }
         let work = async {
             let store = self.store()?;
-            Ok(group(&from_store(store, store.group_status().await)?))
+            Ok(encode_group(&map_store_result(
+                store,
+                store.group_status().await,
+            )?))
         };
-        answer(&self.metrics, "get_group", work).await
+        handle_request(&self.metrics, "get_group", work).await
     }
 
     async fn change_group(
@@ -89,22 +91,23 @@ impl AdminService for Admin {
         }
         let request = request.into_inner();
         let work = async {
-            let change = change(request.change)?;
-            let deadline = bounded(request.deadline_millis);
+            let change = decode_change(request.change)?;
+            let deadline = request_timeout(request.deadline_millis);
             let store = self.store()?;
-            let members = from_store(store, store.change_membership(change, deadline).await)?;
-            // The change is made; who belongs to the group is known in any case.
+            let members = map_store_result(store, store.change_membership(change, deadline).await)?;
+            // The change is committed, so return at least the membership if the status is
+            // unavailable.
             let group = match store.group_status().await {
-                Ok(found) => group(&found),
+                Ok(group_status) => encode_group(&group_status),
                 Err(_) => wire::GetGroupResponse {
                     answered_by: store.identity().member.get(),
-                    members: roll(&members, &[]),
+                    members: encode_members(&members, &[]),
                     ..wire::GetGroupResponse::default()
                 },
             };
             Ok(wire::ChangeGroupResponse { group: Some(group) })
         };
-        answer(&self.metrics, "change_group", work).await
+        handle_request(&self.metrics, "change_group", work).await
     }
 
     async fn transfer_leadership(
@@ -120,32 +123,34 @@ impl AdminService for Admin {
         }
         let request = request.into_inner();
         let work = async {
-            let deadline = bounded(request.deadline_millis);
+            let deadline = request_timeout(request.deadline_millis);
             let store = self.store()?;
-            let leads = store.transfer_leadership(given(request.to), deadline).await;
-            let leader = from_store(store, leads)?.get();
+            let transferred = store
+                .transfer_leadership(optional_member_id(request.to), deadline)
+                .await;
+            let leader = map_store_result(store, transferred)?.get();
             Ok(wire::TransferLeadershipResponse { leader })
         };
-        answer(&self.metrics, "transfer_leadership", work).await
+        handle_request(&self.metrics, "transfer_leadership", work).await
     }
 
     async fn take_snapshot(
         &self,
         request: Request<wire::TakeSnapshotRequest>,
     ) -> Result<Response<wire::TakeSnapshotResponse>, Status> {
-        let deadline = bounded(request.get_ref().deadline_millis);
+        let deadline = request_timeout(request.get_ref().deadline_millis);
         let work = async {
             let store = self.store()?;
-            let position = from_store(store, store.snapshot(deadline).await)?;
+            let position = map_store_result(store, store.snapshot(deadline).await)?;
             Ok(wire::TakeSnapshotResponse {
                 answered_by: store.identity().member.get(),
                 index: position.index.get(),
             })
         };
-        answer(&self.metrics, "take_snapshot", work).await
+        handle_request(&self.metrics, "take_snapshot", work).await
     }
 
-    type BackUpStateStream = Answers<wire::BackUpStateResponse>;
+    type BackUpStateStream = ResponseStream<wire::BackUpStateResponse>;
 
     async fn back_up_state(
         &self,
@@ -159,10 +164,10 @@ impl AdminService for Admin {
             return result.map(|response| self.forwarder.relay_stream(response));
         }
         let request = request.into_inner();
-        answer(&self.metrics, "back_up_state", self.back_up(request)).await
+        handle_request(&self.metrics, "back_up_state", self.back_up(request)).await
     }
 
-    type DumpStateStream = Answers<wire::DumpStateResponse>;
+    type DumpStateStream = ResponseStream<wire::DumpStateResponse>;
 
     async fn dump_state(
         &self,
@@ -175,10 +180,10 @@ impl AdminService for Admin {
             return result.map(|response| self.forwarder.relay_stream(response));
         }
         let request = request.into_inner();
-        answer(&self.metrics, "dump_state", self.dump(request)).await
+        handle_request(&self.metrics, "dump_state", self.dump(request)).await
     }
 
-    type VerifyStateStream = Answers<wire::VerifyStateResponse>;
+    type VerifyStateStream = ResponseStream<wire::VerifyStateResponse>;
 
     async fn verify_state(
         &self,
@@ -192,7 +197,7 @@ impl AdminService for Admin {
         }
         let request = request.into_inner();
         let work = async { self.verify(request) };
-        answer(&self.metrics, "verify_state", work).await
+        handle_request(&self.metrics, "verify_state", work).await
     }
 
     async fn take_mark(
@@ -209,7 +214,7 @@ impl AdminService for Admin {
             return result;
         }
         let request = request.into_inner();
-        answer(&self.metrics, "take_mark", self.mark_taken(request)).await
+        handle_request(&self.metrics, "take_mark", self.take_checkpoint(request)).await
     }
 
     async fn get_mark(
@@ -223,7 +228,7 @@ impl AdminService for Admin {
             return result;
         }
         let request = request.into_inner();
-        answer(&self.metrics, "get_mark", self.mark_got(request)).await
+        handle_request(&self.metrics, "get_mark", self.get_checkpoint(request)).await
     }
 
     async fn list_nodes(
@@ -239,7 +244,7 @@ impl AdminService for Admin {
         {
             return result;
         }
-        answer(&self.metrics, "list_nodes", self.nodes()).await
+        handle_request(&self.metrics, "list_nodes", self.node_list()).await
     }
 
     async fn change_node(
@@ -256,7 +261,12 @@ impl AdminService for Admin {
             return result;
         }
         let request = request.into_inner();
-        answer(&self.metrics, "change_node", self.decide(request)).await
+        handle_request(
+            &self.metrics,
+            "change_node",
+            self.apply_node_change(request),
+        )
+        .await
     }
 
     async fn get_summary(
@@ -272,44 +282,53 @@ impl AdminService for Admin {
         {
             return result;
         }
-        answer(&self.metrics, "get_summary", self.summary()).await
+        handle_request(&self.metrics, "get_summary", self.summary()).await
     }
 }
 
-impl Admin {
+impl AdminHandler {
     fn store(&self) -> Result<&Consensus<Namespace>, Failure> {
-        Ok(&self.late.get_or_unavailable()?.store)
+        Ok(&self.node.get_or_unavailable()?.store)
     }
 }
 
-fn group(found: &GroupStatus) -> wire::GetGroupResponse {
-    let status = &found.status;
+fn encode_group(group_status: &GroupStatus) -> wire::GetGroupResponse {
+    let status = &group_status.status;
     wire::GetGroupResponse {
         answered_by: status.member.get(),
         leader: status.leader.map_or(0, NodeId::get),
         term: status.term,
         commit: status.commit.get(),
         applied: status.applied.get(),
-        log_first: found.log_first.get(),
-        log_last: found.log_last.get(),
-        log_bytes: found.log_bytes,
-        members: roll(&found.membership, &progress(found)),
-        removed: found.membership.removed.iter().map(|id| id.get()).collect(),
+        log_first: group_status.log_first.get(),
+        log_last: group_status.log_last.get(),
+        log_bytes: group_status.log_bytes,
+        members: encode_members(
+            &group_status.membership,
+            &replication_progress(group_status),
+        ),
+        removed: group_status
+            .membership
+            .removed
+            .iter()
+            .map(|id| id.get())
+            .collect(),
     }
 }
 
-/// How far everybody is, the leader itself included; empty unless it answers.
-fn progress(found: &GroupStatus) -> Vec<(NodeId, wire::GroupProgress)> {
-    let status = &found.status;
+/// Returns the replication progress of every member, including the leader. Empty unless this server
+/// is the leader.
+fn replication_progress(group_status: &GroupStatus) -> Vec<(NodeId, wire::GroupProgress)> {
+    let status = &group_status.status;
     if status.leader != Some(status.member) {
         return Vec::new();
     }
-    let own = wire::GroupProgress {
-        matched: found.log_last.get(),
+    let leader_progress = wire::GroupProgress {
+        matched: group_status.log_last.get(),
         snapshot: false,
         active: true,
     };
-    let others = found.progress.iter().map(|member| {
+    let others = group_status.progress.iter().map(|member| {
         let progress = wire::GroupProgress {
             matched: member.matched.get(),
             snapshot: member.snapshot,
@@ -319,11 +338,11 @@ fn progress(found: &GroupStatus) -> Vec<(NodeId, wire::GroupProgress)> {
     });
     others
         .filter(|(id, _)| *id != status.member)
-        .chain([(status.member, own)])
+        .chain([(status.member, leader_progress)])
         .collect()
 }
 
-fn roll(
+fn encode_members(
     members: &Membership,
     progress: &[(NodeId, wire::GroupProgress)],
 ) -> Vec<wire::GroupMember> {
@@ -336,21 +355,21 @@ fn roll(
         outgoing: members.outgoing.contains(&id),
         progress: progress
             .iter()
-            .find(|(known, _)| *known == id)
+            .find(|(progress_id, _)| *progress_id == id)
             .map(|(_, progress)| *progress),
     };
     all.into_iter().map(member).collect()
 }
 
-fn change(asked: Option<Asked>) -> Result<MembershipChange, Failure> {
-    Ok(match given_or(asked, "the change")? {
+fn decode_change(request: Option<Asked>) -> Result<MembershipChange, Failure> {
+    Ok(match required(request, "the change")? {
         Asked::Add(add) => MembershipChange::AddLearner {
             id: NodeId::new(add.id),
-            address: address(add.address)?,
+            address: validate_address(add.address)?,
         },
         Asked::Promote(promote) => MembershipChange::Promote {
             id: NodeId::new(promote.id),
-            replacing: given(promote.replacing),
+            replacing: optional_member_id(promote.replacing),
         },
         Asked::Remove(remove) => MembershipChange::Remove {
             id: NodeId::new(remove.id),
@@ -358,28 +377,30 @@ fn change(asked: Option<Asked>) -> Result<MembershipChange, Failure> {
     })
 }
 
-/// An address that stands in the log for ever has to be one.
-fn address(text: String) -> Result<String, Failure> {
+/// Checks that `text` is a `host:port` address before it is permanently recorded in the Raft log.
+fn validate_address(text: String) -> Result<String, Failure> {
     if is_address(&text) {
         return Ok(text);
     }
     let message = format!(
         "{:?} is not an address at which other servers can reach the new one; give host:port, \
          such as node4:7411",
-        text.chars().take(SHOWN).collect::<String>()
+        text.chars()
+            .take(MAX_ADDRESS_DISPLAY_LEN)
+            .collect::<String>()
     );
     Err(Failure::new(ErrorKind::InvalidArgument, message))
 }
 
-/// A number, where one was given.
-fn given(number: u64) -> Option<NodeId> {
+/// Converts a member ID field, in which 0 means unset.
+fn optional_member_id(number: u64) -> Option<NodeId> {
     (number != 0).then(|| NodeId::new(number))
 }
 
-fn bounded(deadline_millis: u64) -> Duration {
+fn request_timeout(deadline_millis: u64) -> Duration {
     match deadline_millis {
-        0 => USUAL,
-        millis => Duration::from_millis(millis).min(LONGEST),
+        0 => DEFAULT_TIMEOUT,
+        millis => Duration::from_millis(millis).min(MAX_TIMEOUT),
     }
 }
 
@@ -388,9 +409,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_an_address_never_enters_the_log() {
+    fn invalid_member_addresses_are_rejected() {
         for good in ["node4:7411", "10.0.0.4:1", "[::1]:7411"] {
-            assert_eq!(address(good.to_owned()), Ok(good.to_owned()));
+            assert_eq!(validate_address(good.to_owned()), Ok(good.to_owned()));
         }
         let long = format!("{}:1", "x".repeat(300));
         for bad in [
@@ -402,14 +423,14 @@ mod tests {
             "a b:1",
             &long,
         ] {
-            let failure = address(bad.to_owned()).unwrap_err();
+            let failure = validate_address(bad.to_owned()).unwrap_err();
             assert_eq!(failure.kind, ErrorKind::InvalidArgument, "{bad}");
         }
     }
 
     #[test]
-    fn nobody_waits_longer_than_the_longest() {
-        assert_eq!(bounded(0), USUAL);
-        assert_eq!(bounded(u64::MAX), LONGEST);
+    fn request_timeout_has_a_default_and_a_maximum() {
+        assert_eq!(request_timeout(0), DEFAULT_TIMEOUT);
+        assert_eq!(request_timeout(u64::MAX), MAX_TIMEOUT);
     }
 }

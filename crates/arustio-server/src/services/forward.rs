@@ -28,7 +28,7 @@ use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use super::kind_of;
 use crate::deferred::Deferred;
-use crate::introduction::endpoint;
+use crate::handshake::endpoint;
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
 
@@ -136,7 +136,7 @@ impl Forwarder {
             () = self.stop.cancelled() => Err(no_response(target, "this server is stopping")),
         };
         self.metrics
-            .request("forward", kind_of(&result), started.elapsed());
+            .record_request("forward", kind_of(&result), started.elapsed());
         Some(result.map_err(Status::from).map(|message| {
             let mut response = Response::new(message);
             let metadata = response.metadata_mut();

@@ -1,9 +1,10 @@
-//! The metadata service over gRPC.
+//! The metadata gRPC service.
 //!
-//! Three things happen here that are nobody else's: a credential in clear is sealed
-//! before the command is proposed, and unsealed for whoever opens the mount (C1); the
-//! turn to look at a UFS is given (L4) and the age of knowledge written into answers
-//! (R3); a view of the cluster names only the nodes that live.
+//! In addition to calling the metadata store, it does three things:
+//! - It encrypts a mount's plaintext credential before proposing the command, and decrypts it for
+//!   clients that open the mount (C1).
+//! - It grants sync locks (L4) and adds the age of the cached metadata to responses (R3).
+//! - It filters the cluster view down to live block nodes.
 //!
 //! Sync locks, ages and heartbeats are soft state of the leader: a follower forwards every
 //! request to the leader, except for `Hello` and reads that accept stale data.
@@ -38,34 +39,37 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use super::forward::{Destination, Forwarder};
-use super::node::unrivalled;
-use super::{ENVELOPE, answer, from_store, given, leading, unless_stopped};
+use super::node::check_no_conflict;
+use super::{
+    MESSAGE_OVERHEAD, decode_required, handle_request, map_store_result, require_leader,
+    unless_stopped,
+};
 use crate::deferred::Deferred;
 use crate::error::failure;
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
 
-/// The longest that a request may wait here, whatever it says.
-const LONGEST: Duration = Duration::from_secs(120);
+/// Upper limit on the timeout of a metadata request.
+const MAX_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The service.
+/// The implementation of the metadata gRPC service.
 #[derive(Debug, Clone)]
-pub(crate) struct Metadata {
-    pub(crate) late: Arc<Deferred<MetadataNode>>,
+pub(crate) struct MetadataHandler {
+    pub(crate) node: Arc<Deferred<MetadataNode>>,
     pub(crate) forwarder: Arc<Forwarder>,
     pub(crate) metrics: Metrics,
-    /// Who waits for other members does so until the server stops.
+    /// Cancelled on shutdown, which fails requests that are waiting for other members.
     pub(crate) stop: CancellationToken,
 }
 
 #[async_trait]
-impl MetadataService for Metadata {
+impl MetadataService for MetadataHandler {
     async fn hello(
         &self,
         _: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
-        let work = async { Ok(self.late.get_or_unavailable()?.hello()) };
-        answer(&self.metrics, "hello", work).await
+        let work = async { Ok(self.node.get_or_unavailable()?.hello()) };
+        handle_request(&self.metrics, "hello", work).await
     }
 
     async fn propose(
@@ -82,10 +86,10 @@ impl MetadataService for Metadata {
         }
         let request = request.into_inner();
         let work = async {
-            let node = self.late.get_or_unavailable()?;
+            let node = self.node.get_or_unavailable()?;
             unless_stopped(&self.stop, &node.store, node.propose_all(request)).await
         };
-        answer(&self.metrics, "propose", work).await
+        handle_request(&self.metrics, "propose", work).await
     }
 
     async fn query(
@@ -99,10 +103,10 @@ impl MetadataService for Metadata {
         }
         let request = request.into_inner();
         let work = async {
-            let node = self.late.get_or_unavailable()?;
+            let node = self.node.get_or_unavailable()?;
             unless_stopped(&self.stop, &node.store, node.query(request)).await
         };
-        answer(&self.metrics, "query", work).await
+        handle_request(&self.metrics, "query", work).await
     }
 
     async fn begin_sync(
@@ -118,8 +122,8 @@ impl MetadataService for Metadata {
             return result;
         }
         let request = request.into_inner();
-        let work = async { self.late.get_or_unavailable()?.begin_sync(request).await };
-        answer(&self.metrics, "begin_sync", work).await
+        let work = async { self.node.get_or_unavailable()?.begin_sync(request).await };
+        handle_request(&self.metrics, "begin_sync", work).await
     }
 
     async fn end_sync(
@@ -136,16 +140,16 @@ impl MetadataService for Metadata {
         }
         let request = request.into_inner();
         let work = async {
-            // A turn of a server that led before has passed on, and its ticket names none
+            // A sync lock granted by an earlier leader has lapsed, and its ticket matches no lock
             // here.
-            let syncs = &self.late.get_or_unavailable()?.syncs;
+            let syncs = &self.node.get_or_unavailable()?.syncs;
             let below = request.below.into_iter().take(MAX_SYNCED_SUBDIRS);
             let below: Vec<InodeId> = below.map(InodeId::new).collect();
             syncs.record_synced_subdirs(request.ticket, &below);
             syncs.finish(request.ticket, request.looked);
             Ok(wire::EndSyncResponse {})
         };
-        answer(&self.metrics, "end_sync", work).await
+        handle_request(&self.metrics, "end_sync", work).await
     }
 
     async fn tell_used(
@@ -161,17 +165,17 @@ impl MetadataService for Metadata {
             return result;
         }
         let work = async {
-            // Answered by the leader, so that it alone has the sum.
-            leading(&self.late.get_or_unavailable()?.store)?;
-            let used: ClientUsage = given(request.into_inner().used, "what was used")?;
-            self.metrics.clients().count(&used);
+            // Only the leader accepts usage reports, so that the totals are in one place.
+            require_leader(&self.node.get_or_unavailable()?.store)?;
+            let usage: ClientUsage = decode_required(request.into_inner().used, "what was used")?;
+            self.metrics.clients().record(&usage);
             Ok(wire::TellUsedResponse {})
         };
-        answer(&self.metrics, "tell_used", work).await
+        handle_request(&self.metrics, "tell_used", work).await
     }
 }
 
-/// What the service does when the metadata node is there.
+/// Request handlers, available once the metadata node has started.
 impl MetadataNode {
     fn hello(&self) -> wire::HelloResponse {
         let identity = self.store.identity();
@@ -190,23 +194,24 @@ impl MetadataNode {
         }
     }
 
-    /// Proposes all that came in one request, side by side: the log takes them together.
+    /// Proposes all commands in a batched request concurrently, so that they can share one Raft log
+    /// write.
     async fn propose_all(
         &self,
         mut request: wire::ProposeRequest,
     ) -> Result<wire::ProposeResponse, Failure> {
         let more = std::mem::take(&mut request.more);
-        few_enough(more.len())?;
-        let own = self.propose(request);
+        check_batch_size(more.len())?;
+        let first = self.propose(request);
         if more.is_empty() {
-            return own.await;
+            return first.await;
         }
         let more = join_all(more.into_iter().map(|other| self.propose(other)));
-        let (own, more) = tokio::join!(own, more);
-        let more = more.into_iter().map(or_refused);
+        let (first, more) = tokio::join!(first, more);
+        let more = more.into_iter().map(isolate_rejection);
         Ok(wire::ProposeResponse {
             more: more.map_while(Result::ok).collect(),
-            ..or_refused(own)?
+            ..isolate_rejection(first)?
         })
     }
 
@@ -214,18 +219,19 @@ impl MetadataNode {
         &self,
         request: wire::ProposeRequest,
     ) -> Result<wire::ProposeResponse, Failure> {
-        let mut context: RequestContext = given(request.context, "the request's context")?;
-        context.deadline = bounded(context.deadline);
+        let mut context: RequestContext =
+            decode_required(request.context, "the request's context")?;
+        context.deadline = cap_timeout(context.deadline);
         let command = convert::decode_command_with_secrets(&request.command).map_err(failure)?;
-        let command = self.sealed(command)?;
+        let command = self.prepare_command(command)?;
         if let Command::RegisterNode {
             instance, address, ..
         } = &command
         {
-            unrivalled(&self.store, &self.liveness, *instance, address).await?;
+            check_no_conflict(&self.store, &self.liveness, *instance, address).await?;
         }
         let proposed = self.store.propose(context, command).await;
-        let proposed = from_store(&self.store, proposed)?;
+        let proposed = map_store_result(&self.store, proposed)?;
         Ok(wire::ProposeResponse {
             outcome: convert::encode_outcome(&proposed.outcome).into(),
             position: proposed.position.index.get(),
@@ -234,9 +240,10 @@ impl MetadataNode {
         })
     }
 
-    /// A mount that leads elsewhere than to a store never gets past here, nor a credential in
-    /// clear.
-    fn sealed(&self, command: Command) -> Result<Command, Failure> {
+    /// Validates the mount in a `Mount` or `UpdateMount` command and encrypts its credential, so
+    /// that neither an invalid mount nor a plaintext secret reaches the Raft log. Returns other
+    /// commands unchanged.
+    fn prepare_command(&self, command: Command) -> Result<Command, Failure> {
         let seal = |spec| {
             check_mount(&spec)?;
             self.sealer.seal_mount(spec).map_err(failure)
@@ -250,68 +257,78 @@ impl MetadataNode {
 
     async fn query(&self, request: wire::QueryRequest) -> Result<wire::QueryResponse, Failure> {
         let consistency: Consistency = match request.consistency {
-            Some(consistency) => given(Some(consistency), "consistency")?,
+            Some(consistency) => decode_required(Some(consistency), "consistency")?,
             None => Consistency::default(),
         };
-        let packed = reads_packed(request.query.as_ref());
-        let query: Query = given(request.query, "the query")?;
-        let more = also_asked(request.more)?;
+        let packed_format = supported_packed_format(request.query.as_ref());
+        let query: Query = decode_required(request.query, "the query")?;
+        let more = decode_batched_queries(request.more)?;
         let options = ReadOptions {
             consistency,
-            deadline: bounded(match request.deadline_millis {
+            deadline: cap_timeout(match request.deadline_millis {
                 0 => ReadOptions::DEADLINE,
                 millis => Duration::from_millis(millis),
             }),
         };
-        let answer = match &self.answered(query, options).await? {
-            QueryResponse::Page(page) if packed < convert::packed_format(page) => wire::Answer {
-                kind: Some(wire::answer::Kind::Page(convert::plain_page(page))),
-            },
+        let response = match &self.run_query(query, options).await? {
+            QueryResponse::Page(page) if packed_format < convert::packed_format(page) => {
+                wire::Answer {
+                    kind: Some(wire::answer::Kind::Page(convert::plain_page(page))),
+                }
+            }
             other => other.into(),
         };
         Ok(wire::QueryResponse {
-            answer: Some(answer),
-            more: self.further(more, options).await?,
+            answer: Some(response),
+            more: self.run_batched_queries(more, options).await?,
         })
     }
 
-    /// What was asked together with a question that has its answer: the state is at least as
-    /// new as that asked for, and never becomes older.
-    async fn further(
+    /// Runs the additional queries of a batch after the first one has completed.
+    ///
+    /// Stale reads suffice: the first query has already established the requested consistency, and
+    /// the state never moves backward.
+    async fn run_batched_queries(
         &self,
         queries: Vec<Query>,
         options: ReadOptions,
     ) -> Result<Vec<wire::Answer>, Failure> {
-        let mut answers = Vec::with_capacity(queries.len());
+        let mut responses = Vec::with_capacity(queries.len());
         let options = ReadOptions {
             consistency: Consistency::Stale,
             ..options
         };
         for query in queries {
-            answers.push((&self.answered(query, options).await?).into());
+            responses.push((&self.run_query(query, options).await?).into());
         }
-        Ok(answers)
+        Ok(responses)
     }
 
-    /// The answer of the store, with what only this server knows: secrets, ages of knowledge, who
-    /// lives.
-    async fn answered(&self, query: Query, options: ReadOptions) -> Result<QueryResponse, Failure> {
-        let found = self.store.query(query, options).await;
-        Ok(match from_store(&self.store, found)? {
-            QueryResponse::OpenedMount { entry, .. } => self.opened(entry)?,
-            QueryResponse::Mounts(entries) => QueryResponse::Mounts(self.marked(entries)?),
-            QueryResponse::Status(status) => QueryResponse::Status(self.dated(status)),
-            QueryResponse::Page(page) => QueryResponse::Page(self.dated_page(page)),
+    /// Runs a query and adds what is not in the replicated state: decrypted secrets, metadata ages
+    /// and node liveness.
+    async fn run_query(
+        &self,
+        query: Query,
+        options: ReadOptions,
+    ) -> Result<QueryResponse, Failure> {
+        let result = self.store.query(query, options).await;
+        Ok(match map_store_result(&self.store, result)? {
+            QueryResponse::OpenedMount { entry, .. } => self.open_mount(entry)?,
+            QueryResponse::Mounts(entries) => {
+                QueryResponse::Mounts(self.redact_credentials(entries)?)
+            }
+            QueryResponse::Status(status) => QueryResponse::Status(self.with_sync_age(status)),
+            QueryResponse::Page(page) => QueryResponse::Page(self.page_with_sync_times(page)),
             QueryResponse::ClusterView(view) => {
-                // Only the leader hears the signs of life.
-                let term = leading(&self.store)?.term;
-                QueryResponse::ClusterView(self.liveness.living(term, view))
+                // Only the leader receives heartbeats.
+                let term = require_leader(&self.store)?.term;
+                QueryResponse::ClusterView(self.liveness.live_view(term, view))
             }
             other => other,
         })
     }
 
-    fn opened(&self, entry: MountEntry) -> Result<QueryResponse, Failure> {
+    fn open_mount(&self, entry: MountEntry) -> Result<QueryResponse, Failure> {
         let secrets = match self.credential(&entry)? {
             Credential::Sealed(sealed) => {
                 let unsealed = self.sealer.unseal(&entry.spec.path, &sealed);
@@ -322,8 +339,8 @@ impl MetadataNode {
         Ok(QueryResponse::OpenedMount { entry, secrets })
     }
 
-    /// A listing says that a credential is set, and nothing else about it.
-    fn marked(&self, mut entries: Vec<MountEntry>) -> Result<Vec<MountEntry>, Failure> {
+    /// Replaces each mount's credential with a marker that only reveals whether one is set.
+    fn redact_credentials(&self, mut entries: Vec<MountEntry>) -> Result<Vec<MountEntry>, Failure> {
         for entry in &mut entries {
             entry.spec.credential = match self.credential(entry)? {
                 Credential::Sealed(_) => Credential::Sealed(Vec::new()),
@@ -334,50 +351,51 @@ impl MetadataNode {
     }
 
     fn credential(&self, entry: &MountEntry) -> Result<Credential, Failure> {
-        let found = self
+        let result = self
             .store
             .with_state(|state| state.sealed_credential(entry.id));
-        found.map_err(failure)
+        result.map_err(failure)
     }
 
-    /// Ages of a name and, of a directory, of its listing.
-    fn dated(&self, mut status: FileStatus) -> FileStatus {
+    /// Adds to `status` when the entry was last synced with the store and, for a directory, when
+    /// its listing was.
+    fn with_sync_age(&self, mut status: FileStatus) -> FileStatus {
         if status.mount.is_none() {
             return status;
         }
         if status.is_dir() {
             status.checked_at = self.syncs.checked_at(status.inode, None);
         }
-        if let (Some(known), Some(name)) = (&mut status.freshness, status.path.name()) {
-            let look = known
+        if let (Some(freshness), Some(name)) = (&mut status.freshness, status.path.name()) {
+            let last_sync = freshness
                 .dir
-                .and_then(|dir| self.syncs.last_sync_and_age(dir, name, self.moment()));
-            known.age = look.map(|(_, age)| age);
-            status.checked_at = status.checked_at.or(look.map(|(at, _)| at));
+                .and_then(|dir| self.syncs.last_sync_and_age(dir, name, self.now()));
+            freshness.age = last_sync.map(|(_, age)| age);
+            status.checked_at = status.checked_at.or(last_sync.map(|(at, _)| at));
         }
         status
     }
 
-    fn moment(&self) -> SyncTime {
+    fn now(&self) -> SyncTime {
         SyncTime {
             elapsed: self.monotonic.now(),
             wall: SystemClock.now(),
         }
     }
 
-    fn dated_page(&self, mut page: Page) -> Page {
+    fn page_with_sync_times(&self, mut page: Page) -> Page {
         let dir: InodeId = page.dir.inode;
         page.dir.checked_at = self.syncs.checked_at(dir, None);
-        let whole = page.dir.checked_at;
+        let dir_checked_at = page.dir.checked_at;
         if !self.syncs.has_child_entries(dir) && !page.entries.has_directories() {
-            page.entries.set_checked(|_| whole);
+            page.entries.set_checked(|_| dir_checked_at);
             return page;
         }
         page.entries.set_checked(|entry| {
-            let own = (entry.kind == FileKind::Directory)
+            let own_checked_at = (entry.kind == FileKind::Directory)
                 .then(|| self.syncs.checked_at(entry.inode, None));
             let by_name = || self.syncs.checked_at(dir, Some(entry.name));
-            own.flatten().or_else(by_name)
+            own_checked_at.flatten().or_else(by_name)
         });
         page
     }
@@ -386,16 +404,17 @@ impl MetadataNode {
         &self,
         request: wire::BeginSyncRequest,
     ) -> Result<wire::BeginSyncResponse, Failure> {
-        let request = given(request.request, "the question")?;
-        leading(&self.store)?;
-        // Not of the status, which is told apart from the answers to commands: a client that has
-        // just seen a directory made would look at it under a position from before that.
+        let request = decode_required(request.request, "the question")?;
+        require_leader(&self.store)?;
+        // Read the index from the state, because the published status can lag behind command
+        // responses. A client that has just created a directory would otherwise sync it with an
+        // index from before its creation.
         let applied = self
             .store
             .with_state(|state| state.applied().position.index);
-        let turn: SyncLockResult = self.syncs.acquire(&request, applied, self.moment());
+        let lock_result: SyncLockResult = self.syncs.acquire(&request, applied, self.now());
         Ok(wire::BeginSyncResponse {
-            turn: Some((&turn).into()),
+            turn: Some((&lock_result).into()),
         })
     }
 }
@@ -403,7 +422,7 @@ impl MetadataNode {
 /// Returns a client that accepts the largest response of this service.
 fn client(channel: Channel) -> MetadataServiceClient<Channel> {
     MetadataServiceClient::new(channel)
-        .max_decoding_message_size(convert::MAX_OUTCOME_BYTES + ENVELOPE)
+        .max_decoding_message_size(convert::MAX_OUTCOME_BYTES + MESSAGE_OVERHEAD)
 }
 
 /// Returns the server that executes a query. Any server can serve a stale read, but only the leader
@@ -417,35 +436,38 @@ fn query_destination(request: &wire::QueryRequest) -> Destination {
     }
 }
 
-/// Whether clients could open a mount, and would do nothing else with it.
+/// Checks that a mount's URI, options and credential are valid and safe for clients to open.
+/// Rejects credentials that are already encrypted.
 fn check_mount(spec: &MountSpec) -> Result<(), Failure> {
     let none = SecretOptions::default();
     let secrets = match &spec.credential {
         Credential::Clear(secrets) => secrets,
         Credential::Provider => &none,
         Credential::Sealed(_) => {
-            let words = "credentials are sealed by the server; give them in clear";
-            return Err(Failure::new(ErrorKind::InvalidArgument, words).on(&spec.path));
+            let message = "credentials are sealed by the server; give them in clear";
+            return Err(Failure::new(ErrorKind::InvalidArgument, message).on(&spec.path));
         }
     };
-    let read = OpenRequest::from_mount(spec, secrets, &Environment::default(), |_| None);
+    let parsed = OpenRequest::from_mount(spec, secrets, &Environment::default(), |_| None);
     let failed = |error| Failure::of(&error).on(&spec.path);
-    read.map(drop).map_err(failed)
+    parsed.map(drop).map_err(failed)
 }
 
-/// The newest format of packed pages that the asker reads; clients of earlier releases read none.
-fn reads_packed(query: Option<&wire::Query>) -> u32 {
+/// Returns the newest packed page format that the client supports, or 0 for older clients that
+/// support none.
+fn supported_packed_format(query: Option<&wire::Query>) -> u32 {
     match query.and_then(|query| query.kind.as_ref()) {
         Some(wire::query::Kind::List(list)) => list.packed,
         _ => 0,
     }
 }
 
-/// Questions beside the first: about names only, whose answers are small.
-fn also_asked(more: Vec<wire::Query>) -> Result<Vec<Query>, Failure> {
-    few_enough(more.len())?;
+/// Decodes the additional queries of a batch. Only `Stat` queries are allowed, because their
+/// responses are small.
+fn decode_batched_queries(more: Vec<wire::Query>) -> Result<Vec<Query>, Failure> {
+    check_batch_size(more.len())?;
     more.into_iter()
-        .map(|query| match given(Some(query), "a query")? {
+        .map(|query| match decode_required(Some(query), "a query")? {
             stat @ Query::Stat { .. } => Ok(stat),
             _ => Err(Failure::new(
                 ErrorKind::InvalidArgument,
@@ -455,8 +477,9 @@ fn also_asked(more: Vec<wire::Query>) -> Result<Vec<Query>, Failure> {
         .collect()
 }
 
-/// A refusal that repeating does not change is no failure of those that came with it.
-fn or_refused(
+/// Converts a permanent error into a response marked as rejected, so that it does not fail the
+/// other commands in the batch. Retryable and in-doubt errors are returned unchanged.
+fn isolate_rejection(
     proposed: Result<wire::ProposeResponse, Failure>,
 ) -> Result<wire::ProposeResponse, Failure> {
     match proposed {
@@ -473,15 +496,15 @@ fn or_refused(
     }
 }
 
-/// Whether a request may bring so many beside its first.
-fn few_enough(more: usize) -> Result<(), Failure> {
+/// Fails if a batch with `more` items after the first exceeds the batch size limit.
+fn check_batch_size(more: usize) -> Result<(), Failure> {
     if more < convert::MAX_REQUESTS_PER_BATCH {
         return Ok(());
     }
-    let words = format!("{} at once; send fewer together", more + 1);
-    Err(Failure::new(ErrorKind::InvalidArgument, words))
+    let message = format!("{} at once; send fewer together", more + 1);
+    Err(Failure::new(ErrorKind::InvalidArgument, message))
 }
 
-fn bounded(deadline: Duration) -> Duration {
-    deadline.min(LONGEST)
+fn cap_timeout(deadline: Duration) -> Duration {
+    deadline.min(MAX_TIMEOUT)
 }

@@ -1,4 +1,4 @@
-//! Signs of life of block nodes, which the leader of the metadata group takes.
+//! The node service, through which the metadata leader receives block node heartbeats.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,28 +19,28 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::forward::{Destination, Forwarder};
-use super::{answer, from_store, leading};
+use super::{handle_request, map_store_result, require_leader};
 use crate::deferred::Deferred;
-use crate::liveness::{LastHeartbeat, Liveness, Rival};
+use crate::liveness::{LastHeartbeat, Liveness, NodeConflict};
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
 
-/// Tiers of a node that are told of.
-const MOST_TIERS: usize = 8;
-/// Bytes of the name of a tier.
-const MOST_NAME: usize = 32;
+/// Maximum number of tiers retained from a heartbeat.
+const MAX_TIERS: usize = 8;
+/// Maximum length of a tier name in a heartbeat, in bytes. Tiers with longer names are ignored.
+const MAX_TIER_NAME_LEN: usize = 32;
 
-/// The service.
+/// The implementation of the node gRPC service.
 #[derive(Debug)]
-pub(crate) struct Nodes {
-    pub(crate) late: Arc<Deferred<MetadataNode>>,
+pub(crate) struct NodeHandler {
+    pub(crate) metadata_node: Arc<Deferred<MetadataNode>>,
     pub(crate) forwarder: Arc<Forwarder>,
-    pub(crate) heartbeat: Duration,
+    pub(crate) heartbeat_interval: Duration,
     pub(crate) metrics: Metrics,
 }
 
 #[async_trait]
-impl NodeService for Nodes {
+impl NodeService for NodeHandler {
     async fn heartbeat(
         &self,
         request: Request<wire::HeartbeatRequest>,
@@ -56,24 +56,24 @@ impl NodeService for Nodes {
             return result;
         }
         let request = request.into_inner();
-        answer(&self.metrics, "heartbeat", self.beat(request)).await
+        handle_request(&self.metrics, "heartbeat", self.handle_heartbeat(request)).await
     }
 }
 
-impl Nodes {
-    async fn beat(
+impl NodeHandler {
+    async fn handle_heartbeat(
         &self,
         request: wire::HeartbeatRequest,
     ) -> Result<wire::HeartbeatResponse, Failure> {
         let MetadataNode {
             store, liveness, ..
-        } = self.late.get_or_unavailable()?;
-        let term = leading(store)?.term;
+        } = self.metadata_node.get_or_unavailable()?;
+        let term = require_leader(store)?.term;
         let node = NodeId::new(request.node);
-        let entries = entries(store).await?;
+        let entries = node_entries(store).await?;
         let instance: Option<u128> = request.instance.map(Into::into);
-        // A node that moved has to register again, so that clients find it; one that has the
-        // number of another one gets its own by that.
+        // A node that is reported as unknown registers again. This publishes the new address of a
+        // node that moved, and assigns a new ID to a node that uses another node's.
         let known = entries.iter().any(|entry| {
             entry.node.id == node
                 && entry.node.address == request.address
@@ -82,66 +82,68 @@ impl Nodes {
         });
         if known {
             let mut tiers = request.tiers;
-            tiers.retain(|tier| tier.name.len() <= MOST_NAME);
-            tiers.truncate(MOST_TIERS);
-            let heard = LastHeartbeat {
-                at: Instant::now(),
+            tiers.retain(|tier| tier.name.len() <= MAX_TIER_NAME_LEN);
+            tiers.truncate(MAX_TIERS);
+            let heartbeat = LastHeartbeat {
+                received_at: Instant::now(),
                 address: request.address,
                 tiers,
             };
-            liveness.beat(term, node, (!request.leaving).then_some(heard));
+            liveness.record_heartbeat(term, node, (!request.leaving).then_some(heartbeat));
         }
-        let view = registered(store).await?;
+        let view = registered_view(store).await?;
         Ok(wire::HeartbeatResponse {
-            epoch: liveness.living(term, view).epoch,
-            next_in: Some(self.heartbeat.into()),
+            epoch: liveness.live_view(term, view).epoch,
+            next_in: Some(self.heartbeat_interval.into()),
             unknown: !known,
         })
     }
 }
 
-/// The nodes that registered and were not removed, with the epoch of the records.
-pub(super) async fn registered(store: &Consensus<Namespace>) -> Result<ClusterView, Failure> {
-    match recorded(store, Query::ClusterView).await? {
+/// Returns the view of all registered nodes that were not removed, live or not, with the replicated
+/// epoch.
+pub(super) async fn registered_view(store: &Consensus<Namespace>) -> Result<ClusterView, Failure> {
+    match query_local(store, Query::ClusterView).await? {
         QueryResponse::ClusterView(view) => Ok(view),
         _ => Ok(ClusterView::default()),
     }
 }
 
-/// The nodes as they are recorded.
-pub(super) async fn entries(store: &Consensus<Namespace>) -> Result<Vec<NodeEntry>, Failure> {
-    match recorded(store, Query::Nodes).await? {
+/// Returns the records of all block nodes, including removed ones, from the local state.
+pub(super) async fn node_entries(store: &Consensus<Namespace>) -> Result<Vec<NodeEntry>, Failure> {
+    match query_local(store, Query::Nodes).await? {
         QueryResponse::Nodes(entries) => Ok(entries),
         _ => Ok(Vec::new()),
     }
 }
 
-async fn recorded(store: &Consensus<Namespace>, query: Query) -> Result<QueryResponse, Failure> {
+async fn query_local(store: &Consensus<Namespace>, query: Query) -> Result<QueryResponse, Failure> {
     let options = ReadOptions::from(Consistency::Stale);
-    from_store(store, store.query(query, options).await)
+    map_store_result(store, store.query(query, options).await)
 }
 
-/// Refuses a node while another process lives that has its data folder or its address.
-pub(super) async fn unrivalled(
+/// Fails with `Conflict` if another live block node uses the data directory `instance` or
+/// `address`.
+pub(super) async fn check_no_conflict(
     store: &Consensus<Namespace>,
     liveness: &Liveness,
     instance: u128,
     address: &str,
 ) -> Result<(), Failure> {
-    let term = leading(store)?.term;
-    let entries = entries(store).await?;
-    let after = format_duration(liveness.expiry());
-    let message = match liveness.rival(term, instance, address, &entries) {
+    let term = require_leader(store)?.term;
+    let entries = node_entries(store).await?;
+    let expiry = format_duration(liveness.expiry());
+    let message = match liveness.find_conflict(term, instance, address, &entries) {
         None => return Ok(()),
-        Some(Rival::SameFolder { node, address }) => format!(
+        Some(NodeConflict::SameDataDir { node, address }) => format!(
             "block node {node} has this data folder and lives at {address}: two processes use \
              copies of one folder. Start this one with an empty data folder, and it becomes a \
-             node of its own; or stop the other one, and {node} moves here after at most {after}"
+             node of its own; or stop the other one, and {node} moves here after at most {expiry}"
         ),
-        Some(Rival::SameAddress { node }) => format!(
+        Some(NodeConflict::SameAddress { node }) => format!(
             "block node {node} lives at this address, {address}, with another data folder: give \
              this one an address of its own (--advertise). If {node} is gone it is forgotten \
-             after {after}"
+             after {expiry}"
         ),
     };
     Err(Failure::new(ErrorKind::Conflict, message))

@@ -1,10 +1,10 @@
-//! What other metadata servers ask of this one.
+//! The Raft gRPC service, which other metadata servers call.
 //!
-//! The introduction is served from the first moment on; everything else when this server
-//! belongs to a group and its log is open. Whoever speaks has to have proven the cluster key on
-//! this connection, which is looked at before anything of the request is read, and to be a
-//! member of the same life of the same cluster. One that was removed is told so, since its own
-//! log may never learn of it.
+//! The handshake is available as soon as the server starts. All other RPCs require that this server
+//! has joined a group and opened its log. The caller must have proven the cluster key on the same
+//! connection, which is checked before the request is processed, and must belong to the same
+//! cluster and incarnation. A removed member is notified of its removal, since its own log may
+//! never receive that entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,53 +25,59 @@ use futures::stream::{self, BoxStream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{answer, answer_at_end, from_store, given_or, misdirected, stopping, unless_stopped};
+use super::{
+    handle_request, handle_stream_request, map_store_result, required, stopping_error,
+    unless_stopped, wrong_member_error,
+};
 use crate::config::is_address;
 use crate::deferred::Deferred;
-use crate::introduction::{Introduction, check_peer};
+use crate::handshake::{PeerHandshake, check_peer};
 use crate::member_auth::Caller;
 use crate::metadata_node::MetadataNode;
 use crate::metrics::Metrics;
-use crate::raft_transport::{Arrival, Arrivals, free_space};
+use crate::raft_transport::{IncomingSnapshot, SnapshotReceiver, free_space};
 use crate::tasks::blocking;
 
-/// How long a change of the group may take.
-const CHANGE: Duration = Duration::from_secs(8);
-/// A sender that says nothing for so long has gone.
-const SILENCE: Duration = Duration::from_secs(60);
+/// Timeout for the membership change that a `Bind` request proposes.
+const BIND_TIMEOUT: Duration = Duration::from_secs(8);
+/// A snapshot transfer fails if the sender sends nothing for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The service.
+/// The implementation of the Raft gRPC service.
 #[derive(Debug)]
-pub(crate) struct Raft {
-    pub(crate) introduction: Arc<Introduction>,
-    pub(crate) late: Arc<Deferred<MetadataNode>>,
-    pub(crate) arrivals: Arc<Arrivals>,
+pub(crate) struct RaftHandler {
+    pub(crate) handshake: Arc<PeerHandshake>,
+    pub(crate) node: Arc<Deferred<MetadataNode>>,
+    pub(crate) snapshot_receiver: Arc<SnapshotReceiver>,
     pub(crate) metrics: Metrics,
-    /// Streams that last end when the server stops.
+    /// Cancelled on shutdown, which closes long-lived streams.
     pub(crate) stop: CancellationToken,
 }
 
 #[async_trait]
-impl RaftService for Raft {
+impl RaftService for RaftHandler {
     async fn hello(
         &self,
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let work = async {
             let caller = caller(&request)?;
-            let known = self.late.get().map(|opened| {
-                // The position first: the members are at least as new.
-                let status = opened.store.status();
-                (status, opened.store.membership())
+            let known = self.node.get().map(|metadata_node| {
+                // Read the status first, so that the membership is at least as new as its applied
+                // index.
+                let status = metadata_node.store.status();
+                (status, metadata_node.store.membership())
             });
             let known = known
                 .as_ref()
                 .map(|(status, members)| (*status, &**members));
-            let asked = &request.get_ref().challenge;
+            let caller_challenge = &request.get_ref().challenge;
             let challenge = caller.challenge()?;
-            Ok(self.introduction.answer(known, asked, challenge))
+            Ok(self
+                .handshake
+                .hello_response(known, caller_challenge, challenge))
         };
-        answer(&self.metrics, "raft_hello", work).await
+        handle_request(&self.metrics, "raft_hello", work).await
     }
 
     async fn prove(
@@ -81,14 +87,14 @@ impl RaftService for Raft {
         let work = async {
             let caller = caller(&request)?;
             let challenge = caller.challenge()?;
-            if !self.introduction.is_member(request.get_ref(), challenge) {
+            if !self.handshake.verify_proof(request.get_ref(), challenge) {
                 let message = "that does not prove the key of this cluster";
                 return Err(Failure::new(ErrorKind::Unauthenticated, message));
             }
             caller.mark_authenticated();
             Ok(wire::ProveResponse {})
         };
-        answer(&self.metrics, "raft_prove", work).await
+        handle_request(&self.metrics, "raft_prove", work).await
     }
 
     async fn bind(
@@ -97,9 +103,9 @@ impl RaftService for Raft {
     ) -> Result<Response<wire::BindResponse>, Status> {
         let work = async {
             caller(&request)?.require_member()?;
-            self.bound(request.into_inner()).await
+            self.bind_member(request.into_inner()).await
         };
-        answer(&self.metrics, "raft_bind", work).await
+        handle_request(&self.metrics, "raft_bind", work).await
     }
 
     async fn messages(
@@ -109,11 +115,11 @@ impl RaftService for Raft {
         let work = async {
             caller(&request)?.require_member()?;
             tokio::select! {
-                ended = self.listen(request.into_inner()) => ended,
-                () = self.stop.cancelled() => Err(stopping()),
+                result = self.receive_messages(request.into_inner()) => result,
+                () = self.stop.cancelled() => Err(stopping_error()),
             }
         };
-        answer_at_end(&self.metrics, "raft_messages", work).await
+        handle_stream_request(&self.metrics, "raft_messages", work).await
     }
 
     type SnapshotStream = BoxStream<'static, Result<wire::SnapshotResponse, Status>>;
@@ -124,30 +130,32 @@ impl RaftService for Raft {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let work = async {
             caller(&request)?.require_member()?;
-            self.arrive(request.into_inner()).await
+            self.begin_snapshot(request.into_inner()).await
         };
-        answer(&self.metrics, "raft_snapshot", work).await
+        handle_request(&self.metrics, "raft_snapshot", work).await
     }
 }
 
-/// Whoever is at the other end of the connection.
+/// Returns the state of the connection on which `request` arrived.
 fn caller<T>(request: &Request<T>) -> Result<&Caller, Failure> {
     let caller = request.extensions().get::<Caller>();
     let unknown = || Failure::new(ErrorKind::Internal, "it is not known over which connection");
     caller.ok_or_else(unknown)
 }
 
-fn refuse(message: impl Into<String>) -> Failure {
+fn invalid_argument(message: impl Into<String>) -> Failure {
     Failure::new(ErrorKind::InvalidArgument, message)
 }
 
-impl Raft {
-    async fn bound(&self, request: wire::BindRequest) -> Result<wire::BindResponse, Failure> {
-        let opened = self.late.get_or_unavailable()?;
-        let from = check_peer(request.from, opened.store.identity())?;
-        let instance = given_or(request.instance.map(u128::from), "the instance")?;
+impl RaftHandler {
+    async fn bind_member(&self, request: wire::BindRequest) -> Result<wire::BindResponse, Failure> {
+        let metadata_node = self.node.get_or_unavailable()?;
+        let from = check_peer(request.from, metadata_node.store.identity())?;
+        let instance = required(request.instance.map(u128::from), "the instance")?;
         if instance == 0 || !is_address(&request.address) {
-            return Err(refuse("a member is bound by an instance and host:port"));
+            return Err(invalid_argument(
+                "a member is bound by an instance and host:port",
+            ));
         }
         let change = MembershipChange::Bind {
             id: from.member,
@@ -155,124 +163,142 @@ impl Raft {
             address: request.address,
             level: FeatureLevel::new(request.level),
         };
-        let store = &opened.store;
-        let changing = async { from_store(store, store.change_membership(change, CHANGE).await) };
+        let store = &metadata_node.store;
+        let changing =
+            async { map_store_result(store, store.change_membership(change, BIND_TIMEOUT).await) };
         unless_stopped(&self.stop, store, changing).await?;
         Ok(wire::BindResponse {})
     }
 
-    /// Who speaks, whether it speaks to this member, and whether it may.
-    fn meet(
+    /// Checks that the sender belongs to this cluster and that `to` is this member. Returns the
+    /// local node, the sender's identity, and whether the sender was removed from the group.
+    fn validate_peer(
         &self,
         from: Option<wire::Peer>,
         to: u64,
     ) -> Result<(&MetadataNode, MemberIdentity, bool), Failure> {
-        let opened = self.late.get_or_unavailable()?;
-        let own = opened.store.identity();
+        let metadata_node = self.node.get_or_unavailable()?;
+        let own = metadata_node.store.identity();
         let from = check_peer(from, own)?;
         if NodeId::new(to) != own.member {
-            return Err(misdirected(own.member, to));
+            return Err(wrong_member_error(own.member, to));
         }
-        let removed = opened.store.membership().removed.contains(&from.member);
-        Ok((opened, from, removed))
+        let removed = metadata_node
+            .store
+            .membership()
+            .removed
+            .contains(&from.member);
+        Ok((metadata_node, from, removed))
     }
 
-    /// Gives messages to the member for as long as they come.
-    async fn listen(
+    /// Passes incoming Raft messages to the consensus layer until the stream ends or the sender is
+    /// found to be removed.
+    async fn receive_messages(
         &self,
         mut messages: Streaming<wire::MessagesRequest>,
     ) -> Result<wire::MessagesResponse, Failure> {
         let first = messages.message().await?;
-        let first = first.ok_or_else(|| refuse("an empty stream"))?;
-        let (opened, from, removed) = self.meet(first.from, first.to)?;
+        let first = first.ok_or_else(|| invalid_argument("an empty stream"))?;
+        let (metadata_node, from, removed) = self.validate_peer(first.from, first.to)?;
         if !removed {
-            opened.transport.hint(from.member, &first.address);
+            metadata_node
+                .transport
+                .add_address_hint(from.member, &first.address);
         }
-        let to = opened.store.identity().member;
+        let to = metadata_node.store.identity().member;
         let mut batch = Some(first);
         while let Some(request) = batch {
-            if opened.store.membership().removed.contains(&from.member) {
+            if metadata_node
+                .store
+                .membership()
+                .removed
+                .contains(&from.member)
+            {
                 return Ok(wire::MessagesResponse { removed: true });
             }
             for bytes in request.messages {
                 let bytes = bytes.into();
-                opened.store.step(Envelope { from, to, bytes });
+                metadata_node.store.step(Envelope { from, to, bytes });
             }
             batch = messages.message().await?;
         }
         Ok(wire::MessagesResponse { removed: false })
     }
 
-    async fn arrive(
+    async fn begin_snapshot(
         &self,
-        mut pieces: Streaming<wire::SnapshotRequest>,
+        mut chunks: Streaming<wire::SnapshotRequest>,
     ) -> Result<<Self as RaftService>::SnapshotStream, Failure> {
-        let Some(Kind::Header(header)) = next(&mut pieces).await? else {
-            return Err(refuse("a snapshot begins with its header"));
+        let Some(Kind::Header(header)) = next_chunk(&mut chunks).await? else {
+            return Err(invalid_argument("a snapshot begins with its header"));
         };
-        let (opened, from, removed) = self.meet(header.from, header.to)?;
+        let (metadata_node, from, removed) = self.validate_peer(header.from, header.to)?;
         if removed {
             let parts = Vec::new();
             let have = wire::SnapshotHave { parts, removed };
-            return Ok(stream::iter([Ok(respond(Answer::Have(have)))]).boxed());
+            return Ok(stream::iter([Ok(snapshot_response(Answer::Have(have)))]).boxed());
         }
         let envelope = Envelope {
             from,
-            to: opened.store.identity().member,
+            to: metadata_node.store.identity().member,
             bytes: header.message.to_vec(),
         };
-        let root = opened.store.snapshot_dir().to_owned();
-        let arrivals = Arc::clone(&self.arrivals);
-        let arrival = blocking(move || arrivals.begin(&root, &header, free_space)).await?;
-        let parts = arrival.have();
+        let root = metadata_node.store.snapshot_dir().to_owned();
+        let snapshot_receiver = Arc::clone(&self.snapshot_receiver);
+        let snapshot =
+            blocking(move || snapshot_receiver.begin(&root, &header, free_space)).await?;
+        let parts = snapshot.received_parts();
         let have = wire::SnapshotHave {
             parts,
             removed: false,
         };
-        let (late, stop) = (Arc::clone(&self.late), self.stop.clone());
-        let rest = async move {
+        let (node, stop) = (Arc::clone(&self.node), self.stop.clone());
+        let transfer = async move {
             tokio::select! {
-                taken = take(&late, envelope, arrival, pieces) => taken.map_err(Status::from),
-                () = stop.cancelled() => Err(stopping().into()),
+                result = receive_snapshot(&node, envelope, snapshot, chunks) => result.map_err(Status::from),
+                () = stop.cancelled() => Err(stopping_error().into()),
             }
         };
-        let have = Ok(respond(Answer::Have(have)));
-        Ok(stream::iter([have]).chain(stream::once(rest)).boxed())
+        let have = Ok(snapshot_response(Answer::Have(have)));
+        Ok(stream::iter([have]).chain(stream::once(transfer)).boxed())
     }
 }
 
-fn respond(kind: Answer) -> wire::SnapshotResponse {
+fn snapshot_response(kind: Answer) -> wire::SnapshotResponse {
     wire::SnapshotResponse { kind: Some(kind) }
 }
 
-/// Takes what is sent, to its end, and gives it to the member.
-async fn take(
-    late: &Deferred<MetadataNode>,
+/// Writes the remaining chunks of a snapshot to disk, then passes the complete snapshot to the
+/// consensus layer.
+async fn receive_snapshot(
+    node: &Deferred<MetadataNode>,
     envelope: Envelope,
-    mut arrival: Arrival,
-    mut pieces: Streaming<wire::SnapshotRequest>,
+    mut snapshot: IncomingSnapshot,
+    mut chunks: Streaming<wire::SnapshotRequest>,
 ) -> Result<wire::SnapshotResponse, Failure> {
     let from = envelope.from.member;
-    while let Some(kind) = next(&mut pieces).await? {
-        let Kind::Data(piece) = kind else {
-            return Err(refuse("a snapshot has one header"));
+    while let Some(kind) = next_chunk(&mut chunks).await? {
+        let Kind::Data(chunk) = kind else {
+            return Err(invalid_argument("a snapshot has one header"));
         };
-        arrival = blocking(move || arrival.write(&piece).map(|()| arrival)).await?;
+        snapshot = blocking(move || snapshot.write(&chunk).map(|()| snapshot)).await?;
     }
-    let folder = blocking(move || arrival.finish()).await?;
+    let dir = blocking(move || snapshot.finish()).await?;
     tracing::info!(member = %from, "received a snapshot");
-    late.get_or_unavailable()?
+    node.get_or_unavailable()?
         .store
-        .receive_snapshot(envelope, folder)
+        .receive_snapshot(envelope, dir)
         .await;
-    Ok(respond(Answer::Taken(wire::SnapshotTaken {})))
+    Ok(snapshot_response(Answer::Taken(wire::SnapshotTaken {})))
 }
 
-async fn next(pieces: &mut Streaming<wire::SnapshotRequest>) -> Result<Option<Kind>, Failure> {
-    let silent = |_| Failure::new(ErrorKind::Timeout, "nothing came for a minute");
-    let piece = tokio::time::timeout(SILENCE, pieces.message()).await;
-    let piece = piece.map_err(silent)??;
-    piece
-        .map(|piece| piece.kind.ok_or_else(|| refuse("an empty piece")))
+async fn next_chunk(
+    chunks: &mut Streaming<wire::SnapshotRequest>,
+) -> Result<Option<Kind>, Failure> {
+    let timed_out = |_| Failure::new(ErrorKind::Timeout, "nothing came for a minute");
+    let chunk = tokio::time::timeout(STALL_TIMEOUT, chunks.message()).await;
+    let chunk = chunk.map_err(timed_out)??;
+    chunk
+        .map(|chunk| chunk.kind.ok_or_else(|| invalid_argument("an empty piece")))
         .transpose()
 }

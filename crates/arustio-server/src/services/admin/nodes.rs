@@ -1,5 +1,5 @@
-//! Block nodes, as operators see them: what was decided is replicated, what was heard of
-//! them is soft state of the leader, which therefore answers.
+//! Admin requests for block nodes. The leader serves them, because node records are replicated but
+//! heartbeats are its soft state.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,49 +13,52 @@ use arustio_types::meta::{Consistency, Outcome, Query, QueryResponse};
 use arustio_types::{ErrorKind, NodeId};
 use tokio::time::Instant;
 
-use super::{Admin, bounded};
+use super::{AdminHandler, request_timeout};
 use crate::error::failure;
 use crate::liveness::LastHeartbeat;
 use crate::metadata_node::MetadataNode;
 use crate::registration::context;
-use crate::services::{from_store, given_or, leading, node};
+use crate::services::{map_store_result, node, require_leader, required};
 
-impl Admin {
-    pub(super) async fn nodes(&self) -> Result<wire::ListNodesResponse, Failure> {
+impl AdminHandler {
+    pub(super) async fn node_list(&self) -> Result<wire::ListNodesResponse, Failure> {
         let MetadataNode {
             store, liveness, ..
-        } = self.late.get_or_unavailable()?;
-        let term = leading(store)?.term;
-        let newest = store.query(Query::Nodes, Consistency::Linearizable.into());
-        let QueryResponse::Nodes(entries) = from_store(store, newest.await)? else {
+        } = self.node.get_or_unavailable()?;
+        let term = require_leader(store)?.term;
+        let latest = store.query(Query::Nodes, Consistency::Linearizable.into());
+        let QueryResponse::Nodes(entries) = map_store_result(store, latest.await)? else {
             let message = "the block nodes were answered with something else";
             return Err(Failure::new(ErrorKind::Internal, message));
         };
-        let view = liveness.living(term, node::registered(store).await?);
-        let living: HashSet<NodeId> = view.nodes.iter().map(|node| node.id).collect();
-        let heard = liveness.heard(term);
-        let states = entries.iter().map(|entry| state(entry, &living, &heard));
+        let view = liveness.live_view(term, node::registered_view(store).await?);
+        let live: HashSet<NodeId> = view.nodes.iter().map(|node| node.id).collect();
+        let heartbeats = liveness.last_heartbeats(term);
+        let states = entries
+            .iter()
+            .map(|entry| node_state(entry, &live, &heartbeats));
         Ok(wire::ListNodesResponse {
             nodes: states.collect(),
             epoch: view.epoch,
         })
     }
 
-    pub(super) async fn decide(
+    pub(super) async fn apply_node_change(
         &self,
         request: wire::ChangeNodeRequest,
     ) -> Result<wire::ChangeNodeResponse, Failure> {
-        let change = given_or(request.change, "the change")?;
+        let change = required(request.change, "the change")?;
         let command = convert::decode_node_change(change).map_err(failure)?;
-        let store = &self.late.get_or_unavailable()?.store;
-        let deadline = bounded(request.deadline_millis);
+        let store = &self.node.get_or_unavailable()?.store;
+        let deadline = request_timeout(request.deadline_millis);
         let proposed = store.propose(context(deadline), command).await;
-        match from_store(store, proposed)?.outcome {
-            // The change is made, whether or not this server still leads.
+        match map_store_result(store, proposed)?.outcome {
+            // The change is committed, even if listing fails because this server is no longer the
+            // leader.
             Outcome::Done => Ok(wire::ChangeNodeResponse {
-                nodes: self.nodes().await.ok(),
+                nodes: self.node_list().await.ok(),
             }),
-            Outcome::Rejected(refusal) => Err(Failure::new(refusal.kind, refusal.message)),
+            Outcome::Rejected(rejection) => Err(Failure::new(rejection.kind, rejection.message)),
             other => {
                 let message = format!("changing a block node was answered with {other:?}");
                 Err(Failure::new(ErrorKind::Internal, message))
@@ -64,17 +67,20 @@ impl Admin {
     }
 }
 
-fn state(
+fn node_state(
     entry: &NodeEntry,
-    living: &HashSet<NodeId>,
-    heard: &HashMap<NodeId, LastHeartbeat>,
+    live: &HashSet<NodeId>,
+    heartbeats: &HashMap<NodeId, LastHeartbeat>,
 ) -> wire::NodeState {
     let id = entry.node.id;
-    let heard = heard.get(&id);
+    let heartbeat = heartbeats.get(&id);
     wire::NodeState {
         entry: Some(meta::NodeEntry::from(entry)),
-        lives: living.contains(&id),
-        heard_ago: heard.map(|heard| Instant::now().duration_since(heard.at).into()),
-        tiers: heard.map(|heard| heard.tiers.clone()).unwrap_or_default(),
+        lives: live.contains(&id),
+        heard_ago: heartbeat
+            .map(|heartbeat| Instant::now().duration_since(heartbeat.received_at).into()),
+        tiers: heartbeat
+            .map(|heartbeat| heartbeat.tiers.clone())
+            .unwrap_or_default(),
     }
 }

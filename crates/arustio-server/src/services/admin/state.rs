@@ -1,8 +1,8 @@
-//! Backup, dump and check of the metadata of a server that runs.
+//! Online backup, dump and verification of the metadata.
 //!
-//! Each reads a copy of the state beside the server (`copies`). A backup, and a dump of
-//! whichever server answers, hold everything that was acknowledged before they were asked
-//! for; what one named server has is shown as it is, also while nobody leads.
+//! Each operation scans a copy of the state while the server keeps running. A backup, or a dump
+//! that is not addressed to a specific member, includes every change acknowledged before the
+//! request. A dump of a specific member shows its local state as is, and works without a leader.
 
 use arustio_meta::backup::{self, BackupSummary};
 use arustio_meta::consensus::StateCheckpoint;
@@ -20,145 +20,150 @@ use arustio_types::WallClock as _;
 use arustio_types::meta::Consistency;
 use arustio_types::{ErrorKind, FsPath, LogIndex, NodeId, SystemClock};
 
-use super::copies::{Answers, Out};
-use super::{Admin, bounded};
+use super::state_scan::{ResponseStream, ScanSink};
+use super::{AdminHandler, request_timeout};
 use crate::error::failure;
 use crate::metadata_node::MetadataNode;
-use crate::services::{from_store, misdirected};
+use crate::services::{map_store_result, wrong_member_error};
 
-/// Problems that a report has room for.
-const MOST_PROBLEMS: usize = 1_000;
-/// And bytes of them.
-const MOST_BYTES: usize = 1 << 20;
+/// Maximum number of problems listed in a verification report.
+const MAX_REPORTED_PROBLEMS: usize = 1_000;
+/// Maximum total size of the problem descriptions in a verification report, in bytes.
+const MAX_REPORTED_PROBLEM_BYTES: usize = 1 << 20;
 
-impl Admin {
-    /// The metadata node, if it is the one that is meant; 0 means any.
-    fn meant(&self, member: u64) -> Result<&MetadataNode, Failure> {
-        let opened = self.late.get_or_unavailable()?;
-        let own = opened.store.identity().member;
+impl AdminHandler {
+    /// Returns the local metadata node, or fails if `member` is another member's ID. 0 matches any
+    /// member.
+    fn addressed_node(&self, member: u64) -> Result<&MetadataNode, Failure> {
+        let node = self.node.get_or_unavailable()?;
+        let own = node.store.identity().member;
         match member == 0 || own.get() == member {
-            true => Ok(opened),
-            false => Err(misdirected(own, member)),
+            true => Ok(node),
+            false => Err(wrong_member_error(own, member)),
         }
     }
 
     pub(super) async fn back_up(
         &self,
         request: wire::BackUpStateRequest,
-    ) -> Result<Answers<wire::BackUpStateResponse>, Failure> {
-        let opened = self.meant(request.member)?;
-        freshen(opened).await?;
-        let member = opened.store.identity().member;
-        self.copies.look(
-            opened,
-            |seen| back_up_says(BackUp::Seen(seen)),
-            move |engine, out| backed_up(engine, out, member),
+    ) -> Result<ResponseStream<wire::BackUpStateResponse>, Failure> {
+        let node = self.addressed_node(request.member)?;
+        wait_until_current(node).await?;
+        let member = node.store.identity().member;
+        self.scanner.start_scan(
+            node,
+            |progress| backup_response(BackUp::Seen(progress)),
+            move |engine, sink| write_backup(engine, sink, member),
         )
     }
 
     pub(super) async fn dump(
         &self,
         request: wire::DumpStateRequest,
-    ) -> Result<Answers<wire::DumpStateResponse>, Failure> {
-        let opened = self.meant(request.member)?;
+    ) -> Result<ResponseStream<wire::DumpStateResponse>, Failure> {
+        let node = self.addressed_node(request.member)?;
         let path = match request.path.as_str() {
             "" => None,
             path => Some(FsPath::new(path).map_err(failure)?),
         };
         if request.member == 0 {
-            freshen(opened).await?;
+            wait_until_current(node).await?;
         }
-        let member = opened.store.identity().member;
-        self.copies.look(
-            opened,
-            |seen| dump_says(Dump::Seen(seen)),
-            move |engine, out| dumped(engine, out, path.as_ref(), member),
+        let member = node.store.identity().member;
+        self.scanner.start_scan(
+            node,
+            |progress| dump_response(Dump::Seen(progress)),
+            move |engine, sink| write_dump(engine, sink, path.as_ref(), member),
         )
     }
 
     pub(super) fn verify(
         &self,
         request: wire::VerifyStateRequest,
-    ) -> Result<Answers<wire::VerifyStateResponse>, Failure> {
-        let opened = self.meant(request.member)?;
-        let most = usize::try_from(request.most_problems).unwrap_or(MOST_PROBLEMS);
-        let most = most.min(MOST_PROBLEMS);
-        let member = opened.store.identity().member;
-        self.copies.look(
-            opened,
-            |seen| verify_says(Verify::Seen(seen)),
+    ) -> Result<ResponseStream<wire::VerifyStateResponse>, Failure> {
+        let node = self.addressed_node(request.member)?;
+        let max_problems = usize::try_from(request.most_problems).unwrap_or(MAX_REPORTED_PROBLEMS);
+        let max_problems = max_problems.min(MAX_REPORTED_PROBLEMS);
+        let member = node.store.identity().member;
+        self.scanner.start_scan(
+            node,
+            |progress| verify_response(Verify::Seen(progress)),
             move |engine, _| {
-                let found = inspect::verify(engine).map_err(failure)?;
-                Ok(verify_says(Verify::Report(report(&found, most, member))))
+                let verified = inspect::verify(engine).map_err(failure)?;
+                Ok(verify_response(Verify::Report(encode_report(
+                    &verified,
+                    max_problems,
+                    member,
+                ))))
             },
         )
     }
 
-    pub(super) async fn mark_taken(
+    pub(super) async fn take_checkpoint(
         &self,
         request: wire::TakeMarkRequest,
     ) -> Result<wire::TakeMarkResponse, Failure> {
         let store = self.store()?;
-        let taken = store
-            .create_checkpoint(bounded(request.deadline_millis))
+        let state_checkpoint = store
+            .create_checkpoint(request_timeout(request.deadline_millis))
             .await;
-        let mark = Some(mark(store, taken)?);
-        Ok(wire::TakeMarkResponse { mark })
+        let checkpoint = Some(encode_checkpoint(store, state_checkpoint)?);
+        Ok(wire::TakeMarkResponse { mark: checkpoint })
     }
 
-    pub(super) async fn mark_got(
+    pub(super) async fn get_checkpoint(
         &self,
         request: wire::GetMarkRequest,
     ) -> Result<wire::GetMarkResponse, Failure> {
-        let store = &self.meant(request.member)?.store;
+        let store = &self.addressed_node(request.member)?.store;
         let index = LogIndex::new(request.index);
-        let taken = store
-            .checkpoint_at(index, bounded(request.deadline_millis))
+        let state_checkpoint = store
+            .checkpoint_at(index, request_timeout(request.deadline_millis))
             .await;
-        let mark = Some(mark(store, taken)?);
-        Ok(wire::GetMarkResponse { mark })
+        let checkpoint = Some(encode_checkpoint(store, state_checkpoint)?);
+        Ok(wire::GetMarkResponse { mark: checkpoint })
     }
 }
 
-/// Waits until the state here holds everything that was acknowledged before.
-async fn freshen(opened: &MetadataNode) -> Result<(), Failure> {
+/// Waits until the local state includes every change acknowledged before this call.
+async fn wait_until_current(node: &MetadataNode) -> Result<(), Failure> {
     let options = ReadOptions::from(Consistency::Linearizable);
-    from_store(
-        &opened.store,
-        opened.store.wait_until_readable(options).await,
-    )
+    map_store_result(&node.store, node.store.wait_until_readable(options).await)
 }
 
-fn back_up_says(kind: BackUp) -> wire::BackUpStateResponse {
+fn backup_response(kind: BackUp) -> wire::BackUpStateResponse {
     wire::BackUpStateResponse { kind: Some(kind) }
 }
 
-fn dump_says(kind: Dump) -> wire::DumpStateResponse {
+fn dump_response(kind: Dump) -> wire::DumpStateResponse {
     wire::DumpStateResponse { kind: Some(kind) }
 }
 
-fn verify_says(kind: Verify) -> wire::VerifyStateResponse {
+fn verify_response(kind: Verify) -> wire::VerifyStateResponse {
     wire::VerifyStateResponse { kind: Some(kind) }
 }
 
-/// A message that could not be sent has nobody who would read of it.
-fn sent(result: std::io::Result<()>) -> Result<(), Failure> {
+/// Converts a send error to a `Failure`. The caller is unlikely to see it, since the stream is
+/// broken.
+fn map_send_error(result: std::io::Result<()>) -> Result<(), Failure> {
     result.map_err(|error| Failure::new(ErrorKind::Unavailable, error.to_string()))
 }
 
-fn backed_up(
+fn write_backup(
     engine: &dyn KvEngine,
-    out: &Out<wire::BackUpStateResponse>,
+    sink: &ScanSink<wire::BackUpStateResponse>,
     member: NodeId,
 ) -> Result<wire::BackUpStateResponse, Failure> {
-    let mut pieces = out.pieces(|piece| back_up_says(BackUp::Piece(piece)));
-    let written = backup::write(engine, &mut pieces, SystemClock.now());
+    let mut writer = sink.chunk_writer(|chunk| backup_response(BackUp::Piece(chunk)));
+    let written = backup::write(engine, &mut writer, SystemClock.now());
     let summary = written.map_err(failure)?;
-    sent(pieces.finish())?;
-    Ok(back_up_says(BackUp::Made(made(&summary, member))))
+    map_send_error(writer.finish())?;
+    Ok(backup_response(BackUp::Made(encode_backup_summary(
+        &summary, member,
+    ))))
 }
 
-fn made(summary: &BackupSummary, member: NodeId) -> wire::BackUpMade {
+fn encode_backup_summary(summary: &BackupSummary, member: NodeId) -> wire::BackUpMade {
     let header = &summary.header;
     wire::BackUpMade {
         answered_by: member.get(),
@@ -171,71 +176,76 @@ fn made(summary: &BackupSummary, member: NodeId) -> wire::BackUpMade {
     }
 }
 
-fn dumped(
+fn write_dump(
     engine: &dyn KvEngine,
-    out: &Out<wire::DumpStateResponse>,
+    sink: &ScanSink<wire::DumpStateResponse>,
     path: Option<&FsPath>,
     member: NodeId,
 ) -> Result<wire::DumpStateResponse, Failure> {
-    let mut pieces = out.pieces(|piece| dump_says(Dump::Piece(piece)));
-    let shown = match path {
-        None => inspect::dump(engine, EngineKind::State.families(), &mut pieces),
-        Some(path) => inspect::dump_subtree(engine, path, &mut pieces),
+    let mut writer = sink.chunk_writer(|chunk| dump_response(Dump::Piece(chunk)));
+    let dumped = match path {
+        None => inspect::dump(engine, EngineKind::State.families(), &mut writer),
+        Some(path) => inspect::dump_subtree(engine, path, &mut writer),
     };
-    let records = shown.map_err(failure)?;
-    sent(pieces.finish())?;
+    let records = dumped.map_err(failure)?;
+    map_send_error(writer.finish())?;
     let answered_by = member.get();
-    let made = wire::DumpMade {
+    let summary = wire::DumpMade {
         answered_by,
         records,
     };
-    Ok(dump_says(Dump::Made(made)))
+    Ok(dump_response(Dump::Made(summary)))
 }
 
-fn report(found: &VerifyReport, most: usize, member: NodeId) -> wire::StateReport {
-    let (problems, more_problems) = told(found, most);
+fn encode_report(
+    verified: &VerifyReport,
+    max_problems: usize,
+    member: NodeId,
+) -> wire::StateReport {
+    let (problems, more_problems) = format_problems(verified, max_problems);
     wire::StateReport {
         answered_by: member.get(),
-        index: found.applied.position.index.get(),
-        sum: Some(found.state_hash.get().into()),
-        records: found.records,
-        files: found.files,
-        directories: found.directories(),
-        names: found.names,
-        mounts: found.mounts,
-        intents: found.intents,
-        effects: found.effects,
-        sessions: found.sessions,
-        nodes: found.nodes,
+        index: verified.applied.position.index.get(),
+        sum: Some(verified.state_hash.get().into()),
+        records: verified.records,
+        files: verified.files,
+        directories: verified.directories(),
+        names: verified.names,
+        mounts: verified.mounts,
+        intents: verified.intents,
+        effects: verified.effects,
+        sessions: verified.sessions,
+        nodes: verified.nodes,
         problems,
         more_problems,
     }
 }
 
-/// The first problems in words, and how many there are beyond those.
-fn told(found: &VerifyReport, most: usize) -> (Vec<String>, u64) {
-    let mut room = MOST_BYTES;
+/// Returns descriptions of the first problems, within the count and size limits, and the number
+/// omitted.
+fn format_problems(verified: &VerifyReport, max_problems: usize) -> (Vec<String>, u64) {
+    let mut bytes_left = MAX_REPORTED_PROBLEM_BYTES;
     let mut problems = Vec::new();
-    for problem in found.problems.iter().take(most) {
+    for problem in verified.problems.iter().take(max_problems) {
         let text = problem.to_string();
-        let Some(left) = room.checked_sub(text.len()) else {
+        let Some(remaining) = bytes_left.checked_sub(text.len()) else {
             break;
         };
-        room = left;
+        bytes_left = remaining;
         problems.push(text);
     }
-    let untold = found.problems.len() - problems.len();
-    (problems, found.more_problems + untold as u64)
+    let omitted = verified.problems.len() - problems.len();
+    (problems, verified.more_problems + omitted as u64)
 }
 
-fn mark(
+fn encode_checkpoint(
     store: &Consensus<Namespace>,
-    taken: Result<StateCheckpoint, StoreError>,
+    state_checkpoint: Result<StateCheckpoint, StoreError>,
 ) -> Result<wire::StateMark, Failure> {
-    let taken = from_store(store, taken)?;
+    let state_checkpoint = map_store_result(store, state_checkpoint)?;
     Ok(wire::StateMark {
         answered_by: store.identity().member.get(),
-        index: taken.index.get(),
-        sum: Some(taken.hash.into()),
+        index: state_checkpoint.index.get(),
+        sum: Some(state_checkpoint.hash.into()),
     })
 }

@@ -1,4 +1,4 @@
-//! What the whole did and what is still to be done, for a person who takes one look.
+//! The cluster summary for operators: total client usage and the number of pending operations.
 
 use arustio_meta::MetadataStore as _;
 use arustio_proto::admin::v1 as wire;
@@ -8,32 +8,32 @@ use arustio_types::meta::query::MAX_PAGE;
 use arustio_types::meta::{Consistency, Query, QueryResponse};
 use tokio::time::Instant;
 
-use super::Admin;
-use crate::services::{from_store, leading};
+use super::AdminHandler;
+use crate::services::{map_store_result, require_leader};
 
-impl Admin {
+impl AdminHandler {
     pub(super) async fn summary(&self) -> Result<wire::GetSummaryResponse, Failure> {
         let store = self.store()?;
-        // Clients tell the leader.
-        leading(store)?;
-        let all = Query::Pending {
+        // Only the leader has the totals, because clients report their usage to it.
+        require_leader(store)?;
+        let query = Query::Pending {
             after: None,
             limit: MAX_PAGE,
         };
-        let found = store.query(all, Consistency::Linearizable.into()).await;
+        let result = store.query(query, Consistency::Linearizable.into()).await;
         let QueryResponse::Pending {
             intents,
             effects,
             next,
             ..
-        } = from_store(store, found)?
+        } = map_store_result(store, result)?
         else {
             let message = "what is pending was answered with something else";
             return Err(Failure::new(ErrorKind::Internal, message));
         };
-        let (used, since) = self.metrics.clients().sum();
+        let (usage, since) = self.metrics.clients().total();
         Ok(wire::GetSummaryResponse {
-            used: Some((&used).into()),
+            used: Some((&usage).into()),
             since: Some(Instant::now().duration_since(since).into()),
             pending: (intents.len() + effects.len()) as u64,
             pending_more: next.is_some(),
