@@ -8,7 +8,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use arustio_cli::limit;
+use arustio_cli::baseline;
 use arustio_testkit::processes::Process;
 use clap::Subcommand;
 use serde_json::json;
@@ -52,14 +52,14 @@ pub(crate) enum Loopback {
 /// Plays one end.
 pub(crate) async fn run(end: Loopback) -> Result<()> {
     match end {
-        Loopback::Send { streams } => Ok(limit::send(listen().await?, streams, BYTES).await?),
+        Loopback::Send { streams } => Ok(baseline::send(listen().await?, streams, BYTES).await?),
         Loopback::Receive { address, streams } => {
-            let rate = limit::receive(&address, streams, None).await?;
+            let rate = baseline::receive(&address, streams, None).await?;
             say(&json!({ "rate": rate }))
         }
-        Loopback::Pong => Ok(limit::pong(listen().await?).await?),
+        Loopback::Pong => Ok(baseline::pong(listen().await?).await?),
         Loopback::Ping { address } => {
-            let micros = limit::ping(&address, TURNS, LONG).await?;
+            let micros = baseline::ping(&address, TURNS, LONG).await?;
             let median = micros.get(micros.len() / 2).context("no turn was made")?;
             say(&json!({ "p50_us": median }))
         }
@@ -100,7 +100,7 @@ async fn other_end(arguments: &[&str]) -> Result<(Process, String)> {
 
 /// A listener whose address is printed.
 async fn listen() -> Result<TcpListener> {
-    let listener = limit::listen().await?;
+    let listener = baseline::listen().await?;
     let mut out = std::io::stdout();
     writeln!(out, "{}", listener.local_addr()?)?;
     out.flush()?;

@@ -1,9 +1,9 @@
-//! The command tree: what people type.
+//! Command-line arguments. The doc comments in this module are the `--help` text.
 //!
-//! Every verb exists in kebab-case and, as a hidden alias, in the camelCase that
-//! Alluxio users have in their fingers. Paths are taken as the bytes that the shell
-//! passed: no percent-decoding, no URI parsing. Those of names that exist may hold patterns: `*`, `?`
-//! and `**`; a name that exists literally is meant alone, and `\*` is a star.
+//! Subcommand names are kebab-case, with hidden camelCase aliases for Alluxio users. Paths are used
+//! exactly as the shell passes them, without percent-decoding or URI parsing. Arguments that refer
+//! to existing paths may contain the wildcards `*`, `?` and `**`. If a path exists literally, its
+//! wildcards are not expanded, and `\*` matches a literal asterisk.
 
 mod bench;
 mod fuse;
@@ -19,346 +19,358 @@ pub use self::bench::{
 };
 pub use self::fuse::{FuseCommand, FuseMountArgs};
 
-/// A distributed file system: one namespace over object stores, and a shared cache.
+/// Arustio is a distributed file system: one namespace over object stores, with a shared cache.
 #[derive(Debug, Parser)]
 #[command(name = "arustio", version, propagate_version = true)]
 pub struct Cli {
-    /// What every command takes.
+    /// Options that apply to all subcommands.
     #[command(flatten)]
     pub global: Global,
-    /// The verb.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: CommandGroup,
 }
 
-/// Options of every command.
+/// Options that apply to all subcommands.
 #[derive(Debug, Args)]
 pub struct Global {
-    /// Metadata servers, `host:port`, separated by commas [default: 127.0.0.1:7411]
+    /// Metadata server addresses, as a comma-separated list of `host:port` [default:
+    /// 127.0.0.1:7411]
     #[arg(long, global = true, env = "ARUSTIO_SERVER", value_delimiter = ',')]
     pub server: Vec<String>,
-    /// What `-o token=@FILE` of a mounted directory has named
+    /// Path of the token file, set by the FUSE mount option `-o token=@FILE`
     #[arg(skip)]
     pub token_file: Option<PathBuf>,
-    /// Configuration file [default: $XDG_CONFIG_HOME/arustio/config.toml]
+    /// Path of the configuration file [default: $XDG_CONFIG_HOME/arustio/config.toml]
     #[arg(long, global = true, env = "ARUSTIO_CONFIG")]
     pub config: Option<PathBuf>,
-    /// One JSON object per line
+    /// Print results as JSON, one object per line
     #[arg(long, global = true)]
     pub json: bool,
-    /// No progress bars and no notices
+    /// Hide progress bars and notices
     #[arg(long, short = 'q', global = true)]
     pub quiet: bool,
-    /// Show the chain of causes of an error, and log to stderr
+    /// Log to stderr, and print the chain of causes for each error
     #[arg(long, global = true)]
     pub verbose: bool,
 }
 
-/// Groups of verbs.
+/// The top-level subcommands of `arustio`.
 #[derive(Debug, Subcommand)]
 pub enum CommandGroup {
-    /// Files, directories and mounts
+    /// Manage files, directories and store mounts
     Fs {
-        /// The verb.
+        /// The `fs` subcommand to run.
         #[command(subcommand)]
         verb: FsCommand,
     },
-    /// The namespace as a directory of this machine
+    /// Mount the namespace as a local directory, using FUSE
     Fuse {
-        /// The verb.
+        /// The `fuse` subcommand to run.
         #[command(subcommand)]
         verb: FuseCommand,
     },
-    /// The servers of the cluster
+    /// Inspect and manage the cluster's servers
     Admin {
-        /// The verb.
+        /// The `admin` subcommand to run.
         #[command(subcommand)]
         verb: AdminCommand,
     },
-    /// Measure: read, write, metadata operations, a mix; beside what this machine can do
+    /// Benchmark reads, writes or metadata operations against this machine's baseline
     Bench {
-        /// Leave out the limit, which takes a second
+        /// Skip the baseline measurement, which takes one second
         #[arg(long, global = true)]
         no_limit: bool,
-        /// The workload.
+        /// The workload to run.
         #[command(subcommand)]
         workload: BenchCommand,
     },
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     Completions {
-        /// For which shell.
+        /// Shell to generate the script for
         shell: Shell,
     },
     /// Print the version
     Version,
 }
 
-/// `arustio fs ...`
+/// The subcommands of `arustio fs`.
 #[derive(Debug, Subcommand)]
 pub enum FsCommand {
-    /// Mount a UFS; without arguments, show the mounts
+    /// Mount a store in the namespace, or list the mounts if no arguments are given
     Mount(MountArgs),
-    /// Change options or credentials of a mount in place
+    /// Change the options or credentials of an existing mount
     #[command(alias = "updateMount")]
     UpdateMount(UpdateMountArgs),
-    /// Forget a mount; never touches the UFS
+    /// Remove a mount from the namespace without modifying its store
     #[command(alias = "umount")]
     Unmount {
-        /// Abandon open writes and pending work, and list them
+        /// Abandon unfinished writes and pending store operations, and list them
         #[arg(long)]
         force: bool,
-        /// The mount point
+        /// Mount point to remove
         path: OsString,
     },
-    /// Show the mounts; with a path, list that directory
+    /// List the mounts, or the entries of a directory if a path is given
     List {
-        /// What each UFS can do, age of knowledge, options
+        /// Also show each mount's capabilities, options and last sync time; with a path, use the
+        /// long format
         #[arg(short)]
         v: bool,
-        /// A directory to list instead
+        /// Directory to list instead of the mounts
         path: Option<OsString>,
     },
-    /// List a directory
+    /// List the entries of a directory
     #[command(disable_help_flag = true)]
     Ls(LsArgs),
-    /// Everything known of a name
+    /// Show the metadata of files or directories
     Stat {
-        /// Take what the nearest metadata server knows; it may be old, and the UFS is not asked
+        /// Allow stale metadata: read from the nearest metadata server and do not check the store
         #[arg(long)]
         stale_ok: bool,
-        /// Names
+        /// Files or directories to show
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Write files to stdout, exactly their bytes
+    /// Write the contents of files to stdout
     Cat {
-        /// Say on stderr where the bytes came from
+        /// Report on stderr how many bytes came from the cache and from the store
         #[arg(short)]
         v: bool,
-        /// Files
+        /// Files to print
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Write the beginning of a file to stdout
+    /// Write the first bytes or lines of a file to stdout
     Head(PartArgs),
-    /// Write the end of a file to stdout
+    /// Write the last bytes or lines of a file to stdout
     Tail(PartArgs),
-    /// Bring files or trees into the block nodes, and wait until they are there
+    /// Load files or directories into the cache and wait for completion
     Load(LoadArgs),
-    /// Forget what is cached of files or trees; the files stay
+    /// Evict files or directories from the cache without deleting them
     Free {
-        /// Files, directories or mount points
+        /// Files, directories or mount points to evict
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Make directories
+    /// Create directories
     Mkdir {
-        /// Also missing parents; one that exists is fine
+        /// Create missing parent directories, and succeed if the directory already exists
         #[arg(short, long)]
         parents: bool,
-        /// Directories
+        /// Directories to create
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Make an empty file, or set the modification time of one that exists
+    /// Create an empty file, or update the modification time of an existing one
     Touch {
-        /// Files
+        /// Files to create or update
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Change permission bits
+    /// Change the permission bits of files or directories
     Chmod {
-        /// Also everything below
+        /// Change directories and their contents recursively
         #[arg(short = 'R', long)]
         recursive: bool,
-        /// In octal, such as 640
+        /// Permission bits in octal, such as 640
         mode: String,
-        /// Names
+        /// Files or directories to change
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Change the owner, and with OWNER:GROUP the group
+    /// Change the owner, and optionally the group, of files or directories
     Chown {
-        /// Also everything below
+        /// Change directories and their contents recursively
         #[arg(short = 'R', long)]
         recursive: bool,
-        /// OWNER, OWNER:GROUP or :GROUP
+        /// New owner and group, as OWNER, OWNER:GROUP or :GROUP
         owner: String,
-        /// Names
+        /// Files or directories to change
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Change the group
+    /// Change the group of files or directories
     Chgrp {
-        /// Also everything below
+        /// Change directories and their contents recursively
         #[arg(short = 'R', long)]
         recursive: bool,
-        /// Its name
+        /// Name of the new group
         group: String,
-        /// Names
+        /// Files or directories to change
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Names at and below a path, one per line
+    /// Search a directory tree and print the matching paths, one per line
     Find {
-        /// Where to look
+        /// Path at which the search starts
         path: OsString,
-        /// Only names that match: * stands for any text, ? for one character
+        /// Match only entries whose name fits this pattern: * matches any text, ? matches one
+        /// character
         #[arg(long)]
         name: Option<String>,
-        /// Only files, or only directories
+        /// Match only entries of this type
         #[arg(long = "type", value_enum)]
         kind: Option<FindKind>,
     },
-    /// Exit 0 when a name is what was asked, else 1
+    /// Test a condition on a path; exit with 0 if it is true and 1 if it is false
     Test {
-        /// It is a directory
+        /// Test that the path is a directory
         #[arg(short, group = "what")]
         d: bool,
-        /// It is a file
+        /// Test that the path is a file
         #[arg(short, group = "what")]
         f: bool,
-        /// It exists
+        /// Test that the path exists (the default)
         #[arg(short, group = "what")]
         e: bool,
-        /// It has no bytes or entries
+        /// Test that the path is an empty file or an empty directory
         #[arg(short, group = "what")]
         z: bool,
-        /// The name
+        /// Path to test
         path: OsString,
     },
-    /// Copy inside the namespace; a local side is written local:PATH
+    /// Copy files or directories; write a local path as local:PATH
     Cp(CopyArgs),
-    /// Make one tree like another: send only what differs. A local side is written local:PATH
+    /// Update a directory tree to match another, copying only the files that differ
+    ///
+    /// Write a local path as local:PATH.
     Mirror(MirrorArgs),
-    /// Move or rename inside one mount. Returns when the names have moved; a server moves the
-    /// objects after them
+    /// Move or rename files or directories within one mount
+    ///
+    /// The command returns as soon as the namespace is updated. A server then moves the objects in
+    /// the store in the background.
     Mv {
-        /// Replace an existing file
+        /// Overwrite the destination file if it exists
         #[arg(short, long)]
         force: bool,
-        /// Return when the objects have moved as well
+        /// Wait until the objects have also been moved in the store
         #[arg(short, long)]
         wait: bool,
-        /// From
+        /// Files or directories to move
         #[arg(required = true)]
         from: Vec<OsString>,
-        /// To, or into this directory
+        /// Destination path, or a directory to move the sources into
         to: OsString,
     },
-    /// Remove names, and their objects in the UFS
+    /// Remove files or directories, and delete their objects from the store
     Rm {
-        /// Also directories with everything below
+        /// Remove directories and their contents recursively
         #[arg(short, long, visible_short_alias = 'R')]
         recursive: bool,
-        /// What is not there is no error
+        /// Ignore paths that do not exist
         #[arg(short, long)]
         force: bool,
-        /// Forget them here and leave the UFS alone
+        /// Remove the entries from the namespace only, and keep the objects in the store
         #[arg(long, alias = "arustioOnly")]
         arustio_only: bool,
-        /// Names
+        /// Files or directories to remove
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Bytes below a path, and how many of them are cached: SIZE, CACHED (%), PATH
+    /// Show the size of directories and how much of it is cached
+    ///
+    /// The columns are SIZE, CACHED (%) and PATH.
     #[command(disable_help_flag = true)]
     Du {
-        /// Only the total of each argument
+        /// Print only the total for each argument
         #[arg(short, long, visible_alias = "summarize")]
         summary: bool,
-        /// Directories down to this depth; 0 is only the total of each argument
+        /// Print entries up to this many levels deep; 0 is the same as --summary
         #[arg(short = 'd', long, default_value_t = 1, conflicts_with = "summary")]
         max_depth: u8,
-        /// Sizes for people
+        /// Print sizes in human-readable units, such as 1.5 GiB, instead of bytes
         #[arg(short = 'h', long)]
         human: bool,
-        /// Do not ask block nodes: sizes only, without listing what is below
+        /// Omit the CACHED column, which avoids listing every file and querying the block nodes
         #[arg(long)]
         no_cached: bool,
-        /// Take what the nearest metadata server knows; it may be old, and the UFS is not asked
+        /// Allow stale metadata: read from the nearest metadata server and do not check the store
         #[arg(long)]
         stale_ok: bool,
         /// Print help
         #[arg(long, action = clap::ArgAction::Help)]
         help: Option<bool>,
-        /// Names
+        /// Files or directories to measure
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Count files, directories and bytes
+    /// Count the files, directories and bytes under a path
     Count {
-        /// Take what the nearest metadata server knows; it may be old, and the UFS is not asked
+        /// Allow stale metadata: read from the nearest metadata server and do not check the store
         #[arg(long)]
         stale_ok: bool,
-        /// Names
+        /// Files or directories to count
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// SHA-256 of a file's bytes
+    /// Print the SHA-256 checksum of files
     Checksum {
-        /// Files
+        /// Files to read
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// On which block nodes the blocks of files belong, and how much of them is there
+    /// Show which block nodes own a file's blocks and how many bytes each has cached
     Location {
-        /// Each block with the nodes that own it
+        /// Print one line per block: index, offset, length and the nodes that own it
         #[arg(long)]
         blocks: bool,
-        /// Files
+        /// Files to locate
         #[arg(required = true)]
         paths: Vec<OsString>,
     },
-    /// Look at the UFS now
+    /// Refresh metadata from the store
     Sync {
-        /// Everything below
+        /// Refresh subdirectories recursively
         #[arg(short, long)]
         recursive: bool,
-        /// Print keys that cannot be paths, with the reason
+        /// List the object keys that cannot be shown as paths, with the reason for each
         #[arg(long)]
         report: bool,
-        /// A name
+        /// File or directory to refresh
         path: OsString,
-        /// Other tools name a target as well; the answer says what copies here
+        /// Not supported; accepted only so that the error can suggest `arustio fs mirror`
         #[arg(hide = true)]
         target: Option<OsString>,
     },
-    /// Writes announced, and work owed to a UFS
+    /// List unfinished writes and pending store operations
     Pending {
-        /// Finish abandoned work and dismiss lost files; a move that cannot finish is undone
+        /// Complete abandoned operations and dismiss lost files; a move that cannot be completed is
+        /// rolled back
         #[arg(long)]
         settle: bool,
     },
-    /// Copy local files into the namespace; - is standard input
+    /// Copy local files into the namespace; use - to read from stdin
     #[command(alias = "copyFromLocal")]
     CopyFromLocal(CopyArgs),
-    /// Copy files to the local disk; - is standard output
+    /// Copy files to the local file system; use - to write to stdout
     #[command(alias = "copyToLocal")]
     CopyToLocal(CopyArgs),
-    /// Set settings of a path: write.type, sync.interval, block.size, names.ttl, append.delay
+    /// Change the settings of a path
+    ///
+    /// The settings are write.type, sync.interval, block.size, names.ttl and append.delay.
     #[command(alias = "setConf")]
     SetConf {
-        /// Return these keys to what they inherit
+        /// Reset this setting to its inherited value; may be repeated
         #[arg(long)]
         unset: Vec<String>,
-        /// The path
+        /// Path whose settings to change
         path: OsString,
-        /// key=value
+        /// Settings to apply, each as key=value
         values: Vec<String>,
     },
-    /// Show settings of a path
+    /// Show the settings of a path
     #[command(alias = "getConf")]
     GetConf {
-        /// The path
+        /// Path whose settings to show
         path: OsString,
-        /// Only this key
+        /// Print only the value of this setting [default: all settings]
         key: Option<String>,
     },
 }
 
 impl FsCommand {
-    /// Whether it is a copy that was told to leave the cache alone.
+    /// Returns `true` if this is a copy or mirror command with `--no-cache`.
     pub(crate) fn no_cache(&self) -> bool {
         match self {
             Self::Cp(args) | Self::CopyFromLocal(args) | Self::CopyToLocal(args) => args.no_cache,
@@ -368,38 +380,38 @@ impl FsCommand {
     }
 }
 
-/// `arustio fs mount`
+/// The arguments of `arustio fs mount`.
 #[derive(Debug, Args)]
 pub struct MountArgs {
-    /// Option of the UFS, key=value; a secret can be `key=@file` or `key=env:NAME`
+    /// Store option; may be repeated. Pass a secret as `key=@file` or `key=env:NAME`
     #[arg(short = 'o', value_name = "KEY=VALUE")]
     pub options: Vec<String>,
-    /// Refuse every change
+    /// Reject all changes under the mount point
     #[arg(long)]
     pub readonly: bool,
-    /// Usable by everybody
+    /// Mark the mount as shared with all users
     #[arg(long)]
     pub shared: bool,
-    /// Try the UFS and say what it can do; mount nothing
+    /// Test access to the store and print its capabilities, without mounting it
     #[arg(long)]
     pub check: bool,
-    /// Without arguments: what each UFS can do, age of knowledge, options
+    /// When listing mounts, also show their capabilities, options and last sync time
     #[arg(short)]
     pub v: bool,
-    /// The mount point
+    /// Mount point in the namespace
     #[arg(requires = "uri")]
     pub path: Option<OsString>,
-    /// The UFS, such as s3://bucket/prefix
+    /// URI of the store, such as s3://bucket/prefix
     pub uri: Option<String>,
 }
 
-/// `arustio fs update-mount`
+/// The arguments of `arustio fs update-mount`.
 #[derive(Debug, Args)]
 pub struct UpdateMountArgs {
-    /// Option of the UFS, key=value; given ones replace, others stay
+    /// Store option to add or replace; may be repeated. Other options keep their values
     #[arg(short = 'o', value_name = "KEY=VALUE")]
     pub options: Vec<String>,
-    /// Refuse every change from now on; with =false, allow them again
+    /// Reject all changes under the mount point; use --readonly=false to allow them again
     #[arg(
         long,
         value_name = "BOOL",
@@ -408,316 +420,332 @@ pub struct UpdateMountArgs {
         default_missing_value = "true"
     )]
     pub readonly: Option<bool>,
-    /// The mount point
+    /// Mount point to update
     pub path: OsString,
-    /// The same UFS under another URI
+    /// New URI, which must refer to the same store [default: the current URI]
     pub uri: Option<String>,
 }
 
-/// `arustio fs load`
+/// The arguments of `arustio fs load`.
 #[derive(Debug, Args)]
 pub struct LoadArgs {
-    /// Give each block to so many nodes, or to all if there are fewer; those who read look for
-    /// more than one only if their read.replicas says so, or the first one fails
-    /// [default: as configured, 1]
+    /// Number of block nodes that cache each block [default: read.replicas, normally 1]
+    ///
+    /// If there are fewer nodes, all of them are used. Readers use the additional replicas only if
+    /// their read.replicas setting is above 1 or the first node fails.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=8))]
     pub replicas: Option<u8>,
-    /// Ask all nodes at the end what they hold, and fail with NoSpace (exit code 8) unless it
-    /// is everything. The command does the work itself and always waits for it; without this
-    /// it succeeds when each byte was taken, also if later ones have pushed it out again
+    /// Check at the end that all data is still cached, and fail with NoSpace (exit code 8) if not
+    ///
+    /// The command always waits for the load to finish. Without this option, it succeeds once the
+    /// block nodes have accepted every byte, even if some bytes have been evicted since.
     #[arg(long)]
     pub wait: bool,
-    /// Read back what is cached and compare it with its checksums, and the version of each file
-    /// with the store; what is missing or damaged is loaded once more
+    /// Verify cached data against its checksums and each file's version against the store, and
+    /// reload missing or corrupt data
     #[arg(long)]
     pub verify: bool,
-    /// Read at most so much a second from the UFS, such as 100MiB
+    /// Maximum bytes per second to read from the store, such as 100MiB [default: unlimited]
     #[arg(long, value_name = "SIZE")]
     pub bandwidth: Option<String>,
-    /// Files, directories or mount points
+    /// Files, directories or mount points to load
     #[arg(required = true)]
     pub paths: Vec<OsString>,
 }
 
-/// `arustio fs ls`
+/// The arguments of `arustio fs ls`.
 #[derive(Debug, Args)]
 pub struct LsArgs {
-    /// Mode, owner, group, size, persistence, modified, name
+    /// Use the long format: mode, owner, group, size, persistence state, modification time, percent
+    /// cached and name
     #[arg(short)]
     pub long: bool,
-    /// Everything below
+    /// List subdirectories recursively
     #[arg(short = 'R', long)]
     pub recursive: bool,
-    /// Sizes for people
+    /// Print sizes in human-readable units, such as 1.5 GiB, instead of bytes
     #[arg(short = 'h', long)]
     pub human: bool,
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     pub help: Option<bool>,
-    /// Take what the nearest metadata server knows; it may be old, and the UFS is not asked
+    /// Allow stale metadata: read from the nearest metadata server and do not check the store
     #[arg(long)]
     pub stale_ok: bool,
-    /// Order; without it entries stream in name order
+    /// Sort order [default: by name, printing entries as they arrive]
     #[arg(long, value_enum)]
     pub sort: Option<SortKey>,
-    /// Newest first, as --sort time
+    /// Sort by modification time, newest first; same as --sort time
     #[arg(short = 't', conflicts_with = "sort")]
     pub time: bool,
-    /// Largest first, as --sort size
+    /// Sort by size, largest first; same as --sort size
     #[arg(short = 'S', conflicts_with_all = ["sort", "time"])]
     pub size: bool,
-    /// Names with a dot in front are shown in any case, and each has a line of its own
+    /// Ignored: dotfiles are always listed, and each entry is always on its own line
     #[arg(short = 'a', short_aliases = ['A', '1'], hide = true)]
     pub all: bool,
-    /// Names
+    /// Files or directories to list
     #[arg(default_value = "/")]
     pub paths: Vec<OsString>,
 }
 
-/// `arustio fs head` and `tail`
+/// The arguments of `arustio fs head` and `arustio fs tail`.
 #[derive(Debug, Args)]
 pub struct PartArgs {
-    /// How many bytes
+    /// Number of bytes to print, such as 100 or 4KiB
     #[arg(short = 'c', long, default_value = "1KiB")]
     pub bytes: String,
-    /// How many lines, instead
+    /// Number of lines to print, instead of a number of bytes
     #[arg(short = 'n', long, conflicts_with = "bytes")]
     pub lines: Option<u64>,
-    /// Files
+    /// Files to read
     #[arg(required = true)]
     pub paths: Vec<OsString>,
 }
 
-/// What `find --type` shows.
+/// The entry types that `find --type` can select.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum FindKind {
-    /// Files.
+    /// Regular files
     #[value(name = "f")]
     File,
-    /// Directories.
+    /// Directories
     #[value(name = "d")]
     Directory,
-    /// Symbolic links.
+    /// Symbolic links
     #[value(name = "l")]
     Link,
 }
 
-/// How `ls --sort` orders.
+/// The sort orders of `ls --sort`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum SortKey {
-    /// By name.
+    /// By name
     Name,
-    /// Largest first.
+    /// By size, largest first
     Size,
-    /// Newest first.
+    /// By modification time, newest first
     Time,
 }
 
-/// Every verb that copies.
+/// The arguments of `cp`, `copy-from-local` and `copy-to-local`.
 #[derive(Debug, Args)]
 pub struct CopyArgs {
-    /// Directories with everything below
+    /// Copy directories and their contents recursively
     #[arg(short, long, visible_short_alias = 'R', short_alias = 'a')]
     pub recursive: bool,
-    /// Replace existing files
+    /// Overwrite existing files
     #[arg(short, long)]
     pub force: bool,
-    /// Keep symbolic links, instead of following those of the local disk
+    /// Copy local symbolic links as links instead of following them
     #[arg(long)]
     pub links: bool,
-    /// Name every file, and say where the bytes came from
+    /// Print each copied file and how many of its bytes came from the cache and from the store
     #[arg(short)]
     pub v: bool,
-    /// Neither ask nor fill the cache: faster for what nobody will read again
+    /// Bypass the cache, which is faster for data that will not be read again
     #[arg(long)]
     pub no_cache: bool,
-    /// Files copied at once [default: 256 small or 8 large ones]
+    /// Number of files to copy concurrently [default: 256 small or 8 large files]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
-    /// From
+    /// Files or directories to copy
     #[arg(required = true)]
     pub from: Vec<OsString>,
-    /// To, or into this directory; a slash at its end makes it one
+    /// Destination path, or a directory to copy into; a trailing slash always means a directory
     pub to: OsString,
 }
 
-/// `arustio fs mirror`
+/// The arguments of `arustio fs mirror`.
 #[derive(Debug, Args)]
 pub struct MirrorArgs {
-    /// Delete what the source does not have, and replace a file with a directory or the reverse.
-    /// Nothing is deleted after an error
+    /// Delete destination entries that are not in the source
+    ///
+    /// This also allows a file to replace a directory, or the reverse. Nothing is deleted after an
+    /// error.
     #[arg(long)]
     pub delete: bool,
-    /// With --delete, delete even if the source or a mount in it is empty. A directory whose file system
-    /// is not mounted counts as an ordinary empty directory, so exclude mount points from backups
+    /// With --delete, delete even if the source or a mount in it is empty
+    ///
+    /// A directory whose file system is not mounted counts as an ordinary empty directory, so
+    /// exclude mount points from backups.
     #[arg(short, long)]
     pub force: bool,
-    /// Change nothing, and say what would be done
+    /// Print what would be copied and removed, without changing anything
     #[arg(short = 'n', long)]
     pub dry_run: bool,
-    /// Compare the bytes of files of the same size, instead of their times
+    /// Compare files of equal size by content instead of by modification time
     #[arg(long)]
     pub checksum: bool,
-    /// Keep symbolic links, instead of following those of the local disk
+    /// Copy local symbolic links as links instead of following them
     #[arg(long)]
     pub links: bool,
     /// Select only files that match, such as '*.csv', or that are under a directory, such as '/2026/';
     /// may be repeated
     #[arg(long, value_name = "PATTERN")]
     pub include: Vec<String>,
-    /// Neither copy nor delete matching files and directories, such as '.git'; may be repeated. A
-    /// leading slash anchors the pattern at the top, and a trailing slash matches only directories.
-    /// Wildcards: `*` and `?` within a name, `**` across names, `[ab]`, `{one,other}`
+    /// Neither copy nor delete matching files and directories, such as '.git'; may be repeated
+    ///
+    /// A leading slash anchors the pattern at the top of the tree, and a trailing slash matches
+    /// only directories. Wildcards: `*` and `?` within a name, `**` across directories, `[ab]`,
+    /// `{one,other}`.
     #[arg(long, value_name = "PATTERN")]
     pub exclude: Vec<String>,
-    /// Name every file
+    /// Print each file that is copied or removed
     #[arg(short)]
     pub v: bool,
-    /// Neither ask nor fill the cache: faster for what nobody will read again
+    /// Bypass the cache, which is faster for data that will not be read again
     #[arg(long)]
     pub no_cache: bool,
-    /// Files copied at once [default: 256 small or 8 large ones]
+    /// Number of files to copy concurrently [default: 256 small or 8 large files]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
-    /// The tree that is to be had
+    /// Source directory
     pub from: OsString,
-    /// The tree that is made like it
+    /// Destination directory, which is updated to match the source
     pub to: OsString,
 }
 
-/// `arustio admin ...`
+/// The subcommands of `arustio admin`.
 #[derive(Debug, Subcommand)]
 pub enum AdminCommand {
-    /// The group of metadata servers: who belongs to it, and how that changes
+    /// Manage the Raft group of metadata servers
     Raft {
-        /// The verb.
+        /// The `admin raft` subcommand to run.
         #[command(subcommand)]
         verb: RaftCommand,
     },
-    /// The metadata as a whole: back it up, check it, look into it
+    /// Back up, verify or dump the cluster's metadata
     Metadata {
-        /// The verb.
+        /// The `admin metadata` subcommand to run.
         #[command(subcommand)]
         verb: AdminMetadataCommand,
     },
-    /// The block nodes: who they are, and which of them get blocks
+    /// List, drain, reweight or remove block nodes
     Node {
-        /// The verb.
+        /// The `admin node` subcommand to run.
         #[command(subcommand)]
         verb: NodeCommand,
     },
-    /// What the cluster has
+    /// Show the cluster's status and cache usage
     Report {
-        /// The verb; without it, the summary.
+        /// The report to show; defaults to the summary.
         #[command(subcommand)]
         verb: Option<ReportCommand>,
     },
 }
 
-/// `arustio admin node ...`
+/// The subcommands of `arustio admin node`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Number, address, state, weight, last sign of life, capacity and use of each
+    /// List the block nodes with their state, weight, last heartbeat, capacity and usage
     #[command(alias = "ls")]
     List,
-    /// Give a node no new blocks; it is still read while it runs
+    /// Stop placing new blocks on a node; it continues to serve the blocks it has
     Drain {
-        /// Its number
+        /// ID of the block node
         id: u64,
-        /// Give it new blocks again
+        /// Resume placing new blocks on the node
         #[arg(long)]
         undo: bool,
     },
-    /// Change a node's share of the blocks; 100 is what a node begins with, 0 is none
+    /// Set a node's weight, which determines its share of the blocks
     Weight {
-        /// Its number
+        /// ID of the block node
         id: u64,
-        /// Its share, relative to other nodes
+        /// Weight relative to the other nodes; new nodes start at 100, and 0 means no blocks
         weight: u32,
     },
-    /// Remove a node for good; its number never comes back
+    /// Remove a block node permanently; its ID cannot be reused
     #[command(alias = "rm")]
     Remove {
-        /// Its number
+        /// ID of the block node
         id: u64,
     },
 }
 
-/// `arustio admin report ...`
+/// The subcommands of `arustio admin report`.
 #[derive(Debug, Subcommand)]
 pub enum ReportCommand {
-    /// All at a glance: servers, leader, nodes, cache, where reads came from, what stores were
-    /// asked, and what is still to be done; without a verb, this
+    /// Show an overview of the cluster (the default)
+    ///
+    /// The overview covers the metadata servers and their leader, block nodes, cache usage, the
+    /// share of reads served from the cache, store requests and pending operations.
     Summary,
-    /// Size and use of the cache, by node and tier, and the share of reads that found all
-    /// they asked for since the node was started
+    /// Show cache capacity, usage and hit rate by node and tier
+    ///
+    /// The hit rate is the share of reads since the node started that found all requested bytes in
+    /// the cache.
     Capacity,
 }
 
-/// `arustio admin metadata ...`
+/// The subcommands of `arustio admin metadata`.
 #[derive(Debug, Subcommand)]
 pub enum AdminMetadataCommand {
-    /// Write everything but credentials and sessions into one file, while the servers run
+    /// Back up the metadata of a running cluster to a local file
+    ///
+    /// The backup contains everything except credentials and sessions.
     Backup {
-        /// A local file that does not exist yet
+        /// Local file to create; it must not exist yet
         file: PathBuf,
     },
-    /// Say how a backup is restored: servers that run cannot do it
+    /// Print the steps for restoring a backup, which requires stopping the servers
     Restore {
-        /// What backup wrote
+        /// File created by `arustio admin metadata backup`
         file: PathBuf,
     },
-    /// Check every invariant on each metadata server, and compare what they hold
+    /// Check the metadata on each server for consistency, and compare the servers
     Verify {
-        /// Only this server
+        /// Check only the server with this member ID [default: all servers]
         #[arg(long, value_name = "N")]
         member: Option<u64>,
-        /// Problems that are shown of each server at most
+        /// Maximum number of problems to show per server
         #[arg(long, default_value_t = 20, value_name = "COUNT")]
         problems: u32,
     },
-    /// Print the records of one server as lines of JSON, without secrets
+    /// Print one server's metadata records as JSON lines, without secrets
     Dump {
-        /// This server as it is, instead of what is newest
+        /// Dump the local state of the server with this member ID, which may be stale [default: the
+        /// latest state]
         #[arg(long, value_name = "N")]
         member: Option<u64>,
-        /// Only what is at or below this path of the namespace
+        /// Dump only the records at or under this namespace path
         path: Option<OsString>,
     },
 }
 
-/// `arustio admin raft ...`
+/// The subcommands of `arustio admin raft`.
 #[derive(Debug, Subcommand)]
 pub enum RaftCommand {
-    /// Who belongs to the group, what each is and how far
+    /// List the members of the Raft group with their roles and replication progress
     #[command(alias = "ls")]
     List,
-    /// Let a new server follow; it votes after `promote`
+    /// Add a server as a learner, which replicates the log but does not vote until promoted
     Add {
-        /// A number that was never used
+        /// Member ID of the new server; it must never have been used in this cluster
         id: u64,
-        /// Where the others reach it, `host:port`
+        /// Address at which the other servers reach the new server, as `host:port`
         address: String,
     },
-    /// Give a server that follows a vote
+    /// Promote a learner to a voting member
     Promote {
-        /// Its number
+        /// Member ID of the learner
         id: u64,
-        /// Remove this voter in the same step
+        /// Member ID of a voter to remove in the same step
         #[arg(long, value_name = "OLD")]
         replace: Option<u64>,
     },
-    /// Remove a server for good; its number never comes back
+    /// Remove a metadata server permanently; its member ID cannot be reused
     #[command(alias = "rm")]
     Remove {
-        /// Its number
+        /// Member ID of the server
         id: u64,
     },
-    /// Let another server lead: this one, or the one that is closest
+    /// Transfer leadership to another server
     Transfer {
-        /// Its number
+        /// Member ID of the new leader [default: the most up-to-date voter]
         id: Option<u64>,
     },
-    /// Make a snapshot on the leader and drop its log below it
+    /// Take a snapshot on the leader and discard the log entries that it covers
     Snapshot,
 }

@@ -1,22 +1,22 @@
-//! The verbs, one file per group.
+//! Implementations of the subcommands, one module per group.
 //!
-//! Each is a function from a connection and arguments to output and an exit code;
-//! none of them knows how the connection came about.
+//! Each subcommand is a function that takes a connection and arguments, prints its output and
+//! returns an exit code. None depends on how the connection was set up.
 
 pub(crate) mod admin;
 mod attributes;
+pub(crate) mod batch;
 pub(crate) mod bench;
-mod bytes;
 mod cached;
 mod conf;
+mod contents;
 mod copy;
+mod entries;
 mod find;
 pub(crate) mod fuse;
 mod load;
 mod location;
 mod mounts;
-mod names;
-pub(crate) mod several;
 mod sync;
 mod usage;
 
@@ -27,7 +27,7 @@ use crate::args::{FsCommand, Global};
 use crate::connect::Connection;
 use crate::output::Output;
 
-/// `arustio fs ...`
+/// Runs an `arustio fs` subcommand and returns its exit code.
 pub(crate) async fn fs(
     connection: &Connection,
     global: &Global,
@@ -35,7 +35,7 @@ pub(crate) async fn fs(
 ) -> Result<u8, FsError> {
     let fs = connection.fs();
     let mut out = Output::new(global.json);
-    let done = match verb {
+    let result = match verb {
         FsCommand::Mount(args) => mounts::mount(fs, &mut out, args).await,
         FsCommand::UpdateMount(args) => mounts::update(fs, &mut out, args).await,
         FsCommand::Unmount { force, path } => mounts::unmount(fs, &mut out, &path, force).await,
@@ -43,13 +43,13 @@ pub(crate) async fn fs(
         FsCommand::List {
             v,
             path: Some(path),
-        } => names::list(fs, &mut out, &path, v).await,
-        FsCommand::Ls(args) => names::ls(fs, &mut out, args).await,
-        FsCommand::Stat { stale_ok, paths } => names::stat(fs, &mut out, &paths, stale_ok).await,
+        } => entries::list(fs, &mut out, &path, v).await,
+        FsCommand::Ls(args) => entries::ls(fs, &mut out, args).await,
+        FsCommand::Stat { stale_ok, paths } => entries::stat(fs, &mut out, &paths, stale_ok).await,
         FsCommand::Load(args) => load::load(fs, &mut out, global, args).await,
-        FsCommand::Free { paths } => names::free(fs, &mut out, &paths).await,
-        FsCommand::Mkdir { parents, paths } => names::mkdir(fs, &paths, parents).await,
-        FsCommand::Touch { paths } => names::touch(fs, &paths).await,
+        FsCommand::Free { paths } => entries::free(fs, &mut out, &paths).await,
+        FsCommand::Mkdir { parents, paths } => entries::mkdir(fs, &paths, parents).await,
+        FsCommand::Touch { paths } => entries::touch(fs, &paths).await,
         FsCommand::Chmod {
             recursive,
             mode,
@@ -74,7 +74,7 @@ pub(crate) async fn fs(
             e: _,
             z,
             path,
-        } => names::test(fs, &path, d, f, z).await,
+        } => entries::test(fs, &path, d, f, z).await,
         FsCommand::Mv {
             force,
             wait,
@@ -103,7 +103,7 @@ pub(crate) async fn fs(
                 arustio_only,
                 ..DeleteOptions::default()
             };
-            names::rm(fs, &paths, options, force).await
+            entries::rm(fs, &paths, options, force).await
         }
         FsCommand::Du {
             summary,
@@ -114,19 +114,19 @@ pub(crate) async fn fs(
             paths,
             ..
         } => {
-            let look = usage::DiskUse {
+            let du_options = usage::DuOptions {
                 depth: if summary { 0 } else { max_depth },
                 human,
                 cached: !no_cached,
                 stale_ok,
             };
-            usage::du(fs, &mut out, &paths, look).await
+            usage::du(fs, &mut out, &paths, du_options).await
         }
         FsCommand::Count { stale_ok, paths } => usage::count(fs, &mut out, &paths, stale_ok).await,
-        FsCommand::Cat { v, paths } => bytes::cat(fs, &mut out, &paths, v).await,
-        FsCommand::Head(args) => bytes::head(fs, &mut out, args).await,
-        FsCommand::Tail(args) => bytes::tail(fs, &mut out, args).await,
-        FsCommand::Checksum { paths } => bytes::checksum(fs, &mut out, &paths).await,
+        FsCommand::Cat { v, paths } => contents::cat(fs, &mut out, &paths, v).await,
+        FsCommand::Head(args) => contents::head(fs, &mut out, args).await,
+        FsCommand::Tail(args) => contents::tail(fs, &mut out, args).await,
+        FsCommand::Checksum { paths } => contents::checksum(fs, &mut out, &paths).await,
         FsCommand::Location { blocks, paths } => {
             location::location(fs, &mut out, &paths, blocks).await
         }
@@ -150,12 +150,12 @@ pub(crate) async fn fs(
             path,
             target: None,
         } => sync::sync(fs, &mut out, &path, recursive, report).await,
-        FsCommand::Sync { .. } => Err(sync::means_mirror()),
+        FsCommand::Sync { .. } => Err(sync::use_mirror_error()),
         FsCommand::Pending { settle: false } => sync::pending(fs, &mut out).await,
         FsCommand::Pending { settle: true } => sync::settle(fs, &mut out).await,
     };
-    // What was found before an error is shown before the error.
+    // Flush first, so that partial results are printed before the error.
     let flushed = out.flush();
-    let code = done?;
+    let code = result?;
     flushed.map(|()| code)
 }

@@ -1,4 +1,5 @@
-//! Where the command's settings come from: file, then environment, then flags.
+//! Loads the CLI's settings. Flags override the environment, which overrides the configuration
+//! file.
 
 use std::path::{Path, PathBuf};
 
@@ -7,25 +8,25 @@ use arustio_types::ErrorKind;
 
 use crate::args::Global;
 
-/// A key is taken for a misspelt one up to this distance.
-const NEAR: usize = 3;
+/// The maximum edit distance at which a known key is suggested for an unknown one.
+const MAX_SUGGESTION_DISTANCE: usize = 3;
 
-/// A setting of the release before that does nothing any more. A file that has it is still taken;
-/// the release after this one refuses it.
-const RETIRED: &str = "transport";
+/// A setting from the previous release that no longer has any effect. This release accepts it with
+/// a warning; the next one will reject it.
+const DEPRECATED_KEY: &str = "transport";
 
-/// Blocks of a node on this machine that stay mapped where none is read twice.
-const MAPPED_BLOCKS: ByteSize = ByteSize::mib(32);
+/// The maximum size of local blocks that stay memory-mapped when no block is read twice.
+const ONE_PASS_MAPPED_BYTES: ByteSize = ByteSize::mib(32);
 
-/// The settings of a command that reads each byte once, or of a mount, whose bytes the kernel keeps.
-/// Mapped blocks would only count as their memory.
+/// Loads the settings for a command that reads each byte once, or for a FUSE mount, whose data the
+/// kernel caches. Limits memory-mapped blocks, which would only inflate the process's memory usage.
 pub(crate) fn load_for_one_pass(global: &Global) -> Result<ClientConfig, FsError> {
     let mut config = load(global)?;
-    config.local.bytes = config.local.bytes.min(MAPPED_BLOCKS);
+    config.local.bytes = config.local.bytes.min(ONE_PASS_MAPPED_BYTES);
     Ok(config)
 }
 
-/// The settings of this run.
+/// Loads the configuration file, applies the global options and validates the server addresses.
 pub(crate) fn load(global: &Global) -> Result<ClientConfig, FsError> {
     let mut config = match find(global) {
         Some(path) => read(&path)?,
@@ -41,49 +42,56 @@ pub(crate) fn load(global: &Global) -> Result<ClientConfig, FsError> {
     Ok(config)
 }
 
-/// The file that was named, or the first usual one that exists.
+/// Returns the configuration file from `--config`, or else the user's or the system's file,
+/// whichever is found first.
 fn find(global: &Global) -> Option<PathBuf> {
     if global.config.is_some() {
         return global.config.clone();
     }
-    let own = std::env::var_os("XDG_CONFIG_HOME")
+    let user = std::env::var_os("XDG_CONFIG_HOME")
         .map(PathBuf::from)
         .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".config")))
-        .map(|folder| folder.join("arustio").join("config.toml"));
+        .map(|dir| dir.join("arustio").join("config.toml"));
     let system = Some(PathBuf::from("/etc/arustio/config.toml"));
-    [own, system].into_iter().flatten().find(|p| p.is_file())
+    [user, system].into_iter().flatten().find(|p| p.is_file())
 }
 
 fn read(path: &Path) -> Result<ClientConfig, FsError> {
-    let refuse = |message: String| {
+    let reject = |message: String| {
         FsError::new(ErrorKind::InvalidArgument, message)
             .during("read the configuration")
             .at_text(&path.to_string_lossy())
     };
-    let text = std::fs::read_to_string(path).map_err(|e| refuse(e.to_string()))?;
-    let mut table: toml::Table = text.parse().map_err(|e| refuse(explain(&e)))?;
-    if table.remove(RETIRED).is_some() {
+    let text = std::fs::read_to_string(path).map_err(|e| reject(e.to_string()))?;
+    let mut table: toml::Table = text.parse().map_err(|e| reject(explain(&e)))?;
+    if table.remove(DEPRECATED_KEY).is_some() {
         let path = path.display();
-        eprintln!("{path} sets {RETIRED}, which is gone: bytes of blocks always travel in frames");
-        // A mistake is told without its line then: the text itself has an unknown key by now.
-        return table.try_into().map_err(|e| refuse(explain(&e)));
+        eprintln!(
+            "{path} sets {DEPRECATED_KEY}, which is gone: bytes of blocks always travel in frames"
+        );
+        // Deserialize the table, because the text still has the deprecated key. Errors then have no
+        // line number.
+        return table.try_into().map_err(|e| reject(explain(&e)));
     }
-    toml::from_str(&text).map_err(|e| refuse(explain(&e)))
+    toml::from_str(&text).map_err(|e| reject(explain(&e)))
 }
 
-/// The parser's words, with the nearest known key where one is unknown.
+/// Returns the TOML parser's error message, with a suggestion if an unknown key resembles a known
+/// one.
 fn explain(error: &toml::de::Error) -> String {
     let text = error.to_string().trim_end().to_owned();
     let mut quoted = error.message().split('`').skip(1).step_by(2);
     let unknown = quoted
         .next()
         .filter(|_| error.message().starts_with("unknown field"));
-    let near = unknown.and_then(|wrong| {
+    let suggestion = unknown.and_then(|wrong| {
         let known = quoted.map(|known| (strsim::damerau_levenshtein(wrong, known), known));
-        known.filter(|(distance, _)| *distance <= NEAR).min()
+        known
+            .filter(|(distance, _)| *distance <= MAX_SUGGESTION_DISTANCE)
+            .min()
     });
-    match near {
-        Some((_, near)) => format!("{text}\ndid you mean `{near}`?"),
+    match suggestion {
+        Some((_, suggestion)) => format!("{text}\ndid you mean `{suggestion}`?"),
         None => text,
     }
 }
@@ -105,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_without_a_port_is_refused() {
+    fn address_without_a_port_is_rejected() {
         assert!(check_address("localhost:7411").is_ok());
         assert!(check_address("[::1]:7411").is_ok());
         assert!(check_address("localhost").is_err());
@@ -120,9 +128,9 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_mapped_in_the_file_and_other_keys_beside_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config.toml");
+    fn endpoint_map_is_read_and_unknown_ufs_keys_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.toml");
         let map = "[ufs.endpoint_map]\n\"http://minio:9000\" = \"http://localhost:9000\"\n";
         std::fs::write(&path, map).unwrap();
         let config = read(&path).unwrap();
@@ -136,9 +144,9 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_of_the_file_is_refused_with_its_name() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config.toml");
+    fn unknown_key_is_rejected_with_a_suggestion() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.toml");
         std::fs::write(&path, "adresses = []\n").unwrap();
         let error = read(&path).unwrap_err();
         assert!(error.to_string().contains("adresses"), "{error}");
@@ -149,16 +157,16 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_for_blocks_may_still_be_set_for_one_release() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config.toml");
+    fn deprecated_transport_setting_is_still_accepted() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.toml");
         let with = |lines: &str| {
             std::fs::write(&path, lines).unwrap();
             read(&path)
         };
         let config = with("transport = \"grpc\"\naddresses = [\"n:1\"]\n").unwrap();
         assert_eq!(config.addresses, ["n:1"]);
-        let refused = with("transport = \"grpc\"\naddress = []\n").unwrap_err();
-        assert!(refused.to_string().contains("did you mean `addresses`?"));
+        let rejected = with("transport = \"grpc\"\naddress = []\n").unwrap_err();
+        assert!(rejected.to_string().contains("did you mean `addresses`?"));
     }
 }

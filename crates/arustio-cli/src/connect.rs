@@ -1,4 +1,4 @@
-//! The connection of one run: the client, and its end.
+//! Opens and closes the file system client for one CLI invocation.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use arustio_types::meta::command::Principal;
 
 use crate::args::Global;
 
-/// A client of the metadata servers that this run speaks to.
+/// The file system client of one CLI invocation, with its settings.
 #[derive(Debug)]
 pub(crate) struct Connection {
     fs: ArustioFileSystem,
@@ -16,7 +16,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects as the settings say.
+    /// Connects to the metadata servers in `config`.
     pub(crate) async fn open(global: &Global, config: ClientConfig) -> Result<Self, FsError> {
         let fs = connect(config.clone(), global.quiet).await?;
         Ok(Self {
@@ -26,23 +26,23 @@ impl Connection {
         })
     }
 
-    /// The file system.
+    /// Returns the file system client.
     pub(crate) fn fs(&self) -> &dyn FileSystem {
         &self.fs
     }
 
-    /// The file system, for a part that lives on its own.
+    /// Returns an owned handle to the client, for a component that cannot borrow this connection.
     pub(crate) fn client(&self) -> ArustioFileSystem {
         self.fs.clone()
     }
 
-    /// The settings.
+    /// Returns the client's settings.
     pub(crate) fn config(&self) -> &ClientConfig {
         &self.config
     }
 
-    /// Another client of the same servers, with other settings.
-    pub(crate) async fn another(
+    /// Connects a separate client, using this connection's settings as modified by `change`.
+    pub(crate) async fn connect_with(
         &self,
         change: impl FnOnce(&mut ClientConfig),
     ) -> Result<ArustioFileSystem, FsError> {
@@ -51,12 +51,12 @@ impl Connection {
         connect(config, true).await
     }
 
-    /// Ends background work in order.
+    /// Closes the client and shuts down its background tasks gracefully.
     pub(crate) async fn close(&self) -> Result<(), FsError> {
         let closed = self.fs.close().await;
         if self.verbose {
-            let repeats = self.fs.metadata_retries();
-            eprintln!("requests to metadata servers that were repeated: {repeats}");
+            let retries = self.fs.metadata_retries();
+            eprintln!("requests to metadata servers that were repeated: {retries}");
         }
         closed
     }
@@ -73,7 +73,7 @@ async fn connect(config: ClientConfig, quiet: bool) -> Result<ArustioFileSystem,
     builder.connect().await
 }
 
-/// Who runs the command, as the environment names them.
+/// Returns the current user, from the `USER` or `LOGNAME` environment variable.
 fn principal() -> Principal {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME"));
     Principal {

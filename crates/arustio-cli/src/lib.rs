@@ -1,18 +1,18 @@
-//! The command `arustio`, as a library: parse, call the client, print.
+//! The `arustio` CLI as a library: parses arguments, calls the client and prints the results.
 //!
-//! The binary is one line over [`main`], so that the tests run the same command in
-//! processes of their own. Nothing here knows how the cluster works: every verb is a
-//! function over the `FileSystem` trait of `arustio-client`.
+//! The binary only calls [`main`], so tests can run the same CLI in their own processes. This crate
+//! contains no cluster logic: each subcommand is a function over the `FileSystem` trait of
+//! `arustio-client`.
 #![forbid(unsafe_code)]
 
 pub mod args;
+pub mod baseline;
 mod command;
+mod compat;
 mod config;
 mod connect;
-mod habits;
-pub mod limit;
-mod local;
 mod output;
+mod path_args;
 mod process;
 mod progress;
 mod run;

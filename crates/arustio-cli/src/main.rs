@@ -1,10 +1,11 @@
-//! The command `arustio`.
+//! The `arustio` binary.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;
 
-/// Buffers of megabytes come and go; the C library would give them back to the system and take them
-/// anew, page by page, each time.
+/// Uses mimalloc because the CLI often allocates and frees buffers of several megabytes. The C
+/// library's allocator would return each buffer to the kernel and then fault it in again, page by
+/// page.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

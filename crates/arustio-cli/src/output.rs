@@ -1,8 +1,7 @@
-//! What people and programs see: text and JSON from the same values.
+//! Formats results as text or JSON.
 //!
-//! Results go to stdout, everything else to stderr. Names are printed as UTF-8
-//! whatever the locale; only control characters are escaped, and never in JSON,
-//! which has its own escapes.
+//! Results go to stdout and everything else to stderr. Paths are printed as UTF-8 regardless of the
+//! locale. In text, only control characters are escaped; JSON uses its own escaping.
 
 use std::borrow::Cow;
 use std::io::{self, BufWriter, Stdout, Write};
@@ -18,7 +17,7 @@ use arustio_types::{ByteSize, FsPath, Timestamp};
 use chrono::{DateTime, Local, Utc};
 use serde_json::{Map, Value, json};
 
-/// Where results go, and in which form.
+/// A buffered writer for results on stdout, which records whether the format is text or JSON.
 #[derive(Debug)]
 pub(crate) struct Output {
     out: BufWriter<Stdout>,
@@ -26,7 +25,7 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Results to stdout, as text or as JSON.
+    /// Creates a writer to stdout. `json` selects JSON output instead of text.
     pub(crate) fn new(json: bool) -> Self {
         Self {
             out: BufWriter::with_capacity(64 << 10, io::stdout()),
@@ -34,45 +33,46 @@ impl Output {
         }
     }
 
-    /// Whether programs read this.
+    /// Returns `true` if results should be printed as JSON.
     pub(crate) fn is_json(&self) -> bool {
         self.json
     }
 
-    /// One line of text.
+    /// Writes `text` followed by a newline.
     pub(crate) fn line(&mut self, text: &str) -> Result<(), FsError> {
         self.bytes(text.as_bytes())?;
         self.bytes(b"\n")
     }
 
-    /// The line of an entry of which nothing but the name is shown.
+    /// Writes a line with only the entry's path, relative to `base` if possible. Directories get a
+    /// trailing slash.
     pub(crate) fn name(
         &mut self,
         status: &FileStatus,
         base: Option<&FsPath>,
     ) -> Result<(), FsError> {
         let (name, slash) = name_of(status, base);
-        self.bytes(shown(name).as_bytes())?;
+        self.bytes(escape_controls(name).as_bytes())?;
         self.bytes(slash.as_bytes())?;
         self.bytes(b"\n")
     }
 
-    /// One JSON object.
+    /// Writes a JSON value on one line.
     pub(crate) fn object(&mut self, value: &Value) -> Result<(), FsError> {
         self.line(&value.to_string())
     }
 
-    /// Bytes as they are.
+    /// Writes raw bytes without escaping.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), FsError> {
         self.out.write_all(bytes).map_err(|e| stdout_error(&e))
     }
 
-    /// Everything written so far is seen now.
+    /// Flushes buffered output to stdout.
     pub(crate) fn flush(&mut self) -> Result<(), FsError> {
         self.out.flush().map_err(|e| stdout_error(&e))
     }
 
-    /// Message of the error that means: nobody reads our output any more.
+    /// The message of the error that is returned when stdout is a broken pipe.
     pub(crate) const CLOSED: &'static str = "the reader of the output is gone";
 }
 
@@ -83,36 +83,36 @@ fn stdout_error(error: &io::Error) -> FsError {
     local_error("write to", Path::new("standard output"), error)
 }
 
-/// Escapes control characters, so that a name cannot steer a terminal.
+/// Escapes control characters, so that a file name cannot inject terminal escape sequences.
 pub(crate) fn printable(text: &str) -> String {
-    shown(text).into_owned()
+    escape_controls(text).into_owned()
 }
 
-fn shown(text: &str) -> Cow<'_, str> {
+fn escape_controls(text: &str) -> Cow<'_, str> {
     let plain = |byte: u8| (b' '..=b'~').contains(&byte);
     if text.bytes().all(plain) {
         return Cow::Borrowed(text);
     }
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         if c.is_control() {
-            shown.extend(c.escape_default());
+            escaped.extend(c.escape_default());
         } else {
-            shown.push(c);
+            escaped.push(c);
         }
     }
-    Cow::Owned(shown)
+    Cow::Owned(escaped)
 }
 
-/// So many of something.
-pub(crate) fn counted(count: u64, what: &str) -> String {
+/// Formats a count with its noun, such as `1 file` or `2 files`.
+pub(crate) fn counted(count: u64, noun: &str) -> String {
     match count {
-        1 => format!("1 {what}"),
-        count => format!("{count} {what}s"),
+        1 => format!("1 {noun}"),
+        count => format!("{count} {noun}s"),
     }
 }
 
-/// A size for people or exactly.
+/// Formats a size with a binary unit if `human` is set, and as an exact number of bytes otherwise.
 pub(crate) fn size(bytes: u64, human: bool) -> String {
     if human {
         ByteSize(bytes).human()
@@ -121,7 +121,7 @@ pub(crate) fn size(bytes: u64, human: bool) -> String {
     }
 }
 
-/// Local time to the second.
+/// Formats a timestamp as `YYYY-MM-DD HH:MM:SS` in the local time zone.
 pub(crate) fn local_time(time: Timestamp) -> String {
     match DateTime::<Utc>::from_timestamp_millis(time.millis()) {
         Some(utc) => utc
@@ -132,7 +132,7 @@ pub(crate) fn local_time(time: Timestamp) -> String {
     }
 }
 
-/// RFC 3339 in UTC, for programs.
+/// Formats a timestamp as RFC 3339 in UTC, for JSON output.
 pub(crate) fn rfc3339(time: Timestamp) -> String {
     match DateTime::<Utc>::from_timestamp_millis(time.millis()) {
         Some(utc) => utc.to_rfc3339_opts(chrono::SecondsFormat::Millis, true),
@@ -140,7 +140,7 @@ pub(crate) fn rfc3339(time: Timestamp) -> String {
     }
 }
 
-/// An age for people: `5s`, `3m`, `2h`, `4d`.
+/// Formats a duration in one coarse unit, such as `5s`, `3m`, `2h` or `4d`.
 pub(crate) fn age(age: Duration) -> String {
     let seconds = age.as_secs();
     match seconds {
@@ -151,7 +151,7 @@ pub(crate) fn age(age: Duration) -> String {
     }
 }
 
-/// Permission bits as `ls` shows them.
+/// Formats the entry's type and permission bits as `ls -l` does, such as `drwxr-xr-x`.
 pub(crate) fn mode(status: &FileStatus) -> String {
     let kind = match status.kind {
         FileKind::Directory => 'd',
@@ -162,17 +162,17 @@ pub(crate) fn mode(status: &FileStatus) -> String {
 }
 
 fn permissions(bits: u32) -> String {
-    let mut shown = String::with_capacity(9);
+    let mut text = String::with_capacity(9);
     for shift in [6, 3, 0] {
         let triple = bits >> shift;
-        shown.push(if triple & 4 != 0 { 'r' } else { '-' });
-        shown.push(if triple & 2 != 0 { 'w' } else { '-' });
-        shown.push(if triple & 1 != 0 { 'x' } else { '-' });
+        text.push(if triple & 4 != 0 { 'r' } else { '-' });
+        text.push(if triple & 2 != 0 { 'w' } else { '-' });
+        text.push(if triple & 1 != 0 { 'x' } else { '-' });
     }
-    shown
+    text
 }
 
-/// How much of a file is cached.
+/// Formats the cached share of a file as a percentage, or as `-` if it is unknown.
 pub(crate) fn percent(cached: Option<u64>, size: u64) -> String {
     match cached {
         None => "-".to_owned(),
@@ -181,7 +181,7 @@ pub(crate) fn percent(cached: Option<u64>, size: u64) -> String {
     }
 }
 
-/// An entry for programs. Fields are added, never renamed.
+/// Returns the JSON form of a file or directory. Fields may be added but are never renamed.
 pub(crate) fn entry_json(status: &FileStatus, cached: Option<u64>) -> Value {
     let mut object = Map::new();
     object.insert("path".into(), json!(status.path.as_str()));
@@ -213,7 +213,7 @@ pub(crate) fn entry_json(status: &FileStatus, cached: Option<u64>) -> Value {
     Value::Object(object)
 }
 
-/// A mount for programs.
+/// Returns the JSON form of a mount.
 pub(crate) fn mount_json(entry: &MountEntry) -> Value {
     json!({
         "path": entry.spec.path.as_str(),
@@ -224,13 +224,14 @@ pub(crate) fn mount_json(entry: &MountEntry) -> Value {
     })
 }
 
-/// The name that `ls` prints for an entry of a listed directory.
-pub(crate) fn shown_name(status: &FileStatus, base: Option<&FsPath>) -> String {
+/// Returns the name that `ls` prints for an entry of the directory `base`.
+pub(crate) fn display_name(status: &FileStatus, base: Option<&FsPath>) -> String {
     let (name, slash) = name_of(status, base);
-    format!("{}{slash}", shown(name))
+    format!("{}{slash}", escape_controls(name))
 }
 
-/// The name, and what follows it.
+/// Returns the entry's path, relative to `base` if possible, and the suffix to print after it (`/`
+/// for a directory).
 fn name_of<'a>(status: &'a FileStatus, base: Option<&FsPath>) -> (&'a str, &'static str) {
     let name = match base.and_then(|b| status.path.relative_to(b)) {
         Some("") | None => status.path.as_str(),
@@ -247,13 +248,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_shown_as_they_are_but_cannot_steer_a_terminal() {
+    fn only_control_characters_are_escaped() {
         assert_eq!(printable("größe 1.txt"), "größe 1.txt");
         assert_eq!(printable("a\u{1b}[31mb\n"), "a\\u{1b}[31mb\\n");
     }
 
     #[test]
-    fn modes_and_ages_read_as_people_expect() {
+    fn modes_and_ages_use_conventional_formats() {
         assert_eq!(permissions(0o755), "rwxr-xr-x");
         assert_eq!(permissions(0o640), "rw-r-----");
         assert_eq!(age(Duration::from_secs(90)), "90s");

@@ -1,32 +1,38 @@
-//! Progress of what may last longer than a second: on a terminal only.
+//! Progress indicators for operations that may take longer than a second. They appear only on a
+//! terminal.
 
 use std::io::IsTerminal;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-const KNOWN: &str =
+const BAR_TEMPLATE: &str =
     "{msg} {bar:30} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {eta}";
-const UNKNOWN: &str = "{msg} {spinner} {binary_bytes} {binary_bytes_per_sec} {elapsed}";
-const WORDS: &str = "{msg} {spinner} {elapsed}";
+const COUNTER_TEMPLATE: &str = "{msg} {spinner} {binary_bytes} {binary_bytes_per_sec} {elapsed}";
+const SPINNER_TEMPLATE: &str = "{msg} {spinner} {elapsed}";
 
-/// Bytes that move, shown on stderr; silent where nobody looks.
+/// A progress bar or spinner on stderr. It is hidden in quiet mode and when stderr is not a
+/// terminal.
 #[derive(Debug, Clone)]
 pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
-    /// A bar for `total` bytes, or a counter where the total is not known yet.
+    /// Creates a progress bar for `total` bytes, or a byte counter if the total is unknown.
     pub(crate) fn new(quiet: bool, message: &str, total: Option<u64>) -> Self {
-        let template = if total.is_some() { KNOWN } else { UNKNOWN };
-        Self::of(template, quiet, message, total)
+        let template = if total.is_some() {
+            BAR_TEMPLATE
+        } else {
+            COUNTER_TEMPLATE
+        };
+        Self::with_template(template, quiet, message, total)
     }
 
-    /// What goes on, where nothing is counted in bytes.
-    pub(crate) fn words(quiet: bool, message: &str) -> Self {
-        Self::of(WORDS, quiet, message, None)
+    /// Creates a spinner with a message, for work that is not measured in bytes.
+    pub(crate) fn spinner(quiet: bool, message: &str) -> Self {
+        Self::with_template(SPINNER_TEMPLATE, quiet, message, None)
     }
 
-    fn of(template: &str, quiet: bool, message: &str, total: Option<u64>) -> Self {
+    fn with_template(template: &str, quiet: bool, message: &str, total: Option<u64>) -> Self {
         if quiet || !std::io::stderr().is_terminal() {
             return Self(ProgressBar::hidden());
         }
@@ -40,22 +46,22 @@ impl Progress {
         Self(bar)
     }
 
-    /// Something else goes on.
-    pub(crate) fn tell(&self, what: &str) {
-        self.0.set_message(what.to_owned());
+    /// Replaces the message next to the indicator.
+    pub(crate) fn set_message(&self, message: &str) {
+        self.0.set_message(message.to_owned());
     }
 
-    /// More bytes have moved.
+    /// Advances the progress by `bytes`.
     pub(crate) fn add(&self, bytes: u64) {
         self.0.inc(bytes);
     }
 
-    /// Shows a line above the bar, or just the line.
-    pub(crate) fn say(&self, line: &str) {
+    /// Prints a line to stderr above the indicator, even if the indicator is hidden.
+    pub(crate) fn print_line(&self, line: &str) {
         self.0.suspend(|| eprintln!("{line}"));
     }
 
-    /// Done: the bar goes.
+    /// Removes the indicator from the terminal.
     pub(crate) fn finish(&self) {
         self.0.finish_and_clear();
     }

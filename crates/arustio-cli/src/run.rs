@@ -1,8 +1,8 @@
-//! From the command line to an exit code.
+//! The CLI's entry point: parses the command line, runs the subcommand and chooses the exit code.
 //!
-//! One place decides how a command ends: 0, the code of an error's kind, 2 for a
-//! line that cannot be understood, 130 for ctrl-C. A first ctrl-C ends the work in
-//! order (an upload is aborted, its intent cleared), a second one at once.
+//! The exit code is 0 on success, the error kind's code on failure, 2 for a usage error and 130
+//! after Ctrl-C. The first Ctrl-C stops the work gracefully (an upload is aborted and its intent
+//! cleared); a second one exits immediately.
 
 use std::error::Error;
 use std::io::IsTerminal;
@@ -17,22 +17,23 @@ use tracing_subscriber::prelude::*;
 
 use crate::args::{Cli, CommandGroup, FuseCommand, Global};
 use crate::command;
+use crate::compat;
 use crate::config;
 use crate::connect::Connection;
-use crate::habits;
 use crate::output::Output;
 
 const INTERRUPTED: u8 = 130;
 
-/// Parses the arguments of this process, runs, reports; returns the exit code.
+/// Parses this process's arguments, runs the subcommand, prints any error and returns the exit
+/// code.
 pub fn main() -> ExitCode {
-    // With huge pages each thread that has ever read a file keeps megabytes. Where this is refused the
-    // command only needs more memory.
+    // With transparent huge pages, every thread that has read a file retains megabytes of memory.
+    // If this call fails, the CLI only uses more memory.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    let typed = habits::complete(std::env::args_os());
-    let cli = match Cli::try_parse_from(&typed) {
+    let raw_args = compat::normalize_args(std::env::args_os());
+    let cli = match Cli::try_parse_from(&raw_args) {
         Ok(cli) => cli,
-        Err(error) => return usage(&error),
+        Err(error) => return report_usage_error(&error),
     };
     if let CommandGroup::Fuse {
         verb: FuseCommand::Mount(args),
@@ -44,10 +45,10 @@ pub fn main() -> ExitCode {
             return report(&FsError::new(ErrorKind::Internal, message), false);
         }
         if !args.detached {
-            return command::fuse::in_background(typed);
+            return command::fuse::in_background(raw_args);
         }
     }
-    telemetry(&cli.global);
+    init_logging(&cli.global);
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers(&cli.command))
         .enable_all()
@@ -60,22 +61,24 @@ pub fn main() -> ExitCode {
         }
     };
     let verbose = cli.global.verbose;
-    let ended = runtime.block_on(run(cli));
-    // Reads of a terminal or a pipe cannot be cancelled; nobody waits for them.
+    let result = runtime.block_on(run(cli));
+    // Reads from a terminal or a pipe cannot be canceled, so do not wait for them.
     runtime.shutdown_background();
-    match ended {
+    match result {
         Ok(code) => ExitCode::from(code),
         Err(error) => report(&error, verbose),
     }
 }
 
-/// A mount shares the processors with its programs and with the threads that take the kernel's requests.
-/// More workers would mostly wake one another.
+/// Returns the number of runtime worker threads: one per CPU, or half as many for a FUSE mount.
+///
+/// A mount shares the CPUs with the applications that use it and with the threads that receive
+/// kernel requests. More workers would mostly wake each other.
 fn workers(command: &CommandGroup) -> usize {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     match command {
-        CommandGroup::Fuse { .. } => processors.div_ceil(2),
-        _ => processors,
+        CommandGroup::Fuse { .. } => cpus.div_ceil(2),
+        _ => cpus,
     }
 }
 
@@ -86,8 +89,8 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
             Ok(0)
         }
         CommandGroup::Completions { shell } => {
-            let mut tree = Cli::command();
-            clap_complete::generate(shell, &mut tree, "arustio", &mut std::io::stdout());
+            let mut command = Cli::command();
+            clap_complete::generate(shell, &mut command, "arustio", &mut std::io::stdout());
             Ok(0)
         }
         CommandGroup::Fs { verb } => {
@@ -99,7 +102,7 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
         }
         CommandGroup::Fuse { verb } => Box::pin(command::fuse::run(&mut cli.global, verb)).await,
         CommandGroup::Admin { verb } => tokio::select! {
-            ended = Box::pin(command::admin::run(&cli.global, verb)) => ended,
+            result = Box::pin(command::admin::run(&cli.global, verb)) => result,
             _ = tokio::signal::ctrl_c() => Ok(INTERRUPTED),
         },
         CommandGroup::Bench { no_limit, workload } => {
@@ -110,20 +113,21 @@ async fn run(mut cli: Cli) -> Result<u8, FsError> {
     }
 }
 
-/// Runs `work` until it ends or ctrl-C; either way the connection is closed in order.
+/// Runs `work` until it completes or the user presses Ctrl-C, then closes the connection
+/// gracefully.
 async fn interruptible(
     connection: &Connection,
     work: impl Future<Output = Result<u8, FsError>>,
 ) -> Result<u8, FsError> {
-    let ended = {
-        // Boxed: the work of a command is a large future.
+    let result = {
+        // Box the future, because it is large.
         let work = Box::pin(work);
         tokio::select! {
-            ended = work => Some(ended),
+            result = work => Some(result),
             _ = tokio::signal::ctrl_c() => None,
         }
     };
-    let Some(ended) = ended else {
+    let Some(result) = result else {
         eprintln!("interrupted, cleaning up (ctrl-C again ends at once)");
         tokio::select! {
             closed = connection.close() => closed?,
@@ -132,13 +136,14 @@ async fn interruptible(
         return Ok(INTERRUPTED);
     };
     let closed = connection.close().await;
-    let code = ended?;
+    let code = result?;
     closed.map(|()| code)
 }
 
-/// Clap's own text is good; its help goes to stdout and is no error.
-fn usage(error: &clap::Error) -> ExitCode {
-    match habits::hint(error) {
+/// Prints a clap error, or a hint if one applies, and returns the exit code. `--help` and
+/// `--version` go to stdout and succeed.
+fn report_usage_error(error: &clap::Error) -> ExitCode {
+    match compat::hint(error) {
         Some(hint) => eprintln!("error: {hint}"),
         None => drop(error.print()),
     }
@@ -150,7 +155,7 @@ fn usage(error: &clap::Error) -> ExitCode {
 
 fn report(error: &FsError, verbose: bool) -> ExitCode {
     if error.message() == Output::CLOSED {
-        // Whoever read our output has seen enough, as in `arustio fs cat f | head`.
+        // The reader closed the pipe, as in `arustio fs cat f | head`. That is not an error.
         return ExitCode::SUCCESS;
     }
     eprintln!("error[{}]: {error}", error.kind());
@@ -164,21 +169,23 @@ fn report(error: &FsError, verbose: bool) -> ExitCode {
     ExitCode::from(error.exit_code())
 }
 
-/// Logs go to stderr, and only when somebody asks.
-fn telemetry(global: &Global) {
-    let usual = match global.verbose {
+/// Sets up logging to stderr. By default only errors and FUSE warnings are logged; `--verbose` or
+/// `ARUSTIO_LOG` enables more.
+fn init_logging(global: &Global) {
+    let default_level = match global.verbose {
         true => LevelFilter::INFO,
         false => LevelFilter::ERROR,
     };
-    let asked = std::env::var("ARUSTIO_LOG").ok();
-    let filter = asked.and_then(|text| text.parse::<Targets>().ok());
+    let env_filter = std::env::var("ARUSTIO_LOG").ok();
+    let filter = env_filter.and_then(|text| text.parse::<Targets>().ok());
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
         .with_filter(filter.unwrap_or_else(|| {
-            // Programs on a mount are told a number; the log has the words.
-            let lines = Targets::new().with_default(usual);
-            lines.with_target("arustio_fuse", usual.max(LevelFilter::WARN))
+            // Applications on a mount receive only an errno, so the log must carry the error
+            // message.
+            let lines = Targets::new().with_default(default_level);
+            lines.with_target("arustio_fuse", default_level.max(LevelFilter::WARN))
         }));
     tracing_subscriber::registry().with(lines).init();
 }

@@ -12,25 +12,25 @@ use parking_lot::Mutex;
 /// The size limit of each cache, so that the contents of the namespace cannot exhaust memory.
 const MAX_CACHED_NAMES: usize = 10_000;
 
-/// The default owner of a mount and its caches of names.
+/// Maps owner and group names to local IDs for one mount, with a default owner and cached lookups.
 #[derive(Debug)]
 pub(crate) struct Owners {
     uid: u32,
     gid: u32,
-    users: Names,
-    groups: Names,
+    users: NameCache,
+    groups: NameCache,
 }
 
 #[derive(Debug, Default)]
-struct Names {
-    numbers: Mutex<HashMap<String, Option<u32>>>,
+struct NameCache {
+    ids: Mutex<HashMap<String, Option<u32>>>,
     names: Mutex<HashMap<u32, String>>,
 }
 
 impl Owners {
     /// Creates a mapping with this default owner and group.
     pub(crate) fn new(uid: u32, gid: u32) -> Self {
-        let (users, groups) = (Names::default(), Names::default());
+        let (users, groups) = (NameCache::default(), NameCache::default());
         Self {
             uid,
             gid,
@@ -54,8 +54,8 @@ impl Owners {
                 .map(|group| group.gid.as_raw())
         };
         (
-            self.users.number(owner, user).unwrap_or(self.uid),
-            self.groups.number(group, group_of).unwrap_or(self.gid),
+            self.users.id(owner, user).unwrap_or(self.uid),
+            self.groups.id(group, group_of).unwrap_or(self.gid),
         )
     }
 
@@ -83,25 +83,25 @@ impl Owners {
     }
 }
 
-impl Names {
-    fn number(&self, name: &str, resolve: impl Fn(&str) -> Option<u32>) -> Option<u32> {
+impl NameCache {
+    fn id(&self, name: &str, resolve: impl Fn(&str) -> Option<u32>) -> Option<u32> {
         if name.is_empty() {
             return None;
         }
-        if let Some(number) = self.numbers.lock().get(name) {
-            return *number;
+        if let Some(id) = self.ids.lock().get(name) {
+            return *id;
         }
-        let number = resolve(name).or_else(|| name.parse().ok());
-        insert_bounded(&self.numbers, name.to_owned(), number);
-        number
+        let id = resolve(name).or_else(|| name.parse().ok());
+        insert_bounded(&self.ids, name.to_owned(), id);
+        id
     }
 
-    fn name(&self, number: u32, resolve: impl Fn(u32) -> Option<String>) -> String {
-        if let Some(name) = self.names.lock().get(&number) {
+    fn name(&self, id: u32, resolve: impl Fn(u32) -> Option<String>) -> String {
+        if let Some(name) = self.names.lock().get(&id) {
             return name.clone();
         }
-        let name = resolve(number).unwrap_or_else(|| number.to_string());
-        insert_bounded(&self.names, number, name.clone());
+        let name = resolve(id).unwrap_or_else(|| id.to_string());
+        insert_bounded(&self.names, id, name.clone());
         name
     }
 }

@@ -1,192 +1,192 @@
-//! What people type to measure.
+//! Command-line arguments of `arustio bench`.
 
 use std::ffi::OsString;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-/// `arustio bench ...`
+/// The workloads of `arustio bench`.
 #[derive(Debug, Subcommand)]
 pub enum BenchCommand {
-    /// Read a file again and again
+    /// Measure throughput and latency when reading one file repeatedly
     Read(BenchRead),
-    /// Write one file per stream
+    /// Measure write throughput, writing one file per stream
     Write(BenchWrite),
-    /// Metadata operations
+    /// Measure the rate and latency of metadata operations
     Meta(BenchMeta),
-    /// Read every file below a directory, whole and in random order, again and again
+    /// Measure training epochs, each of which reads every file under a directory in random order
     Epoch(BenchEpoch),
-    /// Reads, writes and stats of small files in a tree, by weight
+    /// Measure a weighted mix of reads, writes and stats on small files
     Mix(BenchMix),
 }
 
-/// `arustio bench read`
+/// The arguments of `arustio bench read`.
 #[derive(Debug, Args)]
 pub struct BenchRead {
-    /// Bytes per request
+    /// Size of each read request, such as 4KiB
     #[arg(long, visible_alias = "bs", default_value = "1MiB")]
     pub request: String,
-    /// Readers at once
+    /// Number of concurrent readers
     #[arg(long, default_value_t = 1)]
     pub streams: usize,
-    /// Random offsets instead of a sequence
+    /// Read at random offsets instead of sequentially
     #[arg(long)]
     pub random: bool,
-    /// One request by offset after the other, instead of a stream
+    /// Read sequentially with one positioned read at a time, instead of streaming
     #[arg(long, conflicts_with = "random")]
     pub read_at: bool,
-    /// Leave the block nodes out of it
+    /// Bypass the cache and read from the store
     #[arg(long, conflicts_with = "local")]
     pub no_cache: bool,
-    /// Take what block nodes have, and give them nothing
+    /// Read from the cache, but do not fill it on a cache miss
     #[arg(long, conflicts_with = "no_cache")]
     pub no_fill: bool,
-    /// Free the file before each pass, so that the UFS is read; as many passes as --total
-    /// holds the file
+    /// Evict the file from the cache before each pass, so that reads go to the store; passes repeat
+    /// until --total is reached
     #[arg(long, conflicts_with = "no_cache")]
     pub cold: bool,
-    /// Does nothing any more: bytes of block nodes always travel in frames
+    /// Deprecated and ignored: block data always uses the frame protocol
     #[arg(long, hide = true)]
     pub transport: Option<String>,
-    /// Take descriptors from a block node on this host, and read without a socket
-    /// [default: as configured]
+    /// Read from a block node on this host through shared file descriptors instead of a socket
+    /// [default: the local.enabled setting]
     #[arg(long, conflicts_with = "no_local")]
     pub local: bool,
-    /// Read through sockets only
+    /// Always read through sockets, even from a block node on this host
     #[arg(long)]
     pub no_local: bool,
-    /// Stop after so many bytes [default: the file once per stream]
+    /// Stop after reading this many bytes, such as 10GiB [default: the file once per stream]
     #[arg(long)]
     pub total: Option<String>,
-    /// Begin so many requests a second, as in 20000/s, answered or not, and count their time
-    /// from when they should have begun
+    /// Start requests at this fixed rate, such as 20000/s, without waiting for earlier responses
+    ///
+    /// Latency is measured from each request's scheduled start time.
     #[arg(long, requires = "random", value_parser = rate)]
     pub rate: Option<u64>,
-    /// The file
+    /// File to read
     pub path: OsString,
 }
 
-/// `arustio bench write`
+/// The arguments of `arustio bench write`.
 #[derive(Debug, Args)]
 pub struct BenchWrite {
-    /// Bytes of each
+    /// Size of each file
     #[arg(long, default_value = "1GiB")]
     pub size: String,
-    /// Writers at once
+    /// Number of concurrent writers
     #[arg(long, default_value_t = 1)]
     pub streams: usize,
-    /// THROUGH or CACHE_THROUGH
+    /// Write type: THROUGH (store only) or CACHE_THROUGH (store and cache)
     #[arg(long, default_value = "THROUGH")]
     pub write_type: String,
-    /// Leave the files there
+    /// Keep the files instead of deleting them afterward
     #[arg(long)]
     pub keep: bool,
-    /// A directory
+    /// Directory to write the files in
     pub path: OsString,
 }
 
-/// `arustio bench meta`
+/// The arguments of `arustio bench meta`.
 #[derive(Debug, Args)]
 pub struct BenchMeta {
-    /// Which
+    /// Operation to measure
     #[arg(long, value_enum, default_value = "stat")]
     pub op: MetaOp,
-    /// Clients at once
+    /// Number of concurrent clients
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
-    /// Connections that the clients share [default: one for every 16 clients]
+    /// Number of connections that the clients share [default: one per 16 clients]
     #[arg(long)]
     pub connections: Option<usize>,
-    /// Entries of each directory that is listed or renamed, made first
+    /// Number of entries to create beforehand in each directory that is listed or renamed
     #[arg(long, default_value_t = 10)]
     pub files: usize,
-    /// For so long
+    /// How long to run, such as 30s
     #[arg(long, default_value = "5s")]
     pub duration: String,
-    /// Stop each client after so many operations, if that comes first
+    /// Stop each client after this many operations, unless --duration ends first
     #[arg(long)]
     pub count: Option<u64>,
-    /// Leave what was made; otherwise it is removed, in the background as well
+    /// Keep the created directories; by default they are deleted, partly in the background
     #[arg(long)]
     pub keep: bool,
-    /// A directory that may be written
+    /// Writable directory to run the benchmark in
     pub path: OsString,
 }
 
-/// `arustio bench epoch`
+/// The arguments of `arustio bench epoch`.
 #[derive(Debug, Args)]
 pub struct BenchEpoch {
-    /// Readers at once, each with one file open
+    /// Number of concurrent readers, each with one open file
     #[arg(long, default_value_t = 8)]
     pub streams: usize,
-    /// How often; each epoch is a line
+    /// Number of epochs; each prints one result line
     #[arg(long, default_value_t = 2)]
     pub epochs: u32,
-    /// Read through sockets only
+    /// Always read through sockets, even from a block node on this host
     #[arg(long)]
     pub no_local: bool,
-    /// The directory
+    /// Directory whose files to read, recursively
     pub path: OsString,
 }
 
-/// `arustio bench mix`
+/// The arguments of `arustio bench mix`.
 #[derive(Debug, Args)]
 pub struct BenchMix {
-    /// Weight of reading a file whole
+    /// Relative weight of reading a whole file
     #[arg(long, default_value_t = 80)]
     pub read: u32,
-    /// Weight of writing one, new or again
+    /// Relative weight of creating or overwriting a file
     #[arg(long, default_value_t = 15)]
     pub write: u32,
-    /// Weight of asking for one's status
+    /// Relative weight of a stat of a file
     #[arg(long, default_value_t = 5)]
     pub stat: u32,
-    /// Bytes of each file
+    /// Size of each file, at most 64MiB
     #[arg(long, default_value = "100KiB")]
     pub size: String,
-    /// Files that are read, made first
+    /// Number of files to create beforehand for reads and stats
     #[arg(long, default_value_t = 100)]
     pub files: usize,
-    /// Loops at once, each with one operation under way
+    /// Number of concurrent workers, each with one operation in flight
     #[arg(long, default_value_t = 8)]
     pub streams: usize,
-    /// For so long
+    /// How long to run, such as 30s
     #[arg(long, default_value = "5s")]
     pub duration: String,
-    /// THROUGH or CACHE_THROUGH
+    /// Write type: THROUGH (store only) or CACHE_THROUGH (store and cache)
     #[arg(long, default_value = "CACHE_THROUGH")]
     pub write_type: String,
-    /// Leave what was made
+    /// Keep the files instead of deleting them afterward
     #[arg(long)]
     pub keep: bool,
-    /// A directory that may be written
+    /// Writable directory to run the benchmark in
     pub path: OsString,
 }
 
-/// What `bench meta` does.
+/// The operations that `bench meta` can measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum MetaOp {
-    /// Linearizable stat of one directory
+    /// Stat one directory with a linearizable read
     Stat,
-    /// Durable creation: makes directories, since outside mounts there is nothing else;
-    /// under a mount each owes the store a marker, which is then measured with it
+    /// Create directories durably. Under a mount, this includes writing a directory marker to the
+    /// store
     Create,
-    /// Each client moves a directory of its own there and back; its entries (--files)
-    /// are directories too
+    /// Rename a directory back and forth. Each client has its own, with --files subdirectories
     Rename,
-    /// Lists a directory with --files entries, to its end
+    /// List all entries of a directory that has --files entries
     List,
-    /// 80 of 100 stat, 10 list, 7 create, 3 rename
+    /// Run 80% stat, 10% list, 7% create and 3% rename
     Mix,
 }
 
-/// More than one machine asks for in a second.
-const MOST_A_SECOND: u64 = 10_000_000;
+/// The maximum `--rate`, in requests per second. One machine cannot send more than this.
+const MAX_REQUESTS_PER_SECOND: u64 = 10_000_000;
 
-/// A number such as `20000`, or `20000/s`.
+/// Parses a request rate such as `20000` or `20000/s`.
 fn rate(text: &str) -> Result<u64, String> {
     let number = text.strip_suffix("/s").unwrap_or(text);
     match number.trim().parse() {
-        Ok(number) if (1..=MOST_A_SECOND).contains(&number) => Ok(number),
+        Ok(number) if (1..=MAX_REQUESTS_PER_SECOND).contains(&number) => Ok(number),
         _ => Err(format!(
             "{text:?} is no rate: say how many requests a second, as in 20000/s"
         )),
@@ -198,11 +198,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_numbers_a_second() {
+    fn rates_parse_as_requests_per_second() {
         assert_eq!(rate("20000/s"), Ok(20_000));
         assert_eq!(rate("7"), Ok(7));
-        for wrong in ["0", "-1", "1.5/s", "20000/m", "", "99999999999"] {
-            assert!(rate(wrong).unwrap_err().contains("no rate"), "{wrong}");
+        for invalid in ["0", "-1", "1.5/s", "20000/m", "", "99999999999"] {
+            assert!(rate(invalid).unwrap_err().contains("no rate"), "{invalid}");
         }
     }
 }

@@ -1,31 +1,31 @@
-//! `arustio fuse ...`
+//! Command-line arguments of `arustio fuse`.
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-/// `arustio fuse ...`
+/// The subcommands of `arustio fuse`.
 #[derive(Debug, Subcommand)]
 pub enum FuseCommand {
     /// Mount a directory of the namespace on this machine, using FUSE
     Mount(FuseMountArgs),
     /// Check that a directory is mounted and its process is running
     Status {
-        /// The mount point
+        /// Local mount point to check
         dir: PathBuf,
     },
     /// Unmount a FUSE mount
     #[command(alias = "umount")]
     Unmount {
-        /// Detach it even if it is in use; its process exits when the last file is closed
+        /// Detach the mount even if it is in use; its process exits when the last file is closed
         #[arg(short, long)]
         lazy: bool,
-        /// The mount point
+        /// Local mount point to unmount
         dir: PathBuf,
     },
 }
 
-/// `arustio fuse mount`
+/// The arguments of `arustio fuse mount`.
 #[derive(Debug, Args)]
 pub struct FuseMountArgs {
     /// Run in the foreground and log to stderr
@@ -34,13 +34,13 @@ pub struct FuseMountArgs {
     /// Reject all changes
     #[arg(long)]
     pub read_only: bool,
-    /// The owner of files that have none [default: the current user]
+    /// User ID to report for files that have no owner [default: the current user]
     #[arg(long)]
     pub uid: Option<u32>,
-    /// The group of files that have none [default: the current group]
+    /// Group ID to report for files that have no group [default: the current group]
     #[arg(long)]
     pub gid: Option<u32>,
-    /// Permission bits to hide from every file, in octal
+    /// Permission bits to clear on every file, in octal, such as 022
     #[arg(long)]
     pub umask: Option<String>,
     /// Mount options: ro, allow_other, server=HOST:PORT, token=@FILE, timeout=1m, cache_dir=DIR,
@@ -50,12 +50,12 @@ pub struct FuseMountArgs {
     /// Serve this inherited /dev/fuse descriptor, which the parent process has mounted at DIR
     #[arg(long, value_name = "N")]
     pub fd: Option<i32>,
-    /// Marks the background process
+    /// Internal: identifies the background process that serves the mount
     #[arg(long, hide = true)]
     pub detached: bool,
-    /// The mount point, an empty directory
+    /// Local mount point, which must be an empty directory
     pub dir: PathBuf,
-    /// The directory of the namespace to mount
+    /// Directory of the namespace to mount
     #[arg(default_value = "/")]
     pub path: std::ffi::OsString,
 }

@@ -1,8 +1,8 @@
-//! `arustio admin ...`: the group of metadata servers, and the block nodes.
+//! `arustio admin`: manages the Raft group of metadata servers and the block nodes.
 //!
-//! Speaks to the metadata servers alone, without a file system: it has to work while
-//! nobody leads. Verbs about the state as a whole stand in `metadata`, those about block
-//! nodes in `nodes`, and the look at everything in `report`.
+//! These commands call the metadata servers directly, without a file system client, because they
+//! must work while there is no leader. Backup, verify and dump are in `metadata`, block node
+//! commands in `nodes`, and the cluster overview in `report`.
 
 mod metadata;
 mod nodes;
@@ -18,18 +18,18 @@ use crate::args::{AdminCommand, AdminMetadataCommand, Global, RaftCommand, Repor
 use crate::config;
 use crate::output::{Output, printable, size};
 
-/// Runs one verb.
+/// Runs an `arustio admin` subcommand and returns its exit code.
 pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsError> {
     if let AdminCommand::Metadata {
         verb: AdminMetadataCommand::Restore { file },
     } = &verb
     {
-        return Err(metadata::no_restore(file));
+        return Err(metadata::online_restore_error(file));
     }
     let config = config::load(global)?;
     let admin = Admin::new(&config, Entropy::from_os())?;
     let mut out = Output::new(global.json);
-    let done = match verb {
+    let result = match verb {
         AdminCommand::Raft { verb } => raft(&admin, &mut out, verb).await,
         AdminCommand::Node { verb } => nodes::run(&admin, &mut out, verb).await,
         AdminCommand::Report { verb } => match verb.unwrap_or(ReportCommand::Summary) {
@@ -39,36 +39,36 @@ pub(crate) async fn run(global: &Global, verb: AdminCommand) -> Result<u8, FsErr
         AdminCommand::Metadata { verb } => metadata::run(&admin, &mut out, global, verb).await,
     };
     let flushed = out.flush();
-    done?;
+    result?;
     flushed.map(|()| 0)
 }
 
 async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), FsError> {
     match verb {
-        RaftCommand::List => show(out, &admin.group().await?),
+        RaftCommand::List => print_group(out, &admin.group().await?),
         RaftCommand::Add { id, address } => {
             let id = GroupChange::parse_member_id(id)?;
-            let said = format!(
+            let message = format!(
                 "member {id} follows at {address}; once it is close to the others give it a vote \
                  with: arustio admin raft promote {id}"
             );
-            change(admin, out, GroupChange::Add { id, address }, &said).await
+            change(admin, out, GroupChange::Add { id, address }, &message).await
         }
         RaftCommand::Promote { id, replace } => {
             let id = GroupChange::parse_member_id(id)?;
             let replacing = replace.map(GroupChange::parse_member_id).transpose()?;
-            let said = match replacing {
+            let message = match replacing {
                 Some(old) => format!(
                     "member {id} votes in place of {old}, whose server may be stopped for good"
                 ),
                 None => format!("member {id} votes"),
             };
-            change(admin, out, GroupChange::Promote { id, replacing }, &said).await
+            change(admin, out, GroupChange::Promote { id, replacing }, &message).await
         }
         RaftCommand::Remove { id } => {
             let id = GroupChange::parse_member_id(id)?;
-            let said = format!("member {id} was removed; its server may be stopped for good");
-            change(admin, out, GroupChange::Remove { id }, &said).await
+            let message = format!("member {id} was removed; its server may be stopped for good");
+            change(admin, out, GroupChange::Remove { id }, &message).await
         }
         RaftCommand::Transfer { id } => {
             let to = id.map(GroupChange::parse_member_id).transpose()?;
@@ -79,14 +79,14 @@ async fn raft(admin: &Admin, out: &mut Output, verb: RaftCommand) -> Result<(), 
             }
         }
         RaftCommand::Snapshot => {
-            let made = admin.snapshot().await?;
+            let snapshot = admin.snapshot().await?;
             match out.is_json() {
-                true => {
-                    out.object(&json!({"member": made.created_by.get(), "index": made.index.get()}))
-                }
+                true => out.object(
+                    &json!({"member": snapshot.created_by.get(), "index": snapshot.index.get()}),
+                ),
                 false => out.line(&format!(
                     "member {} made a snapshot up to entry {} and dropped its log below it",
-                    made.created_by, made.index
+                    snapshot.created_by, snapshot.index
                 )),
             }
         }
@@ -97,18 +97,18 @@ async fn change(
     admin: &Admin,
     out: &mut Output,
     change: GroupChange,
-    said: &str,
+    message: &str,
 ) -> Result<(), FsError> {
     let group = admin.change(&change).await?;
     match out.is_json() {
-        true => objects(out, &group),
-        false => out.line(&printable(said)),
+        true => print_json(out, &group),
+        false => out.line(&printable(message)),
     }
 }
 
-fn show(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
+fn print_group(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
     if out.is_json() {
-        return objects(out, group);
+        return print_json(out, group);
     }
     for line in table(group) {
         out.line(&line)?;
@@ -127,23 +127,20 @@ fn show(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
         group.commit,
     ))?;
     if !group.removed.is_empty() {
-        let numbers: Vec<String> = group.removed.iter().map(NodeId::to_string).collect();
-        out.line(&format!(
-            "Removed, never to come back: {}",
-            numbers.join(", ")
-        ))?;
+        let ids: Vec<String> = group.removed.iter().map(NodeId::to_string).collect();
+        out.line(&format!("Removed, never to come back: {}", ids.join(", ")))?;
     }
     Ok(())
 }
 
-fn objects(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
+fn print_json(out: &mut Output, group: &MetadataGroup) -> Result<(), FsError> {
     for member in &group.members {
-        out.object(&object(group, member))?;
+        out.object(&member_json(group, member))?;
     }
     Ok(())
 }
 
-fn object(group: &MetadataGroup, member: &GroupMember) -> Value {
+fn member_json(group: &MetadataGroup, member: &GroupMember) -> Value {
     json!({
         "id": member.id.get(),
         "address": member.address,
@@ -157,7 +154,8 @@ fn object(group: &MetadataGroup, member: &GroupMember) -> Value {
     })
 }
 
-/// What a member does at the moment, in a word or two.
+/// Returns the member's replication state, as shown in the `STATE` column and the `state` JSON
+/// field.
 fn state(group: &MetadataGroup, member: &GroupMember) -> String {
     let Some(progress) = member.progress else {
         return match member.id == group.responder_id {
@@ -174,7 +172,7 @@ fn state(group: &MetadataGroup, member: &GroupMember) -> String {
     }
 }
 
-/// Only the one that answers says what it has applied.
+/// Returns the member's applied index, which is known only for the member that sent the response.
 fn applied(group: &MetadataGroup, member: &GroupMember) -> Option<LogIndex> {
     (member.id == group.responder_id).then_some(group.applied)
 }
@@ -200,7 +198,7 @@ fn table(group: &MetadataGroup) -> Vec<String> {
     columns(&rows)
 }
 
-/// Rows as lines, each column as wide as its widest cell.
+/// Formats rows as aligned lines, padding each column to its widest cell.
 pub(super) fn columns<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> Vec<String> {
     let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max();
     let widths: [usize; COLUMNS] = std::array::from_fn(|at| width(at).unwrap_or_default());
@@ -252,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_says_who_is_what_and_how_far() {
+    fn table_shows_role_state_and_progress_of_each_member() {
         assert_eq!(
             table(&group()),
             [
@@ -266,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_answers_does_not_guess_how_the_others_are() {
+    fn follower_reports_other_members_as_unknown() {
         let mut group = group();
         group.leader = None;
         for member in &mut group.members {
@@ -274,6 +272,9 @@ mod tests {
         }
         let states: Vec<_> = group.members.iter().map(|m| state(&group, m)).collect();
         assert_eq!(states, ["answers", "unknown", "unknown", "unknown"]);
-        assert_eq!(object(&group, &group.members[1])["matched"], Value::Null);
+        assert_eq!(
+            member_json(&group, &group.members[1])["matched"],
+            Value::Null
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! `chmod`, `chown`, `chgrp`: what a namespace knows of a name beside its object.
+//! `chmod`, `chown` and `chgrp`: change attributes that are stored in the namespace, not in the
+//! object.
 
 use std::ffi::OsString;
 
@@ -7,13 +8,13 @@ use arustio_client::{FileSystem, FsError};
 use arustio_types::ErrorKind;
 use arustio_types::meta::command::AttributeChange;
 
-use super::several::{exit_code, named};
+use super::batch::{exit_code, expand_args};
 
 fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// Changes permission bits.
+/// Runs `fs chmod`, which sets the permission bits to the octal `mode`.
 pub(crate) async fn chmod(
     fs: &dyn FileSystem,
     paths: &[OsString],
@@ -36,7 +37,7 @@ fn octal(mode: &str) -> Result<u32, FsError> {
     })
 }
 
-/// Changes the owner, the group, or both.
+/// Runs `fs chown`, which changes the owner, the group, or both.
 pub(crate) async fn chown(
     fs: &dyn FileSystem,
     paths: &[OsString],
@@ -61,7 +62,7 @@ fn owner_and_group(text: &str) -> Result<AttributeChange, FsError> {
     }
 }
 
-/// Changes the group.
+/// Runs `fs chgrp`, which changes the group.
 pub(crate) async fn chgrp(
     fs: &dyn FileSystem,
     paths: &[OsString],
@@ -77,14 +78,14 @@ pub(crate) async fn chgrp(
 
 async fn change_all(
     fs: &dyn FileSystem,
-    typed: &[OsString],
+    args: &[OsString],
     change: &AttributeChange,
     recursive: bool,
 ) -> Result<u8, FsError> {
-    let (paths, refused) = named(fs, typed, "change").await;
+    let (paths, rejected) = expand_args(fs, args, "change").await;
     let runner = TreeRunner::new(fs, None, &|_| {});
     let mut summary = runner.set_attributes(paths, change, recursive).await;
-    summary.add_failures(refused);
+    summary.add_failures(rejected);
     exit_code(summary)
 }
 
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_octal_and_owners_may_bring_a_group() {
+    fn parses_octal_modes_and_owners_with_optional_groups() {
         assert_eq!(octal("0755").unwrap(), 0o755);
         for wrong in ["u+x", "99999", "8", ""] {
             assert_eq!(octal(wrong).unwrap_err().exit_code(), 2, "{wrong}");

@@ -1,19 +1,20 @@
-//! `bench`: the same measurements that our tables are made of, for everybody.
+//! `arustio bench`: lets users run the measurements behind the project's benchmark tables.
 //!
-//! Each prints one result: a rate, latencies where single requests are what counts,
-//! and the CPU time of this process, since client and servers often share a machine.
-//! With `--json` one object per line: `workload`, `params`, `rate`, `unit`, `p50_us`,
-//! `p99_us`, `p999_us`, `seconds`, `cpu_s`, `peak_rss`; `cpu_us_per_op` where operations
-//! are counted, of what was measured without what was made ready for it; `limit`, with
-//! `name`, `rate` and `ratio`, unless it is left out. Fields are added, never renamed.
+//! Each workload prints its rate, its latencies if individual requests matter, and the CPU time of
+//! this process, because the client and the servers often share a machine.
 //!
-//! The limit is what this machine does without us, measured for a second right after the
-//! workload: honest where servers and store are on this machine, and no more than a scale
-//! where they are not, since the network in between is not measured.
+//! With `--json`, each result is one object with the fields `workload`, `params`, `rate`, `unit`,
+//! `p50_us`, `p99_us`, `p999_us`, `seconds`, `cpu_s` and `peak_rss`. Workloads that count
+//! operations also set `cpu_us_per_op`, which excludes setup. Unless `--no-limit` is given, `limit`
+//! holds the baseline's `name`, `rate` and `ratio`. Fields may be added but are never renamed.
+//!
+//! The baseline is what this machine achieves without Arustio, measured for one second right after
+//! the workload. It is a fair comparison if the servers and the store run on this machine.
+//! Otherwise it is only a reference point, because the network is not measured.
 
+mod comparison;
 mod data;
 mod epoch;
-mod limit;
 mod meta;
 mod mix;
 pub(crate) mod rate;
@@ -26,49 +27,56 @@ use arustio_types::unit::parse_duration;
 use arustio_types::{ByteSize, ErrorKind};
 use serde_json::{Value, json};
 
-use self::limit::{Beside, Limit};
+use self::comparison::{Baseline, BaselineKind};
 use crate::args::{BenchCommand, BenchEpoch, BenchMeta, BenchMix, BenchRead, BenchWrite, Global};
 use crate::connect::Connection;
-use crate::local::fs_path;
 use crate::output::Output;
-use crate::process::Cost;
+use crate::path_args::fs_path;
+use crate::process::ResourceUsage;
 
-/// One measurement.
+/// The result of one benchmark workload.
 #[derive(Debug)]
-struct Measured {
+struct Measurement {
     workload: &'static str,
     params: Value,
-    /// Bytes or operations.
+    /// The number of bytes transferred or operations completed, depending on `unit`.
     amount: u64,
     unit: &'static str,
     elapsed: Duration,
-    /// CPU time of this process in `elapsed`, where single operations are what counts.
+    /// The CPU time that this process used during `elapsed`, or `None` if the workload does not
+    /// report CPU time per operation.
     cpu: Option<Duration>,
-    /// Of single requests, in microseconds.
+    /// The latency of each request, in microseconds.
     latencies: Vec<u32>,
-    /// What it is held against; `None` for a part of a measurement.
-    beside: Option<Beside>,
+    /// The baseline to compare with, or `None` if this result covers only part of a workload.
+    baseline_kind: Option<BaselineKind>,
 }
 
-impl Measured {
+impl Measurement {
     fn rate(&self) -> f64 {
         self.amount as f64 / self.elapsed.as_secs_f64().max(1e-9)
     }
 
-    /// CPU time of this process for one operation, in microseconds.
+    /// Returns this process's CPU time per operation, in microseconds.
     fn cpu_micros(&self) -> Option<f64> {
         let micros = self.cpu?.as_secs_f64() * 1e6;
         Some(micros / self.amount.max(1) as f64)
     }
 
-    /// The latency below which a share of the requests stayed.
-    fn quantile(&self, share: f64) -> Option<u32> {
+    /// Returns the latency quantile in microseconds for `fraction` (0 to 1), or `None` if there are
+    /// no samples. The latencies must be sorted.
+    fn quantile(&self, fraction: f64) -> Option<u32> {
         let last = self.latencies.len().checked_sub(1)?;
-        let at = (share * last as f64).round() as usize;
+        let at = (fraction * last as f64).round() as usize;
         self.latencies.get(at.min(last)).copied()
     }
 
-    fn show(mut self, out: &mut Output, cost: &Cost, limit: Option<&Limit>) -> Result<(), FsError> {
+    fn show(
+        mut self,
+        out: &mut Output,
+        usage: &ResourceUsage,
+        baseline: Option<&Baseline>,
+    ) -> Result<(), FsError> {
         self.latencies.sort_unstable();
         if out.is_json() {
             return out.object(&json!({
@@ -80,63 +88,65 @@ impl Measured {
                 "p99_us": self.quantile(0.99),
                 "p999_us": self.quantile(0.999),
                 "seconds": self.elapsed.as_secs_f64(),
-                "cpu_s": cost.cpu.as_secs_f64(),
+                "cpu_s": usage.cpu.as_secs_f64(),
                 "cpu_us_per_op": self.cpu_micros(),
-                "peak_rss": cost.peak_rss,
-                "limit": limit.map(|limit| limit.json(self.rate())),
+                "peak_rss": usage.peak_rss,
+                "limit": baseline.map(|limit| limit.json(self.rate())),
             }));
         }
-        out.line(&self.text(cost))?;
-        match limit {
+        out.line(&self.text(usage))?;
+        match baseline {
             Some(limit) => out.line(&limit.text(self.rate())),
             None => Ok(()),
         }
     }
 
-    /// One line for people.
-    fn text(&self, cost: &Cost) -> String {
+    /// Formats the result as one human-readable line.
+    fn text(&self, usage: &ResourceUsage) -> String {
         let rate = match self.unit {
             "B/s" => format!("{}/s", ByteSize(self.rate() as u64).human()),
             _ => format!("{:.0} {}", self.rate(), self.unit),
         };
-        let quantiles = [0.5, 0.99, 0.999].map(|share| self.quantile(share));
+        let quantiles = [0.5, 0.99, 0.999].map(|fraction| self.quantile(fraction));
         let latency = match quantiles {
             [Some(p50), Some(p99), Some(p999)] => {
                 format!(", p50 {p50} us, p99 {p99} us, p999 {p999} us")
             }
             _ => String::new(),
         };
-        let each = self.cpu_micros();
-        let each = each.map_or_else(String::new, |each| format!(" ({each:.0} us each)"));
+        let cpu_per_op = self.cpu_micros();
+        let cpu_per_op = cpu_per_op.map_or_else(String::new, |cpu_per_op| {
+            format!(" ({cpu_per_op:.0} us each)")
+        });
         format!(
-            "{} {}: {rate}{latency}; {:.2} s, CPU {:.2} s{each}, peak memory {}",
+            "{} {}: {rate}{latency}; {:.2} s, CPU {:.2} s{cpu_per_op}, peak memory {}",
             self.workload,
             self.params,
             self.elapsed.as_secs_f64(),
-            cost.cpu.as_secs_f64(),
-            ByteSize(cost.peak_rss).human()
+            usage.cpu.as_secs_f64(),
+            ByteSize(usage.peak_rss).human()
         )
     }
 }
 
-/// Runs a workload and shows what came of it, beside its limit.
+/// Runs a workload and prints its results, each with its baseline if `with_baseline` is set.
 pub(crate) async fn run(
     connection: &Connection,
     global: &Global,
     workload: BenchCommand,
-    limit: bool,
+    with_baseline: bool,
 ) -> Result<u8, FsError> {
-    let all = measure(connection, workload).await?;
+    let measurements = measure(connection, workload).await?;
     let mut out = Output::new(global.json);
-    // What the limit costs is not ours.
-    let cost = crate::process::cost();
-    let mut limits = limit::Limits::new(limit);
-    for measured in all {
-        let limit = match measured.beside {
-            Some(beside) => limits.beside(beside).await?,
+    // Read the resource usage now, so that it excludes the baseline measurement.
+    let usage = crate::process::resource_usage();
+    let mut baselines = comparison::Baselines::new(with_baseline);
+    for measurement in measurements {
+        let baseline = match measurement.baseline_kind {
+            Some(baseline_kind) => baselines.get_or_measure(baseline_kind).await?,
             None => None,
         };
-        measured.show(&mut out, &cost, limit.as_ref())?;
+        measurement.show(&mut out, &usage, baseline.as_ref())?;
     }
     out.flush()?;
     Ok(0)
@@ -145,19 +155,19 @@ pub(crate) async fn run(
 async fn measure(
     connection: &Connection,
     workload: BenchCommand,
-) -> Result<Vec<Measured>, FsError> {
+) -> Result<Vec<Measurement>, FsError> {
     match workload {
         BenchCommand::Read(args) => {
-            let measured = data::read(connection, args.try_into()?).await?;
-            Ok(vec![measured])
+            let measurement = data::read(connection, args.try_into()?).await?;
+            Ok(vec![measurement])
         }
         BenchCommand::Write(args) => {
-            let measured = data::write(connection, args.try_into()?).await?;
-            Ok(vec![measured])
+            let measurement = data::write(connection, args.try_into()?).await?;
+            Ok(vec![measurement])
         }
         BenchCommand::Meta(args) => {
-            let measured = meta::run(connection, args.try_into()?).await?;
-            Ok(vec![measured])
+            let measurement = meta::run(connection, args.try_into()?).await?;
+            Ok(vec![measurement])
         }
         BenchCommand::Epoch(args) => epoch::run(connection, args.try_into()?).await,
         BenchCommand::Mix(args) => mix::run(connection, args.try_into()?).await,
@@ -268,15 +278,15 @@ fn size(text: &str) -> Result<u64, FsError> {
     text.parse::<ByteSize>().map(ByteSize::get).map_err(invalid)
 }
 
-fn at_least_one(number: usize, what: &str) -> Result<usize, FsError> {
+fn at_least_one(number: usize, flag: &str) -> Result<usize, FsError> {
     if number == 0 {
-        let message = format!("--{what} must be at least 1");
+        let message = format!("--{flag} must be at least 1");
         return Err(FsError::new(ErrorKind::InvalidArgument, message));
     }
     Ok(number)
 }
 
-/// Whole microseconds since `start`.
+/// Returns the time since `start` in whole microseconds.
 fn micros_since(start: Instant) -> u32 {
     u32::try_from(start.elapsed().as_micros()).unwrap_or(u32::MAX)
 }
@@ -287,7 +297,7 @@ mod tests {
 
     #[test]
     fn quantiles_come_from_the_sorted_latencies() {
-        let measured = Measured {
+        let measurement = Measurement {
             workload: "stat",
             params: Value::Null,
             amount: 100,
@@ -295,11 +305,11 @@ mod tests {
             elapsed: Duration::from_secs(2),
             cpu: Some(Duration::from_millis(1)),
             latencies: (1..=100).collect(),
-            beside: None,
+            baseline_kind: None,
         };
-        assert_eq!(measured.quantile(0.0), Some(1));
-        assert_eq!(measured.quantile(1.0), Some(100));
-        assert!((measured.rate() - 50.0).abs() < 1e-9);
-        assert_eq!(measured.cpu_micros(), Some(10.0));
+        assert_eq!(measurement.quantile(0.0), Some(1));
+        assert_eq!(measurement.quantile(1.0), Some(100));
+        assert!((measurement.rate() - 50.0).abs() < 1e-9);
+        assert_eq!(measurement.cpu_micros(), Some(10.0));
     }
 }

@@ -1,4 +1,4 @@
-//! How much of what lies below a path is on block nodes.
+//! Computes how much of the data under a path is cached on block nodes.
 
 use arustio_client::{FileSystem, FsError, ListOptions};
 use arustio_types::FsPath;
@@ -8,26 +8,27 @@ use serde_json::{Value, json};
 
 use crate::output::{percent, size};
 
-/// Files that one question is about.
-const TOGETHER: usize = 256;
+/// The maximum number of files per query to the block nodes.
+const MAX_FILES_PER_BATCH: usize = 256;
 
-/// Bytes, and how many of them are cached.
+/// The total size of a set of files and how much of it is cached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Cached {
-    /// Bytes of the files.
+pub(crate) struct CacheUsage {
+    /// The total size of the files, in bytes.
     pub(crate) size: u64,
-    /// Those on block nodes; `None` where a node did not answer, or nobody asked.
+    /// The number of cached bytes, or `None` if a block node did not respond or the nodes were not
+    /// queried.
     pub(crate) bytes: Option<u64>,
 }
 
-impl Cached {
-    /// For programs: null where it is not known.
+impl CacheUsage {
+    /// Returns the number of cached bytes as JSON, or `null` if it is unknown.
     pub(crate) fn json(&self) -> Value {
         json!(self.bytes)
     }
 
-    /// For people: `12 MiB (40%)`.
-    pub(crate) fn shown(&self, human: bool) -> String {
+    /// Formats the cached amount, such as `12 MiB (40%)`, or `-` if it is unknown.
+    pub(crate) fn format(&self, human: bool) -> String {
         match self.bytes {
             None => "-".to_owned(),
             Some(bytes) => format!(
@@ -39,32 +40,33 @@ impl Cached {
     }
 }
 
-/// Of everything at and below a path. An estimate while others read and write.
-pub(crate) async fn below(
+/// Returns the total and cached size of all files at or under `path`. The result is an estimate if
+/// other clients are reading or writing concurrently.
+pub(crate) async fn cache_usage(
     fs: &dyn FileSystem,
     path: &FsPath,
     stale_ok: bool,
-) -> Result<Cached, FsError> {
+) -> Result<CacheUsage, FsError> {
     let options = ListOptions {
         recursive: true,
         stale_ok,
         ..ListOptions::default()
     };
-    let mut some = fs.list(path, options).ready_chunks(TOGETHER);
-    let mut all = Cached {
+    let mut batches = fs.list(path, options).ready_chunks(MAX_FILES_PER_BATCH);
+    let mut total = CacheUsage {
         size: 0,
         bytes: Some(0),
     };
-    while let Some(entries) = some.next().await {
+    while let Some(entries) = batches.next().await {
         let entries = entries.into_iter().collect::<Result<Vec<_>, _>>()?;
         let files: Vec<FileStatus> = entries.into_iter().filter(|e| !e.is_dir()).collect();
         let counts = fs.cached_bytes(&files).await?;
-        all.size += files.iter().map(|file| file.size).sum::<u64>();
+        total.size += files.iter().map(|file| file.size).sum::<u64>();
         for count in counts {
-            all.bytes = all.bytes.zip(count).map(|(sum, more)| sum + more);
+            total.bytes = total.bytes.zip(count).map(|(sum, more)| sum + more);
         }
     }
-    Ok(all)
+    Ok(total)
 }
 
 #[cfg(test)]
@@ -72,11 +74,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_is_no_zero() {
-        let of = |bytes| Cached { size: 2048, bytes };
-        assert_eq!(of(None).shown(true), "-");
+    fn unknown_cached_size_is_not_shown_as_zero() {
+        let of = |bytes| CacheUsage { size: 2048, bytes };
+        assert_eq!(of(None).format(true), "-");
         assert_eq!(of(None).json(), Value::Null);
-        assert_eq!(of(Some(1024)).shown(true), "1 KiB (50%)");
-        assert_eq!(of(Some(1024)).shown(false), "1024 (50%)");
+        assert_eq!(of(Some(1024)).format(true), "1 KiB (50%)");
+        assert_eq!(of(Some(1024)).format(false), "1024 (50%)");
     }
 }

@@ -1,4 +1,4 @@
-//! `set-conf` and `get-conf`.
+//! `set-conf` and `get-conf`: change and show per-path settings.
 
 use std::ffi::OsStr;
 
@@ -7,14 +7,14 @@ use arustio_types::meta::setting::PathConf;
 use arustio_types::{ErrorKind, FsPath};
 use serde_json::json;
 
-use crate::local::fs_path;
 use crate::output::{Output, printable};
+use crate::path_args::fs_path;
 
 fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// The nearest known key, for whoever mistyped one.
+/// Returns the error for an unknown setting, which suggests the most similar valid key.
 fn unknown_key(key: &str) -> FsError {
     let nearest = PathConf::KEYS
         .into_iter()
@@ -26,7 +26,8 @@ fn unknown_key(key: &str) -> FsError {
     ))
 }
 
-/// Sets and unsets.
+/// Runs `fs set-conf`, which applies the `key=value` pairs in `values` and clears the keys in
+/// `unset`.
 pub(crate) async fn set(
     fs: &dyn FileSystem,
     path: &OsStr,
@@ -57,7 +58,8 @@ pub(crate) async fn set(
     Ok(0)
 }
 
-/// Shows what holds and where it comes from.
+/// Runs `fs get-conf`, which prints each effective setting and whether it is set on the path,
+/// inherited or a default.
 pub(crate) async fn get(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -113,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mistyped_key_is_answered_with_the_nearest() {
+    fn mistyped_key_suggests_a_similar_key() {
         let error = unknown_key("wrte.type");
         assert!(error.message().contains("did you mean write.type?"));
     }

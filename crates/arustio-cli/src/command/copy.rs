@@ -1,5 +1,5 @@
-//! `cp`, `copy-from-local`, `copy-to-local`, `mirror`: the copies of `arustio_client::tree`, and how they
-//! are shown.
+//! `cp`, `copy-from-local`, `copy-to-local`, `mirror` and `mv`: run the tree operations of
+//! `arustio_client::tree` and print their progress and results.
 
 use std::ffi::{OsStr, OsString};
 use std::num::NonZeroUsize;
@@ -15,49 +15,49 @@ use arustio_client::tree::{TreeEvent, TreeRunner, TreeSummary};
 use arustio_client::{FileSystem, FsError, RenameOptions};
 use serde_json::json;
 
-use super::several::{exit_code, named};
+use super::batch::{exit_code, expand_args};
 use crate::args::{CopyArgs, Global, MirrorArgs};
-use crate::command::bytes::origin;
-use crate::local::{fs_paths, means_directory, place};
+use crate::command::contents::format_read_sources;
 use crate::output::{Output, counted, printable, size};
+use crate::path_args::{fs_paths, means_directory, parse_location};
 use crate::progress::Progress;
 
-/// What a shell calls standard input and output where a file is expected.
+/// The file argument that means stdin or stdout.
 const DASH: &str = "-";
 
-/// Which side of a copy is the local disk.
+/// Which side of a copy is on the local file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
-    /// `cp`: neither, unless a path says so.
+    /// `cp`: both sides are in the namespace, unless a path starts with `local:`.
     Inside,
-    /// `copy-from-local`
+    /// `copy-from-local`: the sources are local.
     FromLocal,
-    /// `copy-to-local`
+    /// `copy-to-local`: the destination is local.
     ToLocal,
 }
 
 impl Direction {
-    async fn sources(self, fs: &dyn FileSystem, typed: &OsStr) -> Result<Vec<TreePath>, FsError> {
+    async fn sources(self, fs: &dyn FileSystem, arg: &OsStr) -> Result<Vec<TreePath>, FsError> {
         match self {
-            Self::FromLocal if typed == DASH => Ok(vec![TreePath::Local("/dev/stdin".into())]),
-            Self::FromLocal => Ok(vec![TreePath::Local(PathBuf::from(typed))]),
-            Self::Inside if matches!(place(typed), Ok(TreePath::Local(_))) => {
-                Ok(vec![place(typed)?])
+            Self::FromLocal if arg == DASH => Ok(vec![TreePath::Local("/dev/stdin".into())]),
+            Self::FromLocal => Ok(vec![TreePath::Local(PathBuf::from(arg))]),
+            Self::Inside if matches!(parse_location(arg), Ok(TreePath::Local(_))) => {
+                Ok(vec![parse_location(arg)?])
             }
             Self::Inside | Self::ToLocal => {
-                let paths = fs_paths(fs, typed).await?;
+                let paths = fs_paths(fs, arg).await?;
                 Ok(paths.into_iter().map(TreePath::Namespace).collect())
             }
         }
     }
 
-    fn target(self, typed: &OsStr) -> Result<TreeTarget, FsError> {
+    fn target(self, arg: &OsStr) -> Result<TreeTarget, FsError> {
         let place = match self {
-            Self::ToLocal if typed == DASH => TreePath::Local("/dev/stdout".into()),
-            Self::ToLocal => TreePath::Local(PathBuf::from(typed)),
-            Self::Inside | Self::FromLocal => place(typed)?,
+            Self::ToLocal if arg == DASH => TreePath::Local("/dev/stdout".into()),
+            Self::ToLocal => TreePath::Local(PathBuf::from(arg)),
+            Self::Inside | Self::FromLocal => parse_location(arg)?,
         };
-        let is_directory = means_directory(typed);
+        let is_directory = means_directory(arg);
         Ok(TreeTarget {
             place,
             is_directory,
@@ -65,7 +65,7 @@ impl Direction {
     }
 }
 
-/// Copies files and trees.
+/// Runs `cp`, `copy-from-local` or `copy-to-local`, depending on `direction`.
 pub(crate) async fn copy(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -77,22 +77,22 @@ pub(crate) async fn copy(
     let target = direction.target(&args.to)?;
     let mut summary = TreeSummary::default();
     let mut sources = Vec::new();
-    for typed in &args.from {
-        match direction.sources(fs, typed).await {
+    for arg in &args.from {
+        match direction.sources(fs, arg).await {
             Ok(found) => sources.extend(found),
             Err(error) => summary.record_failure(error.during("copy")),
         }
     }
     let progress = Progress::new(global.quiet || global.json, "copying", None);
-    let watch = |event: TreeEvent<'_>| match event {
+    let on_event = |event: TreeEvent<'_>| match event {
         TreeEvent::Bytes(bytes) => progress.add(bytes),
         TreeEvent::Copied { to, bytes, read } if args.v => {
-            let from = origin(bytes, read);
-            progress.say(&format!("{}: {from}", printable(to)));
+            let from = format_read_sources(bytes, read);
+            progress.print_line(&format!("{}: {from}", printable(to)));
         }
         TreeEvent::Copied { .. } | TreeEvent::Removed(_) => {}
     };
-    let runner = TreeRunner::new(fs, threads(args.threads), &watch).keep_links(args.links);
+    let runner = TreeRunner::new(fs, threads(args.threads), &on_event).keep_links(args.links);
     let options = CopyOptions {
         recursive: args.recursive,
         overwrite: args.force,
@@ -121,11 +121,11 @@ fn totals(summary: &TreeSummary, started: Instant) -> serde_json::Value {
         "unchanged": summary.unchanged,
         "removed": summary.removed,
         "failed": summary.failed,
-        "peak_memory_bytes": crate::process::cost().peak_rss,
+        "peak_memory_bytes": crate::process::resource_usage().peak_rss,
     })
 }
 
-/// Makes one tree like another.
+/// Runs `fs mirror`, which updates the destination tree to match the source.
 pub(crate) async fn mirror(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -141,15 +141,19 @@ pub(crate) async fn mirror(
         filter: Filter::new(&args.include, &args.exclude)?,
     };
     let progress = Progress::new(global.quiet || global.json, "mirroring", None);
-    let names = args.v || args.dry_run;
-    let watch = |event: TreeEvent<'_>| match event {
+    let print_paths = args.v || args.dry_run;
+    let on_event = |event: TreeEvent<'_>| match event {
         TreeEvent::Bytes(bytes) => progress.add(bytes),
-        TreeEvent::Copied { to, .. } if names => progress.say(&format!("copy {}", printable(to))),
-        TreeEvent::Removed(name) if names => progress.say(&format!("remove {}", printable(name))),
+        TreeEvent::Copied { to, .. } if print_paths => {
+            progress.print_line(&format!("copy {}", printable(to)))
+        }
+        TreeEvent::Removed(name) if print_paths => {
+            progress.print_line(&format!("remove {}", printable(name)))
+        }
         TreeEvent::Copied { .. } | TreeEvent::Removed(_) => {}
     };
-    let runner = TreeRunner::new(fs, threads(args.threads), &watch).keep_links(args.links);
-    let (from, to) = (place(&args.from)?, place(&args.to)?);
+    let runner = TreeRunner::new(fs, threads(args.threads), &on_event).keep_links(args.links);
+    let (from, to) = (parse_location(&args.from)?, parse_location(&args.to)?);
     let summary = runner.mirror(&from, &to, &options).await?;
     progress.finish();
     if out.is_json() {
@@ -167,7 +171,7 @@ pub(crate) async fn mirror(
     exit_code(summary)
 }
 
-/// Moves names; a directory as target means into it.
+/// Runs `fs mv`. If the destination is a directory, the sources are moved into it.
 pub(crate) async fn mv(
     fs: &dyn FileSystem,
     global: &Global,
@@ -175,7 +179,7 @@ pub(crate) async fn mv(
     to: &OsStr,
     options: RenameOptions,
 ) -> Result<u8, FsError> {
-    let (sources, mut summary) = named(fs, from, "move").await;
+    let (sources, mut summary) = expand_args(fs, from, "move").await;
     let target = Direction::Inside.target(to)?;
     let runner = TreeRunner::new(fs, None, &|_| {});
     runner

@@ -1,4 +1,4 @@
-//! `find`: names at and below a path, as they come.
+//! `find`: streams the paths at and under a directory.
 
 use std::ffi::OsStr;
 
@@ -8,16 +8,17 @@ use arustio_types::meta::status::FileStatus;
 use futures::TryStreamExt;
 
 use crate::args::FindKind;
-use crate::local::fs_path;
 use crate::output::{self, Output, printable};
+use crate::path_args::fs_path;
 
-/// What is shown.
-struct Wanted {
+/// The conditions that an entry must meet to be printed.
+struct FindFilter {
     name: Option<NamePattern>,
     kind: Option<FindKind>,
 }
 
-/// Prints the paths whose last component matches.
+/// Runs `fs find`, which prints each path whose last component matches `name` and whose type
+/// matches `kind`.
 pub(crate) async fn find(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -27,9 +28,9 @@ pub(crate) async fn find(
 ) -> Result<u8, FsError> {
     let path = fs_path(path)?;
     let name = name.map(NamePattern::new).transpose()?;
-    let wanted = Wanted { name, kind };
+    let filter = FindFilter { name, kind };
     let top = fs.stat(&path, StatOptions::default()).await?;
-    show(out, &top, &wanted)?;
+    print_if_matching(out, &top, &filter)?;
     if !top.is_dir() {
         return Ok(0);
     }
@@ -39,15 +40,19 @@ pub(crate) async fn find(
     };
     let mut entries = fs.list(&path, options);
     while let Some(entry) = entries.try_next().await? {
-        show(out, &entry, &wanted)?;
+        print_if_matching(out, &entry, &filter)?;
     }
     Ok(0)
 }
 
-fn show(out: &mut Output, entry: &FileStatus, wanted: &Wanted) -> Result<(), FsError> {
+fn print_if_matching(
+    out: &mut Output,
+    entry: &FileStatus,
+    filter: &FindFilter,
+) -> Result<(), FsError> {
     let name = entry.path.name().unwrap_or_default();
-    let has_name = wanted.name.as_ref().is_none_or(|one| one.matches(name));
-    let has_kind = match wanted.kind {
+    let has_name = filter.name.as_ref().is_none_or(|one| one.matches(name));
+    let has_kind = match filter.kind {
         None => true,
         Some(FindKind::File) => !entry.is_dir() && !entry.is_link(),
         Some(FindKind::Directory) => entry.is_dir(),

@@ -1,4 +1,4 @@
-//! `arustio fuse ...`: the namespace as a directory of this machine.
+//! `arustio fuse`: mounts the namespace as a local directory.
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -19,18 +19,19 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::args::{FuseCommand, FuseMountArgs, Global};
 use crate::connect::Connection;
-use crate::local;
+use crate::path_args;
 
-/// How long programs that still use a mount may hold up its end.
-const LAST_USERS: Duration = Duration::from_secs(10);
+/// How long shutdown waits for applications to close their files after unmounting.
+const UNMOUNT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// The kernel sends writes of up to 1 MiB, and a few of them must fit.
+/// The minimum `cache_size`. The kernel sends writes of up to 1 MiB, and several of them must fit.
 const MIN_CACHE_SIZE: ByteSize = ByteSize::mib(4);
-/// How `mount(8)` is told to make the mount point.
-const MAKE_DIRECTORY: &str = "X-mount.mkdir";
+/// The `mount(8)` option that requests creation of the mount point.
+const MKDIR_OPTION: &str = "X-mount.mkdir";
 
-/// Options of `mount(8)` that mean nothing here, or what is the case anyway.
-const WITHOUT_EFFECT: [&str; 15] = [
+/// The `mount(8)` options that are accepted and ignored, because they do not apply or are always in
+/// effect.
+const IGNORED_OPTIONS: [&str; 15] = [
     "defaults",
     "rw",
     "auto",
@@ -48,15 +49,15 @@ const WITHOUT_EFFECT: [&str; 15] = [
     "default_permissions",
 ];
 
-/// Starts a mount that lives on, and says what it says first.
-pub(crate) fn in_background(typed: Vec<OsString>) -> ExitCode {
-    let arguments = typed.into_iter().skip(1).chain(["--detached".into()]);
+/// Starts the mount in a background process and prints that process's first line of output.
+pub(crate) fn in_background(raw_args: Vec<OsString>) -> ExitCode {
+    let arguments = raw_args.into_iter().skip(1).chain(["--detached".into()]);
     match background::start(arguments) {
         Ok(Ok(line)) => {
             print!("{line}");
             ExitCode::SUCCESS
         }
-        // It has said why.
+        // The child process has already printed its error.
         Ok(Err(status)) => ExitCode::from(
             status
                 .code()
@@ -70,7 +71,7 @@ pub(crate) fn in_background(typed: Vec<OsString>) -> ExitCode {
     }
 }
 
-/// Carries out a verb that is not done by another process.
+/// Runs an `arustio fuse` subcommand in this process.
 pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, FsError> {
     match verb {
         FuseCommand::Mount(args) => mount(global, args).await,
@@ -85,7 +86,7 @@ pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, Fs
                     failed(error.kind(), &dir, message).during("unmount")
                 })?;
             }
-            let ended = unmount(&dir, lazy).map_err(|error| {
+            let result = unmount(&dir, lazy).map_err(|error| {
                 let busy = error.kind() == std::io::ErrorKind::ResourceBusy;
                 let message = match busy {
                     true => "it is in use; close its files, or detach it now with --lazy".into(),
@@ -93,18 +94,18 @@ pub(crate) async fn run(global: &mut Global, verb: FuseCommand) -> Result<u8, Fs
                 };
                 failed(error.kind(), &dir, message).during("unmount")
             });
-            ended.map(|()| 0)
+            result.map(|()| 0)
         }
     }
 }
 
 fn status(dir: &Path) -> Result<(), FsError> {
-    let refuse = |kind, message| Err(FsError::new(kind, message).at_text(&dir.to_string_lossy()));
+    let reject = |kind, message| Err(FsError::new(kind, message).at_text(&dir.to_string_lossy()));
     if !is_mounted(dir).map_err(|error| failed(error.kind(), dir, error.to_string()))? {
-        return refuse(ErrorKind::NotFound, "not an Arustio mount");
+        return reject(ErrorKind::NotFound, "not an Arustio mount");
     }
     if has_died(dir) {
-        return refuse(
+        return reject(
             ErrorKind::Unavailable,
             "the process of this mount has died; mount it again",
         );
@@ -115,7 +116,7 @@ fn status(dir: &Path) -> Result<(), FsError> {
 
 async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> {
     let mut config = MountConfig::new(PathBuf::new());
-    config.path = local::fs_path(&args.path)?;
+    config.path = path_args::fs_path(&args.path)?;
     config.read_only = args.read_only;
     config.uid = args.uid.unwrap_or(config.uid);
     config.gid = args.gid.unwrap_or(config.gid);
@@ -123,7 +124,7 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
         config.umask = octal(umask)?;
     }
     for option in &args.options {
-        take(option, &mut config, global)?;
+        apply_option(option, &mut config, global)?;
     }
     if config.cache_dir.as_os_str().is_empty() {
         config.cache_dir = default_cache_dir()?;
@@ -137,10 +138,11 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
         return Err(failed(std::io::ErrorKind::InvalidInput, &dir, message).during("mount at"));
     }
     if args.detached {
-        let left = background::leave_terminal();
-        left.map_err(|error| failed(error.kind(), &dir, error.to_string()).during("mount at"))?;
+        let detached = background::leave_terminal();
+        detached
+            .map_err(|error| failed(error.kind(), &dir, error.to_string()).during("mount at"))?;
     }
-    raise_descriptors();
+    raise_open_file_limit();
     let mut client = crate::config::load_for_one_pass(global)?;
     config.configure_client(&mut client);
     // Short waits for other clients are routine in a mount, and a wait that fails is logged.
@@ -151,8 +153,9 @@ async fn mount(global: &mut Global, args: FuseMountArgs) -> Result<u8, FsError> 
     served.map(|()| 0)
 }
 
-/// Takes as many descriptors as the process may have: a file that is written is one.
-fn raise_descriptors() {
+/// Raises the soft limit on open files to the hard limit, because each file being written needs a
+/// descriptor.
+fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: limit.maximum,
@@ -169,11 +172,11 @@ async fn serve(
     config: MountConfig,
     detached: bool,
 ) -> Result<(), FsError> {
-    let at =
+    let mount_error =
         |error: std::io::Error| failed(error.kind(), dir, error.to_string()).during("mount at");
-    let mut ended = signal(SignalKind::terminate()).map_err(at)?;
+    let mut sigterm = signal(SignalKind::terminate()).map_err(mount_error)?;
     let (path, cache_dir) = (config.path.clone(), config.cache_dir.clone());
-    let is_ours = matches!(point, MountPoint::Directory(_));
+    let owns_mount_point = matches!(point, MountPoint::Directory(_));
     let is_passthrough_limited = config.passthrough == Passthrough::ReadOnly && !config.read_only;
     let mount = Mount::start(Arc::new(connection.client()), point, config).await;
     let mount = mount.map_err(|error| match error {
@@ -181,13 +184,13 @@ async fn serve(
         arustio_fuse::MountError::CacheDir(_, _) => {
             failed(std::io::ErrorKind::Other, dir, error.to_string()).during("mount at")
         }
-        arustio_fuse::MountError::Kernel(error) => refused(&error, dir),
+        arustio_fuse::MountError::Kernel(error) => kernel_mount_error(&error, dir),
     })?;
-    for left in mount.unpublished_files() {
+    for unpublished in mount.unpublished_files() {
         eprintln!(
             "an earlier mount did not publish {}; the data is in {}",
-            left.path,
-            left.file.display()
+            unpublished.path,
+            unpublished.file.display()
         );
     }
     let passthrough = match mount.passthrough_disabled() {
@@ -201,28 +204,28 @@ async fn serve(
         mount.cache_size().human(),
         cache_dir.display()
     );
-    // Whoever started us reads one line and goes.
+    // The parent process reads one line and then exits.
     drop(std::io::stdout().flush());
     if detached {
-        background::log_to(&cache_dir.join("mount.log")).map_err(at)?;
+        background::log_to(&cache_dir.join("mount.log")).map_err(mount_error)?;
     }
     let shutdown = mount.shutdown();
     let mut served = tokio::task::spawn_blocking(move || mount.wait());
-    let stopped = tokio::select! {
-        served = &mut served => return ended_by_itself(served, dir),
-        _ = ended.recv() => "a signal",
+    let reason = tokio::select! {
+        served = &mut served => return serve_result(served, dir),
+        _ = sigterm.recv() => "a signal",
         _ = tokio::signal::ctrl_c() => "ctrl-C",
     };
-    if !is_ours {
-        // Whoever has mounted it unmounts it.
+    if !owns_mount_point {
+        // The process that mounted the descriptor is responsible for unmounting it.
         shutdown.await;
         return Ok(());
     }
-    eprintln!("{stopped}: unmounting");
-    unmount(dir, true).map_err(at)?;
+    eprintln!("{reason}: unmounting");
+    unmount(dir, true).map_err(mount_error)?;
     tokio::select! {
-        served = &mut served => return ended_by_itself(served, dir),
-        () = tokio::time::sleep(LAST_USERS) => {}
+        served = &mut served => return serve_result(served, dir),
+        () = tokio::time::sleep(UNMOUNT_GRACE_PERIOD) => {}
         _ = tokio::signal::ctrl_c() => {}
     }
     eprintln!("files are still open; exiting without publishing them");
@@ -230,7 +233,7 @@ async fn serve(
     Ok(())
 }
 
-fn ended_by_itself(
+fn serve_result(
     served: Result<std::io::Result<()>, tokio::task::JoinError>,
     dir: &Path,
 ) -> Result<(), FsError> {
@@ -238,8 +241,8 @@ fn ended_by_itself(
     served.map_err(|error| failed(error.kind(), dir, error.to_string()).during("serve"))
 }
 
-/// What is usually wrong where the kernel refuses a mount.
-fn refused(error: &std::io::Error, dir: &Path) -> FsError {
+/// Converts the kernel's mount error to an `FsError`, adding a hint for common causes.
+fn kernel_mount_error(error: &std::io::Error, dir: &Path) -> FsError {
     let text = error.to_string();
     let text = text.trim_end();
     let hint = if !Path::new("/dev/fuse").exists() {
@@ -273,22 +276,23 @@ fn failed(kind: std::io::ErrorKind, dir: &Path, message: String) -> FsError {
     FsError::new(kind, message).at_text(&dir.to_string_lossy())
 }
 
-/// Where to mount, and the whole path of that.
+/// Validates the mount point and returns its absolute path and how to attach to it.
 fn mount_point(
     args: &FuseMountArgs,
     config: &MountConfig,
 ) -> Result<(PathBuf, MountPoint), FsError> {
     use std::io::ErrorKind as Io;
-    let typed = &args.dir;
-    let refuse = |kind, message: &str| failed(kind, typed, message.to_owned()).during("mount at");
-    let failed = |error: std::io::Error| refuse(error.kind(), &error.to_string());
-    let dir = std::path::absolute(typed).map_err(failed)?;
+    let given_dir = &args.dir;
+    let reject =
+        |kind, message: &str| failed(kind, given_dir, message.to_owned()).during("mount at");
+    let failed = |error: std::io::Error| reject(error.kind(), &error.to_string());
+    let dir = std::path::absolute(given_dir).map_err(failed)?;
     if let Some(number) = args.fd {
         if config.read_only {
             let message = "with --fd it is read-only if whoever mounts the descriptor says so";
-            return Err(refuse(Io::InvalidInput, message));
+            return Err(reject(Io::InvalidInput, message));
         }
-        // A look at the directory would wait for this very process.
+        // Do not access the directory: the request would wait for this same process and deadlock.
         return Ok((
             dir,
             MountPoint::Device(inherited_device(number).map_err(failed)?),
@@ -297,49 +301,53 @@ fn mount_point(
     if is_mounted(&dir).unwrap_or_default() {
         if !has_died(&dir) {
             let message = "Arustio is already mounted there; run `arustio fuse unmount` first";
-            return Err(refuse(Io::AlreadyExists, message));
+            return Err(reject(Io::AlreadyExists, message));
         }
-        // So whoever restarts a mount that was killed has nothing else to do.
+        // Detach the dead mount, so that restarting a killed mount needs no manual cleanup.
         unmount(&dir, true).map_err(failed)?;
     }
-    if args.options.iter().any(|option| option == MAKE_DIRECTORY) {
+    if args.options.iter().any(|option| option == MKDIR_OPTION) {
         std::fs::create_dir_all(&dir).map_err(failed)?;
     }
     let mut entries = std::fs::read_dir(&dir).map_err(|error| match error.kind() {
-        Io::NotFound => refuse(Io::NotFound, "there is no such directory; make it first"),
-        kind => refuse(kind, &error.to_string()),
+        Io::NotFound => reject(Io::NotFound, "there is no such directory; make it first"),
+        kind => reject(kind, &error.to_string()),
     })?;
     if entries.next().is_some() {
         let message = "the directory is not empty, and what is in it could not be seen any more";
-        return Err(refuse(Io::DirectoryNotEmpty, message));
+        return Err(reject(Io::DirectoryNotEmpty, message));
     }
     Ok((dir.clone(), MountPoint::Directory(dir)))
 }
 
-/// One option in the manner of `mount(8)`.
-fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(), FsError> {
-    let refuse = |why: &str| {
+/// Applies one `mount(8)`-style option to `config` or `global`.
+fn apply_option(
+    option: &str,
+    config: &mut MountConfig,
+    global: &mut Global,
+) -> Result<(), FsError> {
+    let reject = |why: &str| {
         let message = format!("-o {option}: {why}");
         FsError::new(ErrorKind::InvalidArgument, message)
     };
-    let number = |text: &str| text.parse().map_err(|_| refuse("expected a number"));
+    let number = |text: &str| text.parse().map_err(|_| reject("expected a number"));
     match option.split_once('=') {
         None if option == "ro" => config.read_only = true,
         None if option == "allow_other" => config.allow_other = true,
-        None if option == MAKE_DIRECTORY || WITHOUT_EFFECT.contains(&option) => {}
+        None if option == MKDIR_OPTION || IGNORED_OPTIONS.contains(&option) => {}
         Some(("server", server)) => global.server = server.split('+').map(str::to_owned).collect(),
         Some(("token", value)) => global.token_file = Some(token_file(value)?),
         Some(("timeout", time)) => {
-            config.timeout = parse_duration(time).map_err(|error| refuse(&error.to_string()))?;
+            config.timeout = parse_duration(time).map_err(|error| reject(&error.to_string()))?;
         }
         Some(("cache_dir", dir)) => {
             let dir = std::path::absolute(dir);
-            config.cache_dir = dir.map_err(|_| refuse("expected the path of a directory"))?;
+            config.cache_dir = dir.map_err(|_| reject("expected the path of a directory"))?;
         }
         Some(("cache_size", size)) => {
             let size: Option<ByteSize> = size.parse().ok();
             let size = size.filter(|size| *size >= MIN_CACHE_SIZE);
-            let expected = || refuse("expected a size of at least 4MiB, such as 20GiB");
+            let expected = || reject("expected a size of at least 4MiB, such as 20GiB");
             config.cache_size = Some(size.ok_or_else(expected)?);
         }
         Some(("uid", uid)) => config.uid = number(uid)?,
@@ -348,11 +356,11 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
         Some(("passthrough", "no")) => config.passthrough = Passthrough::Never,
         Some(("read_ahead", "yes")) => config.read_ahead = true,
         Some(("read_ahead", "no")) => config.read_ahead = false,
-        Some(("passthrough" | "read_ahead", _)) => return Err(refuse("expected yes or no")),
+        Some(("passthrough" | "read_ahead", _)) => return Err(reject("expected yes or no")),
         Some(("umask", umask)) => config.umask = octal(umask)?,
         Some((name, _)) if name.starts_with("x-") => {}
         _ => {
-            return Err(refuse(
+            return Err(reject(
                 "unknown option; the options are ro, allow_other, server=HOST:PORT (several \
                  joined by +), token=@FILE, timeout=, cache_dir=, cache_size=, uid=, gid=, umask=, passthrough=yes|no and read_ahead=no",
             ));
@@ -361,7 +369,8 @@ fn take(option: &str, config: &mut MountConfig, global: &mut Global) -> Result<(
     Ok(())
 }
 
-/// The file of `token=@FILE`. Anything else may be the token itself, and is not repeated.
+/// Returns the absolute path from `token=@FILE`. Any other value may be the token itself, so the
+/// error does not echo it.
 fn token_file(value: &str) -> Result<PathBuf, FsError> {
     let Some(file) = value.strip_prefix('@').map(Path::new) else {
         let message = "-o token: expected token=@FILE, since every user can read a command line";
@@ -385,16 +394,18 @@ fn octal(text: &str) -> Result<u32, FsError> {
 fn default_cache_dir() -> Result<PathBuf, FsError> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
-    // `mount(8)` and systemd start us without a home.
+    // `mount(8)` and systemd start this process without `HOME`.
     let system = rustix::process::geteuid()
         .is_root()
         .then(|| PathBuf::from("/var/cache"));
-    let folder = cache
+    let cache_root = cache
         .or(home)
-        .filter(|folder| folder.is_absolute())
+        .filter(|cache_root| cache_root.is_absolute())
         .or(system);
-    folder.map(|folder| folder.join("arustio")).ok_or_else(|| {
-        let message = "no cache directory; set HOME or XDG_CACHE_HOME, or pass `-o cache_dir=`";
-        FsError::new(ErrorKind::InvalidArgument, message)
-    })
+    cache_root
+        .map(|cache_root| cache_root.join("arustio"))
+        .ok_or_else(|| {
+            let message = "no cache directory; set HOME or XDG_CACHE_HOME, or pass `-o cache_dir=`";
+            FsError::new(ErrorKind::InvalidArgument, message)
+        })
 }

@@ -1,9 +1,9 @@
-//! `load`: brings files and trees into the block nodes, and says what became of each.
+//! `load`: loads files and directory trees into the cache and reports the result for each file.
 //!
-//! The command itself does the work and ends when it is done: there is no service that
-//! would go on without it. Files that fail do not end it; they are named at the end, one
-//! line each, and the exit code is 11, or that of the first where nothing was loaded. What was loaded stays, also after
-//! ctrl-C.
+//! The CLI process does the work itself; no service continues the load after it exits. A failed
+//! file does not stop the load. Failures are listed at the end, one per line, and the exit code is
+//! 11, or that of the first error if nothing was loaded. Data that was already loaded stays cached,
+//! even after Ctrl-C.
 
 use std::num::NonZeroU64;
 
@@ -14,17 +14,18 @@ use arustio_types::{ByteSize, ErrorKind, FsPath};
 use futures::TryStreamExt;
 use serde_json::json;
 
-use super::cached::{self, Cached};
-use super::several::PARTLY_DONE;
+use super::batch::EXIT_PARTIAL_FAILURE;
+use super::cached::{self, CacheUsage};
 use crate::args::{Global, LoadArgs};
-use crate::local::fs_path;
 use crate::output::{Output, counted, printable, size};
+use crate::path_args::fs_path;
 use crate::progress::Progress;
 
-/// Files that failed and are named; of more only their number is told.
-const MOST_NAMED: usize = 10_000;
+/// The maximum number of failed files that are listed individually. Further failures are only
+/// counted.
+const MAX_LISTED_FAILURES: usize = 10_000;
 
-/// `load`.
+/// Runs `fs load` and returns its exit code.
 pub(crate) async fn load(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -38,57 +39,59 @@ pub(crate) async fn load(
     };
     let paths = args.paths.iter().map(|path| fs_path(path));
     let paths = paths.collect::<Result<Vec<_>, _>>()?;
-    let all = usage(fs, &paths).await?;
-    if all.files == 0 {
+    let total = usage(fs, &paths).await?;
+    if total.files == 0 {
         eprintln!("nothing to load: there are no files at or below what was named");
     }
-    let mut run = Run::new(global, all);
+    let mut run = LoadRun::new(global, total);
     let mut events = fs.load(paths.clone(), options);
     while let Some(event) = events.try_next().await? {
-        run.note(out, options, event)?;
+        run.on_event(out, options, event)?;
     }
     run.progress.finish();
-    let now = cached_now(fs, &paths).await?;
-    run.finish(out, now, args.wait)
+    let cache_usage = cached_now(fs, &paths).await?;
+    run.finish(out, cache_usage, args.wait)
 }
 
 fn bandwidth(text: &str) -> Result<NonZeroU64, FsError> {
-    let refuse = |what: String| FsError::new(ErrorKind::InvalidArgument, what);
+    let reject = |message: String| FsError::new(ErrorKind::InvalidArgument, message);
     let rate: ByteSize = text
         .parse()
-        .map_err(|error| refuse(format!("--bandwidth {text}: {error}")))?;
-    let nothing = || refuse("--bandwidth 0 would never end; leave it out for no limit".to_owned());
-    NonZeroU64::new(rate.get()).ok_or_else(nothing)
+        .map_err(|error| reject(format!("--bandwidth {text}: {error}")))?;
+    let zero_error =
+        || reject("--bandwidth 0 would never end; leave it out for no limit".to_owned());
+    NonZeroU64::new(rate.get()).ok_or_else(zero_error)
 }
 
-/// What is to be loaded; a path that does not exist is found before anything begins.
+/// Returns the total number of files and bytes to load. Fails if a path does not exist, before any
+/// loading starts.
 async fn usage(fs: &dyn FileSystem, paths: &[FsPath]) -> Result<Usage, FsError> {
-    let mut all = Usage::default();
+    let mut total = Usage::default();
     for path in paths {
         let usage = fs.usage(path, UsageOptions::default()).await;
         let usage = usage.map_err(|error| error.at(path).as_part_of("load"))?;
-        all.files += usage.files;
-        all.bytes += usage.bytes;
+        total.files += usage.files;
+        total.bytes += usage.bytes;
     }
-    Ok(all)
+    Ok(total)
 }
 
-async fn cached_now(fs: &dyn FileSystem, paths: &[FsPath]) -> Result<Cached, FsError> {
-    let mut all = Cached {
+async fn cached_now(fs: &dyn FileSystem, paths: &[FsPath]) -> Result<CacheUsage, FsError> {
+    let mut total = CacheUsage {
         size: 0,
         bytes: Some(0),
     };
     for path in paths {
-        let below = cached::below(fs, path, true).await?;
-        all.size += below.size;
-        all.bytes = all.bytes.zip(below.bytes).map(|(sum, more)| sum + more);
+        let usage = cached::cache_usage(fs, path, true).await?;
+        total.size += usage.size;
+        total.bytes = total.bytes.zip(usage.bytes).map(|(sum, more)| sum + more);
     }
-    Ok(all)
+    Ok(total)
 }
 
-/// What was seen of a run so far.
-struct Run {
-    all: Usage,
+/// The progress and running totals of one load.
+struct LoadRun {
+    total: Usage,
     progress: Progress,
     files: u64,
     bytes: u64,
@@ -96,16 +99,16 @@ struct Run {
     ufs_bytes: u64,
     ufs_requests: u64,
     failed: u64,
-    /// The first of them, up to the most that are named.
+    /// The first errors, up to `MAX_LISTED_FAILURES`.
     failures: Vec<FsError>,
 }
 
-impl Run {
-    fn new(global: &Global, all: Usage) -> Self {
+impl LoadRun {
+    fn new(global: &Global, total: Usage) -> Self {
         let quiet = global.quiet || global.json;
         Self {
-            progress: Progress::new(quiet, "loading", Some(all.bytes)),
-            all,
+            progress: Progress::new(quiet, "loading", Some(total.bytes)),
+            total,
             files: 0,
             bytes: 0,
             cache_bytes: 0,
@@ -116,7 +119,7 @@ impl Run {
         }
     }
 
-    fn note(
+    fn on_event(
         &mut self,
         out: &mut Output,
         options: LoadOptions,
@@ -125,7 +128,7 @@ impl Run {
         match event {
             LoadEvent::Started { replicas } => {
                 if let Some(wanted) = options.replicas.filter(|wanted| *wanted > replicas) {
-                    self.progress.say(&format!(
+                    self.progress.print_line(&format!(
                         "warning: {replicas} of {wanted} replicas are made: no more block nodes \
                          take blocks"
                     ));
@@ -136,39 +139,41 @@ impl Run {
                 self.progress.add(bytes);
                 Ok(())
             }
-            LoadEvent::File(file) => self.done(out, file),
+            LoadEvent::File(file) => self.on_file_done(out, file),
         }
     }
 
-    fn done(&mut self, out: &mut Output, file: LoadedFile) -> Result<(), FsError> {
+    fn on_file_done(&mut self, out: &mut Output, file: LoadedFile) -> Result<(), FsError> {
         self.files += 1;
         self.bytes += file.size;
         self.cache_bytes += file.cache_bytes;
         self.ufs_bytes += file.ufs_bytes;
         self.ufs_requests += file.ufs_requests;
-        self.progress
-            .tell(&format!("loading {}/{} files", self.files, self.all.files));
+        self.progress.set_message(&format!(
+            "loading {}/{} files",
+            self.files, self.total.files
+        ));
         if out.is_json() {
-            out.object(&object(&file))?;
+            out.object(&file_json(&file))?;
         }
         if let Some(error) = file.error {
             self.failed += 1;
-            if self.failures.len() < MOST_NAMED {
+            if self.failures.len() < MAX_LISTED_FAILURES {
                 self.failures.push(error);
             }
         }
         Ok(())
     }
 
-    fn finish(self, out: &mut Output, now: Cached, wait: bool) -> Result<u8, FsError> {
+    fn finish(self, out: &mut Output, cache_usage: CacheUsage, wait: bool) -> Result<u8, FsError> {
         for error in &self.failures {
-            eprintln!("{}", failure(error));
+            eprintln!("{}", format_failure(error));
         }
         let more = self.failed - self.failures.len() as u64;
         if more > 0 {
             eprintln!("and {more} more");
         }
-        self.summary(out, now)?;
+        self.summary(out, cache_usage)?;
         if let Some(first) = self.failures.first() {
             let message = format!(
                 "{} of {} files were not loaded, for the reasons above",
@@ -176,16 +181,16 @@ impl Run {
             );
             if self.failed < self.files {
                 eprintln!("error[{}]: {message}", first.kind());
-                return Ok(PARTLY_DONE);
+                return Ok(EXIT_PARTIAL_FAILURE);
             }
             return Err(FsError::new(first.kind(), message));
         }
-        match now.bytes {
-            Some(bytes) if wait && bytes < now.size => {
+        match cache_usage.bytes {
+            Some(bytes) if wait && bytes < cache_usage.size => {
                 let message = format!(
                     "everything was loaded, and {bytes} of {} bytes are cached now: the cache is \
                      too small for it, or something else fills it",
-                    now.size
+                    cache_usage.size
                 );
                 Err(FsError::new(ErrorKind::NoSpace, message))
             }
@@ -197,7 +202,7 @@ impl Run {
         }
     }
 
-    fn summary(&self, out: &mut Output, now: Cached) -> Result<(), FsError> {
+    fn summary(&self, out: &mut Output, cache_usage: CacheUsage) -> Result<(), FsError> {
         if out.is_json() {
             return out.object(&json!({
                 "files": self.files,
@@ -206,8 +211,8 @@ impl Run {
                 "ufs_bytes": self.ufs_bytes,
                 "ufs_requests": self.ufs_requests,
                 "failed": self.failed,
-                "cached_bytes": now.json(),
-                "cached_of_bytes": now.size,
+                "cached_bytes": cache_usage.json(),
+                "cached_of_bytes": cache_usage.size,
             }));
         }
         out.line(&format!(
@@ -219,17 +224,18 @@ impl Run {
             counted(self.ufs_requests, "request"),
             self.failed
         ))?;
-        match now.bytes {
-            Some(bytes) if bytes < now.size => {
-                out.line(&format!("{bytes} of {} bytes are cached now", now.size))
-            }
+        match cache_usage.bytes {
+            Some(bytes) if bytes < cache_usage.size => out.line(&format!(
+                "{bytes} of {} bytes are cached now",
+                cache_usage.size
+            )),
             _ => Ok(()),
         }
     }
 }
 
-/// A file for programs.
-fn object(file: &LoadedFile) -> serde_json::Value {
+/// Returns the JSON result for one loaded file.
+fn file_json(file: &LoadedFile) -> serde_json::Value {
     let error = file.error.as_ref();
     json!({
         "path": file.path.as_str(),
@@ -242,8 +248,8 @@ fn object(file: &LoadedFile) -> serde_json::Value {
     })
 }
 
-/// `KIND: path: why`
-fn failure(error: &FsError) -> String {
+/// Formats a failed file's error as `KIND: path: message`.
+fn format_failure(error: &FsError) -> String {
     let path = printable(error.path().unwrap_or_default());
     format!("{}: {path}: {}", error.kind(), error.message())
 }
@@ -253,18 +259,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_failed_is_one_line() {
+    fn failed_file_is_reported_on_one_line() {
         let path = FsPath::new("/data/a\nb").unwrap();
         let error = FsError::on(ErrorKind::Stale, &path, "it was replaced").during("load");
-        assert_eq!(failure(&error), "Stale: /data/a\\nb: it was replaced");
+        assert_eq!(
+            format_failure(&error),
+            "Stale: /data/a\\nb: it was replaced"
+        );
     }
 
     #[test]
-    fn a_bandwidth_is_a_size_and_not_nothing() {
+    fn bandwidth_must_be_a_nonzero_size() {
         assert_eq!(bandwidth("1MiB").unwrap().get(), 1 << 20);
         for wrong in ["0", "fast", "-1"] {
-            let refused = bandwidth(wrong).unwrap_err();
-            assert_eq!(refused.kind(), ErrorKind::InvalidArgument);
+            let rejected = bandwidth(wrong).unwrap_err();
+            assert_eq!(rejected.kind(), ErrorKind::InvalidArgument);
         }
     }
 }

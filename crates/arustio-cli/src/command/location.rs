@@ -1,4 +1,4 @@
-//! `location`: on which block nodes the blocks of a file belong, and what is there.
+//! `location`: shows which block nodes own a file's blocks and how many bytes each has cached.
 
 use std::ffi::OsString;
 
@@ -7,10 +7,11 @@ use arustio_client::{FileLocation, FileSystem, FsError, NodeShare};
 use serde_json::{Value, json};
 
 use super::admin::columns;
-use crate::local::fs_path;
 use crate::output::{Output, printable, size};
+use crate::path_args::fs_path;
 
-/// Each file by node, or with `blocks` by block.
+/// Runs `fs location`, which prints one line per node for each file, or one line per block if
+/// `blocks` is set.
 pub(crate) async fn location(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -18,28 +19,31 @@ pub(crate) async fn location(
     blocks: bool,
 ) -> Result<u8, FsError> {
     for (at, path) in paths.iter().enumerate() {
-        let found = fs.location(&fs_path(path)?).await?;
+        let location = fs.location(&fs_path(path)?).await?;
         if !out.is_json() && paths.len() > 1 {
             let gap = if at > 0 { "\n" } else { "" };
-            out.line(&format!("{gap}{}:", printable(found.status.path.as_str())))?;
+            out.line(&format!(
+                "{gap}{}:",
+                printable(location.status.path.as_str())
+            ))?;
         }
         match blocks {
-            true => by_block(out, &found)?,
-            false => by_node(out, &found)?,
+            true => by_block(out, &location)?,
+            false => by_node(out, &location)?,
         }
     }
     Ok(0)
 }
 
-fn by_node(out: &mut Output, found: &FileLocation) -> Result<(), FsError> {
+fn by_node(out: &mut Output, location: &FileLocation) -> Result<(), FsError> {
     if out.is_json() {
-        let mut nodes = found.nodes.iter();
-        return nodes.try_for_each(|share| out.object(&share_object(found, share)));
+        let mut nodes = location.nodes.iter();
+        return nodes.try_for_each(|share| out.object(&share_object(location, share)));
     }
     let header = ["NODE", "ADDRESS", "OWNS", "CACHED"];
     let mut rows = vec![header.map(str::to_owned)];
-    for share in &found.nodes {
-        let drains = if share.node.draining {
+    for share in &location.nodes {
+        let draining_suffix = if share.node.draining {
             ", draining"
         } else {
             ""
@@ -48,9 +52,9 @@ fn by_node(out: &mut Output, found: &FileLocation) -> Result<(), FsError> {
             share.node.id.to_string(),
             printable(&share.node.address),
             format!(
-                "{} of {} blocks{drains}",
+                "{} of {} blocks{draining_suffix}",
                 share.owned_blocks,
-                found.blocks()
+                location.blocks()
             ),
             share
                 .cached_bytes
@@ -60,28 +64,28 @@ fn by_node(out: &mut Output, found: &FileLocation) -> Result<(), FsError> {
     columns(&rows).iter().try_for_each(|line| out.line(line))
 }
 
-fn share_object(found: &FileLocation, share: &NodeShare) -> Value {
+fn share_object(location: &FileLocation, share: &NodeShare) -> Value {
     json!({
-        "path": found.status.path.as_str(),
+        "path": location.status.path.as_str(),
         "node": share.node.id.get(),
         "address": share.node.address,
         "draining": share.node.draining,
         "owned_blocks": share.owned_blocks,
-        "blocks": found.blocks(),
+        "blocks": location.blocks(),
         "cached_bytes": share.cached_bytes,
     })
 }
 
-fn by_block(out: &mut Output, found: &FileLocation) -> Result<(), FsError> {
-    let block = found.status.block_size.bytes();
-    for index in 0..found.blocks() {
+fn by_block(out: &mut Output, location: &FileLocation) -> Result<(), FsError> {
+    let block = location.status.block_size.bytes();
+    for index in 0..location.blocks() {
         let offset = index * block;
-        let length = block.min(found.status.size - offset);
-        let owners = found.owners(index);
+        let length = block.min(location.status.size - offset);
+        let owners = location.owners(index);
         if out.is_json() {
             let owners: Vec<Value> = owners.iter().map(|node| owner(node)).collect();
             out.object(&json!({
-                "path": found.status.path.as_str(),
+                "path": location.status.path.as_str(),
                 "block": index,
                 "offset": offset,
                 "length": length,

@@ -1,4 +1,4 @@
-//! `mount`, `update-mount`, `unmount`, and the mount table.
+//! `mount`, `update-mount`, `unmount` and `list`: manage the mount table.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -12,42 +12,43 @@ use arustio_types::{ErrorKind, SystemClock, WallClock as _};
 use serde_json::json;
 
 use crate::args::{MountArgs, UpdateMountArgs};
-use crate::local::fs_path;
 use crate::output::{Output, age, mount_json, printable};
+use crate::path_args::fs_path;
 
 fn invalid(message: impl Into<String>) -> FsError {
     FsError::new(ErrorKind::InvalidArgument, message)
 }
 
-/// Options as typed, with `@file` and `env:MEMFD_NAME` replaced by what they name.
-fn options(typed: &[String]) -> Result<BTreeMap<String, String>, FsError> {
-    let mut found = BTreeMap::new();
-    let mut in_clear = Vec::new();
-    for pair in typed {
+/// Parses `key=value` options, resolving `@file` and `env:MEMFD_NAME` values.
+fn options(args: &[String]) -> Result<BTreeMap<String, String>, FsError> {
+    let mut parsed = BTreeMap::new();
+    let mut plaintext_secrets = Vec::new();
+    for pair in args {
         let Some((key, value)) = pair.split_once('=') else {
-            // The pair itself stays unsaid: it may be a secret that lost its key.
+            // Do not echo the argument: it may be a secret whose key was left out.
             return Err(invalid(
                 "an option must be key=value, such as -o region=eu-west-1",
             ));
         };
         let resolved = resolve(key, value)?;
         if resolved.is_none() && arustio_ufs::config::is_secret(key) {
-            in_clear.push(key);
+            plaintext_secrets.push(key);
         }
         let value = resolved.unwrap_or_else(|| value.to_owned());
-        if found.insert(key.to_owned(), value).is_some() {
+        if parsed.insert(key.to_owned(), value).is_some() {
             return Err(invalid(format!("option {key} is given twice")));
         }
     }
-    if let Some(key) = in_clear.last() {
+    if let Some(key) = plaintext_secrets.last() {
         eprintln!(
             "warning: {key} is visible in the process list; use -o {key}=@FILE or -o {key}=env:NAME"
         );
     }
-    Ok(found)
+    Ok(parsed)
 }
 
-/// The value that `@file` or `env:MEMFD_NAME` stands for; `None` when it is literal.
+/// Returns the contents of the file for `@file` or of the environment variable for
+/// `env:MEMFD_NAME`, or `None` for a literal value.
 fn resolve(key: &str, value: &str) -> Result<Option<String>, FsError> {
     if let Some(file) = value.strip_prefix('@') {
         let path = Path::new(file);
@@ -75,7 +76,8 @@ fn resolve(key: &str, value: &str) -> Result<Option<String>, FsError> {
     Ok(None)
 }
 
-/// Mounts, tries, or without arguments shows the mounts.
+/// Runs `fs mount`, which mounts a store, only tests it (`--check`), or lists the mounts if there
+/// are no arguments.
 pub(crate) async fn mount(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -84,7 +86,7 @@ pub(crate) async fn mount(
     let (Some(path), Some(uri)) = (args.path, args.uri) else {
         return list(fs, out, args.v).await;
     };
-    let (path, uri) = in_order(path, uri);
+    let (path, uri) = path_and_uri(path, uri);
     let request = MountRequest {
         path: fs_path(&path)?,
         uri,
@@ -95,19 +97,20 @@ pub(crate) async fn mount(
     if args.check {
         return check(fs, out, request).await;
     }
-    let done = fs.mount(request).await?;
+    let result = fs.mount(request).await?;
     if out.is_json() {
-        out.object(&mount_json(&done.entry))?;
-    } else if done.already_mounted {
-        out.line(&format!("already mounted: {}", summary(&done.entry)))?;
+        out.object(&mount_json(&result.entry))?;
+    } else if result.already_mounted {
+        out.line(&format!("already mounted: {}", summary(&result.entry)))?;
     } else {
-        out.line(&format!("mounted {}", summary(&done.entry)))?;
+        out.line(&format!("mounted {}", summary(&result.entry)))?;
     }
     Ok(0)
 }
 
-/// What a mount shows may also be named first, as with `mount` of the system.
-fn in_order(path: OsString, uri: String) -> (OsString, String) {
+/// Returns the arguments as `(path, uri)`, swapping them if the URI was given first, as with
+/// `mount(8)`.
+fn path_and_uri(path: OsString, uri: String) -> (OsString, String) {
     match path.to_str() {
         Some(first) if first.contains("://") && uri.starts_with('/') => {
             (OsString::from(&uri), first.to_owned())
@@ -121,23 +124,23 @@ async fn check(
     out: &mut Output,
     request: MountRequest,
 ) -> Result<u8, FsError> {
-    let found = fs.check_mount(request).await?;
+    let report = fs.check_mount(request).await?;
     if out.is_json() {
         out.object(&json!({
-            "uri": found.uri,
-            "capabilities": found.capabilities.line,
-            "tried": found.checks,
+            "uri": report.uri,
+            "capabilities": report.capabilities.line,
+            "tried": report.checks,
         }))?;
         return Ok(0);
     }
-    for line in &found.checks {
+    for line in &report.checks {
         out.line(line)?;
     }
-    out.line(&format!("{}: {}", found.uri, found.capabilities.line))?;
+    out.line(&format!("{}: {}", report.uri, report.capabilities.line))?;
     Ok(0)
 }
 
-/// Changes options in place; the ones that are not given stay.
+/// Runs `fs update-mount`. Options that are not given keep their values.
 pub(crate) async fn update(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -151,7 +154,7 @@ pub(crate) async fn update(
     };
     let mut merged = current.spec.options.clone();
     merged.extend(options(&args.options)?);
-    let done = fs
+    let result = fs
         .update_mount(MountRequest {
             path,
             uri: args.uri.unwrap_or_else(|| current.spec.uri.clone()),
@@ -161,14 +164,14 @@ pub(crate) async fn update(
         })
         .await?;
     if out.is_json() {
-        out.object(&mount_json(&done.entry))?;
+        out.object(&mount_json(&result.entry))?;
     } else {
-        out.line(&format!("updated {}", summary(&done.entry)))?;
+        out.line(&format!("updated {}", summary(&result.entry)))?;
     }
     Ok(0)
 }
 
-/// Forgets a mount.
+/// Runs `fs unmount`, which removes a mount from the namespace.
 pub(crate) async fn unmount(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -176,12 +179,12 @@ pub(crate) async fn unmount(
     force: bool,
 ) -> Result<u8, FsError> {
     let path = fs_path(path)?;
-    let done = fs.unmount(&path, force).await?;
-    for line in &done.abandoned {
+    let result = fs.unmount(&path, force).await?;
+    for line in &result.abandoned {
         eprintln!("abandoned: {}", printable(line));
     }
     if out.is_json() {
-        out.object(&json!({"path": path.as_str(), "abandoned": done.abandoned}))?;
+        out.object(&json!({"path": path.as_str(), "abandoned": result.abandoned}))?;
     } else {
         out.line(&format!("unmounted {path}"))?;
     }
@@ -189,19 +192,19 @@ pub(crate) async fn unmount(
 }
 
 fn summary(entry: &MountEntry) -> String {
-    let mut words = vec![if entry.spec.readonly { "ro" } else { "rw" }];
+    let mut flags = vec![if entry.spec.readonly { "ro" } else { "rw" }];
     if entry.spec.shared {
-        words.push("shared");
+        flags.push("shared");
     }
     format!(
         "{} on {} ({})",
         entry.spec.uri,
         printable(entry.spec.path.as_str()),
-        words.join(", ")
+        flags.join(", ")
     )
 }
 
-/// The mount table.
+/// Prints the mount table.
 pub(crate) async fn list(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -219,19 +222,19 @@ pub(crate) async fn list(
         out.line(&summary(entry))?;
         if verbose {
             details(out, entry)?;
-            out.line(&format!("    looked at: {}", looked_at(fs, entry).await))?;
+            out.line(&format!("    looked at: {}", last_synced(fs, entry).await))?;
         }
     }
     Ok(0)
 }
 
-/// How old the knowledge of a mount's root is; asking does not make it younger.
-async fn looked_at(fs: &dyn FileSystem, entry: &MountEntry) -> String {
-    let as_known = StatOptions {
+/// Formats how long ago the mount's root was last synced with the store. Does not trigger a sync.
+async fn last_synced(fs: &dyn FileSystem, entry: &MountEntry) -> String {
+    let allow_stale = StatOptions {
         stale_ok: true,
         ..StatOptions::default()
     };
-    let status = fs.stat(&entry.spec.path, as_known).await;
+    let status = fs.stat(&entry.spec.path, allow_stale).await;
     match status.ok().and_then(|status| status.checked_at) {
         Some(at) => format!("{} ago", age(SystemClock.now().since(at))),
         None => "not since the server started".to_owned(),
@@ -272,20 +275,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_taken_from_a_file_or_the_environment() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("secret");
+    fn option_values_are_read_from_a_file_or_the_environment() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("secret");
         std::fs::write(&file, "hush\n").unwrap();
-        let typed = [format!("secret_access_key=@{}", file.display())];
-        let found = options(&typed).unwrap();
+        let arg = [format!("secret_access_key=@{}", file.display())];
+        let found = options(&arg).unwrap();
         assert_eq!(found["secret_access_key"], "hush");
-        let typed = ["secret_access_key=env:ARUSTIO_TEST_NO_SUCH_NAME".to_owned()];
-        let error = options(&typed).unwrap_err();
+        let arg = ["secret_access_key=env:ARUSTIO_TEST_NO_SUCH_NAME".to_owned()];
+        let error = options(&arg).unwrap_err();
         assert!(error.message().contains("is not set"));
     }
 
     #[test]
-    fn an_option_without_a_key_is_refused_without_repeating_it() {
+    fn option_without_a_key_is_rejected_without_echoing_it() {
         let error = options(&["hush".to_owned()]).unwrap_err();
         assert!(!error.to_string().contains("hush"));
         assert_eq!(error.exit_code(), 2);

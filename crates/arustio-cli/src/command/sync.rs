@@ -1,4 +1,4 @@
-//! `sync` and `pending`.
+//! `sync` and `pending`: refresh metadata from the store, and list or complete pending operations.
 
 use std::ffi::OsStr;
 use std::io::Write as _;
@@ -7,11 +7,12 @@ use arustio_client::{ErrorKind, FileSystem, FsError, StatOptions, SyncOptions};
 use futures::TryStreamExt;
 use serde_json::json;
 
-use super::several::PARTLY_DONE;
-use crate::local::fs_path;
+use super::batch::EXIT_PARTIAL_FAILURE;
 use crate::output::{Output, age, printable};
+use crate::path_args::fs_path;
 
-/// Looks at the UFS now, or reports what cannot be a path.
+/// Runs `fs sync`, which refreshes metadata from the store or, with `report`, lists the keys that
+/// cannot be shown as paths.
 pub(crate) async fn sync(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -32,39 +33,41 @@ pub(crate) async fn sync(
         }
         return Ok(0);
     }
-    let done = fs.sync(&path, SyncOptions { recursive }).await?;
+    let result = fs.sync(&path, SyncOptions { recursive }).await?;
     if out.is_json() {
         out.object(&json!({
             "path": path.as_str(),
-            "added": done.added,
-            "changed": done.changed,
-            "removed": done.removed,
-            "directories": done.directories,
-            "unusable": done.unusable,
+            "added": result.added,
+            "changed": result.changed,
+            "removed": result.removed,
+            "directories": result.directories,
+            "unusable": result.unusable,
         }))?;
         return Ok(0);
     }
     out.line(&format!(
         "{path}: {} added, {} changed, {} removed",
-        done.added, done.changed, done.removed
+        result.added, result.changed, result.removed
     ))?;
-    if done.unusable > 0 {
+    if result.unusable > 0 {
         eprintln!(
             "{} keys cannot be paths and are not shown; list them with: arustio fs sync --report {path}",
-            done.unusable
+            result.unusable
         );
     }
     Ok(0)
 }
 
-/// `sync` of other tools copies between two places; here it looks at one.
-pub(crate) fn means_mirror() -> FsError {
+/// Returns the error for `sync SOURCE TARGET`, which copies in other tools. The error suggests `fs
+/// mirror`.
+pub(crate) fn use_mirror_error() -> FsError {
     let message = "it looks at one path of a store; to make one tree like another: \
                    arustio fs mirror SOURCE TARGET";
     FsError::new(ErrorKind::InvalidArgument, message).during("sync")
 }
 
-/// Ends what nobody does.
+/// Runs `fs pending --settle`, which completes abandoned operations, and reports and dismisses lost
+/// files.
 pub(crate) async fn settle(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, FsError> {
     let report = fs.settle_pending().await?;
     let lost = report.lost.iter().map(|lost| {
@@ -77,24 +80,29 @@ pub(crate) async fn settle(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, 
     if printed.is_ok() && !report.lost.is_empty() {
         fs.dismiss_lost_files(&report.lost).await?;
     }
-    let left = report.seen - report.finished - report.failed.len();
+    let in_progress = report.seen - report.finished - report.failed.len();
     if out.is_json() {
         out.object(&json!({
             "finished": report.finished,
             "failed": failed.len(),
-            "under_way": left,
+            "under_way": in_progress,
         }))?;
     } else {
         out.line(&format!(
-            "{} finished, {} failed, {left} under way",
+            "{} finished, {} failed, {in_progress} under way",
             report.finished,
             failed.len()
         ))?;
     }
-    Ok(if failed.is_empty() { 0 } else { PARTLY_DONE })
+    Ok(if failed.is_empty() {
+        0
+    } else {
+        EXIT_PARTIAL_FAILURE
+    })
 }
 
-/// What is announced and what is owed.
+/// Runs `fs pending`, which lists unfinished writes (intents) and pending store operations
+/// (effects).
 pub(crate) async fn pending(fs: &dyn FileSystem, out: &mut Output) -> Result<u8, FsError> {
     for item in fs.pending().await? {
         if out.is_json() {

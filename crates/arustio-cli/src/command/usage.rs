@@ -1,7 +1,7 @@
-//! `du` and `count`: what lies below a path, and how much of it is cached.
+//! `du` and `count`: report the size of a directory tree and how much of it is cached.
 //!
-//! Sizes are added up by the metadata service. What is cached is asked of the block nodes,
-//! file by file, so that `du` lists what is below; `--no-cached` leaves that out.
+//! The metadata service sums the sizes. Cached bytes are queried from the block nodes per file, so
+//! `du` has to list the whole tree unless `--no-cached` is given.
 
 use std::ffi::OsString;
 
@@ -11,46 +11,46 @@ use arustio_types::meta::status::FileStatus;
 use futures::TryStreamExt;
 use serde_json::json;
 
-use super::cached::{self, Cached};
-use super::several::each;
+use super::batch::for_each_match;
+use super::cached::{self, CacheUsage};
 use crate::output::{self, Output, printable};
 
-/// What `du` shows, and how.
+/// The options of `du`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct DiskUse {
-    /// Directories are shown down to this depth.
+pub(crate) struct DuOptions {
+    /// The maximum depth of the entries to print; 0 prints only the total.
     pub(crate) depth: u8,
     pub(crate) human: bool,
     pub(crate) cached: bool,
     pub(crate) stale_ok: bool,
 }
 
-/// Bytes below, per directory entry or in total.
+/// Runs `fs du`, which prints the size of each entry down to `depth`, followed by the total.
 pub(crate) async fn du(
     fs: &dyn FileSystem,
     out: &mut Output,
     paths: &[OsString],
-    look: DiskUse,
+    du_options: DuOptions,
 ) -> Result<u8, FsError> {
     let show = async |path: FsPath| {
-        if look.depth > 0 {
-            each_entry(fs, out, &path, look).await?;
+        if du_options.depth > 0 {
+            each_entry(fs, out, &path, du_options).await?;
         }
-        let found = below(fs, &path, look).await?;
-        du_line(out, &path, &found, look)
+        let path_usage = tree_usage(fs, &path, du_options).await?;
+        du_line(out, &path, &path_usage, du_options)
     };
-    each(fs, paths, show).await
+    for_each_match(fs, paths, show).await
 }
 
 async fn each_entry(
     fs: &dyn FileSystem,
     out: &mut Output,
     path: &FsPath,
-    look: DiskUse,
+    du_options: DuOptions,
 ) -> Result<(), FsError> {
     let list = |path: &FsPath| {
         let options = ListOptions {
-            stale_ok: look.stale_ok,
+            stale_ok: du_options.stale_ok,
             ..ListOptions::default()
         };
         (path.clone(), fs.list(path, options))
@@ -64,10 +64,15 @@ async fn each_entry(
         let finished = match entries.try_next().await {
             Ok(Some(entry)) if entry.path == *dir => continue,
             Ok(Some(entry)) if !entry.is_dir() => {
-                du_line(out, &entry.path, &of_file(fs, &entry, look).await?, look)?;
+                du_line(
+                    out,
+                    &entry.path,
+                    &file_usage(fs, &entry, du_options).await?,
+                    du_options,
+                )?;
                 continue;
             }
-            Ok(Some(entry)) if depth < look.depth.into() => {
+            Ok(Some(entry)) if depth < du_options.depth.into() => {
                 stack.push(list(&entry.path));
                 continue;
             }
@@ -85,9 +90,9 @@ async fn each_entry(
             }
             Err(error) => return Err(error),
         };
-        match below(fs, &finished, look).await {
+        match tree_usage(fs, &finished, du_options).await {
             Err(error) if is_deleted(&error) => {}
-            found => du_line(out, &finished, &found?, look)?,
+            path_usage => du_line(out, &finished, &path_usage?, du_options)?,
         }
     }
 }
@@ -97,44 +102,58 @@ fn is_deleted(error: &FsError) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
-/// What lies at and below a path, and what of it is cached.
-struct Found {
+/// The total usage at and under a path, and how much of it is cached.
+struct PathUsage {
     usage: Usage,
-    cached: Cached,
+    cached: CacheUsage,
 }
 
-async fn below(fs: &dyn FileSystem, path: &FsPath, look: DiskUse) -> Result<Found, FsError> {
-    let stale_ok = look.stale_ok;
+async fn tree_usage(
+    fs: &dyn FileSystem,
+    path: &FsPath,
+    du_options: DuOptions,
+) -> Result<PathUsage, FsError> {
+    let stale_ok = du_options.stale_ok;
     let usage = fs.usage(path, UsageOptions { stale_ok }).await?;
-    let cached = match look.cached {
-        // Everything was loaded to be added up: what the nearest server knows is as new.
-        true => cached::below(fs, path, true).await?,
-        false => Cached::default(),
+    let cached = match du_options.cached {
+        // Computing the usage has just synced the tree, so a stale read from the nearest server is
+        // equally fresh.
+        true => cached::cache_usage(fs, path, true).await?,
+        false => CacheUsage::default(),
     };
-    Ok(Found { usage, cached })
+    Ok(PathUsage { usage, cached })
 }
 
-/// A file says of itself what it takes.
-async fn of_file(fs: &dyn FileSystem, entry: &FileStatus, look: DiskUse) -> Result<Found, FsError> {
-    let cached = match look.cached {
+/// Returns the usage of one file, taking the size from its status without another metadata request.
+async fn file_usage(
+    fs: &dyn FileSystem,
+    entry: &FileStatus,
+    du_options: DuOptions,
+) -> Result<PathUsage, FsError> {
+    let cached = match du_options.cached {
         true => fs.cached_bytes(std::slice::from_ref(entry)).await?,
         false => Vec::new(),
     };
-    Ok(Found {
+    Ok(PathUsage {
         usage: Usage {
             files: 1,
             directories: 0,
             bytes: entry.size,
         },
-        cached: Cached {
+        cached: CacheUsage {
             size: entry.size,
             bytes: cached.first().copied().flatten(),
         },
     })
 }
 
-fn du_line(out: &mut Output, path: &FsPath, found: &Found, look: DiskUse) -> Result<(), FsError> {
-    let Found { usage, cached } = found;
+fn du_line(
+    out: &mut Output,
+    path: &FsPath,
+    path_usage: &PathUsage,
+    du_options: DuOptions,
+) -> Result<(), FsError> {
+    let PathUsage { usage, cached } = path_usage;
     if out.is_json() {
         return out.object(&json!({
             "path": path.as_str(),
@@ -144,15 +163,18 @@ fn du_line(out: &mut Output, path: &FsPath, found: &Found, look: DiskUse) -> Res
             "cached_bytes": cached.json(),
         }));
     }
-    let size = output::size(usage.bytes, look.human);
+    let size = output::size(usage.bytes, du_options.human);
     let name = printable(path.as_str());
-    match look.cached {
-        true => out.line(&format!("{size}\t{}\t{name}", cached.shown(look.human))),
+    match du_options.cached {
+        true => out.line(&format!(
+            "{size}\t{}\t{name}",
+            cached.format(du_options.human)
+        )),
         false => out.line(&format!("{size}\t{name}")),
     }
 }
 
-/// Files, directories and bytes.
+/// Runs `fs count`, which prints the number of files, directories and bytes under each path.
 pub(crate) async fn count(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -178,5 +200,5 @@ pub(crate) async fn count(
             ))
         }
     };
-    each(fs, paths, show).await
+    for_each_match(fs, paths, show).await
 }

@@ -1,7 +1,7 @@
-//! `arustio admin metadata ...`: the state of the metadata servers as a whole, while they run.
+//! `arustio admin metadata`: backs up, verifies and dumps the metadata of a running cluster.
 //!
-//! What is found goes to stdout, how far it is to stderr. A command that ends early leaves
-//! nothing behind, here or on a server.
+//! Results go to stdout and progress to stderr. An interrupted command leaves nothing behind,
+//! either locally or on a server.
 
 use std::path::Path;
 
@@ -15,11 +15,11 @@ use arustio_types::{ErrorKind, NodeId};
 use serde_json::{Value, json};
 
 use crate::args::{AdminMetadataCommand, Global};
-use crate::local::fs_path;
 use crate::output::{Output, printable, rfc3339, size};
+use crate::path_args::fs_path;
 use crate::progress::Progress;
 
-/// Runs one verb.
+/// Runs an `arustio admin metadata` subcommand.
 pub(super) async fn run(
     admin: &Admin,
     out: &mut Output,
@@ -28,7 +28,7 @@ pub(super) async fn run(
 ) -> Result<(), FsError> {
     match verb {
         AdminMetadataCommand::Backup { file } => back_up(admin, out, global, &file).await,
-        AdminMetadataCommand::Restore { file } => Err(no_restore(&file)),
+        AdminMetadataCommand::Restore { file } => Err(online_restore_error(&file)),
         AdminMetadataCommand::Verify { member, problems } => {
             let member = member.map(GroupChange::parse_member_id).transpose()?;
             verify(admin, out, global, member, problems).await
@@ -37,16 +37,17 @@ pub(super) async fn run(
             let member = member.map(GroupChange::parse_member_id).transpose()?;
             let path = path.as_deref().map(fs_path).transpose()?;
             let mut lines = admin.dump(path.as_ref(), member).await?;
-            while let Some(piece) = lines.next().await? {
-                out.bytes(&piece)?;
+            while let Some(chunk) = lines.next().await? {
+                out.bytes(&chunk)?;
             }
             Ok(())
         }
     }
 }
 
-/// Why a cluster that runs is not restored, and how it is done.
-pub(super) fn no_restore(file: &Path) -> FsError {
+/// Returns the error that explains why a running cluster cannot be restored, and how to restore it
+/// offline.
+pub(super) fn online_restore_error(file: &Path) -> FsError {
     let file = printable(&file.to_string_lossy());
     let message = format!(
         "servers, clients and caches that run would go on with a state that is gone, so a backup \
@@ -70,7 +71,7 @@ async fn back_up(
             .during("write")
             .at_text(&file.to_string_lossy()));
     }
-    // What cannot be written is known before anybody is asked.
+    // Create the file first, so that an unwritable path fails before any request is sent.
     let mut local = LocalFile::create(file)?;
     let mut backup = admin.back_up().await?;
     let progress = Progress::new(global.quiet, "backing up", None);
@@ -78,20 +79,20 @@ async fn back_up(
     progress.finish();
     received?;
     local.publish_new().await?;
-    let Some(made) = backup.completed() else {
+    let Some(backup_info) = backup.completed() else {
         return Ok(());
     };
     match out.is_json() {
-        true => out.object(&made_json(made, file)),
+        true => out.object(&backup_json(backup_info, file)),
         false => out.line(&format!(
             "{}: cluster {} at entry {}, {} records, {}, made by member {}\ncredentials are not \
              in it, nor is the cluster key (cluster.key): keep that apart",
             printable(&file.to_string_lossy()),
-            made.cluster,
-            made.index,
-            made.records,
-            size(made.bytes, true),
-            made.created_by
+            backup_info.cluster,
+            backup_info.index,
+            backup_info.records,
+            size(backup_info.bytes, true),
+            backup_info.created_by
         )),
     }
 }
@@ -101,23 +102,23 @@ async fn receive(
     local: &mut LocalFile,
     progress: &Progress,
 ) -> Result<(), FsError> {
-    while let Some(piece) = backup.next().await? {
-        progress.add(piece.len() as u64);
-        local.write(piece).await?;
+    while let Some(chunk) = backup.next().await? {
+        progress.add(chunk.len() as u64);
+        local.write(chunk).await?;
     }
     Ok(())
 }
 
-fn made_json(made: &CompletedBackup, file: &Path) -> Value {
+fn backup_json(backup_info: &CompletedBackup, file: &Path) -> Value {
     json!({
         "file": file.to_string_lossy(),
-        "member": made.created_by.get(),
-        "cluster": made.cluster.to_string(),
-        "incarnation": made.incarnation.get(),
-        "index": made.index.get(),
-        "made": rfc3339(made.created_at),
-        "records": made.records,
-        "bytes": made.bytes,
+        "member": backup_info.created_by.get(),
+        "cluster": backup_info.cluster.to_string(),
+        "incarnation": backup_info.incarnation.get(),
+        "index": backup_info.index.get(),
+        "made": rfc3339(backup_info.created_at),
+        "records": backup_info.records,
+        "bytes": backup_info.bytes,
     })
 }
 
@@ -128,27 +129,27 @@ async fn verify(
     member: Option<NodeId>,
     problems: u32,
 ) -> Result<(), FsError> {
-    let progress = Progress::words(global.quiet, "checking");
-    let seen = |member: NodeId, records: u64| {
-        progress.tell(&format!("member {member} checks, {records} records read"));
+    let progress = Progress::spinner(global.quiet, "checking");
+    let on_progress = |member: NodeId, records: u64| {
+        progress.set_message(&format!("member {member} checks, {records} records read"));
     };
-    let found = admin.verify(member, problems, seen).await;
+    let verification = admin.verify(member, problems, on_progress).await;
     progress.finish();
-    let found = found?;
+    let verification = verification?;
     match out.is_json() {
-        true => objects(out, &found)?,
-        false => text(out, &found)?,
+        true => print_json(out, &verification)?,
+        false => print_text(out, &verification)?,
     }
     out.flush()?;
-    found.verdict()
+    verification.verdict()
 }
 
-fn objects(out: &mut Output, found: &Verification) -> Result<(), FsError> {
-    for check in &found.members {
+fn print_json(out: &mut Output, verification: &Verification) -> Result<(), FsError> {
+    for check in &verification.members {
         out.object(&check_json(check))?;
     }
-    match &found.compared {
-        Some(Ok(sums)) => out.object(&sums_json(sums)),
+    match &verification.compared {
+        Some(Ok(sums)) => out.object(&hashes_json(sums)),
         Some(Err(error)) => out.object(&json!({"compared_at": null, "error": error.message()})),
         None => Ok(()),
     }
@@ -163,28 +164,28 @@ fn check_json(check: &MemberCheck) -> Value {
             "error": error.message(),
             "kind": error.kind().name(),
         }),
-        Ok(found) => json!({
+        Ok(report) => json!({
             "member": member,
             "address": address,
-            "index": found.index.get(),
-            "sum": hex(found.hash),
-            "sound": found.problem_count() == 0,
-            "records": found.records,
-            "files": found.files,
-            "directories": found.directories,
-            "names": found.names,
-            "mounts": found.mounts,
-            "intents": found.intents,
-            "effects": found.effects,
-            "sessions": found.sessions,
-            "block_nodes": found.nodes,
-            "problems": found.problems,
-            "more_problems": found.more_problems,
+            "index": report.index.get(),
+            "sum": hex(report.hash),
+            "sound": report.problem_count() == 0,
+            "records": report.records,
+            "files": report.files,
+            "directories": report.directories,
+            "names": report.names,
+            "mounts": report.mounts,
+            "intents": report.intents,
+            "effects": report.effects,
+            "sessions": report.sessions,
+            "block_nodes": report.nodes,
+            "problems": report.problems,
+            "more_problems": report.more_problems,
         }),
     }
 }
 
-fn sums_json(sums: &StateHashes) -> Value {
+fn hashes_json(sums: &StateHashes) -> Value {
     let members = sums.hashes.iter();
     let members = members.map(|(member, sum)| json!({"member": member.get(), "sum": hex(*sum)}));
     json!({
@@ -198,30 +199,30 @@ fn hex(sum: u128) -> String {
     format!("{sum:032x}")
 }
 
-fn text(out: &mut Output, found: &Verification) -> Result<(), FsError> {
-    for check in &found.members {
-        let whom = match check.address.as_str() {
+fn print_text(out: &mut Output, verification: &Verification) -> Result<(), FsError> {
+    for check in &verification.members {
+        let label = match check.address.as_str() {
             "" => format!("member {}", check.id),
             address => format!("member {} at {}", check.id, printable(address)),
         };
         match &check.report {
-            Ok(report) => told(out, &whom, report)?,
-            Err(error) => out.line(&format!("{whom}: not checked: {}", error.message()))?,
+            Ok(report) => print_report(out, &label, report)?,
+            Err(error) => out.line(&format!("{label}: not checked: {}", error.message()))?,
         }
     }
-    match &found.compared {
-        Some(Ok(sums)) => out.line(&compared(sums)),
+    match &verification.compared {
+        Some(Ok(sums)) => out.line(&comparison_line(sums)),
         Some(Err(error)) => out.line(&format!("not compared: {error}")),
         None => Ok(()),
     }
 }
 
-fn told(out: &mut Output, whom: &str, report: &StateReport) -> Result<(), FsError> {
+fn print_report(out: &mut Output, label: &str, report: &StateReport) -> Result<(), FsError> {
     let verdict = match report.problem_count() {
         0 => "sound".to_owned(),
-        wrong => format!("NOT SOUND, {wrong} problems"),
+        problem_count => format!("NOT SOUND, {problem_count} problems"),
     };
-    out.line(&format!("{whom}: {verdict} at entry {}", report.index))?;
+    out.line(&format!("{label}: {verdict} at entry {}", report.index))?;
     out.line(&format!(
         "  {} records: {} files, {} directories, {} names, {} mounts, {} intents, {} effects, {} \
          sessions, {} block nodes",
@@ -245,20 +246,16 @@ fn told(out: &mut Output, whom: &str, report: &StateReport) -> Result<(), FsErro
     }
 }
 
-fn compared(sums: &StateHashes) -> String {
+fn comparison_line(sums: &StateHashes) -> String {
     let groups = sums.groups();
-    let numbers = |group: &[NodeId]| {
-        let numbers: Vec<_> = group.iter().map(NodeId::to_string).collect();
-        numbers.join(", ")
+    let ids = |group: &[NodeId]| {
+        let ids: Vec<_> = group.iter().map(NodeId::to_string).collect();
+        ids.join(", ")
     };
     match groups.as_slice() {
-        [all] => format!(
-            "members {} hold the same at entry {}",
-            numbers(all),
-            sums.index
-        ),
+        [all] => format!("members {} hold the same at entry {}", ids(all), sums.index),
         _ => {
-            let groups: Vec<_> = groups.iter().map(|group| numbers(group)).collect();
+            let groups: Vec<_> = groups.iter().map(|group| ids(group)).collect();
             format!(
                 "members DIFFER at entry {}: {}",
                 sums.index,
@@ -274,8 +271,8 @@ mod tests {
     use arustio_types::LogIndex;
 
     #[test]
-    fn what_cannot_be_done_says_what_to_type() {
-        let error = no_restore(Path::new("m.backup"));
+    fn restore_error_lists_the_commands_to_run() {
+        let error = online_restore_error(Path::new("m.backup"));
         assert_eq!(error.exit_code(), 9);
         let text = error.to_string();
         assert!(text.contains("metadata restore m.backup"), "{text}");
@@ -283,15 +280,15 @@ mod tests {
     }
 
     #[test]
-    fn who_holds_what_is_said_in_one_line() {
+    fn comparison_groups_members_by_state_hash() {
         let sums = |sums: [u128; 3]| StateHashes {
             index: LogIndex::new(9),
             hashes: (1..).map(NodeId::new).zip(sums).collect(),
         };
-        let same = compared(&sums([5, 5, 5]));
+        let same = comparison_line(&sums([5, 5, 5]));
         assert_eq!(same, "members 1, 2, 3 hold the same at entry 9");
-        let differs = compared(&sums([5, 6, 5]));
+        let differs = comparison_line(&sums([5, 6, 5]));
         assert_eq!(differs, "members DIFFER at entry 9: 1, 3 against 2");
-        assert_eq!(sums_json(&sums([5, 6, 5]))["equal"], json!(false));
+        assert_eq!(hashes_json(&sums([5, 6, 5]))["equal"], json!(false));
     }
 }

@@ -1,4 +1,4 @@
-//! `arustio admin node ...` and `arustio admin report capacity`: the block nodes.
+//! `arustio admin node` and `arustio admin report capacity`: manage and report on block nodes.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::columns;
 use crate::args::NodeCommand;
 use crate::output::{Output, printable, size};
 
-/// Runs one verb about nodes.
+/// Runs an `arustio admin node` subcommand.
 pub(super) async fn run(admin: &Admin, out: &mut Output, verb: NodeCommand) -> Result<(), FsError> {
     let (id, change) = match verb {
         NodeCommand::List => return list(out, &admin.nodes().await?),
@@ -21,15 +21,15 @@ pub(super) async fn run(admin: &Admin, out: &mut Output, verb: NodeCommand) -> R
         NodeCommand::Weight { id, weight } => (id, NodeChange::Weight(weight)),
         NodeCommand::Remove { id } => (id, NodeChange::Remove),
     };
-    let id = number(id)?;
+    let id = node_id(id)?;
     let nodes = admin.change_node(id, change).await?;
     match out.is_json() {
-        true => objects(out, &nodes),
-        false => out.line(&said(id, change)),
+        true => print_json(out, &nodes),
+        false => out.line(&confirmation(id, change)),
     }
 }
 
-/// Size and use, by node and tier.
+/// Prints the cache capacity and usage of each node and tier.
 pub(super) async fn report(admin: &Admin, out: &mut Output) -> Result<(), FsError> {
     let nodes = admin.nodes().await?;
     if out.is_json() {
@@ -38,16 +38,16 @@ pub(super) async fn report(admin: &Admin, out: &mut Output) -> Result<(), FsErro
     capacity(&nodes).iter().try_for_each(|line| out.line(line))
 }
 
-/// A number that was typed.
-fn number(number: u64) -> Result<NodeId, FsError> {
-    if number == 0 {
+/// Converts a command-line argument to a node ID, rejecting 0.
+fn node_id(node_id: u64) -> Result<NodeId, FsError> {
+    if node_id == 0 {
         let message = "0 is no number of a block node; see: arustio admin node list";
         return Err(FsError::new(ErrorKind::InvalidArgument, message));
     }
-    Ok(NodeId::new(number))
+    Ok(NodeId::new(node_id))
 }
 
-fn said(id: NodeId, change: NodeChange) -> String {
+fn confirmation(id: NodeId, change: NodeChange) -> String {
     match change {
         NodeChange::Draining(true) => format!(
             "block node {id} gets no new blocks and is still read; when others have what is \
@@ -67,17 +67,17 @@ fn said(id: NodeId, change: NodeChange) -> String {
 
 fn list(out: &mut Output, nodes: &BlockNodes) -> Result<(), FsError> {
     match out.is_json() {
-        true => objects(out, nodes),
+        true => print_json(out, nodes),
         false => table(nodes).iter().try_for_each(|line| out.line(line)),
     }
 }
 
-fn objects(out: &mut Output, nodes: &BlockNodes) -> Result<(), FsError> {
+fn print_json(out: &mut Output, nodes: &BlockNodes) -> Result<(), FsError> {
     let mut all = nodes.nodes.iter();
-    all.try_for_each(|node| out.object(&object(nodes, node)))
+    all.try_for_each(|node| out.object(&node_json(nodes, node)))
 }
 
-fn object(nodes: &BlockNodes, node: &BlockNode) -> Value {
+fn node_json(nodes: &BlockNodes, node: &BlockNode) -> Value {
     let info = &node.entry.node;
     let known = !node.tiers.is_empty();
     json!({
@@ -96,8 +96,8 @@ fn object(nodes: &BlockNodes, node: &BlockNode) -> Value {
     })
 }
 
-fn sum(node: &BlockNode, of: impl Fn(&NodeTier) -> u64) -> u64 {
-    node.tiers.iter().map(of).fold(0, u64::saturating_add)
+fn sum(node: &BlockNode, field: impl Fn(&NodeTier) -> u64) -> u64 {
+    node.tiers.iter().map(field).fold(0, u64::saturating_add)
 }
 
 fn table(nodes: &BlockNodes) -> Vec<String> {
@@ -123,18 +123,18 @@ fn table(nodes: &BlockNodes) -> Vec<String> {
     columns(&rows)
 }
 
-fn ago(heard: Option<Duration>) -> String {
-    match heard.map(|ago| ago.as_secs()) {
+fn ago(heartbeat_age: Option<Duration>) -> String {
+    match heartbeat_age.map(|ago| ago.as_secs()) {
         None => "-".to_owned(),
         Some(0) => "now".to_owned(),
         Some(seconds) => format!("{} ago", format_duration(Duration::from_secs(seconds))),
     }
 }
 
-/// The tiers of nodes that live.
+/// Returns each tier of each live node.
 pub(super) fn tiers(nodes: &BlockNodes) -> impl Iterator<Item = (&BlockNode, &NodeTier)> {
-    let there = nodes.nodes.iter().filter(|node| node.is_alive);
-    there.flat_map(|node| node.tiers.iter().map(move |tier| (node, tier)))
+    let live = nodes.nodes.iter().filter(|node| node.is_alive);
+    live.flat_map(|node| node.tiers.iter().map(move |tier| (node, tier)))
 }
 
 fn tier_object(node: &BlockNode, tier: &NodeTier) -> Value {
@@ -153,15 +153,15 @@ fn tier_object(node: &BlockNode, tier: &NodeTier) -> Value {
     })
 }
 
-/// A line for each tier of each node that lives, and one for all of them.
+/// Returns the lines of the capacity table: one per tier of each live node, and a total.
 fn capacity(nodes: &BlockNodes) -> Vec<String> {
     let header = [
         "NODE", "TIER", "CAPACITY", "USED", "FULL", "BLOCKS", "PINNED", "HITS", "WRITES",
     ];
     let mut rows = vec![header.map(str::to_owned)];
-    let (mut all, mut used, mut blocks, mut pinned) = (0u64, 0u64, 0u64, 0u64);
+    let (mut total, mut used, mut blocks, mut pinned) = (0u64, 0u64, 0u64, 0u64);
     for (node, tier) in tiers(nodes) {
-        all = all.saturating_add(tier.capacity);
+        total = total.saturating_add(tier.capacity);
         used = used.saturating_add(tier.used);
         blocks = blocks.saturating_add(tier.blocks);
         pinned = pinned.saturating_add(tier.pinned);
@@ -180,9 +180,9 @@ fn capacity(nodes: &BlockNodes) -> Vec<String> {
     rows.push([
         "all".to_owned(),
         String::new(),
-        size(all, true),
+        size(total, true),
         size(used, true),
-        percent(used, all),
+        percent(used, total),
         blocks.to_string(),
         size(pinned, true),
         String::new(),
@@ -191,7 +191,7 @@ fn capacity(nodes: &BlockNodes) -> Vec<String> {
     columns(&rows)
 }
 
-/// Whole percents, rounded down.
+/// Formats `part / whole` as a percentage, rounded down, or as `-` if `whole` is 0.
 pub(super) fn percent(part: u64, whole: u64) -> String {
     match whole {
         0 => "-".to_owned(),
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
     use arustio_client::types::cluster::{DataEndpoints, NodeEntry, NodeInfo};
 
-    fn node(id: u64, lives: bool, heard: Option<u64>) -> BlockNode {
+    fn node(id: u64, lives: bool, heartbeat_age: Option<u64>) -> BlockNode {
         let tier = |name: &str, capacity, used| NodeTier {
             name: name.to_owned(),
             capacity,
@@ -229,8 +229,8 @@ mod tests {
                 removed: id == 3,
             },
             is_alive: lives,
-            since_heartbeat: heard.map(Duration::from_millis),
-            tiers: match heard {
+            since_heartbeat: heartbeat_age.map(Duration::from_millis),
+            tiers: match heartbeat_age {
                 Some(_) => vec![tier("memory", 1 << 30, 1 << 29), tier("disk", 1 << 30, 0)],
                 None => Vec::new(),
             },
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_says_what_each_node_is_and_how_full() {
+    fn table_shows_state_and_usage_of_each_node() {
         assert_eq!(
             table(&nodes()),
             [
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn capacity_is_that_of_nodes_that_live() {
+    fn capacity_counts_only_live_nodes() {
         let lines = capacity(&nodes());
         assert_eq!(lines.len(), 6, "{lines:#?}");
         assert!(
@@ -279,12 +279,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_null_for_programs() {
+    fn unknown_values_are_null_in_json() {
         let all = nodes();
-        let down = object(&all, &all.nodes[3]);
+        let down = node_json(&all, &all.nodes[3]);
         assert_eq!(down["used"], Value::Null);
         assert_eq!(down["heard_ms_ago"], Value::Null);
-        assert_eq!(object(&all, &all.nodes[0])["used"], 1u64 << 29);
-        assert!(number(0).is_err());
+        assert_eq!(node_json(&all, &all.nodes[0])["used"], 1u64 << 29);
+        assert!(node_id(0).is_err());
     }
 }

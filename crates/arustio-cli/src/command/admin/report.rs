@@ -1,4 +1,4 @@
-//! `arustio admin report`: the cluster at a glance.
+//! `arustio admin report`: an overview of the cluster.
 
 use arustio_client::FsError;
 use arustio_client::admin::{Admin, BlockNodes, ClusterSummary, MetadataGroup};
@@ -9,11 +9,12 @@ use serde_json::{Map, Value, json};
 use super::nodes::{percent, tiers};
 use crate::output::{Output, counted, size};
 
-/// Everything in a few lines.
+/// Prints a short overview of the metadata servers, block nodes, cache, store traffic and pending
+/// operations.
 pub(super) async fn summary(admin: &Admin, out: &mut Output) -> Result<(), FsError> {
     let (group, nodes, summary) = tokio::try_join!(admin.group(), admin.nodes(), admin.summary())?;
     if out.is_json() {
-        return out.object(&object(&group, &nodes, &summary));
+        return out.object(&summary_json(&group, &nodes, &summary));
     }
     let mut lines = lines(&group, &nodes, &summary).into_iter();
     lines.try_for_each(|(name, text)| out.line(&format!("{name:<10}{text}")))
@@ -43,31 +44,33 @@ fn lines(
 }
 
 fn metadata(group: &MetadataGroup) -> String {
-    let silent = |member: &&arustio_client::admin::GroupMember| {
+    let unresponsive = |member: &&arustio_client::admin::GroupMember| {
         member.progress.is_some_and(|progress| !progress.active)
     };
-    let silent = group.members.iter().filter(silent).count();
+    let unresponsive = group.members.iter().filter(unresponsive).count();
     let leader = match group.leader {
         Some(leader) => format!("member {leader} leads in term {}", group.term),
         None => "nobody leads".to_owned(),
     };
     let count = counted(group.members.len() as u64, "server");
-    match silent {
+    match unresponsive {
         0 => format!("{count}, {leader}"),
-        silent => format!("{count}, {leader}, {silent} silent (arustio admin raft list)"),
+        unresponsive => {
+            format!("{count}, {leader}, {unresponsive} silent (arustio admin raft list)")
+        }
     }
 }
 
-/// How many are in which state, in the order in which they matter.
+/// Formats the number of block nodes that are serving, draining and down, in that order.
 fn states(nodes: &BlockNodes) -> String {
-    let there: Vec<_> = nodes.nodes.iter().map(|node| node.state()).collect();
+    let node_states: Vec<_> = nodes.nodes.iter().map(|node| node.state()).collect();
     let mut texts = Vec::new();
     for (state, text) in [
         ("serves", "serving"),
         ("draining", "draining"),
         ("down", "down (arustio admin node list)"),
     ] {
-        let count = there.iter().filter(|one| **one == state).count();
+        let count = node_states.iter().filter(|one| **one == state).count();
         if count > 0 {
             texts.push(format!("{count} {text}"));
         }
@@ -79,12 +82,12 @@ fn states(nodes: &BlockNodes) -> String {
 }
 
 fn cache(nodes: &BlockNodes) -> String {
-    let (used, capacity) = full(nodes);
+    let (used, capacity) = used_and_capacity(nodes);
     let part = percent(used, capacity);
     format!("{} of {} ({part})", size(used, true), size(capacity, true))
 }
 
-fn full(nodes: &BlockNodes) -> (u64, u64) {
+fn used_and_capacity(nodes: &BlockNodes) -> (u64, u64) {
     tiers(nodes).fold((0u64, 0u64), |(used, capacity), (_, tier)| {
         (
             used.saturating_add(tier.used),
@@ -100,7 +103,7 @@ fn reads(used: &ClientUsage) -> String {
     format!("{part} of {} from the cache", size(all, true))
 }
 
-/// Bytes that readers got, wherever they came from.
+/// Returns the total bytes that clients read, from both the cache and the stores.
 fn read_bytes(used: &ClientUsage) -> u64 {
     let read = used.ufs[ClientUsage::operation_index("read")].bytes_in;
     used.cache_bytes.saturating_add(read)
@@ -109,21 +112,22 @@ fn read_bytes(used: &ClientUsage) -> u64 {
 fn stores(used: &ClientUsage) -> String {
     let total = used.ufs_total();
     let named = UFS_OPERATIONS.iter().zip(&used.ufs);
-    let some = named.filter(|(_, one)| one.requests > 0);
-    let each: Vec<_> = some
+    let nonzero = named.filter(|(_, one)| one.requests > 0);
+    let breakdown: Vec<_> = nonzero
         .map(|(name, one)| format!("{} {name}", one.requests))
         .collect();
-    let each = match each.is_empty() {
+    let breakdown = match breakdown.is_empty() {
         true => String::new(),
-        false => format!(" ({})", each.join(", ")),
+        false => format!(" ({})", breakdown.join(", ")),
     };
     let failed = match total.errors {
         0 => String::new(),
-        // Refused conditions are how a store says that somebody else was there.
+        // The count includes failed preconditions, which is how a store reports a concurrent
+        // writer.
         errors => format!(", {errors} failed or refused"),
     };
     format!(
-        "{}{each}{failed}, {} read, {} written",
+        "{}{breakdown}{failed}, {} read, {} written",
         counted(total.requests, "request"),
         size(total.bytes_in, true),
         size(total.bytes_out, true)
@@ -138,8 +142,8 @@ fn pending(summary: &ClusterSummary) -> String {
     }
 }
 
-fn object(group: &MetadataGroup, nodes: &BlockNodes, summary: &ClusterSummary) -> Value {
-    let (used, capacity) = full(nodes);
+fn summary_json(group: &MetadataGroup, nodes: &BlockNodes, summary: &ClusterSummary) -> Value {
+    let (used, capacity) = used_and_capacity(nodes);
     let operations = UFS_OPERATIONS.iter().zip(&summary.client_usage.ufs);
     let operations: Map<String, Value> = operations
         .map(|(name, one)| ((*name).to_owned(), one.requests.into()))
@@ -188,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_glance_says_where_bytes_came_from_and_what_it_cost() {
+    fn summary_shows_cache_share_and_store_traffic() {
         let mut summary = summary();
         assert_eq!(reads(&summary.client_usage), "75% of 4 MiB from the cache");
         assert_eq!(
@@ -207,12 +211,12 @@ mod tests {
     }
 
     #[test]
-    fn nothing_there_is_said_and_no_zero() {
-        let nobody = BlockNodes {
+    fn cluster_without_nodes_is_reported_as_such() {
+        let no_nodes = BlockNodes {
             nodes: Vec::new(),
             epoch: 1,
         };
-        assert!(states(&nobody).starts_with("no nodes"));
-        assert_eq!(cache(&nobody), "0 B of 0 B (-)");
+        assert!(states(&no_nodes).starts_with("no nodes"));
+        assert_eq!(cache(&no_nodes), "0 B of 0 B (-)");
     }
 }

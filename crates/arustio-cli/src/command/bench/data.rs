@@ -1,4 +1,4 @@
-//! Reading and writing bytes.
+//! The `bench read` and `bench write` workloads.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use rand::{Rng, RngCore, SeedableRng};
 use serde_json::{Value, json};
 
 use super::rate::Schedule;
-use super::{Beside, Measured, micros_since};
+use super::{BaselineKind, Measurement, micros_since};
 use crate::connect::Connection;
 
-/// What to read.
+/// The parameters of `bench read`.
 #[derive(Debug)]
 pub(super) struct ReadPlan {
     pub(super) path: FsPath,
@@ -30,26 +30,27 @@ pub(super) struct ReadPlan {
     pub(super) streams: usize,
     pub(super) order: Order,
     pub(super) total: Option<u64>,
-    /// Requests that begin in a second, answered or not.
+    /// A fixed request rate per second, independent of responses. With `None`, each stream waits
+    /// for a response before it sends its next request.
     pub(super) rate: Option<u64>,
-    /// Ask block nodes at all.
+    /// Whether to read through the block cache.
     pub(super) cache: bool,
-    /// Give them what was read from the UFS.
+    /// Whether to fill the cache with data read from the store.
     pub(super) fill: bool,
-    /// Free the file before each pass.
+    /// Whether to evict the file from the cache before each pass.
     pub(super) cold: bool,
-    /// Whether to take descriptors, if not as configured.
+    /// Whether to read through shared descriptors. `None` uses the `local.enabled` setting.
     pub(super) local: Option<bool>,
 }
 
-/// Which bytes a reader asks for, and how.
+/// The access pattern of a reader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {
-    /// All of the file, as they come.
+    /// Reads the whole file as a stream.
     Stream,
-    /// All of the file, a request at a time.
+    /// Reads the whole file sequentially, one `read_at` request at a time.
     Offsets,
-    /// Requests anywhere, one at a time.
+    /// Reads at random offsets, one request at a time.
     Random,
 }
 
@@ -64,7 +65,7 @@ impl Order {
 }
 
 impl ReadPlan {
-    fn change(&self, config: &mut ClientConfig) {
+    fn apply_to(&self, config: &mut ClientConfig) {
         config.read.cache = self.cache;
         config.local.enabled = self.local.unwrap_or(config.local.enabled);
         if !self.fill {
@@ -73,7 +74,8 @@ impl ReadPlan {
         }
     }
 
-    /// Bytes of each pass: all at once, or the file again and again.
+    /// Returns the number of bytes to read in each pass, where `None` means the file's size. A warm
+    /// run has one pass; a cold run reads the file at most once per pass.
     fn passes(&self, size: u64) -> Vec<Option<u64>> {
         if !self.cold {
             return vec![self.total];
@@ -88,24 +90,24 @@ impl ReadPlan {
     }
 }
 
-/// Up to here the time of a request is what counts, and not its bytes.
-const SMALL: u64 = 64 << 10;
+/// The largest request, in bytes, whose cost is dominated by latency instead of throughput.
+const MAX_SMALL_REQUEST_BYTES: u64 = 64 << 10;
 
 impl ReadPlan {
-    fn beside(&self, by_descriptor: bool) -> Beside {
+    fn baseline_kind(&self, by_descriptor: bool) -> BaselineKind {
         let (streams, request) = (self.streams, self.request);
         match (by_descriptor, self.order) {
-            (true, _) => Beside::Memory {
+            (true, _) => BaselineKind::Memory {
                 request: usize::try_from(request).unwrap_or(usize::MAX),
             },
-            (false, Order::Random | Order::Offsets) if request <= SMALL => {
-                Beside::Requests { streams, request }
+            (false, Order::Random | Order::Offsets) if request <= MAX_SMALL_REQUEST_BYTES => {
+                BaselineKind::Requests { streams, request }
             }
-            (false, _) => Beside::Loopback { streams },
+            (false, _) => BaselineKind::Loopback { streams },
         }
     }
 
-    fn params(&self, config: &ClientConfig, passed: &Passed) -> Value {
+    fn params(&self, config: &ClientConfig, totals: &PassTotals) -> Value {
         json!({
             "path": self.path.as_str(),
             "request": self.request,
@@ -117,83 +119,88 @@ impl ReadPlan {
             "cold": self.cold,
             "transport": "framed",
             "local": self.local.unwrap_or(config.local.enabled),
-            "cache_bytes": passed.sum(|stats| stats.cache_bytes),
-            "ufs_bytes": passed.sum(|stats| stats.ufs_bytes),
-            "ufs_requests": passed.sum(|stats| stats.ufs_requests),
-            "hedges": passed.sum(|stats| stats.hedges),
-            "hedges_won": passed.sum(|stats| stats.hedges_won),
-            "paced": passed.paced,
+            "cache_bytes": totals.sum(|stats| stats.cache_bytes),
+            "ufs_bytes": totals.sum(|stats| stats.ufs_bytes),
+            "ufs_requests": totals.sum(|stats| stats.ufs_requests),
+            "hedges": totals.sum(|stats| stats.hedges),
+            "hedges_won": totals.sum(|stats| stats.hedges_won),
+            "paced": totals.paced,
         })
     }
 }
 
-/// What all passes came to.
+/// The combined results of all passes.
 #[derive(Default)]
-struct Passed {
+struct PassTotals {
     bytes: u64,
     elapsed: Duration,
     latencies: Vec<u32>,
     stats: Vec<ReadStats>,
-    /// What came of each pass at a fixed rate.
+    /// The JSON report of each fixed-rate pass.
     paced: Vec<Value>,
 }
 
-impl Passed {
-    fn sum(&self, of: fn(&ReadStats) -> u64) -> u64 {
-        self.stats.iter().map(of).sum()
+impl PassTotals {
+    fn sum(&self, field: fn(&ReadStats) -> u64) -> u64 {
+        self.stats.iter().map(field).sum()
     }
 }
 
-/// Reads one file by several readers, each with a handle of its own.
-pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Measured, FsError> {
-    let look = connection.fs().stat(&plan.path, StatOptions::default());
-    let status = look.await?;
+/// Runs `bench read`: reads one file with several readers, each using its own handle.
+pub(super) async fn read(connection: &Connection, plan: ReadPlan) -> Result<Measurement, FsError> {
+    let stat = connection.fs().stat(&plan.path, StatOptions::default());
+    let status = stat.await?;
     if status.size < plan.request.max(1) {
         let message = "the file is smaller than one request";
         return Err(FsError::on(ErrorKind::InvalidArgument, &plan.path, message));
     }
-    let mut passed = Passed::default();
+    let mut totals = PassTotals::default();
     for total in plan.passes(status.size) {
-        // A client of its own: when it is closed, nothing is on its way to nodes any more.
-        let fs = connection.another(|config| plan.change(config)).await?;
-        let done = pass(&fs, &plan, total, &mut passed).await;
+        // Use a new client for each pass: closing it ensures that no cache fills are still in
+        // flight.
+        let fs = connection
+            .connect_with(|config| plan.apply_to(config))
+            .await?;
+        let done = pass(&fs, &plan, total, &mut totals).await;
         fs.close().await?;
         done?;
     }
     let local = plan.local.unwrap_or(connection.config().local.enabled);
-    let cached = passed.sum(|stats| stats.cache_bytes);
-    let params = plan.params(connection.config(), &passed);
+    let cached = totals.sum(|stats| stats.cache_bytes);
+    let params = plan.params(connection.config(), &totals);
     let by_descriptor = local && cached > 0 && on_this_host(connection.fs(), &plan.path).await;
-    Ok(Measured {
+    Ok(Measurement {
         workload: "read",
         params,
-        amount: passed.bytes,
+        amount: totals.bytes,
         unit: "B/s",
-        elapsed: passed.elapsed,
+        elapsed: totals.elapsed,
         cpu: None,
-        latencies: passed.latencies,
-        beside: Some(plan.beside(by_descriptor)),
+        latencies: totals.latencies,
+        baseline_kind: Some(plan.baseline_kind(by_descriptor)),
     })
 }
 
-/// Whether all nodes that have bytes of a file are on this host.
+/// Returns `true` if at least one node may have the file cached and all such nodes are on this
+/// host.
 async fn on_this_host(fs: &dyn FileSystem, path: &FsPath) -> bool {
-    let (Some(here), Ok(found)) = (boot_id(), fs.location(path).await) else {
+    let (Some(local_host), Ok(found)) = (boot_id(), fs.location(path).await) else {
         return false;
     };
-    let mut have = found
+    let mut holders = found
         .nodes
         .iter()
         .filter(|share| share.cached_bytes.is_none_or(|bytes| bytes > 0))
         .peekable();
-    have.peek().is_some() && have.all(|share| share.node.data.host.as_ref() == Some(&here))
+    holders.peek().is_some()
+        && holders.all(|share| share.node.data.host.as_ref() == Some(&local_host))
 }
 
 async fn pass(
     fs: &dyn FileSystem,
     plan: &ReadPlan,
     total: Option<u64>,
-    passed: &mut Passed,
+    totals: &mut PassTotals,
 ) -> Result<(), FsError> {
     if plan.cold {
         fs.free(&plan.path).await?;
@@ -204,25 +211,26 @@ async fn pass(
     }
     let started = Instant::now();
     match plan.rate {
-        Some(rate) => paced(&readers, plan, rate, total, passed).await?,
-        None => answered(&readers, plan, total, passed).await?,
+        Some(rate) => open_loop(&readers, plan, rate, total, totals).await?,
+        None => closed_loop(&readers, plan, total, totals).await?,
     }
-    passed.elapsed += started.elapsed();
-    passed
+    totals.elapsed += started.elapsed();
+    totals
         .stats
         .extend(readers.iter().map(|reader| reader.stats()));
     Ok(())
 }
 
 type Readers = [Box<dyn FileReader>];
-type Done = (u64, Vec<u32>);
+type BytesAndLatencies = (u64, Vec<u32>);
 
-/// Each stream asks again when it was answered.
-async fn answered(
+/// Runs a closed-loop pass, in which each stream sends its next request when the previous one
+/// completes.
+async fn closed_loop(
     readers: &Readers,
     plan: &ReadPlan,
     total: Option<u64>,
-    passed: &mut Passed,
+    totals: &mut PassTotals,
 ) -> Result<(), FsError> {
     let work = readers.iter().zip(0..).map(|(reader, seed)| async move {
         match plan.order {
@@ -232,69 +240,76 @@ async fn answered(
         }
     });
     for (bytes, latencies) in try_join_all(work).await? {
-        passed.bytes += bytes;
-        passed.latencies.extend(latencies);
+        totals.bytes += bytes;
+        totals.latencies.extend(latencies);
     }
     Ok(())
 }
 
-/// Requests anywhere begin at a rate, each on a stream that is free.
-async fn paced(
+/// Runs an open-loop pass, in which random reads start at a fixed rate, each on the next free
+/// stream.
+async fn open_loop(
     readers: &Readers,
     plan: &ReadPlan,
     rate: u64,
     total: Option<u64>,
-    passed: &mut Passed,
+    totals: &mut PassTotals,
 ) -> Result<(), FsError> {
     let size = readers.first().map_or(0, |reader| reader.status().size);
     let requests = total.unwrap_or(size) / plan.request;
-    let schedule = Schedule::begin(rate, requests, &SystemClock);
+    let schedule = Schedule::start(rate, requests, &SystemClock);
     let work = readers.iter().zip(0..).map(|(reader, seed)| {
         let schedule = &schedule;
         async move {
-            let mut anywhere = Anywhere::new(&**reader, plan.request, seed);
+            let mut random_reader = RandomReader::new(&**reader, plan.request, seed);
             let mut done = (0, Vec::new());
-            while let Some(planned) = schedule.next().await {
-                done.0 += anywhere.read().await?;
-                done.1.push((planned.at, planned.micros()));
+            while let Some(scheduled) = schedule.next().await {
+                done.0 += random_reader.read().await?;
+                done.1.push((scheduled.at, scheduled.micros()));
             }
             Ok::<_, FsError>(done)
         }
     });
     let mut all = Vec::new();
     for (bytes, times) in try_join_all(work).await? {
-        passed.bytes += bytes;
+        totals.bytes += bytes;
         all.extend(times);
     }
-    passed.latencies.extend(all.iter().map(|(_, took)| took));
-    passed.paced.push(schedule.report(&all));
+    totals
+        .latencies
+        .extend(all.iter().map(|(_, latency)| latency));
+    totals.paced.push(schedule.report(&all));
     Ok(())
 }
 
-/// From the beginning, again from the beginning at the end.
-async fn sequential(reader: &dyn FileReader, total: Option<u64>) -> Result<Done, FsError> {
+/// Streams `total` bytes of the file (by default its size), wrapping around at the end.
+async fn sequential(
+    reader: &dyn FileReader,
+    total: Option<u64>,
+) -> Result<BytesAndLatencies, FsError> {
     let size = reader.status().size;
     let mut left = total.unwrap_or(size);
     let mut bytes = 0;
     while left > 0 {
         let mut stream = reader.stream(0..left.min(size));
-        while let Some(piece) = stream.try_next().await? {
-            bytes += piece.len() as u64;
+        while let Some(chunk) = stream.try_next().await? {
+            bytes += chunk.len() as u64;
         }
         left -= left.min(size);
     }
     Ok((bytes, Vec::new()))
 }
 
-/// A byte of every page is looked at: what is mapped has to be there as well.
-const PAGE: usize = 4096;
+/// The page size in bytes. The benchmark touches one byte per page, so that memory-mapped data is
+/// actually faulted in.
+const PAGE_SIZE: usize = 4096;
 
-/// One request after the other, from the beginning again at the end.
+/// Reads `total` bytes with consecutive `read_at` requests, wrapping around at the end of the file.
 async fn offsets(
     reader: &dyn FileReader,
     plan: &ReadPlan,
     total: Option<u64>,
-) -> Result<Done, FsError> {
+) -> Result<BytesAndLatencies, FsError> {
     let size = reader.status().size;
     let wanted = total.unwrap_or(size);
     let length = usize::try_from(plan.request).unwrap_or(usize::MAX);
@@ -302,11 +317,16 @@ async fn offsets(
     let mut offset = 0;
     while done.0 < wanted {
         let started = Instant::now();
-        let piece = reader.read_at(offset, length).await?;
-        black_box(piece.iter().step_by(PAGE).fold(0, |all, byte| all ^ byte));
+        let chunk = reader.read_at(offset, length).await?;
+        black_box(
+            chunk
+                .iter()
+                .step_by(PAGE_SIZE)
+                .fold(0, |all, byte| all ^ byte),
+        );
         done.1.push(micros_since(started));
-        done.0 += piece.len() as u64;
-        offset += piece.len() as u64;
+        done.0 += chunk.len() as u64;
+        offset += chunk.len() as u64;
         if offset >= size {
             offset = 0;
         }
@@ -314,15 +334,15 @@ async fn offsets(
     Ok(done)
 }
 
-/// Offsets on the grid of the request size, from a seed.
-struct Anywhere<'a> {
+/// Reads at seeded random offsets that are aligned to the request size.
+struct RandomReader<'a> {
     reader: &'a dyn FileReader,
     request: u64,
     slots: u64,
     rng: SmallRng,
 }
 
-impl<'a> Anywhere<'a> {
+impl<'a> RandomReader<'a> {
     fn new(reader: &'a dyn FileReader, request: u64, seed: u64) -> Self {
         Self {
             reader,
@@ -332,34 +352,34 @@ impl<'a> Anywhere<'a> {
         }
     }
 
-    /// Bytes of one request.
+    /// Reads once at a random offset and returns the number of bytes read.
     async fn read(&mut self) -> Result<u64, FsError> {
         let offset = self.rng.random_range(0..self.slots) * self.request;
         let length = usize::try_from(self.request).unwrap_or(usize::MAX);
-        let piece = self.reader.read_at(offset, length).await?;
-        Ok(piece.len() as u64)
+        let chunk = self.reader.read_at(offset, length).await?;
+        Ok(chunk.len() as u64)
     }
 }
 
-/// One request anywhere after the other.
+/// Reads this stream's share of `total` bytes at random offsets, one request at a time.
 async fn random(
     reader: &dyn FileReader,
     plan: &ReadPlan,
     total: Option<u64>,
     seed: u64,
-) -> Result<Done, FsError> {
+) -> Result<BytesAndLatencies, FsError> {
     let wanted = total.unwrap_or(reader.status().size) / plan.streams as u64;
-    let mut anywhere = Anywhere::new(reader, plan.request, seed);
+    let mut random_reader = RandomReader::new(reader, plan.request, seed);
     let mut done = (0, Vec::new());
     while done.0 < wanted {
         let started = Instant::now();
-        done.0 += anywhere.read().await?;
+        done.0 += random_reader.read().await?;
         done.1.push(micros_since(started));
     }
     Ok(done)
 }
 
-/// What to write.
+/// The parameters of `bench write`.
 #[derive(Debug)]
 pub(super) struct WritePlan {
     pub(super) directory: FsPath,
@@ -369,17 +389,21 @@ pub(super) struct WritePlan {
     pub(super) keep: bool,
 }
 
-const PIECE: usize = 1 << 20;
+const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
-/// Writes one file per stream, commits, and removes them again.
-pub(super) async fn write(connection: &Connection, plan: WritePlan) -> Result<Measured, FsError> {
+/// Runs `bench write`: writes and commits one file per stream, then deletes the files unless `keep`
+/// is set.
+pub(super) async fn write(
+    connection: &Connection,
+    plan: WritePlan,
+) -> Result<Measurement, FsError> {
     let fs = connection.fs();
-    let mark: u32 = rand::random();
-    let mut content = vec![0; PIECE];
+    let run_id: u32 = rand::random();
+    let mut content = vec![0; WRITE_BUFFER_BYTES];
     SmallRng::seed_from_u64(1).fill_bytes(&mut content);
     let content = Arc::new(Bytes::from(content));
     let paths = (0..plan.streams)
-        .map(|n| plan.directory.join(&format!("bench-{mark:08x}-{n}")))
+        .map(|n| plan.directory.join(&format!("bench-{run_id:08x}-{n}")))
         .collect::<Result<Vec<_>, _>>()?;
     let started = Instant::now();
     let work = paths
@@ -398,7 +422,7 @@ pub(super) async fn write(connection: &Connection, plan: WritePlan) -> Result<Me
         "write_type": plan.write_type.name(),
         "ufs_requests": requests,
     });
-    Ok(Measured {
+    Ok(Measurement {
         workload: "write",
         params,
         amount: plan.bytes * plan.streams as u64,
@@ -406,7 +430,7 @@ pub(super) async fn write(connection: &Connection, plan: WritePlan) -> Result<Me
         elapsed,
         cpu: None,
         latencies: Vec::new(),
-        beside: Some(Beside::Loopback {
+        baseline_kind: Some(BaselineKind::Loopback {
             streams: plan.streams,
         }),
     })
@@ -425,8 +449,8 @@ async fn write_one(
     let mut writer = fs.create(path, options).await?;
     let mut left = plan.bytes;
     while left > 0 {
-        let part = left.min(PIECE as u64);
-        let end = usize::try_from(part).unwrap_or(PIECE);
+        let part = left.min(WRITE_BUFFER_BYTES as u64);
+        let end = usize::try_from(part).unwrap_or(WRITE_BUFFER_BYTES);
         writer.write(content.slice(..end)).await?;
         left -= part;
     }

@@ -1,5 +1,6 @@
-//! Epochs over a tree of files, as a training loader reads it: each file once, whole, in an
-//! order that is shuffled anew, by several readers that open one after the other.
+//! The `bench epoch` workload, which imitates a training data loader. Each epoch reads every file
+//! in a tree once, in a newly shuffled order, with several readers that each open one file at a
+//! time.
 
 use std::time::Instant;
 
@@ -12,36 +13,36 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 use serde_json::json;
 
-use super::{Beside, Measured, micros_since};
+use super::{BaselineKind, Measurement, micros_since};
 use crate::connect::Connection;
 
-/// What to read, and by how many.
+/// The parameters of `bench epoch`.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) directory: FsPath,
     pub(super) streams: usize,
     pub(super) epochs: u32,
-    /// Take descriptors, where that is configured.
+    /// Whether to read through shared descriptors, provided that `local.enabled` is set.
     pub(super) local: bool,
 }
 
-/// What one reader did.
+/// The byte counts and per-file latencies of one reader.
 #[derive(Default)]
-struct Done {
+struct ReaderTotals {
     bytes: u64,
     cache_bytes: u64,
     ufs_bytes: u64,
     latencies: Vec<u32>,
 }
 
-/// One measurement for each epoch: bytes a second, and the latency of a file from opening it
-/// to its last byte.
-pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measured>, FsError> {
-    let everything = ListOptions {
+/// Runs `bench epoch` and returns one measurement per epoch. Each has the throughput and the
+/// latency per file, from opening it to its last byte.
+pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measurement>, FsError> {
+    let options = ListOptions {
         recursive: true,
         ..ListOptions::default()
     };
-    let listing = connection.fs().list(&plan.directory, everything);
+    let listing = connection.fs().list(&plan.directory, options);
     let files = listing.try_filter(|entry| std::future::ready(!entry.is_dir()));
     let mut files: Vec<FsPath> = files.map_ok(|entry| entry.path).try_collect().await?;
     if files.is_empty() {
@@ -51,15 +52,15 @@ pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measu
     }
     let local = plan.local && connection.config().local.enabled;
     let fs = connection
-        .another(|config| config.local.enabled = local)
+        .connect_with(|config| config.local.enabled = local)
         .await?;
-    let mut measured = Vec::new();
+    let mut measurements = Vec::new();
     for number in 1..=plan.epochs {
         files.shuffle(&mut SmallRng::seed_from_u64(number.into()));
-        measured.push(epoch(&fs, &plan, &files, number).await?);
+        measurements.push(epoch(&fs, &plan, &files, number).await?);
     }
     fs.close().await?;
-    Ok(measured)
+    Ok(measurements)
 }
 
 async fn epoch(
@@ -67,21 +68,23 @@ async fn epoch(
     plan: &Plan,
     files: &[FsPath],
     number: u32,
-) -> Result<Measured, FsError> {
+) -> Result<Measurement, FsError> {
     let started = Instant::now();
-    let share = files.len().div_ceil(plan.streams);
-    // A task each, so that they run on all cores.
-    let readers = files.chunks(share).map(|some| {
-        let (fs, some) = (fs.clone(), some.to_vec());
-        tokio::spawn(async move { read_all(&fs, &some).await })
+    let files_per_reader = files.len().div_ceil(plan.streams);
+    // Spawn one task per reader, so that the readers use all cores.
+    let readers = files.chunks(files_per_reader).map(|batch| {
+        let (fs, batch) = (fs.clone(), batch.to_vec());
+        tokio::spawn(async move { read_all(&fs, &batch).await })
     });
-    let done = try_join_all(readers)
+    let totals = try_join_all(readers)
         .await
         .map_err(|error| FsError::new(ErrorKind::Internal, format!("a reader ended: {error}")))?;
     let elapsed = started.elapsed();
-    let done = done.into_iter().collect::<Result<Vec<Done>, _>>()?;
-    let sum = |of: fn(&Done) -> u64| done.iter().map(of).sum::<u64>();
-    Ok(Measured {
+    let totals = totals
+        .into_iter()
+        .collect::<Result<Vec<ReaderTotals>, _>>()?;
+    let sum = |field: fn(&ReaderTotals) -> u64| totals.iter().map(field).sum::<u64>();
+    Ok(Measurement {
         workload: "epoch",
         params: json!({
             "path": plan.directory.as_str(),
@@ -97,28 +100,28 @@ async fn epoch(
         unit: "B/s",
         elapsed,
         cpu: None,
-        latencies: done.into_iter().flat_map(|d| d.latencies).collect(),
-        beside: Some(Beside::Loopback {
+        latencies: totals.into_iter().flat_map(|d| d.latencies).collect(),
+        baseline_kind: Some(BaselineKind::Loopback {
             streams: plan.streams,
         }),
     })
 }
 
-async fn read_all(fs: &dyn FileSystem, files: &[FsPath]) -> Result<Done, FsError> {
+async fn read_all(fs: &dyn FileSystem, files: &[FsPath]) -> Result<ReaderTotals, FsError> {
     stream::iter(files)
         .map(Ok)
-        .try_fold(Done::default(), |mut done, path| async move {
+        .try_fold(ReaderTotals::default(), |mut totals, path| async move {
             let started = Instant::now();
             let reader = fs.open(path, OpenOptions::default()).await?;
-            let mut pieces = reader.stream(0..u64::MAX);
-            while let Some(piece) = pieces.try_next().await? {
-                done.bytes += piece.len() as u64;
+            let mut chunks = reader.stream(0..u64::MAX);
+            while let Some(chunk) = chunks.try_next().await? {
+                totals.bytes += chunk.len() as u64;
             }
             let stats = reader.stats();
-            done.cache_bytes += stats.cache_bytes;
-            done.ufs_bytes += stats.ufs_bytes;
-            done.latencies.push(micros_since(started));
-            Ok(done)
+            totals.cache_bytes += stats.cache_bytes;
+            totals.ufs_bytes += stats.ufs_bytes;
+            totals.latencies.push(micros_since(started));
+            Ok(totals)
         })
         .await
 }

@@ -1,8 +1,8 @@
-//! Metadata operations by many clients at once.
+//! The `bench meta` workload: metadata operations from many concurrent clients.
 //!
-//! A client is a loop that has one request under way. Several share a connection, as the
-//! tasks of a program would. Everything happens in a directory that is made for it and
-//! removed afterwards unless it is to be kept; what an operation needs is made before the clock starts.
+//! Each client is a loop with one request in flight. Several clients share a connection, as the
+//! tasks of an application would. The workload runs in a scratch directory, which is removed
+//! afterward unless `--keep` is given. Setup happens before timing starts.
 
 use std::time::{Duration, Instant};
 
@@ -16,11 +16,11 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
-use super::{Beside, Measured, micros_since, scratch};
+use super::{BaselineKind, Measurement, micros_since, scratch};
 use crate::args::MetaOp;
 use crate::connect::Connection;
 
-/// What to do.
+/// The parameters of `bench meta`.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) op: MetaOp,
@@ -33,15 +33,15 @@ pub(super) struct Plan {
     pub(super) keep: bool,
 }
 
-/// Clients that share a connection where nobody says otherwise.
+/// The default number of clients that share a connection.
 const CLIENTS_PER_CONNECTION: usize = 16;
-/// Entries of a directory that are made at a time before the clock starts.
-const MADE_AT_ONCE: usize = 256;
+/// The number of directory entries created concurrently during setup.
+const SETUP_CONCURRENCY: usize = 256;
 
 impl Plan {
     fn connections(&self) -> usize {
-        let usual = self.clients.div_ceil(CLIENTS_PER_CONNECTION);
-        self.connections.unwrap_or(usual).clamp(1, self.clients)
+        let default = self.clients.div_ceil(CLIENTS_PER_CONNECTION);
+        self.connections.unwrap_or(default).clamp(1, self.clients)
     }
 
     fn params(&self) -> Value {
@@ -53,8 +53,8 @@ impl Plan {
     }
 }
 
-/// Runs `clients` loops for the duration, in a directory of their own.
-pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Measured, FsError> {
+/// Runs `bench meta`: `plan.clients` concurrent loops in a scratch directory, for `plan.duration`.
+pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Measurement, FsError> {
     scratch::within(
         connection.fs(),
         &plan.directory,
@@ -68,28 +68,28 @@ async fn measure(
     connection: &Connection,
     plan: &Plan,
     scratch: &FsPath,
-) -> Result<Measured, FsError> {
+) -> Result<Measurement, FsError> {
     let mut connections = Vec::new();
     for _ in 0..plan.connections() {
-        connections.push(connection.another(|_| {}).await?);
+        connections.push(connection.connect_with(|_| {}).await?);
     }
     let mut clients = Vec::new();
     for number in 0..plan.clients {
         let fs = &connections[number % connections.len()];
         clients.push(Client::prepare(fs, plan, scratch, number).await?);
     }
-    let cpu = crate::process::cost().cpu;
+    let cpu = crate::process::resource_usage().cpu;
     let started = Instant::now();
     let end = started + plan.duration;
     let loops = clients.into_iter().map(|client| client.work(plan, end));
     let done = try_join_all(loops).await;
     let elapsed = started.elapsed();
-    let cpu = crate::process::cost().cpu.saturating_sub(cpu);
+    let cpu = crate::process::resource_usage().cpu.saturating_sub(cpu);
     for fs in &connections {
         fs.close().await?;
     }
     let latencies: Vec<u32> = done?.into_iter().flatten().collect();
-    Ok(Measured {
+    Ok(Measurement {
         workload: match plan.op {
             MetaOp::Stat => "stat",
             MetaOp::Create => "create",
@@ -103,26 +103,26 @@ async fn measure(
         elapsed,
         cpu: Some(cpu),
         latencies,
-        beside: Some(Beside::PingPong {
+        baseline_kind: Some(BaselineKind::PingPong {
             streams: plan.clients,
         }),
     })
 }
 
-/// One loop, and what it works on.
+/// One benchmark client and the paths that it operates on.
 struct Client<'a> {
     fs: &'a ArustioFileSystem,
     scratch: FsPath,
     number: usize,
-    made: u64,
+    created: u64,
     listed: FsPath,
-    /// Where the directory that it moves is, and where it goes next.
+    /// The current path of the directory that this client renames, and its next path.
     moved: (FsPath, FsPath),
     rng: SmallRng,
 }
 
 impl<'a> Client<'a> {
-    /// Makes what its operations need.
+    /// Creates a client and the directories that its operations need.
     async fn prepare(
         fs: &'a ArustioFileSystem,
         plan: &Plan,
@@ -138,7 +138,7 @@ impl<'a> Client<'a> {
             MetaOp::List => (true, false),
             MetaOp::Mix => (true, true),
         };
-        // One directory will do for all who only look at it.
+        // Listing is read-only, so all clients share one directory.
         if lists && number == 0 {
             fill(fs, &listed, plan.files).await?;
         }
@@ -149,29 +149,30 @@ impl<'a> Client<'a> {
             fs,
             scratch: scratch.clone(),
             number,
-            made: 0,
+            created: 0,
             listed,
             moved: (moved, back),
             rng: SmallRng::seed_from_u64(number as u64),
         })
     }
 
-    /// Works until the end or until its count is reached; the latencies in microseconds.
+    /// Runs operations until `end` or until `plan.count` is reached, and returns their latencies in
+    /// microseconds.
     async fn work(mut self, plan: &Plan, end: Instant) -> Result<Vec<u32>, FsError> {
         let mut latencies = Vec::new();
-        let most = plan.count.unwrap_or(u64::MAX);
-        while (latencies.len() as u64) < most {
+        let max_ops = plan.count.unwrap_or(u64::MAX);
+        while (latencies.len() as u64) < max_ops {
             let started = Instant::now();
             if started >= end {
                 break;
             }
-            self.once(plan.op).await?;
+            self.run_one(plan.op).await?;
             latencies.push(micros_since(started));
         }
         Ok(latencies)
     }
 
-    async fn once(&mut self, op: MetaOp) -> Result<(), FsError> {
+    async fn run_one(&mut self, op: MetaOp) -> Result<(), FsError> {
         match op {
             MetaOp::Stat => self.stat().await,
             MetaOp::Create => self.create().await,
@@ -187,15 +188,15 @@ impl<'a> Client<'a> {
     }
 
     async fn stat(&self) -> Result<(), FsError> {
-        let looked = self.fs.stat(&self.scratch, StatOptions::default());
-        looked.await.map(drop)
+        let stat = self.fs.stat(&self.scratch, StatOptions::default());
+        stat.await.map(drop)
     }
 
     async fn create(&mut self) -> Result<(), FsError> {
         let path = self
             .scratch
-            .join(&format!("{}-{}", self.number, self.made))?;
-        self.made += 1;
+            .join(&format!("{}-{}", self.number, self.created))?;
+        self.created += 1;
         self.fs
             .mkdir(&path, MkdirOptions::default())
             .await
@@ -215,7 +216,7 @@ impl<'a> Client<'a> {
     }
 }
 
-/// Makes a directory with so many in it.
+/// Creates `dir` with `entries` subdirectories.
 async fn fill(fs: &ArustioFileSystem, dir: &FsPath, entries: usize) -> Result<(), FsError> {
     fs.mkdir(dir, MkdirOptions::default()).await?;
     stream::iter(0..entries)
@@ -223,7 +224,7 @@ async fn fill(fs: &ArustioFileSystem, dir: &FsPath, entries: usize) -> Result<()
             let path = dir.join(&format!("entry-{n:08}"))?;
             fs.mkdir(&path, MkdirOptions::default()).await.map(drop)
         })
-        .buffer_unordered(MADE_AT_ONCE)
+        .buffer_unordered(SETUP_CONCURRENCY)
         .try_collect()
         .await
 }
@@ -254,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn the_entries_are_told_only_where_they_matter() {
+    fn params_include_files_only_for_operations_that_use_them() {
         let mut plan = plan(1, None);
         assert!(plan.params().get("files").is_none());
         plan.op = MetaOp::Rename;

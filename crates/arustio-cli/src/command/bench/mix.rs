@@ -1,8 +1,9 @@
-//! Reads, writes and stats by weight, on small files in a tree of their own.
+//! The `bench mix` workload: weighted reads, writes and stats on small files in a scratch
+//! directory.
 //!
-//! Each loop has one operation under way and draws the next one by the weights. Reads and
-//! stats go to files that were made before the clock started; a loop writes names of its
-//! own, new ones first and then again, so that no read meets a version that is just gone.
+//! Each worker has one operation in flight and picks the next one at random, by weight. Reads and
+//! stats use files created before timing starts. Each worker creates and then overwrites its own
+//! separate files, so that a read never hits a version that was just replaced.
 
 use std::time::{Duration, Instant};
 
@@ -18,14 +19,14 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 use serde_json::json;
 
-use super::{Beside, Measured, micros_since, scratch};
+use super::{BaselineKind, Measurement, micros_since, scratch};
 use crate::connect::Connection;
 
-/// What to do.
+/// The parameters of `bench mix`.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) directory: FsPath,
-    /// Of reading, writing and asking for a status.
+    /// The relative weights of reads, writes and stats, in that order.
     pub(super) weights: [u32; 3],
     pub(super) bytes: u64,
     pub(super) files: usize,
@@ -35,21 +36,22 @@ pub(super) struct Plan {
     pub(super) keep: bool,
 }
 
-/// The kinds of operations, in the order of the weights.
+/// The workload name for each kind of operation, in the order of `Plan::weights`.
 const KINDS: [&str; 3] = ["mix read", "mix write", "mix stat"];
-/// Files that are made at a time before the clock starts.
-const MADE_AT_ONCE: usize = 32;
-/// Largest file: each is one buffer.
-const LARGEST: u64 = 64 << 20;
+/// The number of files created concurrently during setup.
+const SETUP_CONCURRENCY: usize = 32;
+/// The maximum file size in bytes. Each file is written from a single buffer.
+const MAX_FILE_BYTES: u64 = 64 << 20;
 
-/// One measurement for each kind that has a weight, and one for all of them together.
-pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measured>, FsError> {
-    let refuse = |message: &str| Err(FsError::new(ErrorKind::InvalidArgument, message));
-    if plan.bytes > LARGEST {
-        return refuse("--size must be at most 64MiB: each file is one buffer");
+/// Runs `bench mix` and returns one measurement per operation with a nonzero weight, followed by
+/// the total.
+pub(super) async fn run(connection: &Connection, plan: Plan) -> Result<Vec<Measurement>, FsError> {
+    let reject = |message: &str| Err(FsError::new(ErrorKind::InvalidArgument, message));
+    if plan.bytes > MAX_FILE_BYTES {
+        return reject("--size must be at most 64MiB: each file is one buffer");
     }
     let Ok(weights) = WeightedIndex::new(plan.weights) else {
-        return refuse("one of --read, --write and --stat must be above 0");
+        return reject("one of --read, --write and --stat must be above 0");
     };
     let fs = connection.fs();
     scratch::within(fs, &plan.directory, plan.keep, async |scratch| {
@@ -63,7 +65,7 @@ async fn measure(
     plan: &Plan,
     scratch: &FsPath,
     weights: &WeightedIndex<u32>,
-) -> Result<Vec<Measured>, FsError> {
+) -> Result<Vec<Measurement>, FsError> {
     let mut content = vec![0; usize::try_from(plan.bytes).unwrap_or(usize::MAX)];
     SmallRng::seed_from_u64(1).fill_bytes(&mut content);
     let content = Bytes::from(content);
@@ -72,13 +74,13 @@ async fn measure(
         .collect::<Result<Vec<_>, _>>()?;
     stream::iter(&files)
         .map(|path| write(fs, path, &content, plan.write_type))
-        .buffer_unordered(MADE_AT_ONCE)
+        .buffer_unordered(SETUP_CONCURRENCY)
         .try_collect::<()>()
         .await?;
     let started = Instant::now();
     let end = started + plan.duration;
     let loops = (0..plan.streams).map(|number| {
-        let looping = Loop {
+        let worker = Worker {
             fs,
             plan,
             content: content.clone(),
@@ -87,30 +89,35 @@ async fn measure(
             number,
             rng: SmallRng::seed_from_u64(number as u64),
         };
-        looping.work(scratch, weights, end)
+        worker.work(scratch, weights, end)
     });
     let done = try_join_all(loops).await?;
     let elapsed = started.elapsed();
     let kinds = KINDS.into_iter().enumerate();
     let kinds = kinds.filter(|(kind, _)| plan.weights[*kind] > 0);
-    let of = |(kind, workload): (usize, _)| {
+    let measure_kind = |(kind, workload): (usize, _)| {
         let latencies = done.iter().flat_map(|one: &Latencies| one[kind].iter());
-        plan.measured(workload, latencies.copied().collect(), elapsed)
+        plan.measurement(workload, latencies.copied().collect(), elapsed)
     };
-    let mut measured: Vec<Measured> = kinds.map(of).collect();
-    let together = done.iter().flatten().flatten().copied().collect();
-    measured.push(Measured {
-        beside: Some(Beside::PingPong {
+    let mut measurements: Vec<Measurement> = kinds.map(measure_kind).collect();
+    let all_latencies = done.iter().flatten().flatten().copied().collect();
+    measurements.push(Measurement {
+        baseline_kind: Some(BaselineKind::PingPong {
             streams: plan.streams,
         }),
-        ..plan.measured("mix", together, elapsed)
+        ..plan.measurement("mix", all_latencies, elapsed)
     });
-    Ok(measured)
+    Ok(measurements)
 }
 
 impl Plan {
-    fn measured(&self, workload: &'static str, latencies: Vec<u32>, elapsed: Duration) -> Measured {
-        Measured {
+    fn measurement(
+        &self,
+        workload: &'static str,
+        latencies: Vec<u32>,
+        elapsed: Duration,
+    ) -> Measurement {
+        Measurement {
             workload,
             params: json!({
                 "size": self.bytes,
@@ -124,16 +131,16 @@ impl Plan {
             elapsed,
             cpu: None,
             latencies,
-            beside: None,
+            baseline_kind: None,
         }
     }
 }
 
-/// Of each kind, in microseconds.
+/// The latencies of reads, writes and stats, in microseconds.
 type Latencies = [Vec<u32>; 3];
 
-/// One loop, and what it works on.
-struct Loop<'a> {
+/// One benchmark worker and the files that it operates on.
+struct Worker<'a> {
     fs: &'a dyn FileSystem,
     plan: &'a Plan,
     content: Bytes,
@@ -143,7 +150,7 @@ struct Loop<'a> {
     rng: SmallRng,
 }
 
-impl Loop<'_> {
+impl Worker<'_> {
     async fn work(
         mut self,
         scratch: &FsPath,
@@ -166,27 +173,29 @@ impl Loop<'_> {
         }
     }
 
-    fn any(&mut self) -> &FsPath {
+    fn random_file(&mut self) -> &FsPath {
         &self.files[self.rng.random_range(0..self.files.len())]
     }
 
     async fn read(&mut self) -> Result<(), FsError> {
         let fs = self.fs;
-        let reader = fs.open(self.any(), OpenOptions::default()).await?;
-        let mut pieces = reader.stream(0..u64::MAX);
-        while pieces.try_next().await?.is_some() {}
+        let reader = fs.open(self.random_file(), OpenOptions::default()).await?;
+        let mut chunks = reader.stream(0..u64::MAX);
+        while chunks.try_next().await?.is_some() {}
         Ok(())
     }
 
     async fn stat(&mut self) -> Result<(), FsError> {
         let fs = self.fs;
-        fs.stat(self.any(), StatOptions::default()).await.map(drop)
+        fs.stat(self.random_file(), StatOptions::default())
+            .await
+            .map(drop)
     }
 
     async fn write(&mut self, scratch: &FsPath) -> Result<(), FsError> {
-        let turn = self.written % self.files.len();
+        let file_index = self.written % self.files.len();
         self.written += 1;
-        let path = scratch.join(&format!("written-{}-{turn:06}", self.number))?;
+        let path = scratch.join(&format!("written-{}-{file_index:06}", self.number))?;
         write(self.fs, &path, &self.content, self.plan.write_type).await
     }
 }

@@ -1,22 +1,22 @@
-//! A directory for one measurement, gone afterwards.
+//! A temporary directory for one benchmark run.
 
 use arustio_client::{DeleteOptions, FileSystem, FsError, MkdirOptions};
 use arustio_types::FsPath;
 
-/// Measures in a new directory below `parent`, which is removed then unless it is kept. A
-/// measurement that failed is told before a removal that did.
+/// Runs `measure` in a new directory under `parent`, then removes the directory unless `keep` is
+/// set. If both steps fail, returns the error from `measure`.
 pub(super) async fn within<T>(
     fs: &dyn FileSystem,
     parent: &FsPath,
     keep: bool,
     measure: impl AsyncFnOnce(&FsPath) -> Result<T, FsError>,
 ) -> Result<T, FsError> {
-    let mark: u32 = rand::random();
-    let scratch = parent.join(&format!("bench-{mark:08x}"))?;
+    let run_id: u32 = rand::random();
+    let scratch = parent.join(&format!("bench-{run_id:08x}"))?;
     fs.mkdir(&scratch, MkdirOptions::default()).await?;
-    let measured = measure(&scratch).await;
+    let result = measure(&scratch).await;
     if keep {
-        return measured;
+        return result;
     }
     let options = DeleteOptions {
         recursive: true,
@@ -24,6 +24,6 @@ pub(super) async fn within<T>(
         ..DeleteOptions::default()
     };
     let removed = fs.delete(&scratch, options).await;
-    let measured = measured?;
-    removed.map(|_| measured)
+    let result = result?;
+    removed.map(|_| result)
 }

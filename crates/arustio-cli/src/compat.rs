@@ -1,7 +1,9 @@
-//! What people type who come from other tools: `arustio ls`, `find -name`, `put`.
+//! Handles command lines that users know from other tools, such as `arustio ls`, `find -name` and
+//! `put`.
 //!
-//! A line that can only mean one thing is completed. A command or an option that another tool has, and
-//! this one does by another name, is answered with that name instead of the nearest spelling.
+//! An unambiguous command line is rewritten to the Arustio form. If another tool's subcommand or
+//! option has an equivalent here, the error suggests that equivalent instead of the closest
+//! spelling.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -11,8 +13,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::args::Cli;
 
-/// Verbs of other tools, and what does it here.
-const VERBS: [(&str, &str); 24] = [
+/// Subcommands of other tools and their Arustio equivalents.
+const FOREIGN_COMMANDS: [(&str, &str); 24] = [
     ("put", "fs copy-from-local"),
     ("upload", "fs copy-from-local"),
     ("moveFromLocal", "fs copy-from-local"),
@@ -39,8 +41,8 @@ const VERBS: [(&str, &str); 24] = [
     ("umount", "fs unmount"),
 ];
 
-/// Options of other tools, by verb; `None` stands for every verb.
-const OPTIONS: [(&str, &str); 4] = [
+/// Unsupported options of other tools and the hint to print for each.
+const FOREIGN_OPTIONS: [(&str, &str); 4] = [
     (
         "-F",
         "there is nothing to follow: a file is written whole, and never grows",
@@ -53,28 +55,28 @@ const OPTIONS: [(&str, &str); 4] = [
     ("--acl", "rights of objects are those of the bucket"),
 ];
 
-/// Options before the verb that have a value of their own.
-const WITH_VALUE: [&str; 2] = ["--server", "--config"];
+/// The global options that take a separate value argument.
+const OPTIONS_WITH_VALUE: [&str; 2] = ["--server", "--config"];
 
-/// Completes what was typed: `fs` before a verb that only it has, and the second dash of the options of
-/// `find`.
-pub(crate) fn complete(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let mut typed = from_mount(typed.collect());
-    let Some(at) = verb(&typed) else {
-        return typed;
+/// Rewrites the arguments to their canonical form. Inserts `fs` before a bare `fs` subcommand,
+/// turns `find`'s `-name` and `-type` into long options, and translates calls from `mount(8)`.
+pub(crate) fn normalize_args(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut args = from_mount(args.collect());
+    let Some(at) = subcommand_index(&args) else {
+        return args;
     };
     let cli = Cli::command();
     let fs = cli.find_subcommand("fs");
-    let word = typed[at].clone();
+    let word = args[at].clone();
     let is_verb = |name: &OsStr| fs.is_some_and(|fs| fs.find_subcommand(name).is_some());
-    // `mount` alone will have two meanings.
+    // A bare `mount` is ambiguous: it could mean `fs mount` or `fuse mount`.
     if cli.find_subcommand(&word).is_none() && word != "mount" && is_verb(&word) {
-        typed.insert(at, OsString::from("fs"));
+        args.insert(at, OsString::from("fs"));
     }
-    if typed.get(at).is_some_and(|word| word == "fs")
-        && typed.get(at + 1).is_some_and(|word| word == "find")
+    if args.get(at).is_some_and(|word| word == "fs")
+        && args.get(at + 1).is_some_and(|word| word == "find")
     {
-        for word in &mut typed[at + 2..] {
+        for word in &mut args[at + 2..] {
             if word == "-name" || word == "-type" {
                 let mut long = OsString::from("-");
                 long.push(&word);
@@ -82,18 +84,19 @@ pub(crate) fn complete(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
             }
         }
     }
-    typed
+    args
 }
 
-/// `mount(8)` calls a program named `mount.arustio` with the source, the directory and its options.
-fn from_mount(typed: Vec<OsString>) -> Vec<OsString> {
-    let called = typed.first().map(Path::new).and_then(Path::file_name);
-    if called != Some(OsStr::new("mount.arustio")) || typed.len() < 3 {
-        return typed;
+/// Translates `mount.arustio SOURCE DIR -o OPTIONS`, as invoked by `mount(8)`, to `arustio fuse
+/// mount`. Returns other command lines unchanged.
+fn from_mount(args: Vec<OsString>) -> Vec<OsString> {
+    let program = args.first().map(Path::new).and_then(Path::file_name);
+    if program != Some(OsStr::new("mount.arustio")) || args.len() < 3 {
+        return args;
     }
-    let [source, dir] = [1, 2].map(|at| typed[at].clone());
+    let [source, dir] = [1, 2].map(|at| args[at].clone());
     let mut words = ["arustio", "fuse", "mount"].map(OsString::from).to_vec();
-    let mut rest = typed.into_iter().skip(3);
+    let mut rest = args.into_iter().skip(3);
     while let Some(word) = rest.next() {
         if word == "-o" {
             words.extend([word].into_iter().chain(rest.next()));
@@ -103,29 +106,34 @@ fn from_mount(typed: Vec<OsString>) -> Vec<OsString> {
     words
 }
 
-/// Where the first word stands that is neither an option nor the value of one.
-fn verb(typed: &[OsString]) -> Option<usize> {
+/// Returns the index of the first argument that is neither an option nor an option's value.
+fn subcommand_index(args: &[OsString]) -> Option<usize> {
     let mut at = 1;
-    while let Some(word) = typed.get(at) {
+    while let Some(word) = args.get(at) {
         let text = word.to_string_lossy();
         if !text.starts_with('-') {
             return Some(at);
         }
-        at += if WITH_VALUE.contains(&&*text) { 2 } else { 1 };
+        at += if OPTIONS_WITH_VALUE.contains(&&*text) {
+            2
+        } else {
+            1
+        };
     }
     None
 }
 
-/// What to say instead of the parser's own answer, where we know better what was meant.
+/// Returns a message to print instead of clap's error if the user probably meant another tool's
+/// subcommand or option.
 pub(crate) fn hint(error: &clap::Error) -> Option<String> {
-    let said = |kind| match error.get(kind) {
+    let context_value = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.as_str()),
         _ => None,
     };
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
-            let typed = said(ContextKind::InvalidSubcommand)?;
-            if typed == "mount" {
+            let arg = context_value(ContextKind::InvalidSubcommand)?;
+            if arg == "mount" {
                 return Some(
                     "`mount` alone says too little: `arustio fs mount PATH URI` mounts a store into \
                      the namespace, and `arustio fuse mount DIR` shows the namespace as a directory of \
@@ -133,15 +141,15 @@ pub(crate) fn hint(error: &clap::Error) -> Option<String> {
                         .to_owned(),
                 );
             }
-            let (_, here) = VERBS.iter().find(|(verb, _)| *verb == typed)?;
+            let (_, equivalent) = FOREIGN_COMMANDS.iter().find(|(verb, _)| *verb == arg)?;
             Some(format!(
-                "there is no `{typed}`; what does it here: arustio {here}"
+                "there is no `{arg}`; what does it here: arustio {equivalent}"
             ))
         }
         ErrorKind::UnknownArgument => {
-            let typed = said(ContextKind::InvalidArg)?;
-            let (_, why) = OPTIONS.iter().find(|(option, _)| *option == typed)?;
-            Some(format!("there is no {typed} here: {why}"))
+            let arg = context_value(ContextKind::InvalidArg)?;
+            let (_, why) = FOREIGN_OPTIONS.iter().find(|(option, _)| *option == arg)?;
+            Some(format!("there is no {arg} here: {why}"))
         }
         _ => None,
     }
@@ -153,15 +161,15 @@ mod tests {
 
     use super::*;
 
-    fn completed(line: &str) -> String {
-        let typed = line.split(' ').map(OsString::from);
-        let words = complete(typed).into_iter();
+    fn normalized(line: &str) -> String {
+        let args = line.split(' ').map(OsString::from);
+        let words = normalize_args(args).into_iter();
         let words: Vec<_> = words.map(|word| word.into_string().unwrap()).collect();
         words.join(" ")
     }
 
     #[test]
-    fn a_line_that_can_mean_one_thing_is_completed() {
+    fn unambiguous_command_lines_are_normalized() {
         let cases = [
             ("arustio ls /x", "arustio fs ls /x"),
             (
@@ -182,26 +190,26 @@ mod tests {
                 "arustio fuse mount -o rw,server=a:1 /mnt /data",
             ),
         ];
-        for (typed, expected) in cases {
-            assert_eq!(completed(typed), expected);
+        for (input, expected) in cases {
+            assert_eq!(normalized(input), expected);
         }
     }
 
     #[test]
-    fn commands_of_other_tools_are_answered_with_ours() {
-        let answer = |line: &str| {
+    fn commands_of_other_tools_suggest_their_equivalent() {
+        let hint_for = |line: &str| {
             let error = Cli::try_parse_from(line.split(' ')).unwrap_err();
             hint(&error).unwrap_or_default()
         };
-        assert!(answer("arustio put a /b").contains("copy-from-local"));
-        assert!(answer("arustio fs get /a b").contains("copy-to-local"));
-        assert!(answer("arustio mount /a s3://b").contains("fs mount"));
-        assert!(answer("arustio fs tail --follow /a").contains("nothing to follow"));
-        assert_eq!(answer("arustio nonsense"), "");
-        for (_, here) in VERBS {
-            let line = format!("arustio {here} --help");
+        assert!(hint_for("arustio put a /b").contains("copy-from-local"));
+        assert!(hint_for("arustio fs get /a b").contains("copy-to-local"));
+        assert!(hint_for("arustio mount /a s3://b").contains("fs mount"));
+        assert!(hint_for("arustio fs tail --follow /a").contains("nothing to follow"));
+        assert_eq!(hint_for("arustio nonsense"), "");
+        for (_, equivalent) in FOREIGN_COMMANDS {
+            let line = format!("arustio {equivalent} --help");
             let help = Cli::try_parse_from(line.split(' ')).unwrap_err();
-            assert_eq!(help.kind(), ErrorKind::DisplayHelp, "{here}");
+            assert_eq!(help.kind(), ErrorKind::DisplayHelp, "{equivalent}");
         }
     }
 }

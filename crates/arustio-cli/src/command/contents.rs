@@ -1,4 +1,4 @@
-//! `cat`, `head`, `tail`, `checksum`: exactly the bytes of a file.
+//! `cat`, `head`, `tail` and `checksum`: the commands that read file contents.
 
 use std::ffi::OsString;
 use std::ops::Range;
@@ -9,15 +9,16 @@ use futures::TryStreamExt;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use super::several::each;
+use super::batch::for_each_match;
 use crate::args::PartArgs;
 use crate::output::{Output, printable};
 
-/// Bytes that are searched for the ends of lines at a time.
-const LINES_AT_ONCE: usize = 64 << 10;
+/// The number of bytes read per request when scanning for line breaks.
+const LINE_SCAN_BYTES: usize = 64 << 10;
 
-/// Where bytes came from, for people: `100 MiB: 96 MiB cache, 4 MiB UFS, 1 request`.
-pub(crate) fn origin(bytes: u64, stats: &ReadStats) -> String {
+/// Formats how many bytes came from the cache and from the store, such as `100 MiB: 96 MiB from
+/// cache, 4 MiB from store, 1 request`.
+pub(crate) fn format_read_sources(bytes: u64, stats: &ReadStats) -> String {
     let requests = stats.ufs_requests;
     format!(
         "{}: {} cache, {} UFS, {requests} request{}",
@@ -40,7 +41,7 @@ async fn copy_out(
     Ok(())
 }
 
-/// Whole files, one after the other.
+/// Runs `fs cat`, which writes each file to stdout in order.
 pub(crate) async fn cat(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -55,28 +56,28 @@ pub(crate) async fn cat(
             eprintln!(
                 "{}: {}",
                 printable(path.as_str()),
-                origin(reader.status().size, &reader.stats())
+                format_read_sources(reader.status().size, &reader.stats())
             );
         }
         Ok(())
     };
-    each(fs, paths, show).await
+    for_each_match(fs, paths, show).await
 }
 
-fn count(text: &str) -> Result<u64, FsError> {
+fn parse_size(text: &str) -> Result<u64, FsError> {
     match text.parse::<ByteSize>() {
         Ok(size) => Ok(size.get()),
         Err(error) => Err(FsError::new(ErrorKind::InvalidArgument, error.to_string())),
     }
 }
 
-/// The first bytes or lines.
+/// Runs `fs head`, which writes the first bytes or lines of each file to stdout.
 pub(crate) async fn head(
     fs: &dyn FileSystem,
     out: &mut Output,
     args: PartArgs,
 ) -> Result<u8, FsError> {
-    let bytes = count(&args.bytes)?;
+    let bytes = parse_size(&args.bytes)?;
     let show = async |path: FsPath| {
         let reader = fs.open(&path, OpenOptions::default()).await?;
         match args.lines {
@@ -87,16 +88,16 @@ pub(crate) async fn head(
             }
         }
     };
-    each(fs, &args.paths, show).await
+    for_each_match(fs, &args.paths, show).await
 }
 
-/// The last bytes or lines.
+/// Runs `fs tail`, which writes the last bytes or lines of each file to stdout.
 pub(crate) async fn tail(
     fs: &dyn FileSystem,
     out: &mut Output,
     args: PartArgs,
 ) -> Result<u8, FsError> {
-    let bytes = count(&args.bytes)?;
+    let bytes = parse_size(&args.bytes)?;
     let show = async |path: FsPath| {
         let reader = fs.open(&path, OpenOptions::default()).await?;
         let size = reader.status().size;
@@ -106,18 +107,18 @@ pub(crate) async fn tail(
         };
         copy_out(&*reader, out, begin..size).await
     };
-    each(fs, &args.paths, show).await
+    for_each_match(fs, &args.paths, show).await
 }
 
-/// Where so many lines end.
+/// Returns the offset just after the first `lines` lines, or the file's size if it has fewer.
 async fn line_end(reader: &dyn FileReader, lines: u64) -> Result<u64, FsError> {
     let (mut at, mut left) = (0, lines);
     while left > 0 {
-        let piece = reader.read_at(at, LINES_AT_ONCE).await?;
-        if piece.is_empty() {
+        let chunk = reader.read_at(at, LINE_SCAN_BYTES).await?;
+        if chunk.is_empty() {
             break;
         }
-        let ends = piece.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
+        let ends = chunk.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
         let ends: Vec<usize> = ends.map(|(index, _)| index + 1).collect();
         match usize::try_from(left)
             .ok()
@@ -126,23 +127,23 @@ async fn line_end(reader: &dyn FileReader, lines: u64) -> Result<u64, FsError> {
             Some(end) => return Ok(at + *end as u64),
             None => left -= ends.len() as u64,
         }
-        at += piece.len() as u64;
+        at += chunk.len() as u64;
     }
     Ok(at)
 }
 
-/// Where the last so many lines begin.
+/// Returns the offset at which the last `lines` lines start.
 async fn line_begin(reader: &dyn FileReader, lines: u64) -> Result<u64, FsError> {
     let size = reader.status().size;
-    // The end of the last line begins no other one.
+    // A trailing newline does not start another line.
     let (mut end, mut left) = (size.saturating_sub(1), lines);
     if lines == 0 {
         return Ok(size);
     }
     while end > 0 {
-        let begin = end.saturating_sub(LINES_AT_ONCE as u64);
-        let piece = reader.read_at(begin, (end - begin) as usize).await?;
-        for (index, byte) in piece.iter().enumerate().rev() {
+        let begin = end.saturating_sub(LINE_SCAN_BYTES as u64);
+        let chunk = reader.read_at(begin, (end - begin) as usize).await?;
+        for (index, byte) in chunk.iter().enumerate().rev() {
             left -= u64::from(*byte == b'\n');
             if left == 0 {
                 return Ok(begin + index as u64 + 1);
@@ -153,13 +154,13 @@ async fn line_begin(reader: &dyn FileReader, lines: u64) -> Result<u64, FsError>
     Ok(0)
 }
 
-/// SHA-256, in the form of `sha256sum`.
+/// Runs `fs checksum`, which prints each file's SHA-256 hash in the format of `sha256sum`.
 pub(crate) async fn checksum(
     fs: &dyn FileSystem,
     out: &mut Output,
     paths: &[OsString],
 ) -> Result<u8, FsError> {
-    let sum = async |path: FsPath| {
+    let print_checksum = async |path: FsPath| {
         let reader = fs.open(&path, OpenOptions::default()).await?;
         let mut hash = Sha256::new();
         let mut stream = reader.stream(0..u64::MAX);
@@ -173,7 +174,7 @@ pub(crate) async fn checksum(
             out.line(&format!("{digest}  {}", printable(path.as_str())))
         }
     };
-    each(fs, paths, sum).await
+    for_each_match(fs, paths, print_checksum).await
 }
 
 #[cfg(test)]
@@ -181,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_origin_of_bytes_reads_as_documented() {
+    fn read_sources_are_formatted_as_documented() {
         let stats = ReadStats {
             cache_bytes: 96 << 20,
             ufs_bytes: 4 << 20,
@@ -189,7 +190,7 @@ mod tests {
             ..ReadStats::default()
         };
         assert_eq!(
-            origin(100 << 20, &stats),
+            format_read_sources(100 << 20, &stats),
             "100 MiB: 96 MiB cache, 4 MiB UFS, 1 request"
         );
     }

@@ -1,4 +1,5 @@
-//! Verbs about names: listings, directories, moves, removals.
+//! Commands on files and directories: `ls`, `list`, `stat`, `free`, `mkdir`, `touch`, `test` and
+//! `rm`.
 
 use std::cmp::Reverse;
 use std::ffi::{OsStr, OsString};
@@ -14,41 +15,41 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use serde_json::json;
 
-use super::several::{each, each_typed, exit_code};
+use super::batch::{exit_code, for_each_literal, for_each_match};
 use crate::args::{LsArgs, SortKey};
-use crate::local::{fs_path, fs_paths};
 use crate::output::{self, Output, printable};
+use crate::path_args::{fs_path, fs_paths};
 
-/// Entries that are looked up in the cache at a time.
-const TOGETHER: usize = 256;
+/// The maximum number of entries per query for cached bytes.
+const MAX_ENTRIES_PER_BATCH: usize = 256;
 
-/// How one listing looks.
+/// The options that control what a listing includes and how it is formatted.
 #[derive(Debug, Clone, Copy, Default)]
-struct Look {
+struct ListingStyle {
     long: bool,
     human: bool,
     recursive: bool,
     stale_ok: bool,
 }
 
-/// `list PATH`: like `ls`.
+/// Runs `fs list PATH`, which behaves like `fs ls`.
 pub(crate) async fn list(
     fs: &dyn FileSystem,
     out: &mut Output,
     path: &OsStr,
     long: bool,
 ) -> Result<u8, FsError> {
-    let look = Look {
+    let style = ListingStyle {
         long,
-        ..Look::default()
+        ..ListingStyle::default()
     };
-    ls_path(fs, out, &fs_path(path)?, look, None).await?;
+    ls_path(fs, out, &fs_path(path)?, style, None).await?;
     Ok(0)
 }
 
-/// `ls`, streaming unless an order is asked for.
+/// Runs `fs ls`. Entries are streamed unless they must be sorted by size or time.
 pub(crate) async fn ls(fs: &dyn FileSystem, out: &mut Output, args: LsArgs) -> Result<u8, FsError> {
-    let look = Look {
+    let style = ListingStyle {
         long: args.long,
         human: args.human,
         recursive: args.recursive,
@@ -59,40 +60,41 @@ pub(crate) async fn ls(fs: &dyn FileSystem, out: &mut Output, args: LsArgs) -> R
         (_, true) => Some(SortKey::Size),
         (false, false) => args.sort,
     };
-    let list = async |path| ls_path(fs, out, &path, look, sort).await;
-    each(fs, &args.paths, list).await
+    let list = async |path| ls_path(fs, out, &path, style, sort).await;
+    for_each_match(fs, &args.paths, list).await
 }
 
 async fn ls_path(
     fs: &dyn FileSystem,
     out: &mut Output,
     path: &FsPath,
-    look: Look,
+    style: ListingStyle,
     sort: Option<SortKey>,
 ) -> Result<(), FsError> {
     let options = ListOptions {
-        recursive: look.recursive,
-        stale_ok: look.stale_ok,
+        recursive: style.recursive,
+        stale_ok: style.stale_ok,
         ..ListOptions::default()
     };
     let entries = fs.list(path, options);
-    // They come by name.
+    // Entries already arrive in name order.
     if let Some(key) = sort.filter(|key| *key != SortKey::Name) {
-        let (rows, order) = sorted(fs, out.is_json(), path, entries, look, key).await?;
-        let mut begins = order.into_iter().map(|(_, begin)| &rows[begin..]);
-        return begins.try_for_each(|row| out.line(row.split('\n').next().unwrap_or_default()));
+        let (rows, order) = sorted(fs, out.is_json(), path, entries, style, key).await?;
+        let mut sorted_rows = order.into_iter().map(|(_, begin)| &rows[begin..]);
+        return sorted_rows
+            .try_for_each(|row| out.line(row.split('\n').next().unwrap_or_default()));
     }
-    if !out.is_json() && !look.long {
+    if !out.is_json() && !style.long {
         return show_names(out, path, entries).await;
     }
-    // What came together is shown together; the first lines are seen at once, however
-    // large the directory is.
-    let mut together = entries.ready_chunks(TOGETHER);
+    // Print entries in batches as they arrive, and flush early, so that the first lines appear
+    // immediately even for a large directory.
+    let mut batches = entries.ready_chunks(MAX_ENTRIES_PER_BATCH);
     let mut shown = 0u64;
-    while let Some(came) = together.next().await {
-        let count = came.len();
-        let came = came.into_iter().collect::<Result<Vec<_>, _>>();
-        show_all(fs, out, path, &came?, look).await?;
+    while let Some(batch) = batches.next().await {
+        let count = batch.len();
+        let batch = batch.into_iter().collect::<Result<Vec<_>, _>>();
+        show_all(fs, out, path, &batch?, style).await?;
         if (shown + count as u64).ilog2() > shown.max(1).ilog2() || shown == 0 {
             out.flush()?;
         }
@@ -101,8 +103,8 @@ async fn ls_path(
     Ok(())
 }
 
-/// Shows nothing but names, one by one; the first lines are seen at once, however large
-/// the directory is.
+/// Prints only the name of each entry. The first lines are flushed immediately, even for a large
+/// directory.
 async fn show_names(
     out: &mut Output,
     base: &FsPath,
@@ -119,34 +121,35 @@ async fn show_names(
     Ok(())
 }
 
-/// Shows entries, with what of them is cached where that is shown.
+/// Prints a batch of entries, with their cached size if the format includes it.
 async fn show_all(
     fs: &dyn FileSystem,
     out: &mut Output,
     base: &FsPath,
     entries: &[FileStatus],
-    look: Look,
+    style: ListingStyle,
 ) -> Result<(), FsError> {
-    let rows = rows(fs, out.is_json(), base, entries, look).await?;
+    let rows = rows(fs, out.is_json(), base, entries, style).await?;
     rows.iter().try_for_each(|row| out.line(row))
 }
 
-/// All rows in one text, and where each begins: the largest or the newest first. Of a million names as
-/// little as can be is kept.
+/// Formats all rows into one string and returns it with each row's sort key and start offset,
+/// largest or newest first. This layout minimizes memory use for directories with millions of
+/// entries.
 async fn sorted(
     fs: &dyn FileSystem,
     json: bool,
     base: &FsPath,
     entries: BoxStream<'_, Result<FileStatus, FsError>>,
-    look: Look,
+    style: ListingStyle,
     key: SortKey,
 ) -> Result<(String, Vec<(Reverse<i64>, usize)>), FsError> {
-    let mut together = entries.ready_chunks(TOGETHER);
+    let mut batches = entries.ready_chunks(MAX_ENTRIES_PER_BATCH);
     let (mut text, mut order) = (String::new(), Vec::new());
-    while let Some(came) = together.next().await {
-        let came = came.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let rows = rows(fs, json, base, &came, look).await?;
-        for (status, row) in came.iter().zip(rows) {
+    while let Some(batch) = batches.next().await {
+        let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let rows = rows(fs, json, base, &batch, style).await?;
+        for (status, row) in batch.iter().zip(rows) {
             let key = match key {
                 SortKey::Name => 0,
                 SortKey::Size => i64::try_from(status.size).unwrap_or(i64::MAX),
@@ -157,7 +160,7 @@ async fn sorted(
             text.push('\n');
         }
     }
-    // What is equal stays in the order of names.
+    // Ties are broken by offset, which preserves name order.
     order.sort_unstable();
     Ok((text, order))
 }
@@ -167,9 +170,9 @@ async fn rows(
     json: bool,
     base: &FsPath,
     entries: &[FileStatus],
-    look: Look,
+    style: ListingStyle,
 ) -> Result<Vec<String>, FsError> {
-    let cached = match json || look.long {
+    let cached = match json || style.long {
         true => fs.cached_bytes(entries).await?,
         false => vec![None; entries.len()],
     };
@@ -177,18 +180,18 @@ async fn rows(
     Ok(rows
         .map(|(status, cached)| match json {
             true => output::entry_json(status, cached).to_string(),
-            false => row(base, status, cached, look),
+            false => row(base, status, cached, style),
         })
         .collect())
 }
 
-fn row(base: &FsPath, status: &FileStatus, cached: Option<u64>, look: Look) -> String {
-    if !look.long {
-        return output::shown_name(status, Some(base));
+fn row(base: &FsPath, status: &FileStatus, cached: Option<u64>, style: ListingStyle) -> String {
+    if !style.long {
+        return output::display_name(status, Some(base));
     }
-    let name = output::shown_name(status, Some(base));
+    let name = output::display_name(status, Some(base));
     let target = status.target.as_deref().map(printable);
-    let leads = target.map_or(String::new(), |target| format!(" -> {target}"));
+    let link_suffix = target.map_or(String::new(), |target| format!(" -> {target}"));
     let or_dash = |text: &str| {
         if text.is_empty() {
             "-".to_owned()
@@ -197,18 +200,18 @@ fn row(base: &FsPath, status: &FileStatus, cached: Option<u64>, look: Look) -> S
         }
     };
     format!(
-        "{} {:<8} {:<8} {:>12} {:<15} {} {:>4} {name}{leads}",
+        "{} {:<8} {:<8} {:>12} {:<15} {} {:>4} {name}{link_suffix}",
         output::mode(status),
         or_dash(&status.owner),
         or_dash(&status.group),
-        output::size(status.size, look.human),
+        output::size(status.size, style.human),
         status.persistence.name(),
         output::local_time(status.modified),
         output::percent(cached, status.size),
     )
 }
 
-/// Everything known.
+/// Runs `fs stat`, which prints all metadata of each path.
 pub(crate) async fn stat(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -240,10 +243,10 @@ pub(crate) async fn stat(
         }
         Ok(())
     };
-    each(fs, paths, show).await
+    for_each_match(fs, paths, show).await
 }
 
-/// Forgets cached blocks.
+/// Runs `fs free`, which evicts the cached blocks of each path.
 pub(crate) async fn free(
     fs: &dyn FileSystem,
     out: &mut Output,
@@ -274,16 +277,16 @@ pub(crate) async fn free(
             ))
         }
     };
-    each(fs, paths, free).await
+    for_each_match(fs, paths, free).await
 }
 
-/// Makes directories.
+/// Runs `fs mkdir`, which creates each directory.
 pub(crate) async fn mkdir(
     fs: &dyn FileSystem,
     paths: &[OsString],
     parents: bool,
 ) -> Result<u8, FsError> {
-    let make = async |path: FsPath| {
+    let create = async |path: FsPath| {
         let options = MkdirOptions {
             parents,
             exist_ok: parents,
@@ -291,10 +294,11 @@ pub(crate) async fn mkdir(
         };
         fs.mkdir(&path, options).await.map(drop)
     };
-    each_typed(paths, make).await
+    for_each_literal(paths, create).await
 }
 
-/// Makes an empty file, or sets the time of one that exists.
+/// Runs `fs touch`, which creates an empty file or updates the modification time of an existing
+/// path.
 pub(crate) async fn touch(fs: &dyn FileSystem, paths: &[OsString]) -> Result<u8, FsError> {
     let touch = async |path: FsPath| {
         let created = match fs.create(&path, CreateOptions::default()).await {
@@ -312,7 +316,7 @@ pub(crate) async fn touch(fs: &dyn FileSystem, paths: &[OsString]) -> Result<u8,
             created => created,
         }
     };
-    each_typed(paths, touch).await
+    for_each_literal(paths, touch).await
 }
 
 fn exists(error: &FsError) -> bool {
@@ -322,7 +326,7 @@ fn exists(error: &FsError) -> bool {
     )
 }
 
-/// Exit 0 when the name is what was asked, 1 when it is not.
+/// Runs `fs test`, which returns exit code 0 if the path meets the condition and 1 otherwise.
 pub(crate) async fn test(
     fs: &dyn FileSystem,
     path: &OsStr,
@@ -352,25 +356,25 @@ pub(crate) async fn test(
     Ok(u8::from(!holds))
 }
 
-/// Removes. With `force` it is no error that something is not there.
+/// Runs `fs rm`. With `force`, paths that do not exist are ignored.
 pub(crate) async fn rm(
     fs: &dyn FileSystem,
-    typed: &[OsString],
+    args: &[OsString],
     options: DeleteOptions,
     force: bool,
 ) -> Result<u8, FsError> {
     let is_missing = |error: &FsError| force && error.kind() == ErrorKind::NotFound;
-    let mut refused = TreeSummary::default();
+    let mut rejected = TreeSummary::default();
     let mut paths = Vec::new();
-    for typed in typed {
-        match fs_paths(fs, typed).await {
+    for arg in args {
+        match fs_paths(fs, arg).await {
             Ok(found) => paths.extend(found),
             Err(error) if is_missing(&error) => {}
-            Err(error) => refused.record_failure(error.during("remove")),
+            Err(error) => rejected.record_failure(error.during("remove")),
         }
     }
     let runner = TreeRunner::new(fs, None, &|_| {});
     let mut summary = runner.remove(paths, &options, force).await;
-    summary.add_failures(refused);
+    summary.add_failures(rejected);
     exit_code(summary)
 }

@@ -1,0 +1,98 @@
+//! Helpers for commands that take several paths. They continue after a failure and list the
+//! failures at the end.
+
+use std::ffi::OsString;
+
+use arustio_client::tree::TreeSummary;
+use arustio_client::{FileSystem, FsError, FsPath};
+
+use crate::output::{Output, printable};
+use crate::path_args::{fs_path, fs_paths};
+
+/// The exit code of a command that succeeded for only some of its paths.
+pub(crate) const EXIT_PARTIAL_FAILURE: u8 = 11;
+
+/// Expands wildcards in the path arguments, runs `work` on each path and returns the exit code.
+pub(crate) async fn for_each_match(
+    fs: &dyn FileSystem,
+    args: &[OsString],
+    work: impl AsyncFnMut(FsPath) -> Result<(), FsError>,
+) -> Result<u8, FsError> {
+    let (paths, summary) = expand_args(fs, args, "").await;
+    for_each_path(paths, summary, work).await
+}
+
+/// Expands wildcards in the path arguments. Returns the resulting paths and a summary that records
+/// each invalid argument as a failure of `operation`.
+pub(crate) async fn expand_args(
+    fs: &dyn FileSystem,
+    args: &[OsString],
+    operation: &'static str,
+) -> (Vec<FsPath>, TreeSummary) {
+    let mut rejected = TreeSummary::default();
+    let mut paths = Vec::new();
+    for arg in args {
+        match fs_paths(fs, arg).await {
+            Ok(found) => paths.extend(found),
+            Err(error) => rejected.record_failure(error.during(operation)),
+        }
+    }
+    (paths, rejected)
+}
+
+/// Runs `work` on each path argument without expanding wildcards, for commands whose paths need not
+/// exist.
+pub(crate) async fn for_each_literal(
+    args: &[OsString],
+    work: impl AsyncFnMut(FsPath) -> Result<(), FsError>,
+) -> Result<u8, FsError> {
+    let paths = args.iter().map(|arg| fs_path(arg));
+    let paths = paths.collect::<Result<_, _>>()?;
+    for_each_path(paths, TreeSummary::default(), work).await
+}
+
+async fn for_each_path(
+    paths: Vec<FsPath>,
+    mut summary: TreeSummary,
+    mut work: impl AsyncFnMut(FsPath) -> Result<(), FsError>,
+) -> Result<u8, FsError> {
+    for path in paths {
+        match work(path).await {
+            Ok(()) => summary.done += 1,
+            // Stdout was closed, so there is no point in continuing.
+            Err(error) if error.message() == Output::CLOSED => return Err(error),
+            Err(error) => summary.record_failure(error),
+        }
+    }
+    exit_code(summary)
+}
+
+/// Prints the failures in `summary` and returns the exit code. If the only item failed, returns its
+/// error instead, so that the command exits with that error's code.
+pub(crate) fn exit_code(mut summary: TreeSummary) -> Result<u8, FsError> {
+    let done = summary.done + summary.unchanged + summary.removed;
+    if summary.failed == 0 {
+        return Ok(0);
+    }
+    if summary.failed == 1 && done == 0 && summary.failures.len() == 1 {
+        return Err(summary.failures.remove(0));
+    }
+    for error in &summary.failures {
+        eprintln!("error[{}]: {}", error.kind(), printable(&error.to_string()));
+    }
+    let unlisted = summary.failed - summary.failures.len() as u64;
+    let more = match unlisted {
+        0 => String::new(),
+        unlisted => format!(", {unlisted} of which are not named here"),
+    };
+    let rest = match summary.aborted {
+        true => "; the rest was left, since nothing succeeded any more",
+        false => "",
+    };
+    let total = done + summary.failed;
+    eprintln!("{} of {total} were not done{more}{rest}", summary.failed);
+    Ok(match (done, summary.failures.first()) {
+        (0, Some(first)) => first.exit_code(),
+        _ => EXIT_PARTIAL_FAILURE,
+    })
+}

@@ -1,0 +1,78 @@
+//! Parses path arguments.
+
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use arustio_client::tree::pattern;
+use arustio_client::tree::place::TreePath;
+use arustio_client::{FileSystem, FsError};
+use arustio_types::FsPath;
+
+/// The prefix that marks a path argument as local instead of in the namespace.
+const LOCAL_PREFIX: &str = "local:";
+
+/// Parses an argument as a namespace path, without expanding wildcards.
+pub(crate) fn fs_path(arg: &OsStr) -> Result<FsPath, FsError> {
+    FsPath::from_bytes(arg.as_bytes()).map_err(|error| {
+        let error = FsError::from(error);
+        // Users who are used to `cp` may pass a local file here.
+        match !arg.as_bytes().starts_with(b"/") && Path::new(arg).exists() {
+            true => {
+                let message = format!(
+                    "{}; this is a local file: copy it with `arustio fs copy-from-local`, or write \
+                     {LOCAL_PREFIX}PATH with `cp` and `mirror`",
+                    error.message()
+                );
+                FsError::new(error.kind(), message)
+            }
+            false => error,
+        }
+    })
+}
+
+/// Expands the wildcards in an argument and returns the matching namespace paths.
+pub(crate) async fn fs_paths(fs: &dyn FileSystem, arg: &OsStr) -> Result<Vec<FsPath>, FsError> {
+    let needs_expansion = |text: &&str| text.contains(['*', '?']) || text.ends_with('/');
+    match arg.to_str().filter(needs_expansion) {
+        Some(text) => pattern::expand(fs, text).await,
+        None => fs_path(arg).map(|path| vec![path]),
+    }
+}
+
+/// Parses the source or destination of a copy. `local:PATH` is a local path; anything else is in
+/// the namespace.
+pub(crate) fn parse_location(arg: &OsStr) -> Result<TreePath, FsError> {
+    match arg.as_bytes().strip_prefix(LOCAL_PREFIX.as_bytes()) {
+        Some(path) => Ok(TreePath::Local(PathBuf::from(OsStr::from_bytes(path)))),
+        None => fs_path(arg).map(TreePath::Namespace),
+    }
+}
+
+/// Returns `true` if the argument ends with a slash and therefore refers to a directory.
+pub(crate) fn means_directory(arg: &OsStr) -> bool {
+    arg.as_bytes().ends_with(b"/")
+}
+
+#[cfg(test)]
+mod tests {
+    use arustio_types::ErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn non_utf8_path_is_rejected_as_invalid_path() {
+        let error = fs_path(OsStr::from_bytes(b"/a\xff")).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidPath);
+        assert_eq!(error.exit_code(), 2);
+    }
+
+    #[test]
+    fn local_file_given_as_a_namespace_path_gets_a_hint() {
+        let error = fs_path(OsStr::new("Cargo.toml")).unwrap_err();
+        assert!(error.message().contains("copy-from-local"), "{error}");
+        assert!(
+            matches!(parse_location(OsStr::new("local:x")), Ok(TreePath::Local(path)) if path == Path::new("x"))
+        );
+    }
+}
