@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use arustio_testkit::processes::{
-    self, ACCESS_KEY, ArustioCommand, Counted, Process, S3Choice, SECRET_KEY, StoreLink,
+    self, ACCESS_KEY, ArustioCommand, BuiltinS3Endpoints, Process, S3Choice, SECRET_KEY, StoreLink,
 };
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
@@ -80,8 +80,8 @@ impl Stage {
         settings: &[(&str, &str)],
         link: StoreLink,
     ) -> Result<Self> {
-        let (s3, Counted { endpoint, stats }) =
-            processes::start_counted_s3(&tools_dir()?, BUCKET, link).await?;
+        let (s3, BuiltinS3Endpoints { endpoint, stats }) =
+            processes::start_builtin_s3(&tools_dir()?, BUCKET, link).await?;
         Self::around((s3, endpoint, Some(stats)), folder()?, bin_dir, settings).await
     }
 

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use arustio_client::ClientConfig;
 use arustio_client::admin::Admin;
 use arustio_client::entropy::Entropy;
-use arustio_testkit::cluster::{LocalCluster, Shape};
+use arustio_testkit::cluster::{ClusterShape, LocalCluster};
 use arustio_testkit::processes::ArustioCommand;
 use tokio::time::{Instant, sleep};
 
@@ -36,7 +36,7 @@ impl Trio {
             .tempdir()?;
         let program = bin_dir.join("arustio-server");
         let dir = folder.path().join("cluster");
-        let shape = Shape {
+        let shape = ClusterShape {
             metadata: SERVERS,
             block: 0,
             namespaces: false,

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
-use arustio_testkit::cluster::{LocalCluster, Shape};
+use arustio_testkit::cluster::{ClusterShape, LocalCluster};
 use arustio_testkit::processes::{
     self, ACCESS_KEY, ArustioCommand, Process, SECRET_KEY, StoreLink,
 };
@@ -105,12 +105,12 @@ impl Nodes {
             .prefix("arustio-bench-stop-")
             .tempdir()?;
         let (s3, counted) =
-            processes::start_counted_s3(&tools_dir()?, BUCKET, StoreLink::default()).await?;
+            processes::start_builtin_s3(&tools_dir()?, BUCKET, StoreLink::default()).await?;
         let (dir, program) = (
             folder.path().join("cluster"),
             bin_dir.join("arustio-server"),
         );
-        let shape = Shape {
+        let shape = ClusterShape {
             metadata: 1,
             block: NODES,
             namespaces: false,

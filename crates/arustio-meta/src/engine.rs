@@ -217,7 +217,7 @@ impl Batch {
 /// A key and its value.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
-/// A scan callback that receives each key and value. Returning `Break` stops the scan.
+/// A scan callback that receives each key and value. Returning `Abort` stops the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 
 /// An ordered, crash-safe key/value engine with column families.

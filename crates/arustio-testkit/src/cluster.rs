@@ -1,12 +1,12 @@
-//! Clusters of real daemons on this machine, for tests, benchmarks and people.
+//! Clusters of `arustio-server` processes on this machine, for tests, benchmarks and manual use.
 //!
-//! A cluster lives in one folder: settings, a key, data, logs, and a record of which
-//! processes belong to it ([`plan`]). Whoever has the folder can stop, kill and start its
-//! nodes, also from another process: a process is recognised by its number and its start
-//! ([`process`]), and nothing else on the machine is ever touched.
+//! A cluster keeps everything in one directory: configuration, the cluster key, data, logs, and a
+//! record of its processes ([`plan`]). Any process with access to that directory can stop, kill and
+//! start the nodes. A process is identified by its PID and start time ([`process`]), so unrelated
+//! processes are never signaled.
 //!
-//! A daemon outlives whoever started it unless that one stops it; [`LocalCluster::stop_on_drop`]
-//! is for tests.
+//! The servers keep running after the process that started them exits, unless it stops them. Tests
+//! should use [`LocalCluster::stop_on_drop`].
 
 pub mod network;
 pub mod plan;
@@ -24,55 +24,57 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
-pub use plan::{Node, NodeRole, Plan, Shape};
+pub use plan::{ClusterShape, Node, NodeRole, Plan};
 pub use process::ProcessId;
 
-/// How long a cluster may take to be ready: a first start on a busy machine.
-const START_LIMIT: Duration = Duration::from_secs(120);
-/// How long a daemon may take to stop in order.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Ports that were free may be taken when they are needed; then others are tried.
-const PORT_TRIES: usize = 3;
-/// Lines of a log that are shown when its daemon failed.
-const TAIL: usize = 20;
+/// Timeout for a node to become ready. Allows for a first start on a busy machine.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for a server to shut down gracefully.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of attempts to start a new cluster. A port that was free can be taken before the
+/// server binds it, in which case new ports are chosen.
+const MAX_PORT_ATTEMPTS: usize = 3;
+/// Number of log lines shown when a server fails.
+const LOG_TAIL_LINES: usize = 20;
 
-/// A cluster on this machine.
+/// A cluster of `arustio-server` processes on this machine.
 #[derive(Debug)]
 pub struct LocalCluster {
     plan: Plan,
-    /// Of the daemons that this process has started, so that they are waited for.
+    /// The servers that this process started and must reap.
     children: Vec<Child>,
     stop_on_drop: bool,
-    /// Removed after the daemons have ended.
-    _folder: Option<TempDir>,
+    /// The directory of a temporary cluster. It is deleted after the servers have exited.
+    _temp_dir: Option<TempDir>,
 }
 
 impl LocalCluster {
-    /// Starts a cluster on loopback that goes when it is dropped, with its folder.
+    /// Starts a cluster on loopback in a temporary directory. Dropping it kills the servers and
+    /// deletes the directory.
     ///
     /// # Errors
-    /// As for [`up`](Self::up).
+    /// Fails in the same cases as [`up`](Self::up).
     pub async fn temporary(program: &Path, metadata: usize, block: usize) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let shape = Shape {
+        let temp_dir = tempfile::tempdir()?;
+        let shape = ClusterShape {
             metadata,
             block,
             namespaces: false,
         };
-        let mut cluster = Self::up(&folder.path().join("cluster"), program, shape).await?;
+        let mut cluster = Self::up(&temp_dir.path().join("cluster"), program, shape).await?;
         cluster.stop_on_drop = true;
-        cluster._folder = Some(folder);
+        cluster._temp_dir = Some(temp_dir);
         Ok(cluster)
     }
 
-    /// Starts a cluster in a folder, or the one that the folder holds again, and waits
-    /// until all of it is ready.
+    /// Starts a new cluster in `dir`, or restarts the one that `dir` already contains, and waits
+    /// until all nodes are ready.
     ///
     /// # Errors
-    /// When one runs there already, or a daemon does not become ready: then all are
-    /// stopped, and the end of its log is in the error.
-    pub async fn up(dir: &Path, program: &Path, shape: Shape) -> Result<Self> {
+    /// Fails if the cluster is already running, or if a node does not become ready. In the second
+    /// case all nodes are stopped, and the error includes the end of that node's log.
+    pub async fn up(dir: &Path, program: &Path, shape: ClusterShape) -> Result<Self> {
         if let Some(plan) = Plan::read(dir)? {
             let running = plan.nodes.iter().find(|node| node.is_running());
             if let Some(node) = running {
@@ -85,32 +87,34 @@ impl LocalCluster {
                     dir.display()
                 );
             }
-            let mut cluster = Self::of(plan);
+            let mut cluster = Self::from_plan(plan);
             cluster.plan.program = program.to_owned();
             cluster.plan.enter_network()?;
             cluster.start_all().await?;
             return Ok(cluster);
         }
-        for tries in 1.. {
+        for attempt in 1.. {
             let mut cluster = Self::planned(dir, program, shape)?;
             match cluster.start_all().await {
                 Ok(()) => return Ok(cluster),
-                // Nothing was founded yet that could miss its ports.
-                Err(error) if tries < PORT_TRIES && lost_a_port(&error) => cluster.plan.purge()?,
+                // The cluster has not been bootstrapped yet, so nothing depends on these ports.
+                Err(error) if attempt < MAX_PORT_ATTEMPTS && is_port_conflict(&error) => {
+                    cluster.plan.purge()?
+                }
                 Err(error) => return Err(error),
             }
         }
         bail!("no ports are free")
     }
 
-    /// A new cluster in a folder; it does not run before [`start_planned`](Self::start_planned).
-    /// What it is to begin with can be put into its data folders.
+    /// Creates a new cluster in `dir` without starting it, so that the caller can populate its data
+    /// directories first. Start it with [`start_planned`](Self::start_planned).
     ///
     /// # Errors
-    /// When the folder cannot be written.
-    pub fn planned(dir: &Path, program: &Path, shape: Shape) -> Result<Self> {
+    /// Fails if `dir` is not writable.
+    pub fn planned(dir: &Path, program: &Path, shape: ClusterShape) -> Result<Self> {
         let plan = Plan::new(dir, program, shape)?;
-        let cluster = Self::of(plan);
+        let cluster = Self::from_plan(plan);
         let written = cluster
             .plan
             .write_configs()
@@ -121,51 +125,52 @@ impl LocalCluster {
         written.map(|()| cluster)
     }
 
-    /// The cluster in a folder, whether it runs or not.
+    /// Opens the existing cluster in `dir`, whether or not it is running.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if `dir` contains no cluster.
     pub fn open(dir: &Path) -> Result<Self> {
-        Ok(Self::of(Plan::found(dir)?))
+        Ok(Self::from_plan(Plan::read_existing(dir)?))
     }
 
-    fn of(plan: Plan) -> Self {
+    fn from_plan(plan: Plan) -> Self {
         Self {
             plan,
             children: Vec::new(),
             stop_on_drop: false,
-            _folder: None,
+            _temp_dir: None,
         }
     }
 
-    /// Kills what still runs when this is dropped.
+    /// Makes this value kill all running nodes when it is dropped.
     #[must_use]
     pub fn stop_on_drop(mut self) -> Self {
         self.stop_on_drop = true;
         self
     }
 
-    /// What it is made of.
+    /// Returns the cluster's nodes, addresses and files.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
-    /// Starts all nodes of a new cluster.
+    /// Starts all nodes of a cluster created by [`planned`](Self::planned) and waits until they are
+    /// ready.
     ///
     /// # Errors
-    /// As for [`up`](Self::up).
+    /// Fails in the same cases as [`up`](Self::up).
     pub async fn start_planned(mut self) -> Result<Self> {
         self.start_all().await?;
         Ok(self)
     }
 
     async fn start_all(&mut self) -> Result<()> {
-        // Whoever does not wait for the end of this leaves nothing behind.
+        // If this future is canceled, dropping the cluster must kill the nodes started so far.
         let stop_on_drop = std::mem::replace(&mut self.stop_on_drop, true);
         let started = self.start_each().await;
         self.stop_on_drop = stop_on_drop;
         if started.is_err() {
-            // What is wrong was said already.
+            // Report the startup error, not a failure of the cleanup.
             let _ = self.down().await;
         }
         started
@@ -182,24 +187,25 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Starts a node that does not run, at the same addresses, and waits until it is ready.
+    /// Starts a stopped node on its previous addresses and waits until it is ready.
     ///
     /// # Errors
-    /// When it runs already, or does not become ready; the end of its log is in the error.
+    /// Fails if the node is already running or does not become ready. In the second case the error
+    /// includes the end of its log.
     pub async fn start(&mut self, name: &str) -> Result<()> {
         self.launch(name)?;
         self.ready(name).await
     }
 
-    /// Starts a node that does not run; does not wait for it.
+    /// Starts a stopped node without waiting for it to become ready.
     ///
     /// # Errors
-    /// When it runs already, or cannot be started.
+    /// Fails if the node is already running or cannot be spawned.
     pub fn launch(&mut self, name: &str) -> Result<()> {
         self.reload()?;
         let program = self.plan.program.clone();
         let namespace = self.plan.find(name)?.namespace.as_deref();
-        if namespace.is_some_and(|namespace| !network::is_there(namespace)) {
+        if namespace.is_some_and(|namespace| !network::namespace_exists(namespace)) {
             self.plan.enter_network()?;
         }
         let node = self.node_mut(name)?;
@@ -213,7 +219,8 @@ impl LocalCluster {
             .stdin(Stdio::null())
             .stdout(File::create(&node.out).context("the file of its output")?)
             .stderr(log.context("its log")?)
-            // Ctrl-C at a terminal is for whoever started it, who stops it in order.
+            // Use a separate process group, so that Ctrl-C reaches only the parent, which then
+            // stops the node gracefully.
             .process_group(0);
         let child = command
             .spawn()
@@ -223,17 +230,20 @@ impl LocalCluster {
         self.plan.save()
     }
 
-    /// Waits until a node says that it is ready.
+    /// Waits until a node reports that it is ready.
     ///
     /// # Errors
-    /// When it ends, or takes too long; the end of its log is in the error.
+    /// Fails if the node exits or times out. The error includes the end of its log.
     pub async fn ready(&mut self, name: &str) -> Result<()> {
-        let deadline = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let node = self.plan.find(name)?;
-            let said = fs::read_to_string(&node.out).unwrap_or_default();
-            let whole = said.rsplit_once('\n').map_or("", |(lines, _)| lines);
-            if whole.lines().any(|line| line.starts_with("ready:")) {
+            let stdout = fs::read_to_string(&node.out).unwrap_or_default();
+            let complete_lines = stdout.rsplit_once('\n').map_or("", |(lines, _)| lines);
+            if complete_lines
+                .lines()
+                .any(|line| line.starts_with("ready:"))
+            {
                 return Ok(());
             }
             if !node.is_running() {
@@ -243,40 +253,43 @@ impl LocalCluster {
                 );
             }
             if Instant::now() >= deadline {
-                let limit = START_LIMIT.as_secs();
-                bail!("{name} is not ready after {limit} s:\n{}", tail(&node.log));
+                let timeout_secs = START_TIMEOUT.as_secs();
+                bail!(
+                    "{name} is not ready after {timeout_secs} s:\n{}",
+                    tail(&node.log)
+                );
             }
             self.reap();
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Sends a signal to a node. After one that ends it, waits until it is gone.
+    /// Sends a signal to a node. If the signal terminates the node, waits until it has exited.
     ///
     /// # Errors
-    /// When the node does not run.
+    /// Fails if the node is not running, or does not exit in time.
     pub async fn signal(&mut self, name: &str, signal: Signal) -> Result<()> {
         self.reload()?;
         let process = self.plan.find(name)?.process;
         let process = process.with_context(|| format!("{name} was never started"))?;
         ensure!(process.signal(signal)?, "{name} does not run");
         if signal == Signal::KILL || signal == Signal::TERM && !process.is_stopped() {
-            ensure!(self.gone(process).await, "{name} did not end");
+            ensure!(self.wait_for_exit(process).await, "{name} did not end");
         }
         Ok(())
     }
 
-    /// Stops every node that runs, in order, and waits. Data stays.
+    /// Stops all running nodes gracefully and waits until they have exited. Their data is kept.
     ///
     /// # Errors
-    /// When a process can be neither stopped nor killed.
+    /// Fails if a process can be neither stopped nor killed.
     pub async fn down(&mut self) -> Result<()> {
         self.reload()?;
         let nodes: Vec<Node> = self.plan.nodes.clone();
         for node in &nodes {
             if let Some(process) = node.process {
                 process.signal(Signal::TERM)?;
-                // One that was told to stop for a while hears nothing before this.
+                // A process paused by SIGSTOP handles SIGTERM only after SIGCONT.
                 process.signal(Signal::CONT)?;
             }
         }
@@ -284,10 +297,14 @@ impl LocalCluster {
             let Some(process) = node.process else {
                 continue;
             };
-            if !self.gone(process).await {
+            if !self.wait_for_exit(process).await {
                 eprintln!("{} did not stop in time and is killed", node.name);
                 process.signal(Signal::KILL)?;
-                ensure!(self.gone(process).await, "{} cannot be ended", node.name);
+                ensure!(
+                    self.wait_for_exit(process).await,
+                    "{} cannot be ended",
+                    node.name
+                );
             }
             self.node_mut(&node.name)?.process = None;
         }
@@ -295,20 +312,20 @@ impl LocalCluster {
         self.plan.save()
     }
 
-    /// Stops everything and removes what the cluster has written.
+    /// Stops all nodes and deletes the cluster's files.
     ///
     /// # Errors
-    /// As for [`down`](Self::down), or when something cannot be removed.
+    /// Fails in the same cases as [`down`](Self::down), or if a file cannot be deleted.
     pub async fn purge(mut self) -> Result<()> {
         self.down().await?;
         self.plan.purge()
     }
 
-    /// Adds a metadata server that joins the group under a new number, and starts it; it is
-    /// ready when the group has taken it in.
+    /// Adds a metadata server with the new member ID `member`, starts it, and returns its name. The
+    /// server becomes ready only after it has been added to the group.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the server cannot be started.
     pub fn join(&mut self, member: u64) -> Result<String> {
         self.reload()?;
         let name = self.plan.join(member)?;
@@ -317,10 +334,10 @@ impl LocalCluster {
         Ok(name)
     }
 
-    /// Adds a block node, and starts it; it registers by itself.
+    /// Adds a block node, starts it, and returns its name. The node registers itself.
     ///
     /// # Errors
-    /// When it cannot be started, or does not become ready.
+    /// Fails if the node cannot be started or does not become ready.
     pub async fn add_block(&mut self) -> Result<String> {
         self.reload()?;
         let name = self.plan.add_block()?;
@@ -329,24 +346,24 @@ impl LocalCluster {
         Ok(name)
     }
 
-    /// The namespace and the address of another process beside the cluster, such as a store.
-    /// `None` on loopback.
+    /// Returns a network namespace and an IP address on the cluster's network for an additional
+    /// process, such as an S3 server. Returns `None` if the cluster runs on loopback.
     ///
     /// # Errors
-    /// When they cannot be made.
-    pub fn place(&mut self, name: &str) -> Result<Option<(String, std::net::IpAddr)>> {
+    /// Fails if the namespace cannot be created.
+    pub fn add_host(&mut self, name: &str) -> Result<Option<(String, std::net::IpAddr)>> {
         let Some(network) = &mut self.plan.network else {
             return Ok(None);
         };
-        let place = network.member(name)?;
+        let host = network.member(name)?;
         self.plan.save()?;
-        Ok(Some(place))
+        Ok(Some(host))
     }
 
-    /// Empties the data folder of a node that does not run.
+    /// Deletes the data directory of a stopped node.
     ///
     /// # Errors
-    /// When it runs.
+    /// Fails if the node is running.
     pub fn wipe(&mut self, name: &str) -> Result<()> {
         let node = self.plan.find(name)?;
         ensure!(!node.is_running(), "{name} runs");
@@ -365,48 +382,49 @@ impl LocalCluster {
             let Some(progress) = member.progress else {
                 continue;
             };
-            let follows = progress.active && progress.matched >= group.commit;
-            ensure!(follows, "member {} is behind: {progress:?}", member.id);
+            let caught_up = progress.active && progress.matched >= group.commit;
+            ensure!(caught_up, "member {} is behind: {progress:?}", member.id);
         }
         let nodes = admin.nodes().await?;
         let running = self.plan.nodes.iter();
         for node in running.filter(|node| node.member.is_none() && node.is_running()) {
             let address = node.grpc.to_string();
-            let mut known = nodes.nodes.iter();
-            let known = known.find(|known| known.entry.node.address == address && known.is_alive);
-            ensure!(known.is_some(), "{} is not registered", node.name);
+            let mut registered = nodes.nodes.iter();
+            let registered = registered
+                .find(|registered| registered.entry.node.address == address && registered.is_alive);
+            ensure!(registered.is_some(), "{} is not registered", node.name);
         }
         Ok(())
     }
 
-    /// The end of a node's log.
+    /// Returns the last lines of a node's log.
     ///
     /// # Errors
-    /// When there is no such node.
+    /// Fails if there is no node with that name.
     pub fn log(&self, name: &str) -> Result<String> {
         Ok(tail(&self.plan.find(name)?.log))
     }
 
-    /// Waits until a process is gone; says whether it is.
-    async fn gone(&mut self, process: ProcessId) -> bool {
-        let deadline = Instant::now() + STOP_LIMIT;
+    /// Waits for a process to exit. Returns `false` on timeout.
+    async fn wait_for_exit(&mut self, process: ProcessId) -> bool {
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while process.is_alive() {
             if Instant::now() >= deadline {
                 return false;
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         self.reap();
         true
     }
 
-    /// Waits for those that have ended, so that none stays as a zombie.
+    /// Reaps child processes that have exited, so that they do not remain as zombies.
     pub fn reap(&mut self) {
         self.children
             .retain_mut(|child| !matches!(child.try_wait(), Ok(Some(_)) | Err(_)));
     }
 
-    /// Another process may have started or stopped nodes meanwhile.
+    /// Rereads the plan from disk, because another process may have started or stopped nodes.
     fn reload(&mut self) -> Result<()> {
         if let Some(plan) = Plan::read(&self.plan.dir)? {
             self.plan = plan;
@@ -426,7 +444,7 @@ impl Drop for LocalCluster {
         if !self.stop_on_drop {
             return;
         }
-        // What cannot be read or killed any more is nothing that a destructor could mend.
+        // Errors are ignored, because a destructor cannot recover from them.
         let _ = self.reload();
         for node in &self.plan.nodes {
             let _ = node.process.map(|process| process.signal(Signal::KILL));
@@ -438,7 +456,7 @@ impl Drop for LocalCluster {
     }
 }
 
-fn lost_a_port(error: &anyhow::Error) -> bool {
+fn is_port_conflict(error: &anyhow::Error) -> bool {
     error.to_string().contains("cannot listen on")
 }
 
@@ -446,5 +464,5 @@ fn tail(log: &PathBuf) -> String {
     let text = fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(TAIL)..].join("\n")
+    lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
 }

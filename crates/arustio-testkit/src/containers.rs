@@ -1,22 +1,23 @@
-//! The containers, shown on a real Docker daemon: what stands in `deploy/`, as a person uses it.
+//! Tests the files in `deploy/` against a real Docker daemon, the way a user would run them.
 //!
-//! [`run`] makes the image from programs of this machine, starts the compose files, and looks
-//! at what a person would see: the three commands of the quick start word for word, bytes that
-//! go in by one side and come out at the other, a client outside the containers, a second `up`,
-//! wrong passwords, taken ports. Every step is an assertion; the first one that fails ends the
-//! run and says why, with the logs.
+//! [`run`] builds the image from local binaries, starts the Compose files, and checks what a user
+//! would see: the three quick start commands run verbatim, data written through Arustio and read
+//! from the bucket (and the reverse), a client outside the containers, a second `up`, wrong
+//! passwords, and ports that are in use. Every step is an assertion. The first failure ends the run
+//! and is reported with the container logs.
 //!
-//! A daemon that runs is used, with project names of our own. Where none runs one is started,
-//! in a network, a process table and a mount table of its own (module `daemon`): no port and no rule
-//! of a firewall of this machine is touched, and with that process everything ends, however it
-//! ends. Images that cannot be pulled are made under their names (module `images`).
+//! If a Docker daemon is running, the test uses it with unique project names. Otherwise it starts a
+//! private daemon in new network, PID and mount namespaces (module `daemon`). That daemon touches
+//! no port or firewall rule of the host, and everything exits with the test process, even if that
+//! is killed. Images that cannot be pulled are built locally under the same names (module
+//! `images`).
 
 mod bad_input;
 mod compose;
 mod daemon;
 mod images;
+mod multi_node;
 mod quick_start;
-mod several;
 mod sidecar;
 
 use std::path::{Path, PathBuf};
@@ -29,139 +30,142 @@ use compose::Project;
 use daemon::Daemon;
 use images::Images;
 
-/// What to run.
+/// Options for the container test.
 #[derive(Debug, Clone)]
-pub struct Options {
-    /// Where `arustio` and `arustio-server` lie.
+pub struct ContainerTestOptions {
+    /// The directory that contains `arustio` and `arustio-server`.
     pub bin_dir: PathBuf,
-    /// The folder with the compose files.
+    /// The directory that contains the Compose files.
     pub deploy: PathBuf,
-    /// Only make the image, with the daemon that runs.
+    /// Whether to only build the image, using the running Docker daemon.
     pub image_only: bool,
-    /// Compile the source in a container too.
+    /// Whether to also build from source inside a container.
     pub source: bool,
-    /// The folder of a run whose daemon is started by this process.
+    /// The working directory of the run. Set only in the child process that runs in the private
+    /// namespaces and starts the Docker daemon.
     pub inside: Option<PathBuf>,
 }
 
-/// How a run ended that could say it.
+/// The outcome of the container test, unless it returned an error.
 #[derive(Debug)]
-pub enum Ended {
-    /// Everything held.
-    Proved,
-    /// It was said elsewhere what did not hold; the exit code of that process.
+pub enum ContainerTestOutcome {
+    /// All checks passed.
+    Passed,
+    /// The child process failed with this exit code and has already printed the reason.
     Failed(u8),
-    /// Docker cannot run here, and why not, in one line.
-    CannotRun(String),
+    /// Docker cannot run on this machine. Contains the reason, in one line.
+    Skipped(String),
 }
 
-/// Runs the proof.
+/// Runs the container test.
 ///
-/// Dropped, or ended by a signal, it removes what it had started: containers, volumes and
-/// networks of its projects, and the daemon if it was its own.
-pub async fn run(options: Options) -> Result<Ended> {
-    if let Some(folder) = options.inside.clone() {
-        return inside(&options, &folder).await;
+/// If it is dropped or interrupted by a signal, it removes what it started: the containers, volumes
+/// and networks of its projects, and its private Docker daemon if it has one.
+pub async fn run(options: ContainerTestOptions) -> Result<ContainerTestOutcome> {
+    if let Some(dir) = options.inside.clone() {
+        return run_isolated(&options, &dir).await;
     }
-    if let Some(why) = daemon::missing_tools() {
-        return Ok(Ended::CannotRun(why));
+    if let Some(reason) = daemon::missing_tools() {
+        return Ok(ContainerTestOutcome::Skipped(reason));
     }
-    if daemon::answers(None).await {
-        let folder = private_folder()?;
-        let images = Images::prepare(folder.path(), true).await?;
-        return proved_or_interrupted(&options, &images, folder.path(), None).await;
+    if daemon::is_reachable(None).await {
+        let dir = create_temp_dir()?;
+        let images = Images::prepare(dir.path(), true).await?;
+        return run_and_clean_up(&options, &images, dir.path(), None).await;
     }
     if options.image_only || options.source {
         bail!("no Docker daemon answers: start one for --image and --source, and repeat");
     }
-    if let Some(why) = daemon::cannot_start() {
-        return Ok(Ended::CannotRun(why));
+    if let Some(reason) = daemon::missing_start_requirement() {
+        return Ok(ContainerTestOutcome::Skipped(reason));
     }
-    let folder = private_folder()?;
-    Images::prepare(folder.path(), false).await?;
-    let code = daemon::in_a_world_of_its_own(folder.path()).await?;
-    // That process has removed it, unless it was killed.
-    drop(folder);
+    let dir = create_temp_dir()?;
+    Images::prepare(dir.path(), false).await?;
+    let code = daemon::rerun_in_namespaces(dir.path()).await?;
+    // The child process has already deleted the directory, unless it was killed.
+    drop(dir);
     Ok(match code {
-        0 => Ended::Proved,
-        code => Ended::Failed(code),
+        0 => ContainerTestOutcome::Passed,
+        code => ContainerTestOutcome::Failed(code),
     })
 }
 
-fn private_folder() -> Result<tempfile::TempDir> {
+fn create_temp_dir() -> Result<tempfile::TempDir> {
     let mut name = tempfile::Builder::new();
-    let folder = name.prefix("arustio-containers-").tempdir();
-    folder.context("cannot make a private folder")
+    let dir = name.prefix("arustio-containers-").tempdir();
+    dir.context("cannot make a private folder")
 }
 
-/// In the world of our own: the daemon first, and at last.
-async fn inside(options: &Options, folder: &Path) -> Result<Ended> {
-    let daemon = Daemon::start(folder).await?;
-    let images = Images::prepared(folder);
-    let ended = proved_or_interrupted(options, &images, folder, Some(&daemon)).await;
+/// Runs the test inside the private namespaces: starts a Docker daemon, runs the checks, and stops
+/// the daemon.
+async fn run_isolated(options: &ContainerTestOptions, dir: &Path) -> Result<ContainerTestOutcome> {
+    let daemon = Daemon::start(dir).await?;
+    let images = Images::prepared(dir);
+    let result = run_and_clean_up(options, &images, dir, Some(&daemon)).await;
     daemon.stop().await?;
-    // Here, since whoever made the folder may be gone.
-    std::fs::remove_dir_all(folder).context("cannot remove the folder of the daemon")?;
-    ended
+    // Delete the directory here, because the parent process that created it may have exited.
+    std::fs::remove_dir_all(dir).context("cannot remove the folder of the daemon")?;
+    result
 }
 
-async fn proved_or_interrupted(
-    options: &Options,
+async fn run_and_clean_up(
+    options: &ContainerTestOptions,
     images: &Images,
-    folder: &Path,
+    dir: &Path,
     daemon: Option<&Daemon>,
-) -> Result<Ended> {
-    let stage = Stage::new(options, folder, daemon);
-    let played = tokio::select! {
-        played = play(&stage, options, images) => played,
-        ended = daemon::told_to_end(daemon.is_some()) => ended,
+) -> Result<ContainerTestOutcome> {
+    let fixture = Fixture::new(options, dir, daemon);
+    let result = tokio::select! {
+        result = run_checks(&fixture, options, images) => result,
+        result = daemon::fail_on_shutdown(daemon.is_some()) => result,
     };
     let cleaned = match options.image_only {
         true => Ok(()),
-        false => stage.clean_up().await,
+        false => fixture.clean_up().await,
     };
-    played?;
+    result?;
     cleaned?;
-    Ok(Ended::Proved)
+    Ok(ContainerTestOutcome::Passed)
 }
 
-/// Where the acts are played.
-struct Stage {
-    /// `deploy/` of the repository.
+/// The paths and state that all checks share.
+struct Fixture {
+    /// The repository's `deploy/` directory.
     deploy: PathBuf,
-    /// The programs outside the containers.
+    /// The directory of the binaries that run on the host.
     bin_dir: PathBuf,
-    /// For everything that is made on the way.
-    folder: PathBuf,
-    /// The socket of our own daemon.
+    /// The temporary directory for all files that the test creates.
+    dir: PathBuf,
+    /// The `DOCKER_HOST` of the private daemon; `None` when using the system's daemon.
     host: Option<String>,
-    steps: Steps,
+    progress: Progress,
 }
 
-impl Stage {
-    fn new(options: &Options, folder: &Path, daemon: Option<&Daemon>) -> Self {
+impl Fixture {
+    fn new(options: &ContainerTestOptions, dir: &Path, daemon: Option<&Daemon>) -> Self {
         Self {
             deploy: options.deploy.clone(),
             bin_dir: options.bin_dir.clone(),
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             host: daemon.map(Daemon::host),
-            steps: Steps::new(),
+            progress: Progress::new(),
         }
     }
 
-    /// The quick start, under a name that no other project has.
+    /// Returns the quick start Compose project, under a unique project name.
     fn quick_start(&self) -> Project {
         self.project("quick")
     }
 
-    /// The same, and a container that mounts it for another one.
+    /// Returns the quick start project plus the sidecar that provides a FUSE mount to another
+    /// container.
     fn with_sidecar(&self) -> Project {
         self.quick_start()
             .with("COMPOSE_FILE", "docker-compose.yml:sidecar.yml")
     }
 
-    /// The cluster of six.
-    fn several(&self) -> Project {
+    /// Returns the `cluster.yml` project: three metadata servers and three block nodes.
+    fn multi_node(&self) -> Project {
         let project = self.project("several");
         project
             .with("COMPOSE_FILE", "cluster.yml")
@@ -177,61 +181,68 @@ impl Stage {
         }
     }
 
-    /// Removes both projects, whatever there is of them.
+    /// Removes whatever exists of the quick start and multi-node projects.
     async fn clean_up(&self) -> Result<()> {
-        let several = several::with_credentials(self.several());
-        for project in [self.with_sidecar(), several] {
+        let multi_node = multi_node::with_credentials(self.multi_node());
+        for project in [self.with_sidecar(), multi_node] {
             project.remove().await?;
         }
         Ok(())
     }
 }
 
-async fn play(stage: &Stage, options: &Options, images: &Images) -> Result<()> {
-    images.build(stage).await?;
+async fn run_checks(
+    fixture: &Fixture,
+    options: &ContainerTestOptions,
+    images: &Images,
+) -> Result<()> {
+    images.build(fixture).await?;
     if options.image_only {
         return Ok(());
     }
-    images.look_at(stage).await?;
-    quick_start::play(stage).await?;
-    bad_input::play(stage).await?;
-    several::play(stage).await?;
+    images.check_image(fixture).await?;
+    quick_start::run_checks(fixture).await?;
+    bad_input::run_checks(fixture).await?;
+    multi_node::run_checks(fixture).await?;
     if options.source {
-        images.compile(stage).await?;
+        images.build_from_source(fixture).await?;
     }
-    stage.steps.end();
+    fixture.progress.finish();
     Ok(())
 }
 
-/// Says what held, as it goes.
-struct Steps {
-    began: Instant,
+/// Prints each passed check with the elapsed time.
+struct Progress {
+    started: Instant,
 }
 
-impl Steps {
+impl Progress {
     fn new() -> Self {
         Self {
-            began: Instant::now(),
+            started: Instant::now(),
         }
     }
 
-    fn ok(&self, what: &str) {
-        println!("ok {:6.1} s  {what}", self.began.elapsed().as_secs_f64());
+    fn passed(&self, description: &str) {
+        println!(
+            "ok {:6.1} s  {description}",
+            self.started.elapsed().as_secs_f64()
+        );
     }
 
-    fn end(&self) {
+    fn finish(&self) {
         println!("everything held");
     }
 }
 
-/// From `up` to servers that take requests, on a machine that has nothing else to do.
-const READY: Duration = Duration::from_secs(10);
-/// On any machine.
-const READY_AT_LAST: Duration = Duration::from_secs(60);
+/// The time allowed from `up` until the servers accept requests, on an otherwise idle machine.
+const READY_TARGET: Duration = Duration::from_secs(10);
+/// Timeout for the servers to accept requests, regardless of machine load.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long it took, in words. Only a machine that is not busy with something else can say that
-/// it took too long.
-fn judged(ready: Duration) -> Result<String> {
+/// Checks the startup time against `READY_TARGET` and returns it as text for the progress output. A
+/// slow start is an error only if the machine is not overloaded.
+fn check_startup_time(ready: Duration) -> Result<String> {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load: f64 = text
         .split(' ')
@@ -241,7 +252,7 @@ fn judged(ready: Duration) -> Result<String> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let busy = u32::try_from(cores).is_ok_and(|cores| load > 2.0 * f64::from(cores));
     let took = format!("ready after {:.1} s, at most 10", ready.as_secs_f64());
-    match ready <= READY {
+    match ready <= READY_TARGET {
         true => Ok(took),
         false if busy => Ok(format!(
             "{took}, NOT JUDGED: the load of this machine is {load}"
@@ -250,18 +261,19 @@ fn judged(ready: Duration) -> Result<String> {
     }
 }
 
-/// Asks until the answer is yes.
+/// Polls `condition` until it returns `true`, and returns how long that took. Fails after
+/// `timeout`.
 async fn eventually(
-    what: &str,
-    limit: Duration,
-    mut holds: impl AsyncFnMut() -> Result<bool>,
+    description: &str,
+    timeout: Duration,
+    mut condition: impl AsyncFnMut() -> Result<bool>,
 ) -> Result<Duration> {
-    let began = Instant::now();
-    while !holds().await? {
-        if began.elapsed() > limit {
-            bail!("{what}: not within {limit:?}");
+    let started = Instant::now();
+    while !condition().await? {
+        if started.elapsed() > timeout {
+            bail!("{description}: not within {timeout:?}");
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    Ok(began.elapsed())
+    Ok(started.elapsed())
 }

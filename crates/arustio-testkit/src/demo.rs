@@ -1,9 +1,9 @@
-//! The main job, shown on real processes and real data.
+//! The demo: Arustio's main use case, with real processes and real data.
 //!
-//! [`run`] starts an S3 server and `arustio-server`, mounts a bucket and a local
-//! directory, writes, lists, reads cold and warm through the command line as a
-//! person would, and compares checksums. Every step is one row of the table that it
-//! prints at the end; the first step that fails ends the run and says why.
+//! [`run`] starts an S3 server and `arustio-server`, and mounts a bucket and a local directory. It
+//! then uses the CLI to write and list files and to read them with a cold and a warm cache, and
+//! verifies their checksums. Each step is one row of the table printed at the end. The first step
+//! that fails ends the run with an error.
 
 pub(crate) mod data;
 mod table;
@@ -19,60 +19,61 @@ use serde_json::Value;
 use crate::processes::{self, ACCESS_KEY, ArustioCommand, Process, S3Choice, SECRET_KEY};
 use table::{Row, Table};
 
-/// What to run.
+/// Options for the demo.
 #[derive(Debug, Clone)]
 pub struct DemoOptions {
-    /// Where `arustio`, `arustio-server` and `arustio-s3` lie.
+    /// The directory that contains `arustio`, `arustio-server` and `arustio-s3`.
     pub bin_dir: PathBuf,
-    /// 64 MiB and 300 files instead of 1 GiB and 3,000.
+    /// Whether to use a 64 MiB file and 300 small files instead of 1 GiB and 3,000.
     pub small: bool,
-    /// Which S3 server.
+    /// The S3 server to use.
     pub s3: S3Choice,
-    /// Leave it running.
+    /// Whether to leave the servers running after a successful run.
     pub keep: bool,
 }
 
 const BUCKET: &str = "demo-bucket";
 
-/// A running set of servers with a mounted namespace.
-struct Stage {
-    folder: tempfile::TempDir,
+/// The demo's running servers, CLI and temporary directory.
+struct Fixture {
+    dir: tempfile::TempDir,
     cli: ArustioCommand,
     endpoint: String,
     s3: Process,
     server: Process,
 }
 
-/// Runs the demonstration.
+/// Runs the demo and prints a table of results.
 ///
-/// Safe to drop: the processes that it started are killed, and its folder goes.
+/// Cancel safe: dropping the future kills the processes that it started and deletes its temporary
+/// directory.
 pub async fn run(options: DemoOptions) -> Result<()> {
-    let stage = Stage::start(&options).await?;
+    let fixture = Fixture::start(&options).await?;
     let mut table = Table::default();
-    let played = play(&stage, &options, &mut table).await;
+    let result = run_steps(&fixture, &options, &mut table).await;
     println!("{table}");
-    if options.keep && played.is_ok() {
-        return stage.keep();
+    if options.keep && result.is_ok() {
+        return fixture.leave_running();
     }
-    stage.stop().await?;
-    played
+    fixture.stop().await?;
+    result
 }
 
-impl Stage {
+impl Fixture {
     async fn start(options: &DemoOptions) -> Result<Self> {
-        let folder = tempfile::Builder::new()
+        let dir = tempfile::Builder::new()
             .prefix("arustio-demo-")
             .tempdir()
             .context("cannot make a private folder")?;
-        let s3_data = folder.path().join("s3");
+        let s3_data = dir.path().join("s3");
         let (s3, endpoint) =
             processes::start_s3(options.s3, &options.bin_dir, &s3_data, BUCKET).await?;
         let (server, address) =
-            processes::start_server(&options.bin_dir, &folder.path().join("server")).await?;
+            processes::start_server(&options.bin_dir, &dir.path().join("server")).await?;
         eprintln!("S3 server {endpoint}, metadata and block node {address}");
-        let cli = ArustioCommand::new(&options.bin_dir, &address, folder.path());
+        let cli = ArustioCommand::new(&options.bin_dir, &address, dir.path());
         Ok(Self {
-            folder,
+            dir,
             cli,
             endpoint,
             s3,
@@ -81,12 +82,12 @@ impl Stage {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    fn keep(self) -> Result<()> {
+    fn leave_running(self) -> Result<()> {
         let Self {
-            folder,
+            dir,
             cli,
             endpoint,
             s3,
@@ -102,7 +103,7 @@ impl Stage {
             "  kill {} {} && rm -r {}",
             pids[0],
             pids[1],
-            folder.keep().display()
+            dir.keep().display()
         );
         Ok(())
     }
@@ -113,12 +114,12 @@ impl Stage {
             .await
             .context("arustio-server did not stop cleanly")?;
         self.s3.stop().await.context("the S3 server did not stop")?;
-        self.folder.close().context("cannot remove the folder")
+        self.dir.close().context("cannot remove the folder")
     }
 }
 
-/// The acts, in order.
-async fn play(stage: &Stage, options: &DemoOptions, table: &mut Table) -> Result<()> {
+/// Generates the test data and runs the demo's steps in order.
+async fn run_steps(fixture: &Fixture, options: &DemoOptions, table: &mut Table) -> Result<()> {
     let (big_bytes, files) = if options.small {
         (64 << 20, 300)
     } else {
@@ -126,129 +127,138 @@ async fn play(stage: &Stage, options: &DemoOptions, table: &mut Table) -> Result
     };
     eprintln!(
         "making {} of data and a tree of {files} files",
-        human(big_bytes)
+        format_bytes(big_bytes)
     );
-    let big = stage.path("big.bin");
-    let tree = stage.path("tree");
-    let big_sum = data::write_big(&big, big_bytes, 42)?;
-    let tree_sum = data::write_tree(&tree, files, 43)?;
+    let big = fixture.path("big.bin");
+    let tree = fixture.path("tree");
+    let big_checksum = data::write_big(&big, big_bytes, 42)?;
+    let tree_checksum = data::write_tree(&tree, files, 43)?;
 
-    mount(stage, table).await?;
-    write(stage, table, &big, &tree).await?;
-    behind_our_back(stage, table).await?;
-    read(stage, table, &big_sum, &tree_sum).await?;
-    local(stage, table, &tree_sum).await?;
-    rename_and_remove(stage, table).await
+    mount(fixture, table).await?;
+    write(fixture, table, &big, &tree).await?;
+    read_external_object(fixture, table).await?;
+    read(fixture, table, &big_checksum, &tree_checksum).await?;
+    copy_to_local_mount(fixture, table, &tree_checksum).await?;
+    rename_and_remove(fixture, table).await
 }
 
-async fn mount(stage: &Stage, table: &mut Table) -> Result<()> {
-    let endpoint = format!("endpoint={}", stage.endpoint);
+async fn mount(fixture: &Fixture, table: &mut Table) -> Result<()> {
+    let endpoint = format!("endpoint={}", fixture.endpoint);
     let uri = format!("s3a://{BUCKET}");
     let access = format!("access_key_id={ACCESS_KEY}");
     let secret = format!("secret_access_key={SECRET_KEY}");
     let options = ["-o", &access, "-o", &secret, "-o", &endpoint];
     let command = [&["fs", "mount"], &options[..], &["/data", &uri]].concat();
-    step(stage, table, "mount bucket at /data", &command).await?;
-    let local = stage.path("local-ufs");
+    step(fixture, table, "mount bucket at /data", &command).await?;
+    let local = fixture.path("local-ufs");
     std::fs::create_dir_all(&local)?;
     let uri = format!("file://{}", local.display());
     let command = ["fs", "mount", "/local", &uri];
-    step(stage, table, "mount directory at /local", &command).await?;
-    // Written through to the bucket only, so that the first read is a cold one.
+    step(fixture, table, "mount directory at /local", &command).await?;
+    // Write to the bucket without caching, so that the first read is a cache miss.
     let command = ["fs", "set-conf", "/data", "write.type=THROUGH"];
-    stage.cli.run(&command).await.map(drop)
+    fixture.cli.run(&command).await.map(drop)
 }
 
-async fn write(stage: &Stage, table: &mut Table, big: &Path, tree: &Path) -> Result<()> {
-    let (big, tree) = (text(big), text(tree));
+async fn write(fixture: &Fixture, table: &mut Table, big: &Path, tree: &Path) -> Result<()> {
+    let (big, tree) = (path_str(big), path_str(tree));
     let command = ["fs", "copy-from-local", big, "/data/big.bin"];
-    step(stage, table, "write 1 file to S3", &command).await?;
+    step(fixture, table, "write 1 file to S3", &command).await?;
     let command = ["fs", "copy-from-local", "-r", tree, "/data/tree"];
-    step(stage, table, "write the tree to S3", &command).await?;
-    step(stage, table, "list it all", &["fs", "ls", "-R", "/data"]).await
+    step(fixture, table, "write the tree to S3", &command).await?;
+    step(fixture, table, "list it all", &["fs", "ls", "-R", "/data"]).await
 }
 
-/// Somebody else writes into the bucket; the namespace shows it.
-async fn behind_our_back(stage: &Stage, table: &mut Table) -> Result<()> {
-    let store = processes::bucket(&stage.endpoint, BUCKET)?;
+/// Writes an object directly to the bucket, and checks that Arustio can read it after a sync.
+async fn read_external_object(fixture: &Fixture, table: &mut Table) -> Result<()> {
+    let store = processes::bucket(&fixture.endpoint, BUCKET)?;
     let key = ObjectPath::from("from-outside/hello.txt");
     let content = b"put into the bucket by somebody else\n".to_vec();
     store.put(&key, content.clone().into()).await?;
-    // Knowledge of a listing may be a minute old; this looks now.
+    // A cached listing can be up to a minute old, so refresh it explicitly.
     let command = ["fs", "sync", "/data"];
-    step(stage, table, "look at the bucket now", &command).await?;
+    step(fixture, table, "look at the bucket now", &command).await?;
     let started = Instant::now();
-    let shown = stage
+    let output = fixture
         .cli
         .output(&["fs", "cat", "/data/from-outside/hello.txt"])
         .await?;
-    ensure!(shown == content, "the foreign object reads differently");
+    ensure!(output == content, "the foreign object reads differently");
     let row = Row::timed("read an object put by others", started.elapsed());
     table.add(row.bytes(content.len() as u64));
     Ok(())
 }
 
-async fn read(stage: &Stage, table: &mut Table, big_sum: &str, tree_sum: &str) -> Result<()> {
+async fn read(
+    fixture: &Fixture,
+    table: &mut Table,
+    big_checksum: &str,
+    tree_checksum: &str,
+) -> Result<()> {
     for (label, tree_label, round) in [
         ("read 1 file, cold", "read the tree, cold", "cold"),
         ("read 1 file, warm", "read the tree, warm", "warm"),
     ] {
-        let target = stage.path(&format!("big-{round}.bin"));
-        let command = ["fs", "copy-to-local", "/data/big.bin", text(&target)];
-        step(stage, table, label, &command).await?;
-        check(&data::sum_file(&target)?, big_sum, label)?;
+        let target = fixture.path(&format!("big-{round}.bin"));
+        let command = ["fs", "copy-to-local", "/data/big.bin", path_str(&target)];
+        step(fixture, table, label, &command).await?;
+        verify_checksum(&data::file_checksum(&target)?, big_checksum, label)?;
         std::fs::remove_file(&target)?;
-        let target = stage.path(&format!("tree-{round}"));
-        let command = ["fs", "copy-to-local", "-r", "/data/tree", text(&target)];
-        step(stage, table, tree_label, &command).await?;
-        check(&data::sum_tree(&target)?, tree_sum, tree_label)?;
+        let target = fixture.path(&format!("tree-{round}"));
+        let command = ["fs", "copy-to-local", "-r", "/data/tree", path_str(&target)];
+        step(fixture, table, tree_label, &command).await?;
+        verify_checksum(&data::tree_checksum(&target)?, tree_checksum, tree_label)?;
         std::fs::remove_dir_all(&target)?;
     }
     Ok(())
 }
 
-async fn local(stage: &Stage, table: &mut Table, tree_sum: &str) -> Result<()> {
+async fn copy_to_local_mount(
+    fixture: &Fixture,
+    table: &mut Table,
+    tree_checksum: &str,
+) -> Result<()> {
     let command = ["fs", "cp", "-r", "/data/tree", "/local/tree"];
-    step(stage, table, "copy the tree, S3 to directory", &command).await?;
-    let sum = data::sum_tree(&stage.path("local-ufs").join("tree"))?;
-    check(&sum, tree_sum, "the tree in the local directory")
+    step(fixture, table, "copy the tree, S3 to directory", &command).await?;
+    let checksum = data::tree_checksum(&fixture.path("local-ufs").join("tree"))?;
+    verify_checksum(&checksum, tree_checksum, "the tree in the local directory")
 }
 
-async fn rename_and_remove(stage: &Stage, table: &mut Table) -> Result<()> {
+async fn rename_and_remove(fixture: &Fixture, table: &mut Table) -> Result<()> {
     let command = ["fs", "mv", "/data/big.bin", "/data/moved.bin"];
-    step(stage, table, "rename 1 file", &command).await?;
+    step(fixture, table, "rename 1 file", &command).await?;
     let command = ["fs", "rm", "-r", "/data/tree"];
-    step(stage, table, "remove the tree", &command).await?;
-    let left = stage.cli.output(&["fs", "ls", "-R", "/data"]).await?;
-    let left = String::from_utf8_lossy(&left).into_owned();
+    step(fixture, table, "remove the tree", &command).await?;
+    let listing = fixture.cli.output(&["fs", "ls", "-R", "/data"]).await?;
+    let listing = String::from_utf8_lossy(&listing).into_owned();
     ensure!(
-        left.contains("moved.bin") && !left.contains("tree"),
-        "unexpected names are left:\n{left}"
+        listing.contains("moved.bin") && !listing.contains("tree"),
+        "unexpected names are left:\n{listing}"
     );
     Ok(())
 }
 
-/// Runs one command, timed, and adds its row.
-async fn step(stage: &Stage, table: &mut Table, label: &str, command: &[&str]) -> Result<()> {
+/// Runs one CLI command and adds a row with its duration to the table.
+async fn step(fixture: &Fixture, table: &mut Table, label: &str, command: &[&str]) -> Result<()> {
     let started = Instant::now();
-    let result = stage.cli.run(command).await;
+    let result = fixture.cli.run(command).await;
     let elapsed = started.elapsed();
     let summary = result.with_context(|| format!("step {label:?}"))?;
     table.add(Row::timed(label, elapsed).summary(summary.as_ref().unwrap_or(&Value::Null)));
     Ok(())
 }
 
-fn check(found: &str, expected: &str, what: &str) -> Result<()> {
-    if found != expected {
-        bail!("{what}: checksum {found}, expected {expected}");
+fn verify_checksum(actual: &str, expected: &str, what: &str) -> Result<()> {
+    if actual != expected {
+        bail!("{what}: checksum {actual}, expected {expected}");
     }
     Ok(())
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap_or("<not UTF-8>")
 }
 
-fn human(bytes: u64) -> String {
+fn format_bytes(bytes: u64) -> String {
     arustio_types::ByteSize(bytes).human()
 }

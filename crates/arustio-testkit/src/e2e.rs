@@ -1,25 +1,26 @@
-//! The whole system from end to end, as its users have it: real processes, real files, the command
-//! and the client library, and every byte compared with where it came from and where it lies.
+//! The end-to-end test: real processes and real files, accessed through the CLI and the client
+//! library, with every byte compared against its source and against the store.
 //!
-//! [`run`] starts three metadata servers, three block nodes and an S3 server, and plays a list of
-//! steps on them. Each step is a row of the table at the end, and leaves the cluster whole and idle;
-//! the first one that fails ends the run. What everything has to be is one model (`tree`) of
-//! the mount that the steps change as they change the cluster: it is compared with the namespace,
-//! with what is read, and with the bucket. The logs are read after each step, and a warning that
-//! was not to be expected in it fails it, too (`logs`).
+//! [`run`] starts three metadata servers, three block nodes and an S3 server, and runs a list of
+//! steps on them. Each step is a row of the final table, and leaves the cluster healthy and idle.
+//! The first step that fails ends the run. The expected contents of the mount are kept in a model
+//! (module `tree`), which each step updates along with the cluster. The model is compared with the
+//! namespace, with the data that clients read, and with the bucket. The logs are checked after each
+//! step, and an unexpected warning fails the step (module `logs`).
 //!
-//! It deliberately injects no faults into the store or the network: rings below do that from seeds.
+//! This test deliberately injects no faults into the store or the network. The seeded lower-level
+//! tests cover those.
 
 mod backup;
 mod cache;
 mod compare;
+mod external_program;
 mod faults;
 mod files;
+mod fixture;
 mod load;
 mod logs;
-mod names;
-mod outside;
-mod stage;
+mod namespace;
 mod table;
 mod tree;
 
@@ -29,53 +30,57 @@ use std::time::Instant;
 use anyhow::Result;
 
 use crate::processes::S3Choice;
-use stage::Stage;
+use fixture::Fixture;
 
-/// What to run.
+/// Options for the end-to-end test.
 #[derive(Debug, Clone)]
 pub struct E2eOptions {
-    /// Where `arustio`, `arustio-server` and `arustio-s3` lie.
+    /// The directory that contains `arustio`, `arustio-server` and `arustio-s3`.
     pub bin_dir: PathBuf,
-    /// 1,500 files instead of 20,000.
+    /// Whether to use 1,500 files instead of 20,000.
     pub small: bool,
-    /// Which S3 server.
+    /// The S3 server to use.
     pub s3: S3Choice,
-    /// Each process in a namespace of the network, with an address of its own.
+    /// Whether each process runs in its own network namespace, with its own IP address.
     pub namespaces: bool,
-    /// The folder of folders of files; the sources of cargo's registry unless given.
+    /// A directory whose subdirectories provide the test files. `None` uses Cargo's registry
+    /// sources.
     pub tree: Option<PathBuf>,
-    /// The program of somebody else, built with our library; without it its step is left out.
+    /// A binary built against the client library outside the workspace. `None` skips the step that
+    /// runs it.
     pub outside: Option<PathBuf>,
 }
 
-/// Runs it.
+/// Runs the end-to-end test and prints a table of results.
 ///
-/// Safe to drop: the processes that it started are killed, and its folder goes.
+/// Cancel safe: dropping the future kills the processes that it started and deletes its temporary
+/// directory.
 ///
 /// # Errors
-/// What the first step says that fails; the logs stay in a folder that was named on stderr.
+/// Returns the error of the first step that fails. The logs are then kept in a directory whose path
+/// is printed to stderr.
 pub async fn run(options: E2eOptions) -> Result<()> {
-    let began = Instant::now();
-    let mut stage = Stage::start(options).await?;
-    if let Err(error) = play(&mut stage).await {
-        stage.fail().await;
+    let started = Instant::now();
+    let mut fixture = Fixture::start(options).await?;
+    if let Err(error) = run_steps(&mut fixture).await {
+        fixture.fail().await;
         return Err(error);
     }
-    stage.end().await?;
-    println!("everything in {:.0} s", began.elapsed().as_secs_f64());
+    fixture.finish().await?;
+    println!("everything in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
 }
 
-/// The steps, in order.
-async fn play(stage: &mut Stage) -> Result<()> {
-    files::play(stage).await?;
-    outside::play(stage).await?;
-    names::play(stage).await?;
-    cache::play(stage).await?;
-    faults::play(stage).await?;
-    backup::play(stage).await?;
-    stage
-        .step("compare everything", compare::everything)
+/// Runs all steps in order.
+async fn run_steps(fixture: &mut Fixture) -> Result<()> {
+    files::run_steps(fixture).await?;
+    external_program::run_steps(fixture).await?;
+    namespace::run_steps(fixture).await?;
+    cache::run_steps(fixture).await?;
+    faults::run_steps(fixture).await?;
+    backup::run_steps(fixture).await?;
+    fixture
+        .step("compare everything", compare::verify_all)
         .await?;
-    stage.step(stage::STOP, Stage::stop).await
+    fixture.step(fixture::STOP_STEP, Fixture::stop).await
 }

@@ -1,50 +1,50 @@
-//! Other people's programs on a mounted directory, behind `cargo xtask mount-suite`.
+//! Runs third-party programs on a FUSE mount, for `cargo xtask mount-suite`.
 //!
-//! [`run`] starts an S3 server, a daemon and two mounts of one bucket, each a process of its own, and runs
-//! a list of programs on them: suites that were written to find faults in file systems, and the
-//! tools that people use every day. Each is a short script in the folder beside this file, and ends by
-//! its deadline. A program that is not installed is a failure, which says how to get it.
+//! [`run`] starts an S3 server, `arustio-server` and two FUSE mounts of one bucket, each in its own
+//! process. It then runs file system test suites and common tools on the mounts. Each program is
+//! driven by a short script in the `mount_suite` directory and has a timeout. A program that is not
+//! installed counts as a failure, and the error explains how to install it.
 //!
-//! What belongs to the fast tests is not here: whatever a program finds gets a small script in
-//! `tests/cli/fuse.rs`, which needs nothing that is not on every machine.
+//! Regression tests do not belong here. When a program finds a bug, add a small script to
+//! `tests/cli/fuse.rs`, which needs only tools that every machine has.
 
+mod fixture;
 mod programs;
-mod stage;
 
 use std::time::Instant;
 
 use anyhow::{Result, bail};
 
 use crate::processes::S3Choice;
+use fixture::Fixture;
 use programs::{PROGRAMS, Program};
-use stage::Stage;
 
-/// What to run.
+/// Options for the mount suite.
 #[derive(Debug, Clone)]
 pub struct MountSuiteOptions {
-    /// Where `arustio`, `arustio-server` and `arustio-s3` lie.
+    /// The directory that contains `arustio`, `arustio-server` and `arustio-s3`.
     pub bin_dir: std::path::PathBuf,
-    /// Which S3 server.
+    /// The S3 server to use.
     pub s3: S3Choice,
-    /// Only programs with these names; all of them if there are none.
+    /// The names of the programs to run. Empty runs all of them.
     pub only: Vec<String>,
 }
 
-/// Runs the programs one after the other, and goes on after one that fails.
+/// Runs the selected programs sequentially, and continues after a failure.
 ///
-/// Safe to drop: the processes that it started are killed, and nothing stays mounted.
+/// Cancel safe: dropping the future kills the processes that it started and unmounts everything.
 ///
 /// # Errors
-/// Names those that failed; what they said was printed.
+/// Returns an error that names the programs that failed. Their output has already been printed.
 pub async fn run(options: MountSuiteOptions) -> Result<()> {
-    let chosen = chosen(&options.only)?;
-    let stage = Stage::start(&options).await?;
+    let selected = select_programs(&options.only)?;
+    let fixture = Fixture::start(&options).await?;
     let mut failed = Vec::new();
-    for program in chosen {
-        let began = Instant::now();
-        let ended = stage.play(program).await;
-        let seconds = began.elapsed().as_secs();
-        match ended {
+    for program in selected {
+        let started = Instant::now();
+        let result = fixture.run_program(program).await;
+        let seconds = started.elapsed().as_secs();
+        match result {
             Ok(()) => println!("{:<12} ok      {seconds:>4} s", program.name),
             Err(error) => {
                 println!("{:<12} failed  {seconds:>4} s  {error:#}", program.name);
@@ -52,14 +52,14 @@ pub async fn run(options: MountSuiteOptions) -> Result<()> {
             }
         }
     }
-    stage.end().await?;
+    fixture.stop().await?;
     match failed.is_empty() {
         true => Ok(()),
         false => bail!("{}", failed.join(", ")),
     }
 }
 
-fn chosen(only: &[String]) -> Result<Vec<&'static Program>> {
+fn select_programs(only: &[String]) -> Result<Vec<&'static Program>> {
     let unknown = only
         .iter()
         .find(|name| PROGRAMS.iter().all(|program| program.name != **name));
@@ -67,8 +67,8 @@ fn chosen(only: &[String]) -> Result<Vec<&'static Program>> {
         let names: Vec<_> = PROGRAMS.iter().map(|program| program.name).collect();
         bail!("there is no {unknown}; there are {}", names.join(", "));
     }
-    let chosen = PROGRAMS
+    let selected = PROGRAMS
         .iter()
         .filter(|program| only.is_empty() || only.iter().any(|name| name == program.name));
-    Ok(chosen.collect())
+    Ok(selected.collect())
 }

@@ -1,7 +1,7 @@
-//! Real processes for demonstrations and benchmarks: started on free ports, ended by id.
+//! Starts real server processes for the demo, tests and benchmarks.
 //!
-//! Whatever else runs on the machine is left alone: nothing is found by name, no port
-//! is fixed, and what was started ends with its owner.
+//! Other processes on the machine are not affected: servers listen on free ports, are signaled by
+//! PID and never by name, and are killed when their handle is dropped.
 
 mod requests;
 
@@ -20,31 +20,31 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-use self::requests::Counter;
-pub use self::requests::{Requests, stats};
+use self::requests::CounterSource;
+pub use self::requests::{S3RequestCounts, stats};
 use crate::cluster::network;
-use crate::stranger;
+use crate::direct_s3;
 
-/// The access key of every S3 server that is started here; it opens nothing else.
+/// The access key ID of every S3 server that this module starts. It grants access to nothing else.
 pub const ACCESS_KEY: &str = "minioadmin";
-/// Its secret half.
+/// The secret access key that belongs to [`ACCESS_KEY`].
 pub const SECRET_KEY: &str = "minioadmin";
 
-/// Which S3 server is started.
+/// The S3 server implementation to start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum S3Choice {
-    /// The one in this repository.
+    /// The in-memory S3 server from this repository.
     #[value(alias = "testkit")]
     Builtin,
     /// MinIO, from the `PATH` or installed on first use.
     Minio,
 }
 
-/// Nothing here takes so long unless it never ends, on a machine that is busy with other things.
-const START_LIMIT: Duration = Duration::from_secs(120);
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for a server to start. Even on a busy machine, it is reached only if the server hangs.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A server process; killed when dropped without [`stop`](Self::stop).
+/// A child server process. It is killed if dropped without a call to [`stop`](Self::stop).
 #[derive(Debug)]
 pub struct Process {
     name: &'static str,
@@ -52,7 +52,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a command; the name is for messages.
+    /// Spawns `command` with its stdout piped. `name` identifies the process in error messages.
     pub fn spawn(name: &'static str, command: &mut Command) -> Result<Self> {
         let child = command
             .stdin(Stdio::null())
@@ -63,14 +63,14 @@ impl Process {
         Ok(Self { name, child })
     }
 
-    /// The first line of its output.
+    /// Waits for the first line of the process's stdout and returns it. Can be called only once.
     pub async fn first_line(&mut self) -> Result<String> {
         let stdout = self.child.stdout.take().context("its output is taken")?;
         let mut lines = BufReader::new(stdout).lines();
-        let line = timeout(START_LIMIT, lines.next_line())
+        let line = timeout(START_TIMEOUT, lines.next_line())
             .await
-            .with_context(|| format!("{} said nothing for {START_LIMIT:?}", self.name))??;
-        // Whatever else it says is read away, so that it never blocks on a full pipe.
+            .with_context(|| format!("{} said nothing for {START_TIMEOUT:?}", self.name))??;
+        // Drain the remaining output, so that the process never blocks on a full pipe.
         tokio::spawn(async move {
             let mut rest = lines.into_inner();
             let mut sink = Vec::new();
@@ -81,18 +81,19 @@ impl Process {
         line.with_context(|| format!("{} ended without a word", self.name))
     }
 
-    /// Its process id.
+    /// Returns the process ID, or `None` if the process has been reaped.
     pub fn id(&self) -> Option<u32> {
         self.child.id()
     }
 
-    /// Ends it without asking, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub async fn kill(mut self) -> Result<()> {
         let killed = self.child.kill().await;
         killed.with_context(|| format!("cannot end {}", self.name))
     }
 
-    /// Asks it to end and waits.
+    /// Sends SIGTERM and waits for the process to exit. Fails if it times out or exits with an
+    /// error.
     pub async fn stop(mut self) -> Result<()> {
         let Some(id) = self.child.id() else {
             bail!("{} had ended before", self.name);
@@ -100,7 +101,7 @@ impl Process {
         let id = i32::try_from(id).context("a process id")?;
         let pid = rustix::process::Pid::from_raw(id).context("a process id")?;
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
-        let status = timeout(STOP_LIMIT, self.child.wait())
+        let status = timeout(STOP_TIMEOUT, self.child.wait())
             .await
             .with_context(|| format!("{} ignored SIGTERM", self.name))??;
         ensure!(
@@ -111,7 +112,7 @@ impl Process {
         Ok(())
     }
 
-    /// Lets it live on; returns its process id.
+    /// Leaves the process running and returns its process ID.
     pub fn detach(self) -> u32 {
         let id = self.child.id().unwrap_or_default();
         std::mem::forget(self.child);
@@ -119,7 +120,7 @@ impl Process {
     }
 }
 
-/// Where a process runs: on loopback, or in a namespace with an address of its own.
+/// The network location of a process: loopback, or a network namespace with its own IP address.
 #[derive(Debug, Clone)]
 pub struct ProcessHost {
     namespace: Option<String>,
@@ -127,7 +128,7 @@ pub struct ProcessHost {
 }
 
 impl ProcessHost {
-    /// On loopback.
+    /// Returns a host that runs processes on the loopback interface.
     pub fn loopback() -> Self {
         Self {
             namespace: None,
@@ -135,7 +136,8 @@ impl ProcessHost {
         }
     }
 
-    /// In a namespace of the network that has this address.
+    /// Returns a host that runs processes in the network namespace `name`, whose IP address is
+    /// `address`.
     pub fn namespace(name: String, address: IpAddr) -> Self {
         Self {
             namespace: Some(name),
@@ -148,7 +150,7 @@ impl ProcessHost {
     }
 }
 
-/// Starts the S3 server with the bucket; returns its endpoint.
+/// Starts an S3 server on loopback with one bucket, and returns its process and endpoint URL.
 pub async fn start_s3(
     choice: S3Choice,
     bin_dir: &Path,
@@ -159,43 +161,45 @@ pub async fn start_s3(
     Ok((s3, store.endpoint))
 }
 
-/// An S3 server that was started.
+/// The endpoint and request counters of a running S3 server.
 #[derive(Debug, Clone)]
-pub struct Store {
-    /// Requests of S3.
+pub struct RunningS3 {
+    /// The URL of the S3 API.
     pub endpoint: String,
-    counter: Counter,
+    counter: CounterSource,
 }
 
-impl Store {
-    /// How many requests of S3 it has got so far, by operation; `None` where it does not count.
-    pub async fn requests(&self) -> Result<Option<Requests>> {
+impl RunningS3 {
+    /// Returns the number of requests that the server has received, by operation, or `None` if the
+    /// server does not report them.
+    pub async fn requests(&self) -> Result<Option<S3RequestCounts>> {
         self.counter.read().await
     }
 }
 
-/// The same somewhere else; returns when it answers.
+/// Starts an S3 server on `host` with one bucket, and waits until it accepts connections.
 pub async fn start_s3_in(
-    place: &ProcessHost,
+    host: &ProcessHost,
     choice: S3Choice,
     bin_dir: &Path,
     data: &Path,
     bucket: &str,
-) -> Result<(Process, Store)> {
+) -> Result<(Process, RunningS3)> {
     match choice {
         S3Choice::Builtin => {
-            let (s3, counted) = start_builtin(place, bin_dir, bucket, StoreLink::default()).await?;
-            let store = Store {
-                endpoint: counted.endpoint,
-                counter: Counter::Builtin(counted.stats),
+            let (s3, endpoints) =
+                start_builtin(host, bin_dir, bucket, StoreLink::default()).await?;
+            let store = RunningS3 {
+                endpoint: endpoints.endpoint,
+                counter: CounterSource::Builtin(endpoints.stats),
             };
             Ok((s3, store))
         }
         S3Choice::Minio => {
-            let (s3, endpoint) = start_minio(place, data, bucket).await?;
+            let (s3, endpoint) = start_minio(host, data, bucket).await?;
             wait_for_http(&endpoint).await?;
-            let store = Store {
-                counter: Counter::Minio(endpoint.clone()),
+            let store = RunningS3 {
+                counter: CounterSource::Minio(endpoint.clone()),
                 endpoint,
             };
             Ok((s3, store))
@@ -203,12 +207,12 @@ pub async fn start_s3_in(
     }
 }
 
-/// Where the built-in S3 server answers.
+/// The URLs on which the built-in S3 server listens.
 #[derive(Debug, Clone)]
-pub struct Counted {
-    /// Requests of S3.
+pub struct BuiltinS3Endpoints {
+    /// The URL of the S3 API.
     pub endpoint: String,
-    /// What it has counted: `GET /stats`.
+    /// The base URL of the statistics endpoint (`GET /stats`).
     pub stats: String,
 }
 
@@ -222,22 +226,22 @@ pub struct StoreLink {
 }
 
 /// Starts the built-in S3 server with the bucket, behind a simulated network.
-pub async fn start_counted_s3(
+pub async fn start_builtin_s3(
     bin_dir: &Path,
     bucket: &str,
     link: StoreLink,
-) -> Result<(Process, Counted)> {
+) -> Result<(Process, BuiltinS3Endpoints)> {
     start_builtin(&ProcessHost::loopback(), bin_dir, bucket, link).await
 }
 
 async fn start_builtin(
-    place: &ProcessHost,
+    host: &ProcessHost,
     bin_dir: &Path,
     bucket: &str,
     link: StoreLink,
-) -> Result<(Process, Counted)> {
-    let mut command = place.command(&bin_dir.join("arustio-s3"));
-    let any_port = SocketAddr::new(place.address, 0).to_string();
+) -> Result<(Process, BuiltinS3Endpoints)> {
+    let mut command = host.command(&bin_dir.join("arustio-s3"));
+    let any_port = SocketAddr::new(host.address, 0).to_string();
     command.args(["--listen", &any_port, "--bucket", bucket]);
     command.args(["--stats-listen", &any_port]);
     command.args(["--delay-ms", &link.delay.as_millis().to_string()]);
@@ -249,16 +253,16 @@ async fn start_builtin(
     let line = process.first_line().await?;
     let ready: Value = serde_json::from_str(&line).context("its first line")?;
     let address = |name| ready[name].as_str().map(str::to_owned).context(name);
-    let counted = Counted {
+    let endpoints = BuiltinS3Endpoints {
         endpoint: address("endpoint")?,
         stats: address("stats")?,
     };
-    Ok((process, counted))
+    Ok((process, endpoints))
 }
 
-async fn start_minio(place: &ProcessHost, data: &Path, bucket: &str) -> Result<(Process, String)> {
-    // In a namespace of its own every port is free.
-    let (mut command, endpoint) = minio_command(place, free_port()?, data, bucket).await?;
+async fn start_minio(host: &ProcessHost, data: &Path, bucket: &str) -> Result<(Process, String)> {
+    // A port that is free on the host is also free in a new network namespace.
+    let (mut command, endpoint) = minio_command(host, free_port()?, data, bucket).await?;
     let mut process = Process::spawn("minio", &mut command)?;
     process.child.stdout.take();
     Ok((process, endpoint))
@@ -270,39 +274,40 @@ async fn start_minio(place: &ProcessHost, data: &Path, bucket: &str) -> Result<(
 /// # Errors
 /// Fails if MinIO cannot be found or installed, or if `data` is not writable.
 pub async fn minio_command(
-    place: &ProcessHost,
+    host: &ProcessHost,
     port: u16,
     data: &Path,
     bucket: &str,
 ) -> Result<(Command, String)> {
     let program = find_minio().await?;
     std::fs::create_dir_all(data.join(bucket))?;
-    let address = SocketAddr::new(place.address, port).to_string();
-    let mut command = place.command(&program);
+    let address = SocketAddr::new(host.address, port).to_string();
+    let mut command = host.command(&program);
     command.args(["server", "--quiet", "--address", &address]);
     command.args(["--console-address", "127.0.0.1:0"]).arg(data);
     command.env("MINIO_ROOT_USER", ACCESS_KEY);
     command.env("MINIO_ROOT_PASSWORD", SECRET_KEY);
-    // What it has counted is read without credentials.
+    // Allow the metrics to be read without credentials.
     command.env("MINIO_PROMETHEUS_AUTH_TYPE", "public");
     Ok((command, format!("http://{address}")))
 }
 
-/// A bucket of an S3 server that was started here, as somebody sees it who knows nothing of us.
+/// Returns an S3 client for a bucket on a server that this module started. The client bypasses
+/// Arustio.
 pub fn bucket(endpoint: &str, bucket: &str) -> Result<AmazonS3> {
-    stranger::bucket(endpoint, bucket, ACCESS_KEY, SECRET_KEY)
+    direct_s3::bucket(endpoint, bucket, ACCESS_KEY, SECRET_KEY)
 }
 
-/// A port that was free a moment ago, for programs that cannot be told to take any.
+/// Returns a loopback port that was free a moment ago, for programs that do not accept port 0.
 pub fn free_port() -> Result<u16> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     Ok(listener.local_addr()?.port())
 }
 
-/// A program as the shell would find it.
+/// Returns the path of the program `name` in `PATH`, if it is there.
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
-    let mut candidates = std::env::split_paths(&path).map(|folder| folder.join(name));
+    let mut candidates = std::env::split_paths(&path).map(|dir| dir.join(name));
     candidates.find(|candidate| candidate.is_file())
 }
 
@@ -350,14 +355,14 @@ async fn install_conda_package(package: &str, prefix: &Path) -> bool {
 }
 
 pub(crate) fn user_cache() -> Result<PathBuf> {
-    if let Some(folder) = std::env::var_os("XDG_CACHE_HOME") {
-        return Ok(folder.into());
+    if let Some(dir) = std::env::var_os("XDG_CACHE_HOME") {
+        return Ok(dir.into());
     }
     let home = std::env::var_os("HOME").context("neither XDG_CACHE_HOME nor HOME is set")?;
     Ok(PathBuf::from(home).join(".cache"))
 }
 
-/// Waits until something answers at an endpoint.
+/// Waits until `endpoint` accepts TCP connections.
 pub async fn wait_for_http(endpoint: &str) -> Result<()> {
     let address = endpoint.trim_start_matches("http://");
     let connected = async {
@@ -365,17 +370,18 @@ pub async fn wait_for_http(endpoint: &str) -> Result<()> {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(START_LIMIT, connected)
+    timeout(START_TIMEOUT, connected)
         .await
         .with_context(|| format!("nothing answers at {endpoint}"))
 }
 
-/// Starts the daemon; returns its gRPC address.
+/// Starts `arustio-server` and returns its process and gRPC address.
 pub async fn start_server(bin_dir: &Path, data: &Path) -> Result<(Process, String)> {
     start_server_with(bin_dir, data, &[]).await
 }
 
-/// The same with settings, as variables of the environment.
+/// Starts `arustio-server` with `settings` as environment variables, and returns its process and
+/// gRPC address.
 pub async fn start_server_with(
     bin_dir: &Path,
     data: &Path,
@@ -387,7 +393,8 @@ pub async fn start_server_with(
     Ok((process, grpc))
 }
 
-/// The program of the daemon, told to take any free ports.
+/// Returns a command that runs the server binary `program` on free loopback ports, with `data` as
+/// its data directory.
 pub fn server_command(program: &Path, data: &Path) -> Command {
     let mut command = Command::new(program);
     command.args(["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"]);
@@ -398,20 +405,21 @@ pub fn server_command(program: &Path, data: &Path) -> Command {
     command
 }
 
-/// Starts a daemon; returns where it serves gRPC and HTTP.
+/// Spawns a server command, waits until it is ready, and returns its process and its `[gRPC, HTTP]`
+/// addresses.
 pub async fn start_daemon(command: &mut Command) -> Result<(Process, [String; 2])> {
     let mut process = Process::spawn("arustio-server", command)?;
     let line = process.first_line().await?;
     let address = |name| {
-        let mut words = line.split_whitespace().skip_while(|word| *word != name);
-        let address = words.nth(1).map(str::to_owned);
+        let mut tokens = line.split_whitespace().skip_while(|word| *word != name);
+        let address = tokens.nth(1).map(str::to_owned);
         address.with_context(|| format!("cannot read its first line: {line}"))
     };
     let addresses = [address("grpc")?, address("http")?];
     Ok((process, addresses))
 }
 
-/// The command, as a person types it.
+/// Runs the `arustio` CLI as a subprocess against a given server.
 #[derive(Debug)]
 pub struct ArustioCommand {
     program: PathBuf,
@@ -420,7 +428,8 @@ pub struct ArustioCommand {
 }
 
 impl ArustioCommand {
-    /// Talks to `server`, with a configuration folder of its own.
+    /// Creates a CLI runner that connects to `server` and uses a private configuration directory
+    /// under `home`.
     pub fn new(bin_dir: &Path, server: &str, home: &Path) -> Self {
         Self {
             program: bin_dir.join("arustio"),
@@ -429,17 +438,17 @@ impl ArustioCommand {
         }
     }
 
-    /// The program.
+    /// Returns the path of the `arustio` binary.
     pub fn program(&self) -> &Path {
         &self.program
     }
 
-    /// The server it talks to.
+    /// Returns the server address that the CLI connects to.
     pub fn server(&self) -> &str {
         &self.server
     }
 
-    /// The command with its environment, ready for arguments.
+    /// Returns an `arustio` command with its environment set. The caller adds the arguments.
     pub fn command(&self) -> Command {
         let mut command = Command::new(&self.program);
         command.env("ARUSTIO_SERVER", &self.server);
@@ -448,17 +457,18 @@ impl ArustioCommand {
         command
     }
 
-    /// What a command writes to stdout; what it says on stderr is in the error.
+    /// Runs the CLI and returns its stdout. If the CLI fails, the error contains its stderr.
     pub async fn output(&self, arguments: &[&str]) -> Result<Vec<u8>> {
-        let done = self.command().args(arguments).output().await?;
-        if !done.status.success() {
-            let said = String::from_utf8_lossy(&done.stderr);
-            bail!("arustio {}: {}", arguments.join(" "), said.trim());
+        let output = self.command().args(arguments).output().await?;
+        if !output.status.success() {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            bail!("arustio {}: {}", arguments.join(" "), stderr.trim());
         }
-        Ok(done.stdout)
+        Ok(output.stdout)
     }
 
-    /// Runs a command with `--json`; its last line is its summary, where it has one.
+    /// Runs the CLI with `--json`, and returns the summary on its last line of output, or `None` if
+    /// that line is missing or not JSON.
     pub async fn run(&self, arguments: &[&str]) -> Result<Option<Value>> {
         let with_json: Vec<&str> = ["--json"].iter().chain(arguments).copied().collect();
         let output = self.output(&with_json).await?;
@@ -468,21 +478,21 @@ impl ArustioCommand {
     }
 }
 
-/// Ends a program that is asked to end; what it has started goes with the future that it drops
-/// then.
+/// Waits for a termination signal and then returns an error. Use it in `select!` with the main
+/// future, so that a signal drops that future and kills the processes that it started.
 ///
 /// # Errors
-/// Always: it was interrupted.
-pub async fn told_to_end() -> Result<()> {
-    signalled().await?;
+/// Always returns an error, which reports the interruption.
+pub async fn fail_on_shutdown_signal() -> Result<()> {
+    shutdown_signal().await?;
     bail!("interrupted; what it had started was ended")
 }
 
-/// Returns at a signal that asks a program to end, from the first moment on.
+/// Waits for SIGINT, SIGTERM or SIGHUP. The handlers are installed on the first poll.
 ///
 /// # Errors
-/// When signals cannot be listened to.
-pub async fn signalled() -> Result<()> {
+/// Fails if the signal handlers cannot be installed.
+pub async fn shutdown_signal() -> Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut hangup = signal(SignalKind::hangup())?;

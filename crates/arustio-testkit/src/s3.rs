@@ -1,42 +1,41 @@
-//! An S3 server that we control: real HTTP on loopback, real signatures,
-//! objects in memory.
+//! An in-memory S3 server for tests, with real HTTP on loopback, real signature checks, and fault
+//! injection.
 //!
-//! It exists because the promises about under file systems can only be tested
-//! against a store that fails on command: answers 503, resets connections,
-//! carries a request out and loses the answer, or has its objects overwritten
-//! behind our back. It also counts every request and byte, which is how "one
-//! request for each range" becomes a test.
+//! Arustio's guarantees about stores can only be tested against a store that fails on demand: one
+//! that returns 503, resets connections, executes a request and drops the response, or has its
+//! objects overwritten by an external writer. The server also counts every request and byte, so
+//! tests can assert properties such as "one request per range".
 //!
-//! The protocol (routes, XML, signature version 4) is the `s3s` crate's; the
-//! store, the conditions, the faults and the counters are ours. It is strict
-//! where AWS S3 is strict and, under [`Profile::Minio`], careless where MinIO
-//! is: there a `DELETE` ignores its condition and a copy ignores the condition
-//! on its destination. [`Profile`] has the dialects of others. It has none of MinIO's limits on keys: `a//b`, `../x`,
-//! `dir/` with bytes and line breaks are all ordinary keys.
+//! The `s3s` crate implements the protocol (routing, XML, Signature Version 4). This module
+//! implements storage, preconditions, faults and counters. By default the server is as strict as
+//! AWS S3. With [`Profile::Minio`] it is as lenient as MinIO: a `DELETE` ignores its precondition,
+//! and a copy ignores the precondition on its destination. [`Profile`] lists the other stores that
+//! it can emulate. It has none of MinIO's restrictions on keys: `a//b`, `../x`, a non-empty `dir/`,
+//! and keys with line breaks are all valid.
 //!
-//! What it is not: durable, versioned, or safe to expose. There is one pair of
-//! credentials, and it may do everything but what [`FaultAction::Deny`] takes
-//! away.
+//! The server is not durable, has no versioning, and is not safe to expose to a network. It starts
+//! with one key pair, which is allowed to do everything except what [`FaultAction::Deny`] rejects.
 //!
-//! Invariants: an object is immutable once it is visible, so a read that has
-//! begun returns the bytes of one version whatever happens meanwhile; a
-//! condition is checked and the change made under one lock; every task belongs
-//! to the server and has ended when [`S3Server::stop`] returns.
+//! Invariants:
+//! - An object is immutable once it is visible, so a read returns the bytes of one version
+//!   regardless of concurrent writes.
+//! - A precondition is checked and its change is applied under the same lock.
+//! - The server owns all its tasks, and they have finished when [`S3Server::stop`] returns.
 
-mod answer;
+mod access;
 mod backdoor;
+mod behavior;
 mod blob;
+mod body;
+mod clock_and_ids;
 mod condition;
 mod connection;
 mod control;
 mod exchange;
 mod faults;
-mod front;
-mod gate;
-mod habits;
+mod frontend;
 mod listing;
 mod operation;
-mod outside;
 mod server;
 mod service;
 mod stats;

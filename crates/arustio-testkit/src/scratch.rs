@@ -1,4 +1,5 @@
-//! The private folder of a run: it goes, and of a run that failed its logs stay.
+//! The temporary directory of a test run. It is deleted afterward, except for the logs of a failed
+//! run.
 
 use std::fs;
 use std::io;
@@ -7,70 +8,73 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use arustio_types::ByteSize;
 
-/// Of these files the logs consist: what programs said, and the settings that they had.
-const KEPT: [&str; 3] = ["log", "out", "toml"];
-/// Only the folder of a cluster has this.
-const CLUSTER: &str = "cluster.json";
+/// Extensions of the files that are kept after a failed run: process output and configuration.
+const LOG_EXTENSIONS: [&str; 3] = ["log", "out", "toml"];
+/// The file that marks a directory as belonging to a local cluster.
+const CLUSTER_RECORD_FILE: &str = "cluster.json";
 
-/// A folder of our own.
+/// A temporary directory for a test run, which is deleted on drop.
 #[derive(Debug)]
-pub struct Scratch(tempfile::TempDir);
+pub struct ScratchDir(tempfile::TempDir);
 
-impl Scratch {
-    /// Makes it where temporary files go, if there is room enough.
-    pub fn new(prefix: &str, needed: u64) -> Result<Self> {
-        let folder = tempfile::Builder::new()
+impl ScratchDir {
+    /// Creates a directory in the system's temporary directory. Fails if fewer than `needed_bytes`
+    /// are free there.
+    pub fn new(prefix: &str, needed_bytes: u64) -> Result<Self> {
+        let dir = tempfile::Builder::new()
             .prefix(prefix)
             .tempdir()
-            .with_context(|| format!("cannot make a folder in {}", temporary().display()))?;
-        let free = free_bytes(folder.path())?;
+            .with_context(|| format!("cannot make a folder in {}", temp_root().display()))?;
+        let free = free_bytes(dir.path())?;
         ensure!(
-            free >= needed,
+            free >= needed_bytes,
             "{} has {} left, and a run needs {}; make room, or name another folder with \
              TMPDIR=...",
-            temporary().display(),
+            temp_root().display(),
             ByteSize(free).human(),
-            ByteSize(needed).human(),
+            ByteSize(needed_bytes).human(),
         );
-        Ok(Self(folder))
+        Ok(Self(dir))
     }
 
-    /// A path in it.
+    /// Returns the path of `name` in this directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    /// Removes it.
+    /// Deletes the directory and its contents.
     pub fn remove(self) -> Result<()> {
         self.0
             .close()
             .context("cannot remove the folder of the run")
     }
 
-    /// Removes all but logs; says where those are. Nobody writes there any more.
+    /// Deletes everything except the logs and returns the directory's path. All processes that
+    /// write to it must have exited.
     pub fn keep_logs(self) -> PathBuf {
-        let folder = self.0.keep();
-        // What cannot be removed is left: the run has failed, and has said why.
-        let _ = strip(&folder);
-        folder
+        let dir = self.0.keep();
+        // Ignore cleanup errors: the run has already failed and reported why.
+        let _ = remove_all_but_logs(&dir);
+        dir
     }
 }
 
-fn temporary() -> PathBuf {
+fn temp_root() -> PathBuf {
     std::env::temp_dir()
 }
 
 fn free_bytes(path: &Path) -> Result<u64> {
-    let found = rustix::fs::statvfs(path).context("cannot ask how full the disk is")?;
-    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+    let stats = rustix::fs::statvfs(path).context("cannot ask how full the disk is")?;
+    Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
-/// Removes what is no log: those lie in this folder, and in those of clusters, and no deeper.
-fn strip(folder: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+/// Deletes everything in `dir` except logs. Logs are kept only directly in `dir` and in cluster
+/// directories.
+fn remove_all_but_logs(dir: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        if path.join(CLUSTER).exists() {
-            strip(&path)?;
+        if path.join(CLUSTER_RECORD_FILE).exists() {
+            remove_all_but_logs(&path)?;
         } else if path.is_dir() {
             fs::remove_dir_all(&path)?;
         } else if !is_log(&path) {
@@ -82,7 +86,7 @@ fn strip(folder: &Path) -> io::Result<()> {
 
 fn is_log(path: &Path) -> bool {
     let suffix = path.extension().and_then(|suffix| suffix.to_str());
-    suffix.is_some_and(|suffix| KEPT.contains(&suffix))
+    suffix.is_some_and(|suffix| LOG_EXTENSIONS.contains(&suffix))
 }
 
 #[cfg(test)]
@@ -90,8 +94,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_failed_run_only_logs_stay() {
-        let scratch = Scratch::new("test-", 0).unwrap();
+    fn keep_logs_deletes_everything_except_logs() {
+        let scratch = ScratchDir::new("test-", 0).unwrap();
         fs::create_dir_all(scratch.path("cluster/meta-1/state")).unwrap();
         fs::write(scratch.path("cluster/cluster.json"), "{}").unwrap();
         fs::write(scratch.path("cluster/meta-1.log"), "said").unwrap();
@@ -100,15 +104,15 @@ mod tests {
         fs::write(scratch.path("cluster/meta-1/state/x.sst"), "data").unwrap();
         let kept = scratch.keep_logs();
         assert!(kept.join("cluster/meta-1.log").exists());
-        for gone in ["cluster/meta-1", "cluster/cluster.json", "tree"] {
-            assert!(!kept.join(gone).exists(), "{gone}");
+        for removed in ["cluster/meta-1", "cluster/cluster.json", "tree"] {
+            assert!(!kept.join(removed).exists(), "{removed}");
         }
         fs::remove_dir_all(kept).unwrap();
     }
 
     #[test]
-    fn a_disk_that_is_too_full_is_refused_before_anything_starts() {
-        let said = Scratch::new("test-", u64::MAX).unwrap_err().to_string();
-        assert!(said.contains("TMPDIR"), "{said}");
+    fn creation_fails_if_the_disk_has_too_little_free_space() {
+        let error = ScratchDir::new("test-", u64::MAX).unwrap_err().to_string();
+        assert!(error.contains("TMPDIR"), "{error}");
     }
 }

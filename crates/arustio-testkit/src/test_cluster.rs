@@ -1,11 +1,12 @@
-//! Clusters in this process, for tests: servers on free ports, an S3 server that can be told to
-//! fail, and clients.
+//! In-process clusters for tests: servers on free ports, an S3 server with fault injection, and
+//! clients.
 //!
-//! Most tests need one server that does everything ([`TestCluster::mounted`]). Others add block
-//! nodes, found a group of metadata servers ([`TestCluster::group`]), or need no store and take a
-//! [`TestServer`] alone. Real processes are the business of [`cluster`](crate::cluster).
+//! Most tests need a single server with both roles ([`TestCluster::mounted`]). Others add block
+//! nodes, bootstrap a group of metadata servers ([`TestCluster::group`]), or need no store and use
+//! only a [`TestServer`]. For real processes, see [`cluster`](crate::cluster).
 //!
-//! Nothing here returns an error that a test does not ask for: what goes wrong fails the test.
+//! These helpers panic on failure, which fails the test. They return a `Result` only where tests
+//! need to inspect the error.
 
 #![expect(
     clippy::panic,
@@ -31,40 +32,45 @@ pub use self::group::free_address;
 pub use self::server::{TestServer, metric};
 use crate::s3::{Backdoor, FaultRule, Profile, RuleId, S3Server};
 
-/// The bucket of every cluster.
+/// The name of the bucket in every test cluster.
 pub const BUCKET: &str = "test-bucket";
-/// The secret key of the bucket.
+/// The secret access key of the test cluster's S3 server.
 pub const SECRET: &str = "a-secret-that-nobody-may-see";
-/// Nothing that a test waits for takes so long unless it never ends.
-pub const LIMIT: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Timeout for anything that a test waits for. It is reached only if the operation hangs.
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Servers in this process, and an S3 server with one bucket.
+/// In-process Arustio servers and an S3 server with one bucket.
 #[derive(Debug)]
 pub struct TestCluster {
     /// The S3 server.
     pub s3: S3Server,
-    /// The first one holds metadata.
+    /// The Arustio servers. The first one is a metadata server.
     pub servers: Vec<TestServer>,
-    /// Where the servers of a group find their key.
-    _key: Option<TempDir>,
+    /// The directory that holds the cluster key of a metadata group.
+    _key_dir: Option<TempDir>,
 }
 
 impl TestCluster {
-    /// One server with metadata and blocks; nothing is mounted, and the server does not finish what
-    /// clients left.
+    /// Starts one server with the metadata and block roles. Nothing is mounted, and recovery of
+    /// abandoned client operations is disabled.
     pub async fn start() -> Self {
         Self::start_with(Profile::Aws, |_| ()).await
     }
 
-    /// The same with another kind of store, and other settings of the server.
-    pub async fn start_with(profile: Profile, change: impl FnOnce(&mut ServerConfig)) -> Self {
-        let mut server = TestServer::new(change);
+    /// Starts one server like [`start`](Self::start), with the given S3 profile and server
+    /// settings.
+    pub async fn start_with(profile: Profile, configure: impl FnOnce(&mut ServerConfig)) -> Self {
+        let mut server = TestServer::new(configure);
         server.start().await;
-        Self::of(profile, vec![server], None).await
+        Self::from_servers(profile, vec![server], None).await
     }
 
-    async fn of(profile: Profile, servers: Vec<TestServer>, key: Option<TempDir>) -> Self {
+    async fn from_servers(
+        profile: Profile,
+        servers: Vec<TestServer>,
+        key: Option<TempDir>,
+    ) -> Self {
         let s3 = S3Server::builder()
             .profile(profile)
             .credentials("test", SECRET)
@@ -72,21 +78,22 @@ impl TestCluster {
         Self {
             s3: s3.start().await.unwrap(),
             servers,
-            _key: key,
+            _key_dir: key,
         }
     }
 
-    /// One server, a client, and the bucket mounted at `/data`.
+    /// Starts one server, mounts the bucket at `/data`, and returns the cluster and a client.
     pub async fn mounted() -> (Self, ArustioFileSystem) {
         Self::mounted_with(Profile::Aws, |_| ()).await
     }
 
-    /// The same with another kind of store, and other settings of the server.
+    /// Starts a cluster like [`mounted`](Self::mounted), with the given S3 profile and server
+    /// settings.
     pub async fn mounted_with(
         profile: Profile,
-        change: impl FnOnce(&mut ServerConfig),
+        configure: impl FnOnce(&mut ServerConfig),
     ) -> (Self, ArustioFileSystem) {
-        let cluster = Self::start_with(profile, change).await;
+        let cluster = Self::start_with(profile, configure).await;
         let fs = cluster.client().await;
         cluster
             .mount(&fs, "/data", "s3://test-bucket")
@@ -95,7 +102,8 @@ impl TestCluster {
         (cluster, fs)
     }
 
-    /// A server with a new, empty namespace that mounts the same bucket, and a client of it.
+    /// Starts a separate server with an empty namespace, mounts the same bucket at `/data`, and
+    /// returns the server and a client.
     pub async fn fresh_namespace(&self) -> (TestServer, ArustioFileSystem) {
         let mut server = TestServer::new(|_| ());
         server.start().await;
@@ -104,12 +112,12 @@ impl TestCluster {
         (server, fs)
     }
 
-    /// A block node of this cluster; it does not run yet.
-    pub fn block_node(&self, change: impl FnOnce(&mut ServerConfig)) -> TestServer {
+    /// Creates a block node for this cluster, without starting it.
+    pub fn block_node(&self, configure: impl FnOnce(&mut ServerConfig)) -> TestServer {
         TestServer::new(|config| {
             config.server.role = vec![Role::Block];
             config.cluster.metadata = self.addresses();
-            change(config);
+            configure(config);
         })
     }
 
@@ -117,7 +125,8 @@ impl TestCluster {
         self.servers.iter().map(TestServer::address).collect()
     }
 
-    /// What mounts a part of the bucket.
+    /// Returns a request that mounts `uri` at `path`, with the S3 server's endpoint and
+    /// credentials.
     pub fn mount_request(&self, path: &str, uri: &str) -> MountRequest {
         MountRequest::new(p(path), uri)
             .option("endpoint", self.s3.endpoint())
@@ -125,10 +134,10 @@ impl TestCluster {
             .option("secret_access_key", SECRET)
     }
 
-    /// Mounts a part of the bucket.
+    /// Mounts `uri` at `path`, with the S3 server's endpoint and credentials.
     ///
     /// # Errors
-    /// As the client says.
+    /// Returns the client's error if the mount fails.
     pub async fn mount(
         &self,
         fs: &ArustioFileSystem,
@@ -138,51 +147,54 @@ impl TestCluster {
         fs.mount(self.mount_request(path, uri)).await
     }
 
-    /// Settings of a client of this cluster.
+    /// Returns the configuration for a client of this cluster.
     pub fn client_config(&self) -> ClientConfig {
         client_config(self.addresses())
     }
 
-    /// Another client.
+    /// Connects a new client to this cluster.
     pub async fn client(&self) -> ArustioFileSystem {
         self.client_with(|_| ()).await
     }
 
-    /// Another client, with other settings.
-    pub async fn client_with(&self, change: impl FnOnce(&mut ClientConfig)) -> ArustioFileSystem {
+    /// Connects a new client whose configuration is modified by `configure`.
+    pub async fn client_with(
+        &self,
+        configure: impl FnOnce(&mut ClientConfig),
+    ) -> ArustioFileSystem {
         let mut config = self.client_config();
-        change(&mut config);
+        configure(&mut config);
         connect(config).await
     }
 
-    /// The objects, without HTTP.
+    /// Returns a handle for accessing the S3 server's objects directly, without HTTP.
     pub fn bucket(&self) -> Backdoor {
         self.s3.backdoor()
     }
 
-    /// All keys of the bucket.
+    /// Returns all keys in the bucket, in byte order.
     pub fn keys(&self) -> Vec<String> {
         self.bucket().list(BUCKET, "")
     }
 
-    /// The bytes of an object, as text.
+    /// Returns the contents of an object as UTF-8 text, or `None` if it does not exist.
     pub fn object(&self, key: &str) -> Option<String> {
         let bytes = self.bucket().get(BUCKET, key)?;
         Some(String::from_utf8(bytes.to_vec()).unwrap())
     }
 
-    /// Puts an object into the bucket behind everybody's back.
+    /// Writes an object directly to the bucket, as an external writer would.
     pub fn put(&self, key: &str, bytes: impl Into<Bytes>) {
         self.bucket().put(BUCKET, key, bytes);
     }
 
-    /// Makes requests to the store fail.
+    /// Adds a fault injection rule to the S3 server and returns its ID.
     pub fn fault(&self, rule: FaultRule) -> RuleId {
         self.s3.faults().add(rule)
     }
 
-    /// Waits until a rule has struck.
-    pub async fn struck(&self, rule: RuleId) {
+    /// Waits until a fault injection rule has affected at least one request.
+    pub async fn wait_for_fault(&self, rule: RuleId) {
         eventually(async || match self.s3.faults().hits(rule) {
             0 => Err("no request was struck"),
             _ => Ok(()),
@@ -191,19 +203,19 @@ impl TestCluster {
     }
 }
 
-/// Settings of a client that waits for whoever is only slow, so that what is asked of whom does not
-/// depend on the machine.
+/// Returns a client configuration with long timeouts and no hedged reads, so that the requests a
+/// test causes do not depend on the machine's speed.
 pub fn client_config(addresses: Vec<String>) -> ClientConfig {
     let mut config = ClientConfig {
         addresses,
-        connect_timeout: LIMIT,
-        request_timeout: LIMIT,
-        // Only where a request is carried out late on purpose.
+        connect_timeout: HANG_TIMEOUT,
+        request_timeout: HANG_TIMEOUT,
+        // Only tests that delay a request's execution on purpose need this margin.
         late_request: Duration::ZERO,
         ..ClientConfig::default()
     };
-    config.read.node_timeout = LIMIT;
-    config.read.fill_wait = LIMIT;
+    config.read.node_timeout = HANG_TIMEOUT;
+    config.read.fill_wait = HANG_TIMEOUT;
     config.read.hedge = false;
     config.sync.distant = Duration::ZERO;
     config
@@ -213,35 +225,36 @@ async fn connect(config: ClientConfig) -> ArustioFileSystem {
     Builder::new().config(config).connect().await.unwrap()
 }
 
-/// A path.
+/// Parses `text` as an [`FsPath`], and panics if it is invalid.
 pub fn p(text: &str) -> FsPath {
     FsPath::new(text).unwrap()
 }
 
-/// Nothing may take for ever.
-pub async fn within<T>(work: impl Future<Output = T>) -> T {
-    let done = timeout(LIMIT, work).await;
-    done.expect("it never ended")
+/// Awaits `future`, and panics if it takes longer than [`HANG_TIMEOUT`].
+pub async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
+    let result = timeout(HANG_TIMEOUT, future).await;
+    result.expect("it never ended")
 }
 
-/// Looks again and again until something is there; says what was seen last when it never is.
-pub async fn eventually<T, E, F>(look: impl Fn() -> F) -> T
+/// Polls `check` until it succeeds and returns its value. Panics with the last error after
+/// [`HANG_TIMEOUT`].
+pub async fn eventually<T, E, F>(check: impl Fn() -> F) -> T
 where
     E: ToString,
     F: Future<Output = std::result::Result<T, E>>,
 {
-    let mut last = String::new();
-    let watched = async {
+    let mut last_error = String::new();
+    let polling = async {
         loop {
-            match look().await {
-                Ok(found) => return found,
-                Err(seen) => last = seen.to_string(),
+            match check().await {
+                Ok(value) => return value,
+                Err(error) => last_error = error.to_string(),
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    match timeout(LIMIT, watched).await {
-        Ok(found) => found,
-        Err(_) => panic!("never came true; last seen: {last}"),
+    match timeout(HANG_TIMEOUT, polling).await {
+        Ok(value) => value,
+        Err(_) => panic!("never came true; last seen: {last_error}"),
     }
 }

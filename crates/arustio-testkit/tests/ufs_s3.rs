@@ -320,7 +320,7 @@ const FOUND: [(Profile, [Support; 3]); 6] = {
         (Profile::R2, [Atomic, Atomic, Checked]),
         (Profile::Oss, [Checked, Atomic, Checked]),
         (Profile::Gcs, [Checked, Atomic, Checked]),
-        (Profile::Careless, [Checked, Checked, Checked]),
+        (Profile::NoPreconditions, [Checked, Checked, Checked]),
     ]
 };
 
@@ -403,8 +403,8 @@ async fn a_bucket_that_insists_on_digests_gets_them() {
     let server = S3Server::builder().credentials("key", "hush-hush");
     let server = server
         .bucket("bucket")
-        .insists_on_digests()
-        .insists_on_signed_bodies();
+        .require_content_md5()
+        .require_signed_bodies();
     let server = server.start().await.unwrap();
     let ufs = open(&server, "s3://bucket");
     // Parts and objects, whichever comes first.
@@ -456,7 +456,7 @@ async fn u7_a_condition_that_a_store_does_not_know_is_compared_and_left_out() {
 /// Every request that is preceded by a look, where the store keeps no condition.
 #[tokio::test]
 async fn p5_what_follows_a_look_has_what_is_left_of_the_deadline() {
-    let server = start(Profile::Careless).await;
+    let server = start(Profile::NoPreconditions).await;
     let opened = open(&server, "s3://bucket");
     let found = probe(&*opened, 0xabc, DEADLINE).await.unwrap();
     let ufs = open_measured(&server, "s3://bucket", found.to_mount());
@@ -521,11 +521,11 @@ async fn u6_whoever_has_a_store_open_goes_on_when_its_keys_are_rotated() {
     ));
     let ufs = UfsRegistry::with_all(7).open(&request).unwrap().ufs;
     let upload = begin_upload(&*ufs, "u").await;
-    server.rotate("other", "hush");
+    server.rotate_credentials("other", "hush");
     upload.put_part(1, "part".into(), DEADLINE).await.unwrap();
     let complete = CompleteOptions::new(WriteMode::CreateOnly, DEADLINE);
     upload.complete(complete).await.unwrap();
-    server.rotate("a third", "that nobody was told");
+    server.rotate_credentials("a third", "that nobody was told");
     let refused = put(&*ufs, "k", WriteMode::Replace).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Unauthenticated, "{refused}");
     server.stop().await;

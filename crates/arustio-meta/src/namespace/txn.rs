@@ -66,7 +66,7 @@ pub(crate) type Read<T> = Result<T, StateMachineError>;
 /// times cheaper than a point lookup.
 const MAX_DENSE_IDS_PER_INODE: u64 = 4;
 
-/// A callback for each key/value pair of a scan. Returning `Break` ends the scan.
+/// A callback for each key/value pair of a scan. Returning `Abort` ends the scan.
 pub(crate) type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> Read<ControlFlow<()>> + 'v;
 
 /// A transaction that provides typed access to records. Reads see its uncommitted changes.

@@ -28,7 +28,7 @@ use std::process::{ExitCode, Stdio};
 
 use anyhow::{Context as _, Result, bail};
 use arustio_testkit::processes;
-use arustio_testkit::scratch::Scratch;
+use arustio_testkit::scratch::ScratchDir;
 use clap::Parser;
 use tokio::process::Command;
 
@@ -94,7 +94,7 @@ async fn run(args: Args) -> Result<()> {
 async fn run_in_sandbox(args: &Args, seed: u64) -> Result<()> {
     // The sandbox has no route to a package registry.
     processes::find_minio().await?;
-    let scratch = Scratch::new("arustio-chaos-", MIN_FREE_BYTES)?;
+    let scratch = ScratchDir::new("arustio-chaos-", MIN_FREE_BYTES)?;
     println!("chaos: seed {seed}, {} minutes", args.minutes);
     let mut command = Command::new("unshare");
     command.args(["--pid", "--mount-proc", "--net", "--kill-child"]);
@@ -111,7 +111,7 @@ async fn run_in_sandbox(args: &Args, seed: u64) -> Result<()> {
     let keep_running = sandbox.stdin.take();
     let interrupted = tokio::select! {
         _ = sandbox.wait() => false,
-        _ = processes::signalled() => true,
+        _ = processes::shutdown_signal() => true,
     };
     drop(keep_running);
     let passed = sandbox.wait().await?.success();

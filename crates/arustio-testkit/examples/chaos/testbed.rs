@@ -14,7 +14,7 @@ use arustio_client::entropy::Entropy;
 use arustio_client::{
     ArustioFileSystem, Builder, ClientConfig, FileSystem as _, FsPath, MkdirOptions, MountRequest,
 };
-use arustio_testkit::cluster::{LocalCluster, Node, NodeRole, Shape};
+use arustio_testkit::cluster::{ClusterShape, LocalCluster, Node, NodeRole};
 use arustio_testkit::processes::{self, ACCESS_KEY, ArustioCommand, ProcessHost, SECRET_KEY};
 use futures::future::try_join_all;
 use tokio::process::{Child, Command};
@@ -66,7 +66,7 @@ impl Testbed {
         // The names of network namespaces are files, which must not be visible outside the sandbox.
         mount_disk(Path::new("/run/netns"))?;
         run(Command::new("ip").args(["link", "set", "lo", "up"])).await?;
-        let shape = Shape {
+        let shape = ClusterShape {
             metadata: 3,
             block: 2,
             namespaces: true,
@@ -230,7 +230,7 @@ pub(crate) async fn run(command: &mut Command) -> Result<String> {
 }
 
 fn add_host(cluster: &mut LocalCluster, name: &str) -> Result<Host> {
-    let (namespace, address) = cluster.place(name)?.context("no network namespace")?;
+    let (namespace, address) = cluster.add_host(name)?.context("no network namespace")?;
     Ok(Host {
         name: name.to_owned(),
         namespace,

@@ -1,4 +1,5 @@
-//! The cluster behind `cargo xtask cluster`: real daemons in one folder.
+//! Implements `cargo xtask cluster`: a local cluster of `arustio-server` processes that keeps all
+//! its files in one directory.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
@@ -6,73 +7,73 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Result;
-use arustio_testkit::cluster::{LocalCluster, Shape};
+use arustio_testkit::cluster::{ClusterShape, LocalCluster};
 use clap::{Parser, Subcommand, ValueEnum};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Starts, stops and hurts a cluster of real daemons on this machine.
+/// Start, stop and inject faults into a cluster of server processes on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask cluster", bin_name = "cargo xtask cluster")]
 struct Args {
-    /// Where `arustio-server` lies
+    /// Directory that contains `arustio-server`
     #[arg(long, hide = true)]
     bin_dir: PathBuf,
     #[command(subcommand)]
-    verb: Verb,
+    verb: ClusterCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Start a cluster, or the one that the folder holds again; prints one line of JSON
+enum ClusterCommand {
+    /// Start a new cluster, or restart the one in the directory, and print it as one line of JSON
     Up {
-        /// Metadata servers
+        /// Number of metadata servers
         #[arg(long, default_value_t = 3)]
         meta: usize,
-        /// Block nodes
+        /// Number of block nodes
         #[arg(long, default_value_t = 2)]
         block: usize,
-        /// Everything that it keeps
+        /// Directory for the cluster's configuration, data and logs
         #[arg(long)]
         dir: PathBuf,
-        /// Each in a namespace of the network, with an address of its own (as root)
+        /// Run each node in its own network namespace, with its own IP address (requires root)
         #[arg(long)]
         netns: bool,
-        /// Return when it is ready; otherwise it ends with ctrl-C
+        /// Exit once the cluster is ready and leave it running, instead of waiting for Ctrl-C
         #[arg(long)]
         detach: bool,
     },
-    /// End exactly its processes
+    /// Stop the cluster's processes
     Down {
-        /// Its folder
+        /// The cluster's directory
         #[arg(long)]
         dir: PathBuf,
-        /// Remove its data too
+        /// Also delete the cluster's data
         #[arg(long)]
         purge: bool,
     },
     /// Send a signal to a node
     Kill {
-        /// The cluster's folder
+        /// The cluster's directory
         #[arg(long)]
         dir: PathBuf,
-        /// Which signal
+        /// Signal to send
         #[arg(long, value_enum, ignore_case = true, default_value = "KILL")]
-        signal: Which,
-        /// The node, such as meta-1
+        signal: SignalName,
+        /// Name of the node, such as meta-1
         node: String,
     },
-    /// Start a node that does not run, at the same addresses
+    /// Restart a stopped node on the same addresses
     Start {
-        /// The cluster's folder
+        /// The cluster's directory
         #[arg(long)]
         dir: PathBuf,
-        /// The node, such as meta-1
+        /// Name of the node, such as meta-1
         node: String,
     },
-    /// Print one line of JSON about all nodes
+    /// Print the status of all nodes as one line of JSON
     Status {
-        /// The cluster's folder
+        /// The cluster's directory
         #[arg(long)]
         dir: PathBuf,
     },
@@ -80,20 +81,20 @@ enum Verb {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 #[value(rename_all = "UPPER")]
-enum Which {
+enum SignalName {
     Kill,
     Term,
     Stop,
     Cont,
 }
 
-impl From<Which> for Signal {
-    fn from(which: Which) -> Self {
-        match which {
-            Which::Kill => Self::KILL,
-            Which::Term => Self::TERM,
-            Which::Stop => Self::STOP,
-            Which::Cont => Self::CONT,
+impl From<SignalName> for Signal {
+    fn from(name: SignalName) -> Self {
+        match name {
+            SignalName::Kill => Self::KILL,
+            SignalName::Term => Self::TERM,
+            SignalName::Stop => Self::STOP,
+            SignalName::Cont => Self::CONT,
         }
     }
 }
@@ -111,14 +112,14 @@ async fn main() -> ExitCode {
 
 async fn run(args: Args) -> Result<()> {
     match args.verb {
-        Verb::Up {
+        ClusterCommand::Up {
             meta,
             block,
             dir,
             netns,
             detach,
         } => {
-            let shape = Shape {
+            let shape = ClusterShape {
                 metadata: meta,
                 block,
                 namespaces: netns,
@@ -148,19 +149,19 @@ async fn run(args: Args) -> Result<()> {
             }
             cluster.down().await
         }
-        Verb::Down { dir, purge } => {
+        ClusterCommand::Down { dir, purge } => {
             let mut cluster = LocalCluster::open(&dir)?;
             match purge {
                 true => cluster.purge().await,
                 false => cluster.down().await,
             }
         }
-        Verb::Kill { dir, signal, node } => {
+        ClusterCommand::Kill { dir, signal, node } => {
             let mut cluster = LocalCluster::open(&dir)?;
             cluster.signal(&node, signal.into()).await
         }
-        Verb::Start { dir, node } => LocalCluster::open(&dir)?.start(&node).await,
-        Verb::Status { dir } => {
+        ClusterCommand::Start { dir, node } => LocalCluster::open(&dir)?.start(&node).await,
+        ClusterCommand::Status { dir } => {
             println!("{}", LocalCluster::open(&dir)?.plan().json());
             Ok(())
         }

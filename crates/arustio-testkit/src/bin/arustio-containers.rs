@@ -1,41 +1,42 @@
-//! The proof behind `cargo xtask containers`: the compose files, with a real Docker daemon.
+//! Implements `cargo xtask containers`: tests the Compose files against a real Docker daemon.
 //!
-//! Exit code 0 when everything held, 1 when something did not, and 77 where Docker cannot run.
+//! Exits with 0 if all checks passed, 1 if one failed, and 77 if Docker cannot run on this machine.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use arustio_testkit::containers::{self, Ended, Options};
+use arustio_testkit::containers::{self, ContainerTestOptions, ContainerTestOutcome};
 use clap::Parser;
 
-/// Makes the image, starts the compose files as their comments say, and looks at what a person sees.
+/// Build the image, start the Compose files as documented, and check what a user would see.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Where `arustio` and `arustio-server` lie
+    /// Directory that contains `arustio` and `arustio-server`
     #[arg(long)]
     bin_dir: PathBuf,
-    /// The folder with the compose files
+    /// Directory that contains the Compose files
     #[arg(long)]
     deploy: PathBuf,
-    /// Only make the image arustio/arustio:local, with the daemon that runs
+    /// Only build the image arustio/arustio:local, using the running Docker daemon
     #[arg(long)]
     image: bool,
-    /// Compile the source in a container too, and say how long it took
+    /// Also build from source inside a container, and report how long that took
     #[arg(long)]
     source: bool,
-    /// This process has the network and the processes that the daemon is started in
+    /// Internal: this process is already in the private namespaces and starts the Docker daemon in
+    /// this directory
     #[arg(long, hide = true)]
     inside: Option<PathBuf>,
 }
 
-/// What a test program returns that cannot run here.
-const CANNOT_RUN: u8 = 77;
+/// The conventional exit code of a test that was skipped.
+const EXIT_CODE_SKIPPED: u8 = 77;
 
 #[tokio::main]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let options = Options {
+    let options = ContainerTestOptions {
         bin_dir: args.bin_dir,
         deploy: args.deploy,
         image_only: args.image,
@@ -43,11 +44,11 @@ async fn main() -> ExitCode {
         inside: args.inside,
     };
     match containers::run(options).await {
-        Ok(Ended::Proved) => ExitCode::SUCCESS,
-        Ok(Ended::Failed(code)) => ExitCode::from(code),
-        Ok(Ended::CannotRun(why)) => {
-            println!("containers: not run: {why}");
-            ExitCode::from(CANNOT_RUN)
+        Ok(ContainerTestOutcome::Passed) => ExitCode::SUCCESS,
+        Ok(ContainerTestOutcome::Failed(code)) => ExitCode::from(code),
+        Ok(ContainerTestOutcome::Skipped(reason)) => {
+            println!("containers: not run: {reason}");
+            ExitCode::from(EXIT_CODE_SKIPPED)
         }
         Err(error) => {
             eprintln!("containers: {error:#}");

@@ -1,7 +1,7 @@
-//! The demonstration behind `cargo xtask demo`: the main job, on real processes.
+//! Implements `cargo xtask demo`: shows Arustio's main use case with real server processes.
 //!
-//! Everything runs on free loopback ports and in one private folder, whatever else
-//! runs on the machine, and nothing is left behind unless `--keep` is given.
+//! The demo uses free loopback ports and one temporary directory, so it does not interfere with
+//! anything else on the machine. It cleans up on exit unless `--keep` is given.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
@@ -11,19 +11,19 @@ use arustio_testkit::demo::{self, DemoOptions};
 use arustio_testkit::processes::{self, S3Choice};
 use clap::Parser;
 
-/// Mounts a bucket, writes, reads cold and warm, and checks every byte.
+/// Mount a bucket, write files, read them with a cold and a warm cache, and verify every byte.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Where `arustio`, `arustio-server` and `arustio-s3` lie
+    /// Directory that contains `arustio`, `arustio-server` and `arustio-s3`
     #[arg(long)]
     bin_dir: PathBuf,
-    /// A small run: 64 MiB and 300 files
+    /// Use less data: one 64 MiB file and 300 small files
     #[arg(long)]
     small: bool,
-    /// Which S3 server
+    /// S3 server to use
     #[arg(long, value_enum, default_value = "builtin")]
     s3: S3Choice,
-    /// Leave it running and say how to talk to it
+    /// Leave the servers running afterward and print how to connect to them
     #[arg(long)]
     keep: bool,
 }
@@ -37,11 +37,11 @@ async fn main() -> ExitCode {
         s3: args.s3,
         keep: args.keep,
     };
-    let ended = tokio::select! {
-        ended = demo::run(options) => ended,
-        ended = processes::told_to_end() => ended,
+    let result = tokio::select! {
+        result = demo::run(options) => result,
+        result = processes::fail_on_shutdown_signal() => result,
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("demo failed: {error:#}");

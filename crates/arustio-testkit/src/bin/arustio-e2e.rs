@@ -1,7 +1,8 @@
-//! The whole system from end to end, behind `cargo xtask e2e`.
+//! Implements `cargo xtask e2e`: the end-to-end test of the whole system.
 //!
-//! Everything runs on free loopback ports or in namespaces of its own, and in one private folder,
-//! whatever else runs on the machine. Nothing is left behind but the logs of a run that failed.
+//! The test uses free loopback ports or its own network namespaces, and one temporary directory, so
+//! it does not interfere with anything else on the machine. It leaves nothing behind except the
+//! logs of a failed run.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
@@ -11,25 +12,26 @@ use arustio_testkit::e2e::{self, E2eOptions};
 use arustio_testkit::processes::{self, S3Choice};
 use clap::Parser;
 
-/// Three metadata servers, three block nodes and a store, used, hurt, restored and compared.
+/// Test three metadata servers, three block nodes and an S3 server end to end: workloads, faults,
+/// restore and verification.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Where `arustio`, `arustio-server` and `arustio-s3` lie
+    /// Directory that contains `arustio`, `arustio-server` and `arustio-s3`
     #[arg(long)]
     bin_dir: PathBuf,
-    /// 1,500 files instead of 20,000
+    /// Use 1,500 files instead of 20,000
     #[arg(long)]
     small: bool,
-    /// Which S3 server
+    /// S3 server to use
     #[arg(long, value_enum, default_value = "builtin")]
     s3: S3Choice,
-    /// Each process in a namespace of the network, with an address of its own
+    /// Run each process in its own network namespace, with its own IP address
     #[arg(long)]
     netns: bool,
-    /// The folder of folders of files, instead of the sources that cargo keeps
+    /// Directory whose subdirectories provide the test files, instead of Cargo's registry sources
     #[arg(long)]
     tree: Option<PathBuf>,
-    /// A program that somebody else has built with the library
+    /// Also run this binary, which was built against the client library outside the workspace
     #[arg(long)]
     outside: Option<PathBuf>,
 }
@@ -45,11 +47,11 @@ async fn main() -> ExitCode {
         tree: args.tree,
         outside: args.outside,
     };
-    let ended = tokio::select! {
-        ended = e2e::run(options) => ended,
-        ended = processes::told_to_end() => ended,
+    let result = tokio::select! {
+        result = e2e::run(options) => result,
+        result = processes::fail_on_shutdown_signal() => result,
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("e2e failed: {error:#}");

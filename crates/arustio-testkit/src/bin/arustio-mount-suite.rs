@@ -1,6 +1,6 @@
-//! Other people's programs on a mounted directory, behind `cargo xtask mount-suite`.
+//! Implements `cargo xtask mount-suite`: runs third-party programs on a FUSE mount.
 //!
-//! Everything runs on free loopback ports and in one private folder, and nothing stays mounted.
+//! The suite uses free loopback ports and one temporary directory, and unmounts everything on exit.
 #![forbid(unsafe_code)]
 
 use std::path::PathBuf;
@@ -10,16 +10,16 @@ use arustio_testkit::mount_suite::{self, MountSuiteOptions};
 use arustio_testkit::processes::{self, S3Choice};
 use clap::Parser;
 
-/// Suites for file systems and everyday tools, on two mounts of one bucket.
+/// Run file system test suites and common tools on two FUSE mounts of one bucket.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Where `arustio`, `arustio-server` and `arustio-s3` lie
+    /// Directory that contains `arustio`, `arustio-server` and `arustio-s3`
     #[arg(long)]
     bin_dir: PathBuf,
-    /// Which S3 server
+    /// S3 server to use
     #[arg(long, value_enum, default_value = "builtin")]
     s3: S3Choice,
-    /// Only these; all of them if none is named
+    /// Programs to run (default: all)
     programs: Vec<String>,
 }
 
@@ -31,11 +31,11 @@ async fn main() -> ExitCode {
         s3: args.s3,
         only: args.programs,
     };
-    let ended = tokio::select! {
-        ended = mount_suite::run(options) => ended,
-        ended = processes::told_to_end() => ended,
+    let result = tokio::select! {
+        result = mount_suite::run(options) => result,
+        result = processes::fail_on_shutdown_signal() => result,
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("mount-suite failed: {error:#}");

@@ -1,7 +1,7 @@
-//! An S3 server in memory, for the demo, the benchmarks and tests by hand.
+//! An in-memory S3 server for the demo, the benchmarks and manual testing.
 //!
-//! Prints one line of JSON that says where it listens, then serves until it is
-//! told to stop. Its objects end with it.
+//! Prints its endpoints as one line of JSON, then serves requests until it receives SIGINT or
+//! SIGTERM. All objects are lost on exit.
 
 #![forbid(unsafe_code)]
 
@@ -15,17 +15,18 @@ use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Server};
 use clap::{Parser, ValueEnum};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// An S3 server in memory, for tests, demos and benchmarks.
+/// An in-memory S3 server for tests, demos and benchmarks.
 #[derive(Parser)]
 #[command(name = "arustio-s3", version)]
 struct Arguments {
-    /// Where to listen; port 0 takes a free one.
+    /// Address to listen on; port 0 selects a free port.
     #[arg(long, default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// The access key that is let in.
+    /// Access key ID that clients must use.
     #[arg(long, env = "ARUSTIO_S3_ACCESS_KEY", default_value = "test")]
     access_key: String,
-    /// Its secret. Prefer the variable: arguments are visible to other users.
+    /// Secret access key. Prefer the environment variable, because arguments are visible to other
+    /// users.
     #[arg(
         long,
         env = "ARUSTIO_S3_SECRET_KEY",
@@ -33,17 +34,17 @@ struct Arguments {
         hide_env_values = true
     )]
     secret_key: String,
-    /// A bucket that is there from the start; may be given several times.
+    /// Create this bucket at startup; can be repeated.
     #[arg(long = "bucket", value_name = "NAME")]
     buckets: Vec<String>,
-    /// Whose habits to follow where stores differ.
+    /// Object store to emulate where S3 implementations differ.
     #[arg(long, value_enum, default_value = "aws")]
     profile: ProfileName,
-    /// Serve the counters there: GET /stats, POST /reset.
+    /// Serve request statistics on this address: GET /stats, POST /reset.
     #[arg(long, value_name = "ADDRESS")]
     stats_listen: Option<SocketAddr>,
-    /// Begin each answer so many milliseconds later, as a store does that is far away. However
-    /// many requests are under way, they wait at the same time.
+    /// Delay each response by this many milliseconds, to simulate a high-latency store. Concurrent
+    /// requests are delayed concurrently.
     #[arg(long, value_name = "MS", default_value_t = 0)]
     delay_ms: u64,
     /// Limit each connection to this many bytes per second in each direction.
@@ -53,15 +54,15 @@ struct Arguments {
 
 #[derive(Clone, Copy, ValueEnum)]
 enum ProfileName {
-    /// Every condition is obeyed.
+    /// Amazon S3: enforces all preconditions.
     Aws,
-    /// Conditions of DELETE and of a copy's destination are ignored.
+    /// MinIO: ignores preconditions on DELETE and on the destination of a copy.
     Minio,
-    /// As Cloudflare R2.
+    /// Cloudflare R2.
     R2,
-    /// As Alibaba OSS.
+    /// Alibaba OSS.
     Oss,
-    /// As Google Cloud Storage with keys for S3.
+    /// Google Cloud Storage through its S3-compatible API.
     Gcs,
 }
 
@@ -82,7 +83,7 @@ async fn main() -> ExitCode {
     match run(Arguments::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Nobody is left to tell if this fails.
+            // If writing to stderr fails, there is nowhere left to report it.
             let _ = writeln!(io::stderr(), "arustio-s3: {error}");
             ExitCode::FAILURE
         }
@@ -90,12 +91,13 @@ async fn main() -> ExitCode {
 }
 
 async fn run(arguments: Arguments) -> Result<(), Box<dyn std::error::Error>> {
-    // Before the first line is printed, so that a signal in answer to it is not lost.
+    // Install the handlers before printing the endpoints, so that a signal sent right afterward is
+    // not lost.
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let server = start(arguments).await?;
-    announce(&server)?;
-    wait(&mut interrupt, &mut terminate).await;
+    print_endpoints(&server)?;
+    wait_for_signal(&mut interrupt, &mut terminate).await;
     server.stop().await;
     Ok(())
 }
@@ -123,7 +125,7 @@ async fn start(arguments: Arguments) -> Result<S3Server, arustio_testkit::s3::St
     Ok(server)
 }
 
-fn announce(server: &S3Server) -> io::Result<()> {
+fn print_endpoints(server: &S3Server) -> io::Result<()> {
     let mut line = serde_json::json!({ "endpoint": server.endpoint() });
     if let Some(stats) = server.stats_endpoint() {
         line["stats"] = stats.into();
@@ -133,7 +135,7 @@ fn announce(server: &S3Server) -> io::Result<()> {
     out.flush()
 }
 
-async fn wait(interrupt: &mut Signal, terminate: &mut Signal) {
+async fn wait_for_signal(interrupt: &mut Signal, terminate: &mut Signal) {
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}

@@ -1,4 +1,4 @@
-//! The program `arustio-server` under a name that the tests of this crate can find.
+//! The `arustio-server` binary, built under another name so that this crate's tests can locate it.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

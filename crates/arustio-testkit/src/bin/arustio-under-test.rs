@@ -1,4 +1,4 @@
-//! The command `arustio` under a name that the tests of this crate can find.
+//! The `arustio` CLI, built under another name so that this crate's tests can locate it.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

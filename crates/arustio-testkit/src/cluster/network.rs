@@ -1,14 +1,14 @@
-//! Namespaces of the network, so that each process of a cluster has an address of its own, as on
-//! machines of its own.
+//! Network namespaces that give each process of a cluster its own IP address, as if it ran on its
+//! own machine.
 //!
-//! One bridge on this machine, one namespace for each process, and a pair of virtual interfaces
-//! between the two. Whoever starts the cluster reaches all of them over the bridge, and so do
-//! they each other; nothing leaves the machine. The addresses are of the block that is set aside
-//! for benchmarks (198.18.0.0/15), and the name of the bridge holds the number of its part, so
-//! that making the bridge reserves it: two clusters never share one.
+//! There is one bridge on the host, one namespace per process, and a veth pair that connects each
+//! namespace to the bridge. The host and all processes reach each other over the bridge, and no
+//! traffic leaves the machine. The addresses come from the range reserved for benchmarking
+//! (198.18.0.0/15). The bridge's name contains the number of its /24 subnet, so creating the bridge
+//! reserves the subnet and two clusters never share one.
 //!
-//! Needs root, and the command `ip`. What was made is named in the record of the cluster and
-//! goes with it; a namespace that is there already is used as it is.
+//! Requires root and the `ip` command. Everything that is created is listed in the cluster's record
+//! and removed with the cluster. A namespace that already exists is reused.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -17,114 +17,139 @@ use std::process::Command;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-/// Parts of the block that are tried.
-const PARTS: u8 = 250;
-/// The host on the bridge; processes follow.
-const HOST: u8 = 1;
-const FIRST: u8 = 11;
-/// More than a cluster has nodes.
-const MOST: usize = 200;
+/// Number of /24 subnets to try when searching for an unused one.
+const SUBNET_COUNT: u8 = 250;
+/// Last octet of the host's address on the bridge. The processes get higher addresses.
+const HOST_OCTET: u8 = 1;
+const FIRST_MEMBER_OCTET: u8 = 11;
+/// Maximum number of namespaces on one bridge. This exceeds the node limit of a cluster.
+const MAX_NAMESPACES: usize = 200;
 
-/// A bridge and the namespaces on it.
+/// A network bridge and the namespaces connected to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
-    /// The part of the block, and of every name.
+    /// The subnet number: the third octet of every address, and part of every device and namespace
+    /// name.
     part: u8,
-    /// Who has a namespace, in the order of addresses.
+    /// Names of the processes that have a namespace, in address order.
     members: Vec<String>,
 }
 
 impl Network {
-    /// Makes a bridge on a part of the block that nobody uses.
+    /// Creates a bridge on an unused subnet.
     ///
     /// # Errors
-    /// Without root, or without the command `ip`: says so, and what to do.
+    /// Fails without root, without the `ip` command, or if all subnets are in use.
     pub fn create() -> Result<Self> {
         ensure!(
             rustix::process::geteuid().is_root(),
             "namespaces of the network need root (the capability CAP_NET_ADMIN); leave --netns \
              away to run everything on loopback"
         );
-        for part in 0..PARTS {
+        for part in 0..SUBNET_COUNT {
             let network = Self {
                 part,
                 members: Vec::new(),
             };
             let bridge = network.bridge();
             match ip(&["link", "add", "name", &bridge, "type", "bridge"]) {
-                Ok(()) => return network.raised(),
+                Ok(()) => return network.configure_or_remove(),
                 Err(error) if error.to_string().contains("File exists") => {}
                 Err(error) => return Err(error.context("cannot make a bridge for --netns")),
             }
         }
-        bail!("all {PARTS} networks for --netns are taken; look at: ip link show type bridge")
+        bail!(
+            "all {SUBNET_COUNT} networks for --netns are taken; look at: ip link show type bridge"
+        )
     }
 
-    fn raised(self) -> Result<Self> {
-        let raised = self.raise();
-        if raised.is_err() {
+    fn configure_or_remove(self) -> Result<Self> {
+        let configured = self.configure_bridge();
+        if configured.is_err() {
             self.remove();
         }
-        raised.map(|()| self)
+        configured.map(|()| self)
     }
 
-    fn raise(&self) -> Result<()> {
-        let (bridge, address) = (self.bridge(), format!("{}/24", self.address(HOST)));
+    fn configure_bridge(&self) -> Result<()> {
+        let (bridge, address) = (self.bridge(), format!("{}/24", self.address(HOST_OCTET)));
         ip(&["address", "add", &address, "dev", &bridge])?;
         ip(&["link", "set", &bridge, "up"])
     }
 
-    /// The namespace and the address of a process, made when they are asked for first.
+    /// Returns the network namespace and IP address of the process `name`, and creates them on
+    /// first use.
     ///
     /// # Errors
-    /// When they cannot be made.
+    /// Fails if the namespace cannot be created.
     pub fn member(&mut self, name: &str) -> Result<(String, IpAddr)> {
-        let place = match self.members.iter().position(|member| member == name) {
-            Some(place) => place,
+        let index = match self.members.iter().position(|member| member == name) {
+            Some(index) => index,
             None => {
-                ensure!(self.members.len() < MOST, "at most {MOST} namespaces");
+                ensure!(
+                    self.members.len() < MAX_NAMESPACES,
+                    "at most {MAX_NAMESPACES} namespaces"
+                );
                 self.members.push(name.to_owned());
-                let place = self.members.len() - 1;
-                self.connect(place)?;
-                place
+                let index = self.members.len() - 1;
+                self.connect(index)?;
+                index
             }
         };
-        Ok((self.namespace(place), self.address_of(place)))
+        Ok((self.namespace(index), self.address_of(index)))
     }
 
-    /// Makes again what was removed, at the same addresses.
+    /// Recreates the bridge and the namespaces after [`remove`](Self::remove), with the same
+    /// addresses.
     ///
     /// # Errors
-    /// When another cluster has taken the addresses meanwhile.
+    /// Fails if another cluster now uses the subnet.
     pub fn restore(&self) -> Result<()> {
         let bridge = self.bridge();
-        let made = ip(&["link", "add", "name", &bridge, "type", "bridge"]);
-        made.with_context(|| {
+        let created = ip(&["link", "add", "name", &bridge, "type", "bridge"]);
+        created.with_context(|| {
             format!("the addresses of this cluster ({bridge}) are used by another one now")
         })?;
-        self.raise()?;
-        (0..self.members.len()).try_for_each(|place| self.connect(place))
+        self.configure_bridge()?;
+        (0..self.members.len()).try_for_each(|index| self.connect(index))
     }
 
-    fn connect(&self, place: usize) -> Result<()> {
-        let (namespace, here) = (self.namespace(place), self.interface(place));
-        let address = format!("{}/24", self.address_of(place));
+    fn connect(&self, index: usize) -> Result<()> {
+        let (namespace, host_interface) = (self.namespace(index), self.interface(index));
+        let address = format!("{}/24", self.address_of(index));
         ip(&["netns", "add", &namespace])?;
         ip(&[
-            "link", "add", &here, "type", "veth", "peer", "name", "eth0", "netns", &namespace,
+            "link",
+            "add",
+            &host_interface,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            &namespace,
         ])?;
-        ip(&["link", "set", &here, "master", &self.bridge(), "up"])?;
+        ip(&[
+            "link",
+            "set",
+            &host_interface,
+            "master",
+            &self.bridge(),
+            "up",
+        ])?;
         ip(&["-n", &namespace, "address", "add", &address, "dev", "eth0"])?;
         ip(&["-n", &namespace, "link", "set", "eth0", "up"])?;
         ip(&["-n", &namespace, "link", "set", "lo", "up"])
     }
 
-    /// Removes everything; what is gone already is fine.
+    /// Deletes the bridge and all namespaces, ignoring those that no longer exist.
     pub fn remove(&self) {
-        for place in 0..self.members.len() {
-            // By itself this one goes some time after its namespace.
-            let _ = ip(&["link", "delete", &self.interface(place)]);
-            let _ = ip(&["netns", "delete", &self.namespace(place)]);
+        for index in 0..self.members.len() {
+            // Delete the veth explicitly, because the kernel removes it only some time after its
+            // namespace.
+            let _ = ip(&["link", "delete", &self.interface(index)]);
+            let _ = ip(&["netns", "delete", &self.namespace(index)]);
         }
         let _ = ip(&["link", "delete", &self.bridge()]);
     }
@@ -133,48 +158,49 @@ impl Network {
         format!("arustio{}", self.part)
     }
 
-    fn namespace(&self, place: usize) -> String {
-        format!("{}-{}", self.bridge(), self.members[place])
+    fn namespace(&self, index: usize) -> String {
+        format!("{}-{}", self.bridge(), self.members[index])
     }
 
-    /// The end of its wire that is on the bridge.
-    fn interface(&self, place: usize) -> String {
-        format!("{}p{place}", self.bridge())
+    /// Returns the name of the bridge-side interface of a member's veth pair.
+    fn interface(&self, index: usize) -> String {
+        format!("{}p{index}", self.bridge())
     }
 
-    fn address_of(&self, place: usize) -> IpAddr {
-        let offset = u8::try_from(place).unwrap_or(u8::MAX);
-        self.address(FIRST.saturating_add(offset))
+    fn address_of(&self, index: usize) -> IpAddr {
+        let offset = u8::try_from(index).unwrap_or(u8::MAX);
+        self.address(FIRST_MEMBER_OCTET.saturating_add(offset))
     }
 
-    fn address(&self, last: u8) -> IpAddr {
-        Ipv4Addr::new(198, 18, self.part, last).into()
+    fn address(&self, last_octet: u8) -> IpAddr {
+        Ipv4Addr::new(198, 18, self.part, last_octet).into()
     }
 }
 
-/// Whether a namespace exists.
-pub fn is_there(namespace: &str) -> bool {
+/// Returns whether the network namespace exists.
+pub fn namespace_exists(namespace: &str) -> bool {
     Path::new("/run/netns").join(namespace).exists()
 }
 
-/// A command that runs a program in a namespace, or here; arguments follow.
+/// Returns a command that runs `program` in the network namespace, or in the current one for
+/// `None`. The caller adds the arguments.
 pub fn command_in(namespace: Option<&str>, program: &Path) -> Command {
     let Some(namespace) = namespace else {
         return Command::new(program);
     };
-    // It becomes the program, so that the process keeps its number.
+    // `ip netns exec` replaces itself with the program, so the PID stays the same.
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace]).arg(program);
     command
 }
 
-fn ip(words: &[&str]) -> Result<()> {
-    let done = Command::new("ip").args(words).output();
-    let done =
-        done.context("the command `ip` is missing (Debian, Ubuntu: apt install iproute2)")?;
-    if !done.status.success() {
-        let said = String::from_utf8_lossy(&done.stderr);
-        bail!("ip {}: {}", words.join(" "), said.trim());
+fn ip(args: &[&str]) -> Result<()> {
+    let output = Command::new("ip").args(args).output();
+    let output =
+        output.context("the command `ip` is missing (Debian, Ubuntu: apt install iproute2)")?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("ip {}: {}", args.join(" "), stderr.trim());
     }
     Ok(())
 }
@@ -184,22 +210,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_fit_an_interface_and_addresses_differ() {
+    fn interface_names_fit_the_kernel_limit_and_addresses_are_distinct() {
         let names = ["meta-1", "block-1", "s3"].map(str::to_owned);
         let network = Network {
-            part: PARTS - 1,
+            part: SUBNET_COUNT - 1,
             members: names.into(),
         };
-        // The kernel takes 15 bytes.
-        assert!(network.interface(MOST - 1).len() <= 15);
-        let addresses: Vec<_> = (0..3).map(|place| network.address_of(place)).collect();
+        // Linux limits interface names to 15 bytes.
+        assert!(network.interface(MAX_NAMESPACES - 1).len() <= 15);
+        let addresses: Vec<_> = (0..3).map(|index| network.address_of(index)).collect();
         assert_eq!(addresses[0].to_string(), "198.18.249.11");
         assert_eq!(addresses[2].to_string(), "198.18.249.13");
         assert_eq!(network.namespace(2), "arustio249-s3");
     }
 
     #[test]
-    fn an_offset_never_leaves_the_part() {
-        assert!(u8::try_from(MOST).unwrap().checked_add(FIRST).is_some());
+    fn member_addresses_stay_within_the_subnet() {
+        assert!(
+            u8::try_from(MAX_NAMESPACES)
+                .unwrap()
+                .checked_add(FIRST_MEMBER_OCTET)
+                .is_some()
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! What a local cluster is made of: its nodes, their ports and files, and the record of
-//! all that in `cluster.json`, which every later command reads.
+//! The layout of a local cluster: its nodes, ports and files. The layout is saved in
+//! `cluster.json`, which later commands read.
 
 use std::fs;
 use std::io::Write as _;
@@ -14,113 +14,115 @@ use serde_json::{Value, json};
 use super::network::Network;
 use super::process::ProcessId;
 
-/// Version of the record.
-const FORMAT: u32 = 1;
-const RECORD: &str = "cluster.json";
-/// Bytes of a cluster key.
-const KEY: usize = 32;
-/// gRPC, HTTP, frames.
-const PORTS: usize = 3;
-/// The same of a node that has an address of its own.
-const OWN_PORTS: [u16; PORTS] = [7411, 7413, 7412];
-/// Ports that are chosen: below those that the kernel gives to connections, which could take the
-/// port of a node while it is down.
-const CHOSEN: std::ops::Range<u16> = 20_000..32_000;
-/// How many of them are tried for one that is free.
-const MOST_TRIES: usize = 1000;
-/// More than anybody starts on one machine.
-const MOST_NODES: usize = 64;
+/// Format version of `cluster.json`.
+const FORMAT_VERSION: u32 = 1;
+const RECORD_FILE: &str = "cluster.json";
+/// Length of a cluster key in bytes.
+const KEY_BYTES: usize = 32;
+/// Number of ports per node: gRPC, HTTP and the frame protocol.
+const PORTS_PER_NODE: usize = 3;
+/// The gRPC, HTTP and frame ports of a node that runs in its own network namespace.
+const NAMESPACE_PORTS: [u16; PORTS_PER_NODE] = [7411, 7413, 7412];
+/// The range from which loopback ports are chosen. It is below the kernel's ephemeral range, so an
+/// outgoing connection cannot take a node's port while the node is down.
+const LOOPBACK_PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
+/// Maximum number of random ports to try when searching for a free one.
+const MAX_PORT_ATTEMPTS: usize = 1000;
+/// Maximum number of nodes in a local cluster.
+const MAX_NODES: usize = 64;
 
-/// What a node does.
+/// The role of a node in a local cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeRole {
-    /// Holds the namespace.
+    /// A metadata server, which stores the namespace.
     Metadata,
-    /// Caches blocks.
+    /// A block node, which caches blocks.
     Block,
 }
 
-/// One daemon.
+/// One `arustio-server` process of a local cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Such as `meta-1`.
+    /// The node's name, such as `meta-1`.
     pub name: String,
-    /// What it does.
+    /// Whether the node is a metadata server or a block node.
     pub role: NodeRole,
-    /// Its number among the metadata servers.
+    /// The member ID of a metadata server; `None` for a block node.
     pub member: Option<u64>,
-    /// Where gRPC is served.
+    /// The address of the gRPC listener.
     pub grpc: SocketAddr,
-    /// Where block frames are spoken, if they are.
+    /// The address of the frame protocol listener, if there is one.
     #[serde(default)]
     pub frames: Option<SocketAddr>,
-    /// Where health and metrics are served.
+    /// The address of the HTTP listener for health checks and metrics.
     pub http: SocketAddr,
-    /// Everything that it keeps.
+    /// The node's data directory.
     pub data: PathBuf,
-    /// Its settings.
+    /// The node's configuration file.
     pub config: PathBuf,
-    /// What it says on stderr.
+    /// The file that receives the node's stderr.
     pub log: PathBuf,
-    /// What it says on stdout.
+    /// The file that receives the node's stdout.
     pub out: PathBuf,
-    /// The namespace of the network in which it runs, if it has one of its own.
+    /// The node's network namespace; `None` if it runs on loopback.
     #[serde(default)]
     pub namespace: Option<String>,
-    /// The process, once it was started.
+    /// The node's process; `None` if it has not been started or the cluster was stopped.
     pub process: Option<ProcessId>,
 }
 
-/// How many there are of what, and where.
+/// The number of nodes in a local cluster, and its network mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shape {
-    /// Metadata servers.
+pub struct ClusterShape {
+    /// Number of metadata servers.
     pub metadata: usize,
-    /// Block nodes.
+    /// Number of block nodes.
     pub block: usize,
-    /// Each in a namespace of the network, with an address of its own; otherwise on loopback.
+    /// Whether each node runs in its own network namespace with its own IP address, instead of on
+    /// loopback.
     pub namespaces: bool,
 }
 
-/// All of them.
+/// The layout of a local cluster, as saved in `cluster.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     format: u32,
-    /// The folder of it all.
+    /// The directory that contains all files of the cluster.
     pub dir: PathBuf,
-    /// The daemon's program.
+    /// The path of the `arustio-server` binary.
     pub program: PathBuf,
-    /// The daemons.
+    /// The metadata servers and block nodes.
     pub nodes: Vec<Node>,
-    /// Where they have addresses of their own.
+    /// The bridge and network namespaces; `None` if the cluster runs on loopback.
     #[serde(default)]
     pub network: Option<Network>,
 }
 
-/// Addresses of a node, held until all are chosen, so that they differ.
-struct Held {
-    addresses: [SocketAddr; PORTS],
+/// The addresses of one node. The ports stay bound until all nodes have theirs, so that no port is
+/// chosen twice.
+struct ReservedAddresses {
+    addresses: [SocketAddr; PORTS_PER_NODE],
     namespace: Option<String>,
     _listeners: Vec<TcpListener>,
 }
 
 impl Plan {
-    /// So many nodes in this folder, on ports that are free now or in namespaces, which are
-    /// made.
+    /// Plans a cluster of the given shape in `dir`. Chooses ports that are currently free, or
+    /// creates network namespaces.
     ///
     /// # Errors
-    /// When the folder cannot be written, no port is free, or namespaces cannot be made.
-    pub fn new(dir: &Path, program: &Path, shape: Shape) -> Result<Self> {
-        let Shape {
+    /// Fails if `dir` is not writable, no port is free, or the namespaces cannot be created.
+    pub fn new(dir: &Path, program: &Path, shape: ClusterShape) -> Result<Self> {
+        let ClusterShape {
             metadata, block, ..
         } = shape;
         ensure!(metadata > 0, "a cluster has at least one metadata server");
-        ensure!(metadata + block <= MOST_NODES, "at most {MOST_NODES} nodes");
+        ensure!(metadata + block <= MAX_NODES, "at most {MAX_NODES} nodes");
         fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
         let dir = dir.canonicalize().context("the folder")?;
         let mut plan = Self {
-            format: FORMAT,
+            format: FORMAT_VERSION,
             program: program.to_owned(),
             nodes: Vec::new(),
             network: match shape.namespaces {
@@ -129,52 +131,52 @@ impl Plan {
             },
             dir,
         };
-        let filled = plan.fill(metadata, block);
-        if filled.is_err() {
+        let added = plan.add_initial_nodes(metadata, block);
+        if added.is_err() {
             plan.leave_network();
         }
-        filled.map(|()| plan)
+        added.map(|()| plan)
     }
 
-    fn fill(&mut self, metadata: usize, block: usize) -> Result<()> {
+    fn add_initial_nodes(&mut self, metadata: usize, block: usize) -> Result<()> {
         let members = (1..)
             .take(metadata)
             .map(|member| (format!("meta-{member}"), Some(member)));
         let blocks = (1..=block).map(|number| (format!("block-{number}"), None));
-        let mut all_held = Vec::new();
+        let mut reservations = Vec::new();
         for (name, member) in members.chain(blocks) {
-            let held = self.hold(&name)?;
-            let node = self.node(name, member, &held);
+            let reserved = self.reserve_addresses(&name)?;
+            let node = self.node(name, member, &reserved);
             self.nodes.push(node);
-            all_held.push(held);
+            reservations.push(reserved);
         }
         Ok(())
     }
 
-    /// Finds addresses for a node.
-    fn hold(&mut self, name: &str) -> Result<Held> {
+    /// Chooses and reserves the addresses for the node `name`.
+    fn reserve_addresses(&mut self, name: &str) -> Result<ReservedAddresses> {
         if let Some(network) = &mut self.network {
             let (namespace, address) = network.member(name)?;
-            return Ok(Held {
-                addresses: OWN_PORTS.map(|port| SocketAddr::new(address, port)),
+            return Ok(ReservedAddresses {
+                addresses: NAMESPACE_PORTS.map(|port| SocketAddr::new(address, port)),
                 namespace: Some(namespace),
                 _listeners: Vec::new(),
             });
         }
-        let listeners = free_ports(PORTS)?;
-        let mut addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); PORTS];
+        let listeners = free_ports(PORTS_PER_NODE)?;
+        let mut addresses = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); PORTS_PER_NODE];
         for (address, listener) in addresses.iter_mut().zip(&listeners) {
             *address = listener.local_addr()?;
         }
-        Ok(Held {
+        Ok(ReservedAddresses {
             addresses,
             namespace: None,
             _listeners: listeners,
         })
     }
 
-    fn node(&self, name: String, member: Option<u64>, held: &Held) -> Node {
-        let [grpc, http, frames] = held.addresses;
+    fn node(&self, name: String, member: Option<u64>, reserved: &ReservedAddresses) -> Node {
+        let [grpc, http, frames] = reserved.addresses;
         let file = |suffix: &str| self.dir.join(format!("{name}.{suffix}"));
         Node {
             data: self.dir.join(&name),
@@ -190,39 +192,40 @@ impl Plan {
             grpc,
             frames: Some(frames),
             http,
-            namespace: held.namespace.clone(),
+            namespace: reserved.namespace.clone(),
             process: None,
         }
     }
 
-    /// Makes the namespaces again that [`leave_network`](Self::leave_network) has removed.
+    /// Recreates the network namespaces that [`leave_network`](Self::leave_network) removed.
     ///
     /// # Errors
-    /// When they cannot be made.
+    /// Fails if the namespaces cannot be created.
     pub fn enter_network(&self) -> Result<()> {
         self.network.as_ref().map_or(Ok(()), Network::restore)
     }
 
-    /// Removes the namespaces, if there are any.
+    /// Removes the cluster's network namespaces, if it has any.
     pub fn leave_network(&self) {
         if let Some(network) = &self.network {
             network.remove();
         }
     }
 
-    /// Adds a metadata server that joins the group under a number that was never used.
+    /// Adds a metadata server to the plan and returns its name. `member` must be a member ID that
+    /// has never been used.
     ///
     /// # Errors
-    /// When no port is free.
+    /// Fails if no port is free.
     pub fn join(&mut self, member: u64) -> Result<String> {
         let name = format!("meta-{member}");
         self.add(name, Some(member))
     }
 
-    /// Adds a block node.
+    /// Adds a block node to the plan and returns its name.
     ///
     /// # Errors
-    /// When no port is free.
+    /// Fails if no port is free.
     pub fn add_block(&mut self) -> Result<String> {
         let blocks = self
             .nodes
@@ -234,19 +237,19 @@ impl Plan {
 
     fn add(&mut self, name: String, member: Option<u64>) -> Result<String> {
         ensure!(self.find(&name).is_err(), "{name} exists already");
-        let held = self.hold(&name)?;
-        let node = self.node(name.clone(), member, &held);
+        let reserved = self.reserve_addresses(&name)?;
+        let node = self.node(name.clone(), member, &reserved);
         self.write_config(&node)?;
         self.nodes.push(node);
         Ok(name)
     }
 
-    /// The record in a folder, if there is one.
+    /// Reads the plan from `cluster.json` in `dir`. Returns `None` if that file does not exist.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// Fails if the file cannot be read or parsed.
     pub fn read(dir: &Path) -> Result<Option<Self>> {
-        let path = dir.join(RECORD);
+        let path = dir.join(RECORD_FILE);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -255,18 +258,18 @@ impl Plan {
         let plan: Self = serde_json::from_str(&text)
             .with_context(|| format!("{} is no record of a cluster", path.display()))?;
         ensure!(
-            plan.format == FORMAT,
+            plan.format == FORMAT_VERSION,
             "{} is of another release",
             path.display()
         );
         Ok(Some(plan))
     }
 
-    /// The record in a folder that has to have one.
+    /// Reads the plan from `cluster.json` in `dir`, which must exist.
     ///
     /// # Errors
-    /// When there is none.
-    pub fn found(dir: &Path) -> Result<Self> {
+    /// Fails if the file is missing or invalid.
+    pub fn read_existing(dir: &Path) -> Result<Self> {
         Self::read(dir)?.with_context(|| {
             format!(
                 "no cluster was started in {}; start one with: cargo xtask cluster up --dir {}",
@@ -276,26 +279,29 @@ impl Plan {
         })
     }
 
-    /// Writes the record, whole or not at all.
+    /// Writes the plan to `cluster.json` atomically.
     ///
     /// # Errors
-    /// When the folder cannot be written.
+    /// Fails if the cluster directory is not writable.
     pub fn save(&self) -> Result<()> {
-        let path = self.dir.join(RECORD);
-        let new = self.dir.join(format!("{RECORD}.{}", std::process::id()));
-        let written = fs::write(&new, serde_json::to_vec_pretty(self)?)
-            .and_then(|()| fs::rename(&new, &path));
+        let path = self.dir.join(RECORD_FILE);
+        let temp_path = self
+            .dir
+            .join(format!("{RECORD_FILE}.{}", std::process::id()));
+        let written = fs::write(&temp_path, serde_json::to_vec_pretty(self)?)
+            .and_then(|()| fs::rename(&temp_path, &path));
         written.with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// Writes the settings of all nodes, and the key that they share.
+    /// Writes the configuration file of each node, and creates the shared cluster key if it is
+    /// missing.
     ///
     /// # Errors
-    /// When the folder cannot be written.
+    /// Fails if the cluster directory is not writable.
     pub fn write_configs(&self) -> Result<()> {
-        let key = self.key();
+        let key = self.key_path();
         if !key.exists() {
-            let bytes: [u8; KEY] = rand::random();
+            let bytes: [u8; KEY_BYTES] = rand::random();
             let mut file = fs::OpenOptions::new()
                 .write(true)
                 .create_new(true)
@@ -315,7 +321,8 @@ impl Plan {
             .with_context(|| format!("cannot write {}", node.config.display()))
     }
 
-    /// The settings of a node. The environment overrides them.
+    /// Returns the contents of a node's configuration file. Environment variables override these
+    /// settings.
     fn config(&self, node: &Node) -> String {
         let role = match node.role {
             NodeRole::Metadata => "metadata",
@@ -341,7 +348,7 @@ impl Plan {
                     .collect();
                 text.push_str(&format!(
                     "member = {member}\nmembers = {members:?}\nkey_file = {:?}\n",
-                    self.key()
+                    self.key_path()
                 ));
             }
             Some(_) => {}
@@ -355,21 +362,21 @@ impl Plan {
         metadata.filter_map(|node| Some((node.member?, node.grpc)))
     }
 
-    fn key(&self) -> PathBuf {
+    fn key_path(&self) -> PathBuf {
         self.dir.join("cluster.key")
     }
 
-    /// Addresses of the metadata servers.
+    /// Returns the gRPC addresses of the metadata servers.
     pub fn metadata(&self) -> Vec<String> {
         self.members()
             .map(|(_, address)| address.to_string())
             .collect()
     }
 
-    /// A node by its name.
+    /// Returns the node with the given name.
     ///
     /// # Errors
-    /// When there is none, naming those that there are.
+    /// Fails if there is no such node. The error lists the valid names.
     pub fn find(&self, name: &str) -> Result<&Node> {
         let found = self.nodes.iter().find(|node| node.name == name);
         found.with_context(|| {
@@ -378,7 +385,7 @@ impl Plan {
         })
     }
 
-    /// Everything about the cluster, for programs.
+    /// Returns a machine-readable description of the cluster and the status of its nodes.
     pub fn json(&self) -> Value {
         let nodes = self.nodes.iter().map(|node| {
             json!({
@@ -402,35 +409,35 @@ impl Plan {
         })
     }
 
-    /// Removes what the cluster has written, and the folder if nothing else is in it.
+    /// Deletes the cluster's files, and its directory if that is then empty.
     ///
     /// # Errors
-    /// When something cannot be removed.
+    /// Fails if a file cannot be deleted.
     pub fn purge(&self) -> Result<()> {
         for node in &self.nodes {
-            let gone = |done: std::io::Result<()>| match done {
+            let ignore_not_found = |result: std::io::Result<()>| match result {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
             };
-            gone(fs::remove_dir_all(&node.data))?;
+            ignore_not_found(fs::remove_dir_all(&node.data))?;
             for file in [&node.config, &node.log, &node.out] {
-                gone(fs::remove_file(file))?;
+                ignore_not_found(fs::remove_file(file))?;
             }
         }
         self.leave_network();
-        for file in [self.key(), self.dir.join(RECORD)] {
+        for file in [self.key_path(), self.dir.join(RECORD_FILE)] {
             if file.exists() {
                 fs::remove_file(file)?;
             }
         }
-        // Somebody may keep other things there.
+        // This fails if the directory contains unrelated files, which must be kept.
         let _ = fs::remove_dir(&self.dir);
         Ok(())
     }
 }
 
 impl Node {
-    /// Whether its process lives.
+    /// Returns whether the node's process is alive.
     pub fn is_running(&self) -> bool {
         self.process.is_some_and(|process| process.is_alive())
     }
@@ -441,9 +448,10 @@ fn free_ports(count: usize) -> Result<Vec<TcpListener>> {
 }
 
 fn free_port() -> Result<TcpListener> {
-    let tries = (0..MOST_TRIES).map(|_| rand::random_range(CHOSEN));
-    let mut tries = tries.filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
-    tries.next().context("no port is free")
+    let attempts = (0..MAX_PORT_ATTEMPTS).map(|_| rand::random_range(LOOPBACK_PORT_RANGE));
+    let mut attempts =
+        attempts.filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
+    attempts.next().context("no port is free")
 }
 
 #[cfg(test)]
@@ -451,7 +459,7 @@ mod tests {
     use super::*;
 
     fn plan(dir: &Path, metadata: usize, block: usize) -> Plan {
-        let shape = Shape {
+        let shape = ClusterShape {
             metadata,
             block,
             namespaces: false,
@@ -460,11 +468,11 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_is_read_as_it_was_written_and_its_ports_differ() {
-        let folder = tempfile::tempdir().unwrap();
-        let plan = plan(folder.path(), 3, 2);
+    fn plan_round_trips_and_its_ports_are_distinct() {
+        let dir = tempfile::tempdir().unwrap();
+        let plan = plan(dir.path(), 3, 2);
         plan.save().unwrap();
-        assert_eq!(Plan::read(folder.path()).unwrap(), Some(plan.clone()));
+        assert_eq!(Plan::read(dir.path()).unwrap(), Some(plan.clone()));
         let ports = |n: &Node| [n.grpc, n.http, n.frames.unwrap()];
         let mut ports: Vec<_> = plan.nodes.iter().flat_map(ports).collect();
         ports.sort();
@@ -475,9 +483,9 @@ mod tests {
     }
 
     #[test]
-    fn every_member_is_told_of_all_and_block_nodes_where_to_register() {
-        let folder = tempfile::tempdir().unwrap();
-        let plan = plan(folder.path(), 3, 1);
+    fn node_configs_list_the_metadata_servers() {
+        let dir = tempfile::tempdir().unwrap();
+        let plan = plan(dir.path(), 3, 1);
         let member = plan.config(plan.find("meta-2").unwrap());
         assert!(member.contains("member = 2"), "{member}");
         for (number, address) in plan.members() {
@@ -492,15 +500,15 @@ mod tests {
     }
 
     #[test]
-    fn purging_leaves_what_others_have_put_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let plan = plan(folder.path(), 1, 1);
+    fn purge_keeps_unrelated_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let plan = plan(dir.path(), 1, 1);
         plan.write_configs().unwrap();
         plan.save().unwrap();
         fs::create_dir_all(plan.nodes[0].data.join("log")).unwrap();
-        fs::write(folder.path().join("notes"), "mine").unwrap();
+        fs::write(dir.path().join("notes"), "mine").unwrap();
         plan.purge().unwrap();
-        let left = fs::read_dir(folder.path()).unwrap();
+        let left = fs::read_dir(dir.path()).unwrap();
         let left: Vec<_> = left.map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(left, ["notes"]);
     }

@@ -1,74 +1,75 @@
-//! A process that is known by its number and by when it started, so that no other one
-//! that got the same number later is ever taken for it.
+//! Identifies a process by its PID and start time, so that a later process that reuses the PID is
+//! never mistaken for it.
 
 use anyhow::{Context as _, Result};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde::{Deserialize, Serialize};
 
-/// A process of this machine.
+/// The identity of a process on this machine, safe against PID reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// Its number.
+    /// The process ID.
     pub pid: i32,
-    /// When it started, in ticks of the kernel since the machine did.
+    /// The process's start time, in clock ticks since boot.
     pub started: u64,
 }
 
-/// What the kernel says of a process.
+/// Selected fields of `/proc/<pid>/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct ProcStat {
     state: char,
     threads: u64,
     started: u64,
 }
 
 impl ProcessId {
-    /// The process that has this number now.
+    /// Returns the identity of the process that currently has this PID.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if there is no such process.
     pub fn of(pid: u32) -> Result<Self> {
         let pid = i32::try_from(pid).context("a process id")?;
-        let seen = look(pid).with_context(|| format!("process {pid} is gone"))?;
+        let stat = read_stat(pid).with_context(|| format!("process {pid} is gone"))?;
         Ok(Self {
             pid,
-            started: seen.started,
+            started: stat.started,
         })
     }
 
-    /// Whether it still runs, or is stopped for a while.
+    /// Returns whether the process still exists. A process paused by SIGSTOP counts as alive.
     pub fn is_alive(&self) -> bool {
-        // A zombie has ended, and only its parent has not noticed yet; but the first thread may be
-        // one while others still hold the files, and the locks on them.
-        self.seen()
-            .is_some_and(|seen| !matches!(seen.state, 'Z' | 'X') || seen.threads > 1)
+        // A zombie has exited and is only waiting to be reaped. However, the main thread can be a
+        // zombie while other threads still hold open files and their locks.
+        self.current_stat()
+            .is_some_and(|stat| !matches!(stat.state, 'Z' | 'X') || stat.threads > 1)
     }
 
-    /// Whether it was told to stop for a while.
+    /// Returns whether the process is paused by a signal such as SIGSTOP.
     pub fn is_stopped(&self) -> bool {
-        self.seen().is_some_and(|seen| seen.state == 'T')
+        self.current_stat().is_some_and(|stat| stat.state == 'T')
     }
 
-    fn seen(&self) -> Option<Seen> {
-        look(self.pid).filter(|seen| seen.started == self.started)
+    fn current_stat(&self) -> Option<ProcStat> {
+        read_stat(self.pid).filter(|stat| stat.started == self.started)
     }
 
-    /// Sends a signal; says whether the process was there to get it.
+    /// Sends a signal to the process. Returns `false` if the process no longer exists.
     ///
     /// # Errors
-    /// When the operating system refuses it.
+    /// Fails if the operating system rejects the signal.
     pub fn signal(&self, signal: Signal) -> Result<bool> {
         let Some(pid) = Pid::from_raw(self.pid) else {
             return Ok(false);
         };
-        let Ok(held) = pidfd_open(pid, PidfdFlags::empty()) else {
+        let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) else {
             return Ok(false);
         };
-        // Held first, looked at then: the number cannot pass on in between.
+        // Open the pidfd before checking the start time, so that the PID cannot be reused between
+        // the check and the signal.
         if !self.is_alive() {
             return Ok(false);
         }
-        match pidfd_send_signal(&held, signal) {
+        match pidfd_send_signal(&pidfd, signal) {
             Ok(()) => Ok(true),
             Err(rustix::io::Errno::SRCH) => Ok(false),
             Err(error) => Err(error).with_context(|| format!("cannot signal {}", self.pid)),
@@ -76,15 +77,16 @@ impl ProcessId {
     }
 }
 
-fn look(pid: i32) -> Option<Seen> {
-    parse(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+fn read_stat(pid: i32) -> Option<ProcStat> {
+    parse_stat(&std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
-/// The name of the program stands in brackets and may hold anything, brackets included.
-fn parse(stat: &str) -> Option<Seen> {
+/// Parses the contents of `/proc/<pid>/stat`. The program name is in parentheses and can contain
+/// any character, including parentheses.
+fn parse_stat(stat: &str) -> Option<ProcStat> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace();
-    Some(Seen {
+    Some(ProcStat {
         state: fields.next()?.chars().next()?,
         threads: fields.nth(16)?.parse().ok()?,
         started: fields.nth(1)?.parse().ok()?,
@@ -96,15 +98,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_strange_name_of_a_program_does_not_confuse() {
+    fn parses_a_program_name_that_contains_parentheses() {
         let stat = "7 (a ) b) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4711 9 9";
-        let seen = parse(stat).unwrap();
-        assert_eq!((seen.state, seen.threads, seen.started), ('S', 1, 4711));
-        assert_eq!(parse("nonsense"), None);
+        let parsed = parse_stat(stat).unwrap();
+        assert_eq!(
+            (parsed.state, parsed.threads, parsed.started),
+            ('S', 1, 4711)
+        );
+        assert_eq!(parse_stat("nonsense"), None);
     }
 
     #[test]
-    fn another_process_with_the_same_number_is_left_alone() {
+    fn process_with_a_reused_pid_is_not_signaled() {
         let mut own = ProcessId::of(std::process::id()).unwrap();
         assert!(own.is_alive());
         own.started += 1;
@@ -113,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_has_ended_is_not_alive_even_before_it_is_waited_for() {
+    fn zombie_process_is_not_alive() {
         let mut child = std::process::Command::new("sleep")
             .arg("60")
             .spawn()

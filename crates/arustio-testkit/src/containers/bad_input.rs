@@ -1,32 +1,32 @@
-//! What goes wrong on people's machines, and what they read then.
+//! Checks the error messages that users see for common setup problems.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::compose::{MOUNT, Project};
-use super::quick_start::EXPECTED;
-use super::{Stage, eventually};
+use super::compose::{MOUNT_SCRIPT, Project};
+use super::quick_start::EXPECTED_WARNINGS;
+use super::{Fixture, eventually};
 
 const QUICK_START: &str = "docker-compose.yml";
-const SOON: Duration = Duration::from_secs(30);
+const LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The acts, in order; the quick start runs and is mounted.
-pub(super) async fn play(stage: &Stage) -> Result<()> {
-    let project = stage.quick_start();
-    wrong_credentials(stage, &project).await?;
-    a_store_that_is_late(stage, &project).await?;
-    project.logs_are_clean(&EXPECTED).await?;
+/// Runs the checks in order. The quick start must be running, with its bucket mounted.
+pub(super) async fn run_checks(fixture: &Fixture) -> Result<()> {
+    let project = fixture.quick_start();
+    wrong_credentials(fixture, &project).await?;
+    store_starts_late(fixture, &project).await?;
+    project.check_logs_clean(&EXPECTED_WARNINGS).await?;
     project.remove().await?;
-    nothing_runs(stage, &project).await?;
-    a_port_is_taken(stage, &project).await?;
-    a_volume_is_not_writable(stage, &project).await?;
-    a_name_that_nobody_knows(stage, &project).await
+    containers_not_running(fixture, &project).await?;
+    port_in_use(fixture, &project).await?;
+    volume_not_writable(fixture, &project).await?;
+    unresolvable_host(fixture, &project).await
 }
 
 async fn unmount(project: &Project) -> Result<()> {
-    let words = [
+    let args = [
         "docker-compose",
         "exec",
         "-T",
@@ -36,156 +36,167 @@ async fn unmount(project: &Project) -> Result<()> {
         "unmount",
         "/data",
     ];
-    project.run(&words).await?.ok()?;
+    project.run(&args).await?.expect_success()?;
     Ok(())
 }
 
-/// With the mount there and without it.
-async fn wrong_credentials(stage: &Stage, project: &Project) -> Result<()> {
-    says_which_credential(project).await?;
-    let right = project.mount().await?.ok()?;
-    right.says("is mounted")?.in_one_line()?;
+/// Checks that `mount.sh` reports wrong credentials, both with and without an existing mount.
+async fn wrong_credentials(fixture: &Fixture, project: &Project) -> Result<()> {
+    check_error_names_credential(project).await?;
+    let mounted = project.mount().await?.expect_success()?;
+    mounted.expect_text("is mounted")?.expect_one_line()?;
     unmount(project).await?;
-    says_which_credential(project).await?;
-    stage
-        .steps
-        .ok("wrong credentials in mount.sh, mounted or not: one line that says which");
+    check_error_names_credential(project).await?;
+    fixture
+        .progress
+        .passed("wrong credentials in mount.sh, mounted or not: one line that says which");
     Ok(())
 }
 
-async fn says_which_credential(project: &Project) -> Result<()> {
+async fn check_error_names_credential(project: &Project) -> Result<()> {
     for (variable, wrong) in [
         ("MINIO_ROOT_PASSWORD", "not-the-password"),
         ("MINIO_ROOT_USER", "nobody-of-that-name"),
     ] {
         let project = project.clone().with(variable, wrong);
-        let told = project.mount().await?.failed()?;
-        let told = told.in_one_line()?.says(variable)?;
+        let output = project.mount().await?.expect_failure()?;
+        let output = output.expect_one_line()?.expect_text(variable)?;
         ensure!(
-            !told.said.contains("not-the-password"),
+            !output.combined.contains("not-the-password"),
             "it prints the password"
         );
     }
     Ok(())
 }
 
-/// MinIO comes up after `mount.sh` was started.
-async fn a_store_that_is_late(stage: &Stage, project: &Project) -> Result<()> {
+/// Checks that `mount.sh` waits for a MinIO that starts late, and times out if it never starts.
+async fn store_starts_late(fixture: &Fixture, project: &Project) -> Result<()> {
     project
         .run(&["docker-compose", "stop", "minio"])
         .await?
-        .ok()?;
-    let hasty = project.clone().with("ARUSTIO_WAIT", "3");
-    let gave_up = hasty.mount().await?.failed()?;
-    gave_up
-        .says("waiting for MinIO")?
-        .says("gave up after 3 s")?;
+        .expect_success()?;
+    let short_wait = project.clone().with("ARUSTIO_WAIT", "3");
+    let timed_out = short_wait.mount().await?.expect_failure()?;
+    timed_out
+        .expect_text("waiting for MinIO")?
+        .expect_text("gave up after 3 s")?;
     let start = async {
         let start = ["docker-compose", "start", "minio"];
-        project.run(&start).await?.ok().map(drop)
+        project.run(&start).await?.expect_success().map(drop)
     };
-    let mounted = project.run_and_meanwhile(&[MOUNT], "waiting for MinIO", start);
-    mounted.await?.ok()?.says("mounted s3://arustio on /data")?;
-    stage
-        .steps
-        .ok("MinIO not up yet: mount.sh says what it waits for, mounts, or gives up in time");
+    let mounted = project.run_with_trigger(&[MOUNT_SCRIPT], "waiting for MinIO", start);
+    mounted
+        .await?
+        .expect_success()?
+        .expect_text("mounted s3://arustio on /data")?;
+    fixture
+        .progress
+        .passed("MinIO not up yet: mount.sh says what it waits for, mounts, or gives up in time");
     Ok(())
 }
 
-async fn nothing_runs(stage: &Stage, project: &Project) -> Result<()> {
-    let told = project.mount().await?.failed()?.in_one_line()?;
-    told.says("up -d")?;
-    stage
-        .steps
-        .ok("mount.sh without containers: one line that says how to start them");
+async fn containers_not_running(fixture: &Fixture, project: &Project) -> Result<()> {
+    let output = project.mount().await?.expect_failure()?.expect_one_line()?;
+    output.expect_text("up -d")?;
+    fixture
+        .progress
+        .passed("mount.sh without containers: one line that says how to start them");
     Ok(())
 }
 
-async fn a_port_is_taken(stage: &Stage, project: &Project) -> Result<()> {
-    let taken = tokio::net::TcpListener::bind("127.0.0.1:7411").await;
-    let taken = taken.context("the proof needs the port 7411 for itself")?;
-    let told = project
+async fn port_in_use(fixture: &Fixture, project: &Project) -> Result<()> {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:7411").await;
+    let listener = listener.context("the proof needs the port 7411 for itself")?;
+    let output = project
         .run(&["docker-compose", "up", "-d"])
         .await?
-        .failed()?;
-    told.says("127.0.0.1:7411")?.says("in use")?;
-    drop(taken);
+        .expect_failure()?;
+    output
+        .expect_text("127.0.0.1:7411")?
+        .expect_text("in use")?;
+    drop(listener);
     project.up().await?;
-    project.mount().await?.ok()?;
+    project.mount().await?.expect_success()?;
     project.remove().await?;
-    stage
-        .steps
-        .ok("a port that is taken: up says which; once it is free up and mount.sh work");
+    fixture
+        .progress
+        .passed("a port that is taken: up says which; once it is free up and mount.sh work");
     Ok(())
 }
 
-/// A compose file over another one.
-pub(super) fn with_more(
-    stage: &Stage,
+/// Writes `text` to the Compose override file `name`, and returns the project with that file
+/// applied on top of `base_file`.
+pub(super) fn with_override(
+    fixture: &Fixture,
     project: &Project,
-    (below, name): (&str, &str),
+    (base_file, name): (&str, &str),
     text: &str,
 ) -> Result<Project> {
-    let file: PathBuf = stage.folder.join(name);
+    let file: PathBuf = fixture.dir.join(name);
     std::fs::write(&file, text)?;
-    let files = format!("{below}:{}", file.display());
+    let files = format!("{base_file}:{}", file.display());
     Ok(project.clone().with("COMPOSE_FILE", &files))
 }
 
-/// Starts a server alone, and waits until its log has all of these words in one line.
-pub(super) async fn logs(project: &Project, service: &str, words: &[&str]) -> Result<()> {
+/// Starts only `service`, waits for a log line that contains all `fragments`, and removes the
+/// project.
+pub(super) async fn expect_log_line(
+    project: &Project,
+    service: &str,
+    fragments: &[&str],
+) -> Result<()> {
     project
         .run(&["docker-compose", "up", "-d", service])
         .await?
-        .ok()?;
-    let said = eventually("the log says what is wrong", SOON, async || {
+        .expect_success()?;
+    let logged = eventually("the log says what is wrong", LOG_TIMEOUT, async || {
         let logs = project.logs().await?;
         Ok(logs
             .lines()
-            .any(|line| words.iter().all(|word| line.contains(word))))
+            .any(|line| fragments.iter().all(|fragment| line.contains(fragment))))
     });
-    let said = said.await;
+    let logged = logged.await;
     let logs = project.logs().await.unwrap_or_default();
-    said.with_context(|| format!("expected {words:?} in:\n{logs}"))?;
+    logged.with_context(|| format!("expected {fragments:?} in:\n{logs}"))?;
     project.remove().await?;
     Ok(())
 }
 
-async fn a_volume_is_not_writable(stage: &Stage, project: &Project) -> Result<()> {
+async fn volume_not_writable(fixture: &Fixture, project: &Project) -> Result<()> {
     let file = "services:\n  arustio:\n    volumes: [\"arustio-data:/var/lib/arustio:ro\"]\n";
-    let readonly = with_more(stage, project, (QUICK_START, "readonly.yml"), file)?;
-    logs(
+    let readonly = with_override(fixture, project, (QUICK_START, "readonly.yml"), file)?;
+    expect_log_line(
         &readonly,
         "arustio",
         &["error[", "/var/lib/arustio", "Read-only file system"],
     )
     .await?;
-    let folder = stage.folder.join("of-root");
-    std::fs::create_dir_all(&folder)?;
+    let dir = fixture.dir.join("of-root");
+    std::fs::create_dir_all(&dir)?;
     let file = format!(
         "services:\n  arustio:\n    volumes: [\"{}:/var/lib/arustio\"]\n",
-        folder.display()
+        dir.display()
     );
-    let foreign = with_more(stage, project, (QUICK_START, "foreign.yml"), &file)?;
-    logs(
-        &foreign,
+    let root_owned = with_override(fixture, project, (QUICK_START, "foreign.yml"), &file)?;
+    expect_log_line(
+        &root_owned,
         "arustio",
         &["error[", "/var/lib/arustio", "Permission denied"],
     )
     .await?;
-    stage
-        .steps
-        .ok("a volume that is not writable: the server names the folder and the reason");
+    fixture
+        .progress
+        .passed("a volume that is not writable: the server names the folder and the reason");
     Ok(())
 }
 
-async fn a_name_that_nobody_knows(stage: &Stage, project: &Project) -> Result<()> {
+async fn unresolvable_host(fixture: &Fixture, project: &Project) -> Result<()> {
     let file = "services:\n  arustio:\n    command: [\"--insecure\", \"--role\", \"block\", \
                 \"--metadata\", \"nowhere.invalid:7411\", \"--advertise\", \"127.0.0.1:7411\"]\n";
-    let block = with_more(stage, project, (QUICK_START, "nowhere.yml"), file)?;
-    logs(&block, "arustio", &["waiting", "nowhere.invalid:7411"]).await?;
-    stage
-        .steps
-        .ok("an address that resolves to nothing: a block node waits, and says for which");
+    let block = with_override(fixture, project, (QUICK_START, "nowhere.yml"), file)?;
+    expect_log_line(&block, "arustio", &["waiting", "nowhere.invalid:7411"]).await?;
+    fixture
+        .progress
+        .passed("an address that resolves to nothing: a block node waits, and says for which");
     Ok(())
 }

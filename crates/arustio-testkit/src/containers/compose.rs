@@ -1,4 +1,4 @@
-//! Commands as a person types them in the folder of the compose files, and what they say.
+//! Runs commands in the directory of the Compose files, as a user would, and checks their output.
 
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
@@ -10,61 +10,61 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::stranger;
+use crate::direct_s3;
 
-/// No command of the proof takes longer, but for the compiler.
-const LIMIT: Duration = Duration::from_secs(180);
+/// The default timeout of a command. Builds use longer timeouts.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The bucket of both compose files.
+/// The bucket that both Compose files use.
 pub(super) const BUCKET: &str = "arustio";
 
-/// What mounts it.
-pub(super) const MOUNT: &str = "./local/mount.sh";
+/// The script that mounts the bucket.
+pub(super) const MOUNT_SCRIPT: &str = "./local/mount.sh";
 
-/// Where both publish the store.
-pub(super) const STORE: &str = "http://127.0.0.1:9000";
+/// The address at which both Compose files publish MinIO on the host.
+pub(super) const STORE_ENDPOINT: &str = "http://127.0.0.1:9000";
 
-/// One project: a folder, an environment, and with it a name.
+/// A Compose project: a working directory and environment variables, including the project name.
 #[derive(Debug, Clone)]
 pub(super) struct Project {
-    folder: PathBuf,
+    dir: PathBuf,
     env: Vec<(String, String)>,
 }
 
-/// A command that ended.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
-pub(super) struct Done {
-    pub(super) words: String,
+pub(super) struct CommandOutput {
+    pub(super) command_line: String,
     pub(super) code: i32,
-    /// What it wrote to stdout.
-    pub(super) out: String,
-    /// All that it wrote, stdout first.
-    pub(super) said: String,
+    /// The command's stdout.
+    pub(super) stdout: String,
+    /// The command's stdout followed by its stderr.
+    pub(super) combined: String,
 }
 
 impl Project {
-    pub(super) fn new(folder: &Path, name: &str) -> Self {
+    pub(super) fn new(dir: &Path, name: &str) -> Self {
         Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             env: Vec::new(),
         }
         .with("COMPOSE_PROJECT_NAME", name)
         .with("COMPOSE_NO_COLOR", "1")
     }
 
-    /// With a variable.
+    /// Adds an environment variable to the project's commands.
     pub(super) fn with(mut self, name: &str, value: &str) -> Self {
         self.env.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// The command, ready to run.
-    pub(super) fn command(&self, words: &[&str]) -> Command {
-        let mut command = Command::new(words[0]);
-        command.args(&words[1..]);
-        command.current_dir(&self.folder);
+    /// Builds a command with the project's directory and environment. `args[0]` is the program.
+    pub(super) fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(args[0]);
+        command.args(&args[1..]);
+        command.current_dir(&self.dir);
         command.envs(self.env.iter().map(|(name, value)| (name, value)));
-        // What the caller's shell has must not decide.
+        // Do not inherit these variables from the caller's shell.
         for name in ["MINIO_ROOT_USER", "MINIO_ROOT_PASSWORD", "ARUSTIO_SERVER"] {
             if !self.env.iter().any(|(given, _)| given == name) {
                 command.env_remove(name);
@@ -74,185 +74,208 @@ impl Project {
         command
     }
 
-    /// Runs it to its end, whatever comes of it.
-    pub(super) async fn run(&self, words: &[&str]) -> Result<Done> {
-        self.run_within(words, LIMIT).await
+    /// Runs a command to completion. A nonzero exit code is not an error.
+    pub(super) async fn run(&self, args: &[&str]) -> Result<CommandOutput> {
+        self.run_with_timeout(args, COMMAND_TIMEOUT).await
     }
 
-    /// The same, where it may take longer.
-    pub(super) async fn run_within(&self, words: &[&str], limit: Duration) -> Result<Done> {
-        let shown = words.join(" ");
-        let output = timeout(limit, self.command(words).output()).await;
-        let output = output.with_context(|| format!("`{shown}` took longer than {limit:?}"))?;
-        let output = output.with_context(|| format!("cannot start `{shown}`"))?;
-        Ok(Done::of(shown, &output))
-    }
-
-    /// Runs it, and does something else as soon as it has said this on stderr.
-    pub(super) async fn run_and_meanwhile(
+    /// Runs a command to completion, with the timeout `limit` instead of the default.
+    pub(super) async fn run_with_timeout(
         &self,
-        words: &[&str],
-        said: &str,
-        meanwhile: impl Future<Output = Result<()>>,
-    ) -> Result<Done> {
-        let shown = words.join(" ");
+        args: &[&str],
+        limit: Duration,
+    ) -> Result<CommandOutput> {
+        let command_line = args.join(" ");
+        let output = timeout(limit, self.command(args).output()).await;
+        let output =
+            output.with_context(|| format!("`{command_line}` took longer than {limit:?}"))?;
+        let output = output.with_context(|| format!("cannot start `{command_line}`"))?;
+        Ok(CommandOutput::new(command_line, &output))
+    }
+
+    /// Runs a command to completion, and runs `action` as soon as the command's stderr contains
+    /// `trigger`.
+    pub(super) async fn run_with_trigger(
+        &self,
+        args: &[&str],
+        trigger: &str,
+        action: impl Future<Output = Result<()>>,
+    ) -> Result<CommandOutput> {
+        let command_line = args.join(" ");
         let run = async {
-            let mut command = self.command(words);
+            let mut command = self.command(args);
             let child = command.stdout(Stdio::piped()).stderr(Stdio::piped());
             let mut child = child.spawn()?;
             let stderr = child.stderr.take().context("its stderr")?;
             let mut stderr = BufReader::new(stderr);
-            let mut told = String::new();
-            while !told.contains(said) {
-                let read = stderr.read_line(&mut told).await?;
-                ensure!(read > 0, "it ended without {said:?}: {told}");
+            let mut stderr_text = String::new();
+            while !stderr_text.contains(trigger) {
+                let read = stderr.read_line(&mut stderr_text).await?;
+                ensure!(read > 0, "it ended without {trigger:?}: {stderr_text}");
             }
-            meanwhile.await?;
-            let rest = stderr.read_to_string(&mut told);
+            action.await?;
+            let rest = stderr.read_to_string(&mut stderr_text);
             let (rest, output) = tokio::join!(rest, child.wait_with_output());
             rest?;
             let mut output = output?;
-            output.stderr = told.into_bytes();
-            anyhow::Ok(Done::of(shown.clone(), &output))
+            output.stderr = stderr_text.into_bytes();
+            anyhow::Ok(CommandOutput::new(command_line.clone(), &output))
         };
-        let done = timeout(LIMIT, run).await;
-        let done = done.with_context(|| format!("`{shown}` took longer than {LIMIT:?}"))?;
-        done.with_context(|| format!("running `{shown}`"))
+        let output = timeout(COMMAND_TIMEOUT, run).await;
+        let output = output
+            .with_context(|| format!("`{command_line}` took longer than {COMMAND_TIMEOUT:?}"))?;
+        output.with_context(|| format!("running `{command_line}`"))
     }
 
-    /// Starts everything that the files name.
+    /// Starts all services of the project.
     pub(super) async fn up(&self) -> Result<()> {
-        self.run(&["docker-compose", "up", "-d"]).await?.ok()?;
+        self.run(&["docker-compose", "up", "-d"])
+            .await?
+            .expect_success()?;
         Ok(())
     }
 
-    /// Ends everything; the data stays.
+    /// Removes the project's containers and keeps its volumes.
     pub(super) async fn down(&self) -> Result<()> {
-        self.run(&["docker-compose", "down"]).await?.ok()?;
+        self.run(&["docker-compose", "down"])
+            .await?
+            .expect_success()?;
         Ok(())
     }
 
-    /// Ends everything, and removes the data.
+    /// Removes the project's containers and volumes.
     pub(super) async fn remove(&self) -> Result<()> {
-        let words = ["docker-compose", "down", "--volumes", "--remove-orphans"];
-        self.run(&words).await?.ok()?;
+        let args = ["docker-compose", "down", "--volumes", "--remove-orphans"];
+        self.run(&args).await?.expect_success()?;
         Ok(())
     }
 
-    /// What `mount.sh` says, whatever that is.
-    pub(super) async fn mount(&self) -> Result<Done> {
-        self.run(&[MOUNT]).await
+    /// Runs `mount.sh` and returns its output, whether or not it succeeded.
+    pub(super) async fn mount(&self) -> Result<CommandOutput> {
+        self.run(&[MOUNT_SCRIPT]).await
     }
 
-    /// `down` and `up`, after which the mount is still there.
+    /// Runs `down` and `up`, and checks that the bucket is still mounted.
     pub(super) async fn down_and_up(&self) -> Result<()> {
         self.down().await?;
         self.up().await?;
-        self.mount().await?.ok()?.says("is mounted")?;
+        self.mount()
+            .await?
+            .expect_success()?
+            .expect_text("is mounted")?;
         Ok(())
     }
 
-    /// What was played, and where it failed what the containers have logged.
-    pub(super) async fn explained(&self, played: Result<()>) -> Result<()> {
-        let Err(error) = played else {
+    /// Returns `result`, with the container logs added as context if it is an error.
+    pub(super) async fn attach_logs_on_error(&self, result: Result<()>) -> Result<()> {
+        let Err(error) = result else {
             return Ok(());
         };
         let logs = self.logs().await.unwrap_or_default();
         Err(error.context(format!("the logs of the containers:\n{logs}")))
     }
 
-    /// Runs lines of a shell, until one fails.
-    pub(super) async fn shell(&self, lines: &str) -> Result<Done> {
-        self.run(&["sh", "-ec", lines]).await
+    /// Runs a shell script that stops at the first failing command.
+    pub(super) async fn shell(&self, script: &str) -> Result<CommandOutput> {
+        self.run(&["sh", "-ec", script]).await
     }
 
-    /// What all containers have logged.
+    /// Returns the logs of all containers.
     pub(super) async fn logs(&self) -> Result<String> {
-        let done = self.run(&["docker-compose", "logs", "--no-color"]).await?;
-        Ok(done.ok()?.said)
+        let output = self.run(&["docker-compose", "logs", "--no-color"]).await?;
+        Ok(output.expect_success()?.combined)
     }
 
-    /// The id of the container of a service.
+    /// Returns the ID of the container that runs `service`.
     pub(super) async fn container(&self, service: &str) -> Result<String> {
-        let done = self.run(&["docker-compose", "ps", "-q", service]).await?;
-        let id = done.ok()?.out.trim().to_owned();
+        let output = self.run(&["docker-compose", "ps", "-q", service]).await?;
+        let id = output.expect_success()?.stdout.trim().to_owned();
         ensure!(!id.is_empty(), "the service {service} has no container");
         Ok(id)
     }
 
-    /// Fails for a line of a log that a person would have to look at.
-    pub(super) async fn logs_are_clean(&self, expected: &[&str]) -> Result<()> {
+    /// Fails if the logs contain a warning, error or panic that matches none of the `expected`
+    /// substrings.
+    pub(super) async fn check_logs_clean(&self, expected: &[&str]) -> Result<()> {
         let logs = self.logs().await?;
-        let alarming = |line: &&str| {
+        let is_warning = |line: &&str| {
             ["WARN", "ERROR", "FATAL", "panicked", "error["]
                 .iter()
                 .any(|word| line.contains(word))
         };
-        let surprise = logs
+        let unexpected = logs
             .lines()
-            .filter(alarming)
+            .filter(is_warning)
             .find(|line| !expected.iter().any(|known| line.contains(known)));
-        match surprise {
+        match unexpected {
             Some(line) => bail!("unexpected in the logs of a clean run: {line}"),
             None => Ok(()),
         }
     }
 }
 
-impl Done {
-    fn of(words: String, output: &Output) -> Self {
+impl CommandOutput {
+    fn new(command_line: String, output: &Output) -> Self {
         let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-        let out = text(&output.stdout);
+        let stdout = text(&output.stdout);
         Self {
-            words,
+            command_line,
             code: output.status.code().unwrap_or(-1),
-            said: out.clone() + &text(&output.stderr),
-            out,
+            combined: stdout.clone() + &text(&output.stderr),
+            stdout,
         }
     }
 
-    /// It has to have succeeded.
-    pub(super) fn ok(self) -> Result<Self> {
+    /// Fails unless the command exited with code 0.
+    pub(super) fn expect_success(self) -> Result<Self> {
         match self.code {
             0 => Ok(self),
-            code => bail!("`{}` ended with {code}: {}", self.words, self.said.trim()),
-        }
-    }
-
-    /// It has to have failed.
-    pub(super) fn failed(self) -> Result<Self> {
-        match self.code {
-            0 => bail!("`{}` succeeded: {}", self.words, self.said.trim()),
-            _ => Ok(self),
-        }
-    }
-
-    /// It has to have said this.
-    pub(super) fn says(self, words: &str) -> Result<Self> {
-        match self.said.contains(words) {
-            true => Ok(self),
-            false => bail!(
-                "`{}` does not say {words:?}: {}",
-                self.words,
-                self.said.trim()
+            code => bail!(
+                "`{}` ended with {code}: {}",
+                self.command_line,
+                self.combined.trim()
             ),
         }
     }
 
-    /// It has to have said no more than one line.
-    pub(super) fn in_one_line(self) -> Result<Self> {
-        match self.said.trim().lines().count() {
+    /// Fails if the command exited with code 0.
+    pub(super) fn expect_failure(self) -> Result<Self> {
+        match self.code {
+            0 => bail!(
+                "`{}` succeeded: {}",
+                self.command_line,
+                self.combined.trim()
+            ),
+            _ => Ok(self),
+        }
+    }
+
+    /// Fails unless the command's stdout or stderr contains `expected`.
+    pub(super) fn expect_text(self, expected: &str) -> Result<Self> {
+        match self.combined.contains(expected) {
+            true => Ok(self),
+            false => bail!(
+                "`{}` does not say {expected:?}: {}",
+                self.command_line,
+                self.combined.trim()
+            ),
+        }
+    }
+
+    /// Fails unless the command printed exactly one line.
+    pub(super) fn expect_one_line(self) -> Result<Self> {
+        match self.combined.trim().lines().count() {
             1 => Ok(self),
             _ => bail!(
                 "`{}` says more than a line: {}",
-                self.words,
-                self.said.trim()
+                self.command_line,
+                self.combined.trim()
             ),
         }
     }
 }
 
-/// The bucket, seen from outside and without Arustio.
+/// Returns an S3 client that accesses the bucket from the host, bypassing Arustio.
 pub(super) fn bucket(user: &str, password: &str) -> Result<AmazonS3> {
-    stranger::bucket(STORE, BUCKET, user, password)
+    direct_s3::bucket(STORE_ENDPOINT, BUCKET, user, password)
 }

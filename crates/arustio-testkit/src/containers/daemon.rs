@@ -1,9 +1,9 @@
-//! The Docker daemon: the one that runs, or one of our own in a world of its own.
+//! Finds a running Docker daemon, or starts a private one.
 //!
-//! Ours has its own network, process table and mount table (`unshare`). Ports that are taken on
-//! this machine do not matter to it, nor do its rules for packets matter to this machine; and
-//! its first process is ours, so that the kernel ends the daemon and every container with it.
-//! It has no way out to other networks: images are made before.
+//! The private daemon runs in new network, PID and mount namespaces (`unshare`). Ports in use on
+//! the host do not affect it, and its firewall rules do not affect the host. The test process is
+//! PID 1 of the namespace, so the kernel kills the daemon and all containers when that process
+//! exits. The daemon has no access to other networks, so images are prepared beforehand.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,25 +14,25 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use super::eventually;
-use crate::processes::signalled;
+use crate::processes::shutdown_signal;
 
-const START_LIMIT: Duration = Duration::from_secs(60);
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How Debian calls what is needed.
-const PACKAGES: &str = "apt-get install docker.io docker-compose debootstrap";
+/// The command that installs the required Debian packages.
+const INSTALL_COMMAND: &str = "apt-get install docker.io docker-compose debootstrap";
 
-/// Why no daemon can be used at all; `None` when the tools are there.
+/// Returns a message that names a missing Docker client tool, or `None` if all are installed.
 pub(super) fn missing_tools() -> Option<String> {
     let missing = ["docker", "docker-compose", "strip", "script"];
-    let missing = missing.iter().find(|name| !is_program(name))?;
+    let missing = missing.iter().find(|name| !is_installed(name))?;
     Some(format!(
-        "{missing} is not installed (Debian: {PACKAGES} binutils bsdutils)"
+        "{missing} is not installed (Debian: {INSTALL_COMMAND} binutils bsdutils)"
     ))
 }
 
-/// Why no daemon can be started here.
-pub(super) fn cannot_start() -> Option<String> {
+/// Returns the reason why a private daemon cannot be started on this machine, or `None` if it can.
+pub(super) fn missing_start_requirement() -> Option<String> {
     if !rustix::process::geteuid().is_root() {
         return Some("no Docker daemon answers, and only root can start one".to_owned());
     }
@@ -44,12 +44,12 @@ pub(super) fn cannot_start() -> Option<String> {
         "mount",
         "debootstrap",
     ];
-    if let Some(missing) = tools.iter().find(|name| !is_program(name)) {
+    if let Some(missing) = tools.iter().find(|name| !is_installed(name)) {
         return Some(format!(
-            "no Docker daemon answers, and {missing} is not installed to start one (Debian: {PACKAGES})"
+            "no Docker daemon answers, and {missing} is not installed to start one (Debian: {INSTALL_COMMAND})"
         ));
     }
-    let tried = std::process::Command::new("unshare")
+    let probe = std::process::Command::new("unshare")
         .args([
             "--net",
             "--pid",
@@ -59,29 +59,28 @@ pub(super) fn cannot_start() -> Option<String> {
             "true",
         ])
         .output();
-    match tried {
+    match probe {
         Ok(output) if output.status.success() => None,
         Ok(output) => {
-            let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+            let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
             Some(format!(
-                "no Docker daemon answers, and none can be started here: {said}"
+                "no Docker daemon answers, and none can be started here: {stderr}"
             ))
         }
         Err(error) => Some(format!("cannot start unshare: {error}")),
     }
 }
 
-fn is_program(name: &str) -> bool {
+fn is_installed(name: &str) -> bool {
     let path = std::env::var_os("PATH");
-    let usual = ["/usr/sbin".into(), "/sbin".into()];
-    let folders = path.iter().flat_map(std::env::split_paths);
-    folders
-        .chain(usual)
-        .any(|folder: PathBuf| folder.join(name).is_file())
+    let system_dirs = ["/usr/sbin".into(), "/sbin".into()];
+    let dirs = path.iter().flat_map(std::env::split_paths);
+    dirs.chain(system_dirs)
+        .any(|dir: PathBuf| dir.join(name).is_file())
 }
 
-/// Whether a daemon answers, there or where the environment says.
-pub(super) async fn answers(host: Option<&str>) -> bool {
+/// Returns whether a Docker daemon responds at `host`. `None` uses the environment's default.
+pub(super) async fn is_reachable(host: Option<&str>) -> bool {
     let mut command = Command::new("docker");
     command.args(["version", "--format", "{{.Server.Version}}"]);
     if let Some(host) = host {
@@ -92,10 +91,10 @@ pub(super) async fn answers(host: Option<&str>) -> bool {
     matches!(output, Ok(Ok(output)) if output.status.success())
 }
 
-/// Runs this program again, as the first process of a world of its own; returns its exit code.
-/// When this process is told to end, or just ends, that one sees the end of its input.
-pub(super) async fn in_a_world_of_its_own(folder: &Path) -> Result<u8> {
-    let own = std::env::current_exe().context("cannot find the own program")?;
+/// Runs this binary again as PID 1 of new namespaces and returns its exit code. When this process
+/// is interrupted or exits, the child sees EOF on its stdin.
+pub(super) async fn rerun_in_namespaces(dir: &Path) -> Result<u8> {
+    let current_exe = std::env::current_exe().context("cannot find the own program")?;
     let mut command = Command::new("unshare");
     command.args([
         "--net",
@@ -105,14 +104,14 @@ pub(super) async fn in_a_world_of_its_own(folder: &Path) -> Result<u8> {
         "--kill-child",
         "--mount-proc",
     ]);
-    command.arg(own).args(std::env::args_os().skip(1));
-    command.arg("--inside").arg(folder);
+    command.arg(current_exe).args(std::env::args_os().skip(1));
+    command.arg("--inside").arg(dir);
     command.stdin(Stdio::piped());
     let mut child = command.spawn().context("cannot start unshare")?;
     let input = child.stdin.take();
     let status = tokio::select! {
         status = child.wait() => status?,
-        _ = signalled() => {
+        _ = shutdown_signal() => {
             drop(input);
             child.wait().await?
         }
@@ -123,70 +122,73 @@ pub(super) async fn in_a_world_of_its_own(folder: &Path) -> Result<u8> {
         .unwrap_or(1))
 }
 
-/// Returns when somebody wants the proof to end.
-pub(super) async fn told_to_end(has_parent: bool) -> Result<()> {
-    let parent_ends = async {
+/// Waits for a termination signal or, with `has_parent`, for the parent process to exit, and then
+/// returns an error.
+pub(super) async fn fail_on_shutdown(has_parent: bool) -> Result<()> {
+    let parent_exit = async {
         match has_parent {
-            true => end_of_input().await,
+            true => wait_for_stdin_eof().await,
             false => std::future::pending().await,
         }
     };
     tokio::select! {
-        told = signalled() => told?,
-        ended = parent_ends => ended?,
+        signal = shutdown_signal() => signal?,
+        result = parent_exit => result?,
     }
     bail!("interrupted; what it had started is removed")
 }
 
-/// Nobody writes there; it ends with the process that started this one.
-async fn end_of_input() -> Result<()> {
-    let (ends, ended) = tokio::sync::oneshot::channel::<()>();
-    // Reading blocks: a thread of its own, which ends with this process.
+/// Waits for EOF on stdin. The parent never writes to the pipe, and closes it on exit or when
+/// interrupted.
+async fn wait_for_stdin_eof() -> Result<()> {
+    let (eof_sender, eof_receiver) = tokio::sync::oneshot::channel::<()>();
+    // The read blocks, so use a detached thread that exits with the process.
     let thread = std::thread::Builder::new().name("parent".to_owned());
     thread.spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-        drop(ends);
+        drop(eof_sender);
     })?;
-    // Dropped without a word.
-    let _ = ended.await;
+    // The sender is dropped without sending, so an error is expected.
+    let _ = eof_receiver.await;
     Ok(())
 }
 
-/// Our own daemon.
+/// A private Docker daemon started by this process.
 #[derive(Debug)]
 pub(super) struct Daemon {
     child: Child,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Daemon {
-    /// Starts it in the world that this process has for itself.
-    pub(super) async fn start(folder: &Path) -> Result<Self> {
-        // Sockets and locks of containerd have fixed names below /run.
-        tool(&["mount", "-t", "tmpfs", "tmpfs", "/run"]).await?;
-        // As under systemd, so that containers can show their mounts to each other. This table has no
-        // tie to that of the machine.
-        tool(&["mount", "--make-rshared", "/"]).await?;
-        // A key and folders that both make unasked.
+    /// Starts `dockerd` and waits until it responds. This process must already be in the private
+    /// namespaces.
+    pub(super) async fn start(dir: &Path) -> Result<Self> {
+        // The sockets and locks of containerd have fixed paths under /run.
+        run_tool(&["mount", "-t", "tmpfs", "tmpfs", "/run"]).await?;
+        // Make mounts shared, as systemd does, so that they propagate between containers. This
+        // mount namespace does not propagate to the host.
+        run_tool(&["mount", "--make-rshared", "/"]).await?;
+        // dockerd and containerd create a key and directories here; keep those off the host.
         for shared in ["/etc", "/opt"] {
-            cover(shared).await?;
+            mount_overlay(shared).await?;
         }
-        tool(&["ip", "link", "set", "lo", "up"]).await?;
-        // The settings of this machine's own daemon are not ours.
-        let settings = folder.join("daemon.json");
+        run_tool(&["ip", "link", "set", "lo", "up"]).await?;
+        // Use an empty configuration instead of the host's.
+        let settings = dir.join("daemon.json");
         std::fs::write(&settings, "{}\n")?;
-        let log = std::fs::File::create(folder.join("dockerd.log"))?;
+        let log = std::fs::File::create(dir.join("dockerd.log"))?;
         let mut command = Command::new("dockerd");
-        command.arg("--data-root").arg(folder.join("docker"));
+        command.arg("--data-root").arg(dir.join("docker"));
         command.args([
             "--exec-root",
             "/run/docker",
             "--pidfile",
             "/run/dockerd.pid",
         ]);
-        command.arg("--host").arg(host(folder));
+        command.arg("--host").arg(host(dir));
         command.arg("--config-file").arg(settings);
-        command.arg("--cgroup-parent").arg(control_group(folder));
+        command.arg("--cgroup-parent").arg(cgroup_path(dir));
         command
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -194,59 +196,61 @@ impl Daemon {
         let child = command.kill_on_drop(true).spawn();
         let mut daemon = Self {
             child: child.context("cannot start dockerd")?,
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
         };
-        daemon.wait().await?;
+        daemon.wait_until_ready().await?;
         Ok(daemon)
     }
 
-    async fn wait(&mut self) -> Result<()> {
+    async fn wait_until_ready(&mut self) -> Result<()> {
         let host = self.host();
         let child = &mut self.child;
-        let ready = eventually("dockerd answers", START_LIMIT, async || {
+        let ready = eventually("dockerd answers", START_TIMEOUT, async || {
             if let Some(status) = child.try_wait()? {
                 bail!("dockerd ended with {status}");
             }
-            Ok(answers(Some(&host)).await)
+            Ok(is_reachable(Some(&host)).await)
         });
         let ready = ready.await.map(drop);
-        ready.with_context(|| format!("the last words of dockerd: {}", self.last_words()))
+        ready.with_context(|| format!("the last words of dockerd: {}", self.log_tail()))
     }
 
-    fn last_words(&self) -> String {
-        let log = std::fs::read_to_string(self.folder.join("dockerd.log"));
+    fn log_tail(&self) -> String {
+        let log = std::fs::read_to_string(self.dir.join("dockerd.log"));
         let log = log.unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(3)..].join(" / ")
     }
 
-    /// What `DOCKER_HOST` has to be.
+    /// Returns the `DOCKER_HOST` value for this daemon.
     pub(super) fn host(&self) -> String {
-        host(&self.folder)
+        host(&self.dir)
     }
 
-    /// Asks it to end, and waits until it has.
+    /// Sends SIGTERM to the daemon and waits for it to exit.
     pub(super) async fn stop(mut self) -> Result<()> {
         let id = self.child.id().and_then(|id| i32::try_from(id).ok());
         let pid = id.and_then(rustix::process::Pid::from_raw);
         let pid = pid.context("dockerd had ended before")?;
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)?;
-        let status = timeout(STOP_LIMIT, self.child.wait()).await;
+        let status = timeout(STOP_TIMEOUT, self.child.wait()).await;
         let status = status.context("dockerd ignored SIGTERM")??;
         ensure!(status.success(), "dockerd ended with {status}");
-        remove_control_group(&self.folder);
+        remove_cgroup(&self.dir);
         Ok(())
     }
 }
 
-/// Of all our containers: named as the folder, which no other run has.
-fn control_group(folder: &Path) -> PathBuf {
-    Path::new("/").join(folder.file_name().unwrap_or_default())
+/// Returns the parent cgroup of this run's containers. It is named after the temporary directory,
+/// which makes it unique.
+fn cgroup_path(dir: &Path) -> PathBuf {
+    Path::new("/").join(dir.file_name().unwrap_or_default())
 }
 
-/// The one thing that has no world of its own. Only an empty group can be removed.
-fn remove_control_group(folder: &Path) {
-    let group = control_group(folder);
+/// Removes the run's cgroup, the only resource that the namespaces do not isolate. Only an empty
+/// cgroup can be removed.
+fn remove_cgroup(dir: &Path) {
+    let group = cgroup_path(dir);
     let Ok(name) = group.strip_prefix("/") else {
         return;
     };
@@ -258,28 +262,29 @@ fn remove_control_group(folder: &Path) {
     }
 }
 
-/// What is written below the folder from now on is seen in this world only.
-async fn cover(folder: &str) -> Result<()> {
-    let layer = format!("/run/layer{folder}");
+/// Mounts an overlay on `dir`, so that later writes under it are visible only in this mount
+/// namespace.
+async fn mount_overlay(dir: &str) -> Result<()> {
+    let layer = format!("/run/layer{dir}");
     let (upper, work) = (format!("{layer}/upper"), format!("{layer}/work"));
     std::fs::create_dir_all(&upper)?;
     std::fs::create_dir_all(&work)?;
-    let layers = format!("lowerdir={folder},upperdir={upper},workdir={work}");
-    tool(&["mount", "-t", "overlay", "overlay", "-o", &layers, folder]).await
+    let layers = format!("lowerdir={dir},upperdir={upper},workdir={work}");
+    run_tool(&["mount", "-t", "overlay", "overlay", "-o", &layers, dir]).await
 }
 
-fn host(folder: &Path) -> String {
-    format!("unix://{}", folder.join("docker.sock").display())
+fn host(dir: &Path) -> String {
+    format!("unix://{}", dir.join("docker.sock").display())
 }
 
-async fn tool(words: &[&str]) -> Result<()> {
-    let output = Command::new(words[0]).args(&words[1..]).output().await?;
-    let said = String::from_utf8_lossy(&output.stderr);
+async fn run_tool(args: &[&str]) -> Result<()> {
+    let output = Command::new(args[0]).args(&args[1..]).output().await?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(
         output.status.success(),
         "{}: {}",
-        words.join(" "),
-        said.trim()
+        args.join(" "),
+        stderr.trim()
     );
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Images: those that the files name, made here where they cannot be pulled, and our own.
+//! Builds the Arustio image, and substitutes for the third-party images if they cannot be pulled.
 //!
-//! `debian:bookworm-slim` is made with debootstrap (a minute, once, kept in the user's cache),
-//! MinIO from that and the program that Go builds. They have the names that the files use, so
-//! that the files are proved as they are.
+//! `debian:bookworm-slim` is built with debootstrap, which takes a minute and is cached in the
+//! user's cache directory. The MinIO image is that base plus a local MinIO binary. The substitutes
+//! have the names that the Compose files use, so the files are tested unmodified.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,72 +11,74 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use super::Stage;
+use super::Fixture;
 use crate::processes::{find_minio, user_cache};
 
-/// The image that both compose files run.
+/// The Arustio image that both Compose files run.
 pub(super) const IMAGE: &str = "arustio/arustio:local";
 
-const BASE: &str = "debian:bookworm-slim";
-const MINIO: &str = "minio/minio:RELEASE.2025-09-07T16-13-09Z";
+const BASE_IMAGE: &str = "debian:bookworm-slim";
+const MINIO_IMAGE: &str = "minio/minio:RELEASE.2025-09-07T16-13-09Z";
 
-/// No larger, unpacked.
-const LARGEST: u64 = 150 << 20;
+/// Maximum unpacked size of the Arustio image in bytes.
+const MAX_IMAGE_BYTES: u64 = 150 << 20;
 
-/// A build from the source compiles RocksDB.
-const COMPILER: Duration = Duration::from_secs(3 * 3600);
-const BUILD: Duration = Duration::from_secs(600);
+/// Timeout for a build from source, which compiles RocksDB.
+const SOURCE_BUILD_TIMEOUT: Duration = Duration::from_secs(3 * 3600);
+const BUILD_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What is needed to make images, at hand.
+/// The inputs for building the images.
 #[derive(Debug)]
 pub(super) struct Images {
-    folder: PathBuf,
-    /// Whether a registry may be asked.
-    pulls: bool,
+    dir: PathBuf,
+    /// Whether the Docker daemon can pull from a registry.
+    can_pull: bool,
 }
 
 impl Images {
-    /// Brings what can only be had with a network; `pulls` where the daemon has one too.
-    pub(super) async fn prepare(folder: &Path, pulls: bool) -> Result<Self> {
+    /// Downloads the inputs that need network access. Does nothing if `can_pull` is set, because
+    /// the daemon then has network access too.
+    pub(super) async fn prepare(dir: &Path, can_pull: bool) -> Result<Self> {
         let images = Self {
-            folder: folder.to_owned(),
-            pulls,
+            dir: dir.to_owned(),
+            can_pull,
         };
-        if !pulls {
+        if !can_pull {
             images.prepare_base().await?;
             images.prepare_minio().await?;
         }
         Ok(images)
     }
 
-    /// What an earlier process prepared.
-    pub(super) fn prepared(folder: &Path) -> Self {
+    /// Uses the inputs that the parent process already prepared in `dir`.
+    pub(super) fn prepared(dir: &Path) -> Self {
         Self {
-            folder: folder.to_owned(),
-            pulls: false,
+            dir: dir.to_owned(),
+            can_pull: false,
         }
     }
 
-    fn base(&self) -> PathBuf {
-        self.folder.join("base.tar")
+    fn base_archive(&self) -> PathBuf {
+        self.dir.join("base.tar")
     }
 
-    /// The base image as an archive: from the cache, or by debootstrap.
+    /// Puts a tar archive of the base image in the working directory, from the cache or by running
+    /// debootstrap.
     async fn prepare_base(&self) -> Result<()> {
-        let kept = user_cache()?.join("arustio").join("images");
-        std::fs::create_dir_all(&kept)?;
-        let kept = kept.join("debian-bookworm-slim.tar");
-        if !kept.is_file() {
-            eprintln!("making {BASE} with debootstrap, once; about a minute");
-            let root = self.folder.join("debootstrap");
+        let cache_path = user_cache()?.join("arustio").join("images");
+        std::fs::create_dir_all(&cache_path)?;
+        let cache_path = cache_path.join("debian-bookworm-slim.tar");
+        if !cache_path.is_file() {
+            eprintln!("making {BASE_IMAGE} with debootstrap, once; about a minute");
+            let root = self.dir.join("debootstrap");
             let mut command = Command::new("debootstrap");
             command.args(["--variant=minbase", "--include=ca-certificates", "bookworm"]);
-            succeeds(command.arg(&root)).await?;
-            let unfinished = kept.with_extension("unfinished");
+            run_checked(command.arg(&root)).await?;
+            let unfinished = cache_path.with_extension("unfinished");
             let mut command = Command::new("tar");
             command.args(["--exclude=./var/cache/apt", "--exclude=./var/lib/apt/lists"]);
             command.args(["--exclude=./usr/share/doc", "--exclude=./usr/share/locale"]);
-            succeeds(
+            run_checked(
                 command
                     .arg("-cf")
                     .arg(&unfinished)
@@ -85,109 +87,109 @@ impl Images {
                     .arg("."),
             )
             .await?;
-            std::fs::rename(&unfinished, &kept)?;
+            std::fs::rename(&unfinished, &cache_path)?;
             std::fs::remove_dir_all(&root)?;
         }
-        std::fs::copy(&kept, self.base()).context("cannot copy the base image")?;
+        std::fs::copy(&cache_path, self.base_archive()).context("cannot copy the base image")?;
         Ok(())
     }
 
     async fn prepare_minio(&self) -> Result<()> {
-        let context = self.folder.join("minio");
+        let context = self.dir.join("minio");
         std::fs::create_dir_all(&context)?;
         std::fs::copy(find_minio().await?, context.join("minio"))?;
-        let file = format!("FROM {BASE}\nCOPY minio /usr/bin/\nENTRYPOINT [\"minio\"]\n");
+        let file = format!("FROM {BASE_IMAGE}\nCOPY minio /usr/bin/\nENTRYPOINT [\"minio\"]\n");
         std::fs::write(context.join("Dockerfile"), file)?;
         Ok(())
     }
 
-    /// Makes our image, and those that it and the compose files need.
-    pub(super) async fn build(&self, stage: &Stage) -> Result<()> {
-        if !self.has(stage, BASE).await? {
-            if self.base().is_file() {
-                // Nothing can be pulled here.
+    /// Builds the Arustio image, and the base and MinIO images if they are unavailable.
+    pub(super) async fn build(&self, fixture: &Fixture) -> Result<()> {
+        if !self.exists_or_pull(fixture, BASE_IMAGE).await? {
+            if self.base_archive().is_file() {
+                // The archive was prepared in advance, because this daemon cannot pull.
             } else {
                 self.prepare_base().await?;
             }
-            let archive = path(&self.base())?.to_owned();
-            docker(stage, &["import", &archive, BASE]).await?;
-            stage
-                .steps
-                .ok(&format!("{BASE} could not be pulled and is made here"));
+            let archive = path(&self.base_archive())?.to_owned();
+            docker(fixture, &["import", &archive, BASE_IMAGE]).await?;
+            fixture.progress.passed(&format!(
+                "{BASE_IMAGE} could not be pulled and is made here"
+            ));
         }
-        if !self.has(stage, MINIO).await? {
-            let context = self.folder.join("minio");
+        if !self.exists_or_pull(fixture, MINIO_IMAGE).await? {
+            let context = self.dir.join("minio");
             if !context.is_dir() {
                 self.prepare_minio().await?;
             }
-            docker(stage, &["build", "-t", MINIO, path(&context)?]).await?;
-            stage
-                .steps
-                .ok(&format!("{MINIO} could not be pulled and is made here"));
+            docker(fixture, &["build", "-t", MINIO_IMAGE, path(&context)?]).await?;
+            fixture.progress.passed(&format!(
+                "{MINIO_IMAGE} could not be pulled and is made here"
+            ));
         }
-        let context = self.context(stage).await?;
-        docker(stage, &["build", "-t", IMAGE, path(&context)?]).await?;
-        stage.steps.ok(&format!(
+        let context = self.prepare_build_context(fixture).await?;
+        docker(fixture, &["build", "-t", IMAGE, path(&context)?]).await?;
+        fixture.progress.passed(&format!(
             "{IMAGE} is built from the programs of this machine"
         ));
         Ok(())
     }
 
-    /// Whether an image is there, or can be pulled.
-    async fn has(&self, stage: &Stage, name: &str) -> Result<bool> {
-        let project = stage.project("images");
-        let there = project.run(&["docker", "image", "inspect", name]).await?;
-        if there.code == 0 || !self.pulls {
-            return Ok(there.code == 0);
+    /// Returns whether the image is available, after pulling it if that is necessary and possible.
+    async fn exists_or_pull(&self, fixture: &Fixture, name: &str) -> Result<bool> {
+        let project = fixture.project("images");
+        let inspected_image = project.run(&["docker", "image", "inspect", name]).await?;
+        if inspected_image.code == 0 || !self.can_pull {
+            return Ok(inspected_image.code == 0);
         }
         let pulled = project
-            .run_within(&["docker", "pull", "-q", name], BUILD)
+            .run_with_timeout(&["docker", "pull", "-q", name], BUILD_TIMEOUT)
             .await;
         Ok(pulled.is_ok_and(|pulled| pulled.code == 0))
     }
 
-    /// The folder that the Dockerfile is given: the programs, stripped.
-    async fn context(&self, stage: &Stage) -> Result<PathBuf> {
-        let context = self.folder.join("context");
+    /// Creates the Docker build context, with stripped binaries, and returns its path.
+    async fn prepare_build_context(&self, fixture: &Fixture) -> Result<PathBuf> {
+        let context = self.dir.join("context");
         std::fs::create_dir_all(context.join("bin"))?;
         for name in ["arustio", "arustio-server"] {
-            let from = stage.bin_dir.join(name);
+            let from = fixture.bin_dir.join(name);
             let mut command = Command::new("strip");
             command
                 .arg("-o")
                 .arg(context.join("bin").join(name))
                 .arg(from);
-            succeeds(&mut command).await?;
+            run_checked(&mut command).await?;
         }
         for name in ["Dockerfile", "image-root.sh"] {
-            std::fs::copy(stage.deploy.join(name), context.join(name))?;
+            std::fs::copy(fixture.deploy.join(name), context.join(name))?;
         }
         Ok(context)
     }
 
-    /// What a person looks at before trusting an image.
-    pub(super) async fn look_at(&self, stage: &Stage) -> Result<()> {
-        let size = inspected(stage, "{{.Size}}").await?;
+    /// Checks the image's size, user, health check and files, and that it contains no secrets.
+    pub(super) async fn check_image(&self, fixture: &Fixture) -> Result<()> {
+        let size = inspect_image(fixture, "{{.Size}}").await?;
         let size: u64 = size.parse().context("the size of the image")?;
         ensure!(
-            size <= LARGEST,
-            "the image has {size} bytes, more than {LARGEST}"
+            size <= MAX_IMAGE_BYTES,
+            "the image has {size} bytes, more than {MAX_IMAGE_BYTES}"
         );
-        stage
-            .steps
-            .ok(&format!("the image has {:.1} MiB, at most 150", mib(size)));
-        let user = inspected(stage, "{{.Config.User}}").await?;
+        fixture
+            .progress
+            .passed(&format!("the image has {:.1} MiB, at most 150", mib(size)));
+        let user = inspect_image(fixture, "{{.Config.User}}").await?;
         ensure!(user == "10001:10001", "the image runs as {user:?}");
-        let health = inspected(stage, "{{json .Config.Healthcheck.Test}}").await?;
+        let health = inspect_image(fixture, "{{json .Config.Healthcheck.Test}}").await?;
         ensure!(health.contains("\"health\""), "no health check: {health}");
-        self.look_for_secrets(stage).await?;
-        self.look_at_files(stage).await
+        self.check_no_secrets(fixture).await?;
+        self.check_files(fixture).await
     }
 
-    async fn look_for_secrets(&self, stage: &Stage) -> Result<()> {
+    async fn check_no_secrets(&self, fixture: &Fixture) -> Result<()> {
         let history = ["history", "--no-trunc", "--format", "{{.CreatedBy}}", IMAGE];
-        let history = docker(stage, &history).await?;
-        let config = inspected(stage, "{{json .Config}}").await?;
+        let history = docker(fixture, &history).await?;
+        let config = inspect_image(fixture, "{{json .Config}}").await?;
         for word in ["minioadmin", "password", "secret", "access_key"] {
             let found = [&history, &config]
                 .iter()
@@ -200,12 +202,13 @@ impl Images {
         Ok(())
     }
 
-    /// The programs, what they load, certificates, and four small files: nothing else.
-    async fn look_at_files(&self, stage: &Stage) -> Result<()> {
-        let id = docker(stage, &["create", IMAGE]).await?;
-        let archive = self.folder.join("image.tar");
-        let exported = docker(stage, &["export", "-o", path(&archive)?, id.trim()]).await;
-        docker(stage, &["rm", id.trim()]).await?;
+    /// Checks that the image contains only the binaries, their shared libraries, CA certificates
+    /// and a few small files in `/etc`.
+    async fn check_files(&self, fixture: &Fixture) -> Result<()> {
+        let id = docker(fixture, &["create", IMAGE]).await?;
+        let archive = self.dir.join("image.tar");
+        let exported = docker(fixture, &["export", "-o", path(&archive)?, id.trim()]).await;
+        docker(fixture, &["rm", id.trim()]).await?;
         exported?;
         let listed = Command::new("tar")
             .arg("-tf")
@@ -215,8 +218,8 @@ impl Images {
         std::fs::remove_file(&archive)?;
         let listed = String::from_utf8(listed.stdout)?;
         let files = listed.lines().filter(|name| !name.ends_with('/'));
-        // These are mounted over by Docker.
-        let dockers = [
+        // Docker adds these to every container.
+        let docker_files = [
             ".dockerenv",
             "dev/",
             "etc/host",
@@ -224,7 +227,7 @@ impl Images {
             "etc/resolv.conf",
         ];
         let files: Vec<&str> = files
-            .filter(|name| !dockers.iter().any(|own| name.starts_with(own)))
+            .filter(|name| !docker_files.iter().any(|own| name.starts_with(own)))
             .collect();
         let known = ["usr/local/bin/arustio", "etc/ssl/certs/ca-certificates.crt"];
         let known = |name: &&&str| {
@@ -232,27 +235,27 @@ impl Images {
                 || ["etc/passwd", "etc/group", "etc/nsswitch.conf"].contains(name)
                 || name.contains(".so")
         };
-        let strangers: Vec<&&str> = files.iter().filter(|name| !known(name)).collect();
+        let unexpected: Vec<&&str> = files.iter().filter(|name| !known(name)).collect();
         ensure!(
-            strangers.is_empty(),
-            "not needed in the image: {strangers:?}"
+            unexpected.is_empty(),
+            "not needed in the image: {unexpected:?}"
         );
-        stage.steps.ok(&format!(
+        fixture.progress.passed(&format!(
             "{} files in it, no shell among them; not root; no secret in a layer",
             files.len()
         ));
         Ok(())
     }
 
-    /// Compiles the source in a container.
-    pub(super) async fn compile(&self, stage: &Stage) -> Result<()> {
-        let began = Instant::now();
-        let root = stage
+    /// Builds `Dockerfile.source`, which compiles Arustio inside a container.
+    pub(super) async fn build_from_source(&self, fixture: &Fixture) -> Result<()> {
+        let started = Instant::now();
+        let root = fixture
             .deploy
             .parent()
             .context("the root of the repository")?;
-        let file = stage.deploy.join("Dockerfile.source");
-        let words = [
+        let file = fixture.deploy.join("Dockerfile.source");
+        let args = [
             "docker",
             "build",
             "-f",
@@ -261,12 +264,15 @@ impl Images {
             "arustio/arustio:source",
             path(root)?,
         ];
-        let project = stage.project("images");
-        project.run_within(&words, COMPILER).await?.ok()?;
-        let took = began.elapsed().as_secs();
-        stage
-            .steps
-            .ok(&format!("Dockerfile.source compiles it in {took} s"));
+        let project = fixture.project("images");
+        project
+            .run_with_timeout(&args, SOURCE_BUILD_TIMEOUT)
+            .await?
+            .expect_success()?;
+        let took = started.elapsed().as_secs();
+        fixture
+            .progress
+            .passed(&format!("Dockerfile.source compiles it in {took} s"));
         Ok(())
     }
 }
@@ -281,24 +287,31 @@ fn path(path: &Path) -> Result<&str> {
     path.to_str().context("a folder's name is not UTF-8")
 }
 
-async fn inspected(stage: &Stage, format: &str) -> Result<String> {
-    let said = docker(stage, &["image", "inspect", "-f", format, IMAGE]).await?;
-    Ok(said.trim().to_owned())
+async fn inspect_image(fixture: &Fixture, format: &str) -> Result<String> {
+    let output = docker(fixture, &["image", "inspect", "-f", format, IMAGE]).await?;
+    Ok(output.trim().to_owned())
 }
 
-/// What a command of Docker says.
-pub(super) async fn docker(stage: &Stage, words: &[&str]) -> Result<String> {
-    let words = [&["docker"], words].concat();
-    let done = stage.project("images").run_within(&words, BUILD).await?;
-    Ok(done.ok()?.out)
+/// Runs `docker` with `args` and returns its stdout. Fails on a nonzero exit code.
+pub(super) async fn docker(fixture: &Fixture, args: &[&str]) -> Result<String> {
+    let args = [&["docker"], args].concat();
+    let output = fixture
+        .project("images")
+        .run_with_timeout(&args, BUILD_TIMEOUT)
+        .await?;
+    Ok(output.expect_success()?.stdout)
 }
 
-async fn succeeds(command: &mut Command) -> Result<()> {
+async fn run_checked(command: &mut Command) -> Result<()> {
     let output = command.kill_on_drop(true).output().await;
     let output = output.with_context(|| format!("cannot start {command:?}"))?;
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    bail!("{command:?} ended with {}: {}", output.status, said.trim())
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    bail!(
+        "{command:?} ended with {}: {}",
+        output.status,
+        stderr.trim()
+    )
 }

@@ -1,4 +1,5 @@
-//! The quick start, as its file and the README say, and what a person does next.
+//! Tests the quick start as documented in its Compose file and the README, and the steps that a
+//! user typically takes next.
 
 use std::path::PathBuf;
 
@@ -6,76 +7,85 @@ use anyhow::{Context, Result, ensure};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path as ObjectPath;
 
-use super::compose::{self, BUCKET, Done, Project, STORE};
-use super::{READY_AT_LAST, Stage, eventually, judged};
+use super::compose::{self, BUCKET, CommandOutput, Project, STORE_ENDPOINT};
+use super::{Fixture, READY_TIMEOUT, check_startup_time, eventually};
 
-/// MinIO's own user and password; they stand in the quick start and nowhere else.
+/// MinIO's default user name and password, which only the quick start uses.
 pub(super) const USER: &str = "minioadmin";
 
-/// What a clean run logs all the same: MinIO about the password of the quick start, and about
-/// having one disk.
-pub(super) const EXPECTED: [&str; 2] = [
+/// Warnings that MinIO logs even in a clean run: about the default credentials, and about having a
+/// single drive.
+pub(super) const EXPECTED_WARNINGS: [&str; 2] = [
     "Detected default credentials",
     "INFO: WARNING: Host local has more than 0 drives of set",
 ];
 
-/// The acts, in order.
-pub(super) async fn play(stage: &Stage) -> Result<()> {
-    let project = stage.quick_start();
-    let played = acts(stage, &project).await;
-    project.explained(played).await
+/// Runs the quick start checks in order. A failure includes the container logs.
+pub(super) async fn run_checks(fixture: &Fixture) -> Result<()> {
+    let project = fixture.quick_start();
+    let result = run_steps(fixture, &project).await;
+    project.attach_logs_on_error(result).await
 }
 
-async fn acts(stage: &Stage, project: &Project) -> Result<()> {
-    word_for_word(stage, project).await?;
-    both_ways(stage, project).await?;
-    inside(stage, project).await?;
-    outside(stage, project).await?;
-    again(stage, project).await?;
-    project.logs_are_clean(&EXPECTED).await?;
-    stage
-        .steps
-        .ok("no WARN and no ERROR in a log, but MinIO's about its password and its one disk");
-    super::sidecar::play(stage).await?;
-    stop_and_go(stage, project).await
+async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
+    run_documented_commands(fixture, project).await?;
+    round_trip_through_bucket(fixture, project).await?;
+    copy_inside_container(fixture, project).await?;
+    client_on_host(fixture, project).await?;
+    repeat_up_and_mount(fixture, project).await?;
+    project.check_logs_clean(&EXPECTED_WARNINGS).await?;
+    fixture
+        .progress
+        .passed("no WARN and no ERROR in a log, but MinIO's about its password and its one disk");
+    super::sidecar::run_checks(fixture).await?;
+    restart_keeps_data(fixture, project).await
 }
 
-/// The three commands, and beside them the time until the server is ready.
-async fn word_for_word(stage: &Stage, project: &Project) -> Result<()> {
-    let typed = project.shell("docker-compose up -d\nsleep 10\n./local/mount.sh");
-    let client = Client::new(stage, "127.0.0.1:7411")?;
-    let ready = eventually("the server is ready", READY_AT_LAST, async || {
+/// Runs the three quick start commands verbatim, and concurrently measures how long the server
+/// takes to become ready.
+async fn run_documented_commands(fixture: &Fixture, project: &Project) -> Result<()> {
+    let output = project.shell("docker-compose up -d\nsleep 10\n./local/mount.sh");
+    let client = Client::new(fixture, "127.0.0.1:7411")?;
+    let ready = eventually("the server is ready", READY_TIMEOUT, async || {
         client.is_ready().await
     });
-    let (typed, ready) = tokio::join!(typed, ready);
-    typed?.ok()?.says("mounted s3://arustio on /data")?;
-    let ready = judged(ready?)?;
-    stage.steps.ok(&format!(
+    let (output, ready) = tokio::join!(output, ready);
+    output?
+        .expect_success()?
+        .expect_text("mounted s3://arustio on /data")?;
+    let ready = check_startup_time(ready?)?;
+    fixture.progress.passed(&format!(
         "docker-compose up -d; sleep 10; ./local/mount.sh ({ready})"
     ));
-    // As typed: with a terminal.
+    // Run it in a pseudo-terminal, as when a user types it.
     let list = "docker-compose exec arustio arustio fs list";
     let list = ["script", "-qec", list, "/dev/null"];
-    project.run(&list).await?.ok()?.says("on /data")?;
-    stage
-        .steps
-        .ok("docker-compose exec arustio arustio fs list shows /data");
+    project
+        .run(&list)
+        .await?
+        .expect_success()?
+        .expect_text("on /data")?;
+    fixture
+        .progress
+        .passed("docker-compose exec arustio arustio fs list shows /data");
     let console = tokio::net::TcpStream::connect("127.0.0.1:9001").await;
     console.context("the console of MinIO")?;
-    stage.steps.ok("the console of MinIO answers on 9001");
+    fixture
+        .progress
+        .passed("the console of MinIO answers on 9001");
     Ok(())
 }
 
-/// The command in the container of the server.
-fn arustio<'a>(words: &[&'a str]) -> Vec<&'a str> {
+/// Returns the command line that runs the CLI with `args` inside the server's container.
+fn arustio<'a>(args: &[&'a str]) -> Vec<&'a str> {
     [
         &["docker-compose", "exec", "-T", "arustio", "arustio"],
-        words,
+        args,
     ]
     .concat()
 }
 
-async fn both_ways(stage: &Stage, project: &Project) -> Result<()> {
+async fn round_trip_through_bucket(fixture: &Fixture, project: &Project) -> Result<()> {
     let bucket = compose::bucket(USER, USER)?;
     let copy = [
         "fs",
@@ -83,115 +93,124 @@ async fn both_ways(stage: &Stage, project: &Project) -> Result<()> {
         "/usr/local/bin/arustio",
         "/data/in",
     ];
-    project.run(&arustio(&copy)).await?.ok()?;
+    project.run(&arustio(&copy)).await?.expect_success()?;
     let found = bucket.head(&ObjectPath::from("in")).await;
     let found = found.context("the file that was copied in is not in the bucket")?;
     ensure!(found.size > 0, "an empty object is in the bucket");
-    stage
-        .steps
-        .ok("a file copied in through Arustio is in the bucket");
+    fixture
+        .progress
+        .passed("a file copied in through Arustio is in the bucket");
     let key = ObjectPath::from("from-outside.txt");
     bucket.put(&key, "put into the bucket".into()).await?;
     project
         .run(&arustio(&["fs", "sync", "/data"]))
         .await?
-        .ok()?;
-    let shown = project.run(&arustio(&["fs", "ls", "/data"])).await?;
-    shown.ok()?.says("from-outside.txt")?;
-    let shown = project
+        .expect_success()?;
+    let output = project.run(&arustio(&["fs", "ls", "/data"])).await?;
+    output.expect_success()?.expect_text("from-outside.txt")?;
+    let output = project
         .run(&arustio(&["fs", "cat", "/data/from-outside.txt"]))
         .await?;
-    shown.ok()?.says("put into the bucket")?;
-    stage.steps.ok("an object put into the bucket shows up");
+    output
+        .expect_success()?
+        .expect_text("put into the bucket")?;
+    fixture
+        .progress
+        .passed("an object put into the bucket shows up");
     Ok(())
 }
 
-/// Files inside the container belong to the user that the server runs as.
-async fn inside(stage: &Stage, project: &Project) -> Result<()> {
-    let bytes = noise(64 << 20);
+/// Checks that `copy-to-local` can write under `/data` inside the container, as the user that the
+/// server runs as.
+async fn copy_inside_container(fixture: &Fixture, project: &Project) -> Result<()> {
+    let bytes = random_bytes(64 << 20);
     let bucket = compose::bucket(USER, USER)?;
     let key = ObjectPath::from("bigfile.bin");
     bucket.put(&key, bytes.clone().into()).await?;
     project
         .run(&arustio(&["fs", "sync", "/data"]))
         .await?
-        .ok()?;
-    let typed =
+        .expect_success()?;
+    let command_line =
         "docker-compose exec arustio arustio fs copy-to-local /data/bigfile.bin /data/bigfile.bin";
     project
-        .run(&["script", "-qec", typed, "/dev/null"])
+        .run(&["script", "-qec", command_line, "/dev/null"])
         .await?
-        .ok()?;
-    let target = stage.folder.join("bigfile.bin");
+        .expect_success()?;
+    let target = fixture.dir.join("bigfile.bin");
     let container = project.container("arustio").await?;
     let from = format!("{container}:/data/bigfile.bin");
     let to = target.to_str().context("the folder's name")?;
-    project.run(&["docker", "cp", &from, to]).await?.ok()?;
+    project
+        .run(&["docker", "cp", &from, to])
+        .await?
+        .expect_success()?;
     ensure!(std::fs::read(&target)? == bytes, "the copy inside differs");
-    stage
-        .steps
-        .ok("arustio fs copy-to-local /data/bigfile.bin /data/bigfile.bin works inside: 64 MiB");
+    fixture.progress.passed(
+        "arustio fs copy-to-local /data/bigfile.bin /data/bigfile.bin works inside: 64 MiB",
+    );
     Ok(())
 }
 
-/// Bytes that do not repeat.
-fn noise(length: usize) -> Vec<u8> {
+/// Returns `length` pseudorandom bytes from a fixed seed.
+fn random_bytes(length: usize) -> Vec<u8> {
     use rand::{RngCore as _, SeedableRng as _};
     let mut bytes = vec![0; length];
     rand::rngs::StdRng::seed_from_u64(46).fill_bytes(&mut bytes);
     bytes
 }
 
-/// A client outside the containers.
+/// A client that runs on the host, outside the containers.
 pub(super) struct Client {
     bin_dir: PathBuf,
     home: PathBuf,
     server: String,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Client {
-    /// With the endpoint of the containers mapped to where it is published.
-    pub(super) fn new(stage: &Stage, server: &str) -> Result<Self> {
-        let home = stage.folder.join("home");
+    /// Creates a client whose configuration maps MinIO's in-container endpoint to the one published
+    /// on the host.
+    pub(super) fn new(fixture: &Fixture, server: &str) -> Result<Self> {
+        let home = fixture.dir.join("home");
         std::fs::create_dir_all(home.join("arustio"))?;
-        let map = format!("[ufs.endpoint_map]\n\"http://minio:9000\" = \"{STORE}\"\n");
+        let map = format!("[ufs.endpoint_map]\n\"http://minio:9000\" = \"{STORE_ENDPOINT}\"\n");
         std::fs::write(home.join("arustio").join("config.toml"), map)?;
         Ok(Self {
-            bin_dir: stage.bin_dir.clone(),
+            bin_dir: fixture.bin_dir.clone(),
             home,
             server: server.to_owned(),
-            folder: stage.folder.clone(),
+            dir: fixture.dir.clone(),
         })
     }
 
-    /// The command of this machine.
-    pub(super) async fn arustio(&self, words: &[&str]) -> Result<Done> {
+    /// Runs the host's `arustio` CLI with `args`.
+    pub(super) async fn arustio(&self, args: &[&str]) -> Result<CommandOutput> {
         let program = self.bin_dir.join("arustio");
         let home = self.home.to_str().context("the folder's name")?;
-        let project = Project::new(&self.folder, "outside");
+        let project = Project::new(&self.dir, "outside");
         let project = project
             .with("ARUSTIO_SERVER", &self.server)
             .with("XDG_CONFIG_HOME", home);
         let program = program.to_str().context("the program's name")?;
-        project.run(&[&[program], words].concat()).await
+        project.run(&[&[program], args].concat()).await
     }
 
-    /// Whether the server of the quick start takes requests, asked from outside.
+    /// Returns whether the quick start's server reports that it is ready, queried from the host.
     async fn is_ready(&self) -> Result<bool> {
         let program = self.bin_dir.join("arustio-server");
         let program = program.to_str().context("the program's name")?;
-        let project = Project::new(&self.folder, "outside");
+        let project = Project::new(&self.dir, "outside");
         let project = project.with("ARUSTIO_HTTP__LISTEN", "127.0.0.1:7413");
-        let asked = project.run(&[program, "health", "--ready"]).await?;
-        Ok(asked.code == 0)
+        let health = project.run(&[program, "health", "--ready"]).await?;
+        Ok(health.code == 0)
     }
 
-    /// Writes a file and reads it back; it has to be in the bucket meanwhile.
+    /// Writes a file, checks its contents in the bucket, and reads it back.
     pub(super) async fn round_trip(&self, name: &str, user: &str, password: &str) -> Result<()> {
-        let bytes = noise(10 << 20);
-        let from = self.folder.join(format!("{name}.from"));
-        let to = self.folder.join(format!("{name}.to"));
+        let bytes = random_bytes(10 << 20);
+        let from = self.dir.join(format!("{name}.from"));
+        let to = self.dir.join(format!("{name}.to"));
         std::fs::write(&from, &bytes)?;
         let _ = std::fs::remove_file(&to);
         let (from, to) = (from.to_str(), to.to_str());
@@ -199,7 +218,7 @@ impl Client {
         let path = format!("/data/{name}");
         self.arustio(&["fs", "copy-from-local", from, &path])
             .await?
-            .ok()?;
+            .expect_success()?;
         let key = ObjectPath::from(name);
         let object = compose::bucket(user, password)?.get(&key).await?;
         ensure!(
@@ -208,77 +227,78 @@ impl Client {
         );
         self.arustio(&["fs", "copy-to-local", &path, to])
             .await?
-            .ok()?;
+            .expect_success()?;
         ensure!(std::fs::read(to)? == bytes, "other bytes came back");
         Ok(())
     }
 }
 
-async fn outside(stage: &Stage, project: &Project) -> Result<()> {
-    let client = Client::new(stage, "127.0.0.1:7411")?;
+async fn client_on_host(fixture: &Fixture, project: &Project) -> Result<()> {
+    let client = Client::new(fixture, "127.0.0.1:7411")?;
     client.round_trip("outside", USER, USER).await?;
-    // What it wrote is in the cache of the server, under the address that it advertises.
+    // The file is now cached on the server, which is listed under its advertised address.
     let cached = client.arustio(&["fs", "location", "/data/outside"]).await?;
-    cached.ok()?.says("127.0.0.1:7411")?;
-    let shown = project.run(&arustio(&["fs", "ls", "/data"])).await?;
-    shown.ok()?.says("outside")?;
-    stage
-        .steps
-        .ok("a client outside the containers writes and reads, by [ufs.endpoint_map]");
+    cached.expect_success()?.expect_text("127.0.0.1:7411")?;
+    let output = project.run(&arustio(&["fs", "ls", "/data"])).await?;
+    output.expect_success()?.expect_text("outside")?;
+    fixture
+        .progress
+        .passed("a client outside the containers writes and reads, by [ufs.endpoint_map]");
     Ok(())
 }
 
-/// Everything a second time.
-async fn again(stage: &Stage, project: &Project) -> Result<()> {
+/// Checks that `up` and `mount.sh` are idempotent.
+async fn repeat_up_and_mount(fixture: &Fixture, project: &Project) -> Result<()> {
     let before = project.container("arustio").await?;
     project.up().await?;
     ensure!(
         project.container("arustio").await? == before,
         "a second up made another container"
     );
-    let twice = project.mount().await?.ok()?;
-    twice.says("is mounted")?.in_one_line()?;
-    stage
-        .steps
-        .ok("a second up changes nothing; mount.sh run twice says that it is mounted");
+    let twice = project.mount().await?.expect_success()?;
+    twice.expect_text("is mounted")?.expect_one_line()?;
+    fixture
+        .progress
+        .passed("a second up changes nothing; mount.sh run twice says that it is mounted");
     Ok(())
 }
 
-/// SIGTERM, `down` and `up`: the data stays.
-async fn stop_and_go(stage: &Stage, project: &Project) -> Result<()> {
+/// Checks that the server shuts down gracefully on SIGTERM, and that the data survives `down` and
+/// `up`.
+async fn restart_keeps_data(fixture: &Fixture, project: &Project) -> Result<()> {
     let container = project.container("arustio").await?;
     let stop = ["docker-compose", "stop", "arustio"];
-    let began = tokio::time::Instant::now();
-    project.run(&stop).await?.ok()?;
-    let took = began.elapsed().as_secs_f64();
+    let started = tokio::time::Instant::now();
+    project.run(&stop).await?.expect_success()?;
+    let took = started.elapsed().as_secs_f64();
     let code = ["docker", "inspect", "-f", "{{.State.ExitCode}}", &container];
-    let code = project.run(&code).await?.ok()?;
+    let code = project.run(&code).await?.expect_success()?;
     ensure!(
-        code.out.trim() == "0",
+        code.stdout.trim() == "0",
         "SIGTERM ended it with {}",
-        code.out.trim()
+        code.stdout.trim()
     );
     let logs = project.logs().await?;
     ensure!(logs.contains("stopped"), "it did not stop in order");
-    stage.steps.ok(&format!(
+    fixture.progress.passed(&format!(
         "SIGTERM ends it in order, exit code 0, in {took:.1} s"
     ));
 
     project.down_and_up().await?;
-    let client = Client::new(stage, "127.0.0.1:7411")?;
-    let target = stage.folder.join("survived");
+    let client = Client::new(fixture, "127.0.0.1:7411")?;
+    let target = fixture.dir.join("survived");
     let to = target.to_str().context("the folder's name")?;
     client
         .arustio(&["fs", "copy-to-local", "/data/outside", to])
         .await?
-        .ok()?;
+        .expect_success()?;
     ensure!(
-        std::fs::read(&target)? == noise(10 << 20),
+        std::fs::read(&target)? == random_bytes(10 << 20),
         "other bytes survived"
     );
-    project.logs_are_clean(&EXPECTED).await?;
-    stage
-        .steps
-        .ok("down and up: mount, bucket and bytes are still there, and no log complains");
+    project.check_logs_clean(&EXPECTED_WARNINGS).await?;
+    fixture
+        .progress
+        .passed("down and up: mount, bucket and bytes are still there, and no log complains");
     Ok(())
 }

@@ -1,22 +1,22 @@
-//! A mounted directory that one container serves and another one uses, as `sidecar.yml` says.
+//! Tests `sidecar.yml`: one container serves a FUSE mount and another one uses it.
 
 use anyhow::{Context, Result, ensure};
 use object_store::ObjectStoreExt as _;
 
 use super::compose::{self, Project};
-use super::{READY_AT_LAST, Stage, eventually};
+use super::{Fixture, READY_TIMEOUT, eventually};
 use crate::processes::{ACCESS_KEY, SECRET_KEY};
 
 const TEXT: &str = "from the bucket to a container";
 
-/// The acts, in order, beside the quick start, which runs.
-pub(super) async fn play(stage: &Stage) -> Result<()> {
-    let shared = stage.folder.join("shared");
+/// Runs the sidecar checks in order. The quick start must be running.
+pub(super) async fn run_checks(fixture: &Fixture) -> Result<()> {
+    let shared = fixture.dir.join("shared");
     std::fs::create_dir(&shared)?;
-    let folder = shared.to_str().context("the folder's name")?;
-    let project = stage.with_sidecar().with("ARUSTIO_SHARED", folder);
-    let played = acts(stage, &project).await;
-    project.explained(played).await?;
+    let dir = shared.to_str().context("the folder's name")?;
+    let project = fixture.with_sidecar().with("ARUSTIO_SHARED", dir);
+    let result = run_steps(fixture, &project).await;
+    project.attach_logs_on_error(result).await?;
     let remove = [
         "docker-compose",
         "rm",
@@ -25,41 +25,41 @@ pub(super) async fn play(stage: &Stage) -> Result<()> {
         "reader",
         "mount",
     ];
-    project.run(&remove).await?.ok()?;
-    let left = std::fs::read_dir(shared.join("data")).context("a dead mount is left")?;
-    ensure!(left.count() == 0, "the directory is still mounted");
-    stage
-        .steps
-        .ok("a sidecar that is stopped leaves no mount behind");
+    project.run(&remove).await?.expect_success()?;
+    let entries = std::fs::read_dir(shared.join("data")).context("a dead mount is left")?;
+    ensure!(entries.count() == 0, "the directory is still mounted");
+    fixture
+        .progress
+        .passed("a sidecar that is stopped leaves no mount behind");
     Ok(())
 }
 
-async fn acts(stage: &Stage, project: &Project) -> Result<()> {
+async fn run_steps(fixture: &Fixture, project: &Project) -> Result<()> {
     let bucket = compose::bucket(ACCESS_KEY, SECRET_KEY)?;
     bucket.put(&"sidecar.txt".into(), TEXT.into()).await?;
     let sync = "docker-compose exec -T arustio arustio fs sync /data";
-    project.shell(sync).await?.ok()?;
+    project.shell(sync).await?.expect_success()?;
     project.up().await?;
     let read = || project.shell("docker-compose exec -T reader cat /mnt/data/sidecar.txt");
-    read().await?.ok()?.says(TEXT)?;
+    read().await?.expect_success()?.expect_text(TEXT)?;
     let write = "docker-compose exec -T -u 0 reader cp /mnt/data/sidecar.txt /mnt/data/back.txt";
-    project.shell(write).await?.ok()?;
-    let back = bucket.get(&"back.txt".into()).await?.bytes().await?;
-    ensure!(back == TEXT, "the bucket holds other bytes");
-    stage
-        .steps
-        .ok("sidecar.yml: a container without rights or network reads and writes the bucket");
+    project.shell(write).await?.expect_success()?;
+    let copied = bucket.get(&"back.txt".into()).await?.bytes().await?;
+    ensure!(copied == TEXT, "the bucket holds other bytes");
+    fixture
+        .progress
+        .passed("sidecar.yml: a container without rights or network reads and writes the bucket");
 
     let restart = "docker-compose kill mount; docker-compose start mount";
-    project.shell(restart).await?.ok()?;
+    project.shell(restart).await?.expect_success()?;
     eventually(
         "the reader sees the next mount",
-        READY_AT_LAST,
-        async || Ok(read().await?.out == TEXT),
+        READY_TIMEOUT,
+        async || Ok(read().await?.stdout == TEXT),
     )
     .await?;
-    stage
-        .steps
-        .ok("after kill -9 and a start of the sidecar the same container reads on");
+    fixture
+        .progress
+        .passed("after kill -9 and a start of the sidecar the same container reads on");
     Ok(())
 }

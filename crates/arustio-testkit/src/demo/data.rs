@@ -1,4 +1,4 @@
-//! Data of the demonstration: seeded, so that two runs compare, and incompressible.
+//! Generates the demo's data. It is incompressible, and seeded so that runs are comparable.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
@@ -8,53 +8,55 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 use sha2::{Digest, Sha256};
 
-const CHUNK: usize = 1 << 20;
-const FILES_PER_FOLDER: usize = 50;
+const CHUNK_BYTES: usize = 1 << 20;
+const FILES_PER_DIR: usize = 50;
 
 /// Writes one file of `bytes` bytes and returns its SHA-256.
 pub(crate) fn write_big(path: &Path, bytes: u64, seed: u64) -> io::Result<String> {
     let mut rng = SmallRng::seed_from_u64(seed);
     let mut file = BufWriter::new(File::create(path)?);
     let mut hash = Sha256::new();
-    let mut chunk = vec![0; CHUNK];
-    let mut left = bytes;
-    while left > 0 {
-        let part = usize::try_from(left.min(CHUNK as u64)).expect("at most a chunk");
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut remaining = bytes;
+    while remaining > 0 {
+        let part = usize::try_from(remaining.min(CHUNK_BYTES as u64)).expect("at most a chunk");
         rng.fill_bytes(&mut chunk[..part]);
         hash.update(&chunk[..part]);
         file.write_all(&chunk[..part])?;
-        left -= part as u64;
+        remaining -= part as u64;
     }
     file.flush()?;
     Ok(hex::encode(hash.finalize()))
 }
 
-/// Writes a tree of small files as a source tree has them; returns its checksum.
+/// Writes `files` small files in a layout that resembles a source tree, and returns the tree's
+/// checksum.
 pub(crate) fn write_tree(root: &Path, files: usize, seed: u64) -> io::Result<String> {
     let mut rng = SmallRng::seed_from_u64(seed);
     for i in 0..files {
-        let folder = root
-            .join(format!("module-{:02}", i / FILES_PER_FOLDER / 10))
-            .join(format!("part-{:02}", i / FILES_PER_FOLDER));
-        fs::create_dir_all(&folder)?;
+        let dir = root
+            .join(format!("module-{:02}", i / FILES_PER_DIR / 10))
+            .join(format!("part-{:02}", i / FILES_PER_DIR));
+        fs::create_dir_all(&dir)?;
         let mut content = vec![0; rng.random_range(200..16_384)];
         rng.fill_bytes(&mut content);
-        fs::write(folder.join(format!("file_{i:04}.rs")), content)?;
+        fs::write(dir.join(format!("file_{i:04}.rs")), content)?;
     }
-    sum_tree(root)
+    tree_checksum(root)
 }
 
-/// SHA-256 of a file.
-pub(crate) fn sum_file(path: &Path) -> io::Result<String> {
+/// Returns the SHA-256 of a file, in hex.
+pub(crate) fn file_checksum(path: &Path) -> io::Result<String> {
     let mut hash = Sha256::new();
     hash_into(&mut hash, path)?;
     Ok(hex::encode(hash.finalize()))
 }
 
-/// SHA-256 over the relative names and contents of all files, in name order.
-pub(crate) fn sum_tree(root: &Path) -> io::Result<String> {
+/// Returns the SHA-256 over the relative paths and contents of all files under `root`, in path
+/// order.
+pub(crate) fn tree_checksum(root: &Path) -> io::Result<String> {
     let mut files = Vec::new();
-    collect(root, &mut files)?;
+    collect_files(root, &mut files)?;
     files.sort();
     let mut hash = Sha256::new();
     for file in &files {
@@ -67,7 +69,7 @@ pub(crate) fn sum_tree(root: &Path) -> io::Result<String> {
 
 fn hash_into(hash: &mut Sha256, path: &Path) -> io::Result<()> {
     let mut file = File::open(path)?;
-    let mut chunk = vec![0; CHUNK];
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         let read = file.read(&mut chunk)?;
         if read == 0 {
@@ -77,17 +79,18 @@ fn hash_into(hash: &mut Sha256, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Hidden folders are a store's own business, not part of the tree.
-fn collect(folder: &Path, into: &mut Vec<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+/// Appends the paths of all files under `dir` to `files`. Skips hidden entries, which a local store
+/// uses internally.
+fn collect_files(dir: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with('.') {
             continue;
         }
         if entry.file_type()?.is_dir() {
-            collect(&entry.path(), into)?;
+            collect_files(&entry.path(), files)?;
         } else {
-            into.push(entry.path());
+            files.push(entry.path());
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The one table that the demonstration prints.
+//! The table of results that the demo prints.
 
 use std::fmt;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use arustio_types::ByteSize;
 use serde_json::Value;
 
-/// One operation.
+/// The measurements of one demo step.
 #[derive(Debug)]
 pub(crate) struct Row {
     label: String,
@@ -18,7 +18,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// An operation that took so long.
+    /// Creates a row for a step that took `elapsed`.
     pub(crate) fn timed(label: &str, elapsed: Duration) -> Self {
         Self {
             label: label.to_owned(),
@@ -30,13 +30,13 @@ impl Row {
         }
     }
 
-    /// It moved so many bytes.
+    /// Sets the number of bytes that the step transferred.
     pub(crate) fn bytes(mut self, bytes: u64) -> Self {
         self.bytes = Some(bytes);
         self
     }
 
-    /// What the command said of itself with `--json`.
+    /// Fills in the file, byte and request counts from the command's `--json` summary.
     pub(crate) fn summary(mut self, summary: &Value) -> Self {
         let number = |key: &str| summary.get(key).and_then(Value::as_u64);
         self.files = number("files");
@@ -69,12 +69,12 @@ impl Row {
     }
 }
 
-/// All of them.
+/// The rows of all finished demo steps.
 #[derive(Debug, Default)]
 pub(crate) struct Table(Vec<Row>);
 
 impl Table {
-    /// Adds a row, and shows it at once to whoever waits.
+    /// Adds a row and immediately prints it to stderr as progress.
     pub(crate) fn add(&mut self, row: Row) {
         eprintln!("  {:<32} {:>8.2} s", row.label, row.elapsed.as_secs_f64());
         self.0.push(row);

@@ -1,4 +1,4 @@
-//! The metadata is backed up while it is used, and brings up an empty cluster.
+//! Backs up the metadata of the running cluster and restores it into an empty cluster.
 
 use std::path::Path;
 
@@ -6,75 +6,76 @@ use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 
 use super::compare;
-use super::files::text;
-use super::stage::{MOUNT, Stage, close, connect};
-use super::table::Tally;
-use crate::cluster::{LocalCluster, Shape};
+use super::files::path_str;
+use super::fixture::{Fixture, MOUNT, close, connect};
+use super::table::StepCounters;
+use crate::cluster::{ClusterShape, LocalCluster};
 
-/// Block nodes of the restored cluster, which is one metadata server at first.
-const NODES: usize = 1;
-/// Of so many files one is read there, all from the store; all are listed.
-const SHARE: usize = 5;
-pub(crate) const RESTORE: &str = "restore it into an empty cluster";
+/// Number of block nodes in the restored cluster, which starts with one metadata server.
+const BLOCK_NODES: usize = 1;
+/// The restored cluster lists all files, and reads one in this many from the store.
+const SAMPLE_INTERVAL: usize = 5;
+pub(crate) const RESTORE_STEP: &str = "restore it into an empty cluster";
 
-pub(crate) async fn play(stage: &mut Stage) -> Result<()> {
-    stage
+pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
+    fixture
         .step("back the metadata up, verify it", back_up)
         .await?;
-    stage.step(RESTORE, restore).await
+    fixture.step(RESTORE_STEP, restore).await
 }
 
-async fn back_up(stage: &mut Stage) -> Result<Tally> {
-    let file = stage.path("metadata.backup");
-    let made = stage
-        .arustio(&["admin", "metadata", "backup", text(&file)])
+async fn back_up(fixture: &mut Fixture) -> Result<StepCounters> {
+    let file = fixture.path("metadata.backup");
+    let backup = fixture
+        .arustio(&["admin", "metadata", "backup", path_str(&file)])
         .await?;
-    let verified = stage.arustio(&["admin", "metadata", "verify"]).await?;
-    Ok(Tally {
-        operations: made.number("records")?,
-        bytes: made.number("bytes")?,
-        repeats: made.repeats + verified.repeats,
+    let verified = fixture.arustio(&["admin", "metadata", "verify"]).await?;
+    Ok(StepCounters {
+        operations: backup.number("records")?,
+        bytes: backup.number("bytes")?,
+        retries: backup.retries + verified.retries,
     })
 }
 
-/// The steps of docs/operations.md; the first cluster goes on meanwhile.
-async fn restore(stage: &mut Stage) -> Result<Tally> {
-    let program = stage.options.bin_dir.join("arustio-server");
-    let dir = stage.path("restored");
-    let shape = Shape {
+/// Restores the backup as described in docs/operations.md, while the original cluster keeps
+/// running.
+async fn restore(fixture: &mut Fixture) -> Result<StepCounters> {
+    let program = fixture.options.bin_dir.join("arustio-server");
+    let dir = fixture.path("restored");
+    let shape = ClusterShape {
         metadata: 1,
-        block: NODES,
-        namespaces: stage.options.namespaces,
+        block: BLOCK_NODES,
+        namespaces: fixture.options.namespaces,
     };
     let planned = LocalCluster::planned(&dir, &program, shape)?.stop_on_drop();
     let data = planned.plan().find("meta-1")?.data.clone();
-    restore_folder(&program, &data, &stage.path("metadata.backup")).await?;
+    restore_data_dir(&program, &data, &fixture.path("metadata.backup")).await?;
     let mut cluster = planned.start_planned().await?;
     let servers = cluster.plan().metadata();
-    let cli = stage.cli_of(&servers.join(","));
-    // Secrets are in no backup.
-    let options = stage.store_options();
-    let mut words = vec!["fs", "update-mount"];
-    words.extend(options.iter().map(String::as_str));
-    words.push(MOUNT);
-    let mut tally = stage.arustio_of(&cli, &words).await?.tally();
+    let cli = fixture.cli_for(&servers.join(","));
+    // Backups contain no secrets, so set the mount's credentials again.
+    let options = fixture.store_options();
+    let mut args = vec!["fs", "update-mount"];
+    args.extend(options.iter().map(String::as_str));
+    args.push(MOUNT);
+    let mut counters = fixture.arustio_with(&cli, &args).await?.counters();
     let fs = connect(servers).await?;
-    compare::names(&fs, &stage.model).await?;
-    let some = stage.model.sample(SHARE, 0);
-    tally += compare::read(&fs, &some).await?.0;
-    close(fs, &mut tally).await?;
-    stage.check_logs_of(RESTORE, &cluster)?;
+    compare::verify_listing(&fs, &fixture.model).await?;
+    let sample = fixture.model.sample(SAMPLE_INTERVAL, 0);
+    counters += compare::verify_reads(&fs, &sample).await?.0;
+    close(fs, &mut counters).await?;
+    fixture.check_logs_of(RESTORE_STEP, &cluster)?;
     cluster.down().await?;
-    Ok(tally)
+    Ok(counters)
 }
 
-async fn restore_folder(program: &Path, data: &Path, backup: &Path) -> Result<()> {
+async fn restore_data_dir(program: &Path, data: &Path, backup: &Path) -> Result<()> {
     let mut command = Command::new(program);
     command.arg("--data-dir").arg(data);
     command.args(["metadata", "restore"]).arg(backup);
     command.env_remove("ARUSTIO_CONFIG").kill_on_drop(true);
-    let done = command.output().await.context("cannot start the server")?;
-    let said = String::from_utf8_lossy(&done.stderr);
-    ensure!(done.status.success(), "restoring: {}", said.trim());
+    let output = command.output().await.context("cannot start the server")?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "restoring: {}", stderr.trim());
     Ok(())
 }

@@ -1,115 +1,115 @@
-//! The cache is emptied and filled, and a block node is replaced while clients read.
+//! Frees and loads the cache, and replaces a block node while clients are reading.
 
 use anyhow::{Context as _, Result, ensure};
 use arustio_client::admin::BlockNode;
 use rustix::process::Signal;
 
 use super::compare;
+use super::fixture::{Fixture, MOUNT, close, eventually};
 use super::load::Load;
-use super::names::folder;
-use super::stage::{MOUNT, Stage, close, eventually};
-use super::table::Tally;
+use super::namespace::nth_largest_dir;
+use super::table::StepCounters;
 use super::tree::Tree;
 
-/// Operations that have to end well before and after each change.
-const SOME: u64 = 40;
-const REPLACE: &str = "drain and replace a block node under load";
+/// Number of client operations that must succeed before and after each change to the cluster.
+const OPERATIONS_PER_PHASE: u64 = 40;
+const REPLACE_STEP: &str = "drain and replace a block node under load";
 
-pub(crate) async fn play(stage: &mut Stage) -> Result<()> {
-    stage
+pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
+    fixture
         .step("free, load, look how much is cached", load_and_free)
         .await?;
-    stage.step(REPLACE, replace).await
+    fixture.step(REPLACE_STEP, replace_block_node).await
 }
 
-async fn load_and_free(stage: &mut Stage) -> Result<Tally> {
-    let (folder, part) = folder(stage, 1)?;
-    let path = format!("{MOUNT}/{folder}");
-    let mut tally = stage.arustio(&["fs", "free", &path]).await?.tally();
+async fn load_and_free(fixture: &mut Fixture) -> Result<StepCounters> {
+    let (dir, subtree) = nth_largest_dir(fixture, 1)?;
+    let path = format!("{MOUNT}/{dir}");
+    let mut counters = fixture.arustio(&["fs", "free", &path]).await?.counters();
     ensure!(
-        cached(stage, &path).await? == 0,
+        cached_bytes(fixture, &path).await? == 0,
         "bytes of {path} are cached after free"
     );
     let load = ["fs", "load", "--wait", "--verify", "--replicas", "2", &path];
-    let said = stage.arustio(&load).await?;
+    let output = fixture.arustio(&load).await?;
     ensure!(
-        said.number("ufs_bytes")? >= part.bytes(),
+        output.number("ufs_bytes")? >= subtree.bytes(),
         "loaded from where? {}",
-        said.value
+        output.summary
     );
-    tally += said.tally();
-    let now = cached(stage, &path).await?;
+    counters += output.counters();
+    let cached_after_load = cached_bytes(fixture, &path).await?;
     ensure!(
-        now == part.bytes(),
-        "{now} of {} bytes are cached after load",
-        part.bytes()
+        cached_after_load == subtree.bytes(),
+        "{cached_after_load} of {} bytes are cached after load",
+        subtree.bytes()
     );
-    tally += read_warm(stage, &part).await?;
-    Ok(tally)
+    counters += read_warm(fixture, &subtree).await?;
+    Ok(counters)
 }
 
-/// Bytes below a path that block nodes hold.
-async fn cached(stage: &Stage, path: &str) -> Result<u64> {
-    stage
+/// Returns the number of bytes under `path` that block nodes have cached.
+async fn cached_bytes(fixture: &Fixture, path: &str) -> Result<u64> {
+    fixture
         .arustio(&["fs", "du", "-s", path])
         .await?
         .number("cached_bytes")
 }
 
-/// Reads what is cached; the store is not asked for a byte of it.
-async fn read_warm(stage: &Stage, part: &Tree) -> Result<Tally> {
-    let fs = stage.client().await?;
-    let (mut tally, stats) = compare::read(&fs, part).await?;
+/// Reads cached files and checks that no request reaches the store.
+async fn read_warm(fixture: &Fixture, subtree: &Tree) -> Result<StepCounters> {
+    let fs = fixture.client().await?;
+    let (mut counters, stats) = compare::verify_reads(&fs, subtree).await?;
     ensure!(
         stats.ufs_requests == 0,
         "{} requests to the store for what is cached",
         stats.ufs_requests
     );
-    close(fs, &mut tally).await?;
-    Ok(tally)
+    close(fs, &mut counters).await?;
+    Ok(counters)
 }
 
-/// As docs/operations.md says it.
-async fn replace(stage: &mut Stage) -> Result<Tally> {
+/// Replaces a block node under load, as described in docs/operations.md.
+async fn replace_block_node(fixture: &mut Fixture) -> Result<StepCounters> {
     let old = "block-1";
-    let mut load = Load::start(stage, "replaced").await?;
-    load.goes_on(SOME).await?;
-    let new = stage.cluster.add_block().await?;
-    let id = node(stage, old).await?.id().to_string();
-    state(stage, &new, "serves").await?;
-    stage.arustio(&["admin", "node", "drain", &id]).await?;
-    state(stage, old, "draining").await?;
-    load.goes_on(SOME).await?;
-    let (folder, part) = folder(stage, 1)?;
-    let path = format!("{MOUNT}/{folder}");
-    let words = ["fs", "load", "--wait", "--replicas", "2", &path];
-    let mut tally = stage.arustio(&words).await?.tally();
-    stage.cluster.signal(old, Signal::TERM).await?;
-    load.goes_on(SOME).await?;
-    stage.arustio(&["admin", "node", "remove", &id]).await?;
-    state(stage, old, "removed").await?;
-    load.goes_on(SOME).await?;
-    tally += read_warm(stage, &part).await?;
-    stage.whole().await?;
-    tally += load.stop(stage).await?;
-    Ok(tally)
+    let mut load = Load::start(fixture, "replaced").await?;
+    load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
+    let new = fixture.cluster.add_block().await?;
+    let id = find_block_node(fixture, old).await?.id().to_string();
+    wait_for_state(fixture, &new, "serves").await?;
+    fixture.arustio(&["admin", "node", "drain", &id]).await?;
+    wait_for_state(fixture, old, "draining").await?;
+    load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
+    let (dir, subtree) = nth_largest_dir(fixture, 1)?;
+    let path = format!("{MOUNT}/{dir}");
+    let args = ["fs", "load", "--wait", "--replicas", "2", &path];
+    let mut counters = fixture.arustio(&args).await?.counters();
+    fixture.cluster.signal(old, Signal::TERM).await?;
+    load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
+    fixture.arustio(&["admin", "node", "remove", &id]).await?;
+    wait_for_state(fixture, old, "removed").await?;
+    load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
+    counters += read_warm(fixture, &subtree).await?;
+    fixture.wait_until_healthy().await?;
+    counters += load.stop(fixture).await?;
+    Ok(counters)
 }
 
-async fn state(stage: &Stage, name: &str, expected: &str) -> Result<()> {
+async fn wait_for_state(fixture: &Fixture, name: &str, expected: &str) -> Result<()> {
     eventually("the block node is not what it was told", async || {
-        let state = node(stage, name).await?.state();
+        let state = find_block_node(fixture, name).await?.state();
         ensure!(state == expected, "{name} is {state}, not {expected}");
         Ok(())
     })
     .await
 }
 
-/// What the cluster knows of a block node.
-async fn node(stage: &Stage, name: &str) -> Result<BlockNode> {
-    let address = stage.cluster.plan().find(name)?.grpc.to_string();
-    let known = stage.admin()?.nodes().await?.nodes.into_iter();
-    let mut known = known.filter(|node| node.entry.node.address == address);
-    known
+/// Returns the metadata service's entry for the block node `name`.
+async fn find_block_node(fixture: &Fixture, name: &str) -> Result<BlockNode> {
+    let address = fixture.cluster.plan().find(name)?.grpc.to_string();
+    let nodes = fixture.admin()?.nodes().await?.nodes.into_iter();
+    let mut nodes = nodes.filter(|node| node.entry.node.address == address);
+    nodes
         .next()
         .with_context(|| format!("{name} has not registered"))
 }

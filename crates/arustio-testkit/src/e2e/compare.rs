@@ -1,4 +1,5 @@
-//! Comparing every byte: with the model, through clients, in the bucket, in a local folder.
+//! Verifies files against the model, byte for byte: through clients, in the bucket, and in a local
+//! directory.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,35 +11,38 @@ use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use object_store::path::Path as Key;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
 
-use super::stage::{MOUNT, PREFIX, Stage, close};
-use super::table::Tally;
-use super::tree::{Sum, Summing, Tree};
+use super::fixture::{Fixture, MOUNT, PREFIX, close};
+use super::table::StepCounters;
+use super::tree::{FileDigest, FileHasher, Tree};
 
-/// Files that one client reads at once.
-const TOGETHER: usize = 16;
-/// Of so many files one is read in the end: each was read before.
-const SHARE: usize = 3;
+/// Number of files that one client reads concurrently.
+const READ_CONCURRENCY: usize = 16;
+/// The final check reads one in this many files through a client. Earlier steps have already read
+/// all of them.
+const SAMPLE_INTERVAL: usize = 3;
 
-/// The last step: the namespace and the bucket hold the model, and nothing else; in the bucket every
-/// byte is compared, and of some files what clients read.
-pub(crate) async fn everything(stage: &mut Stage) -> Result<Tally> {
-    let fs = stage.client().await?;
-    names(&fs, &stage.model).await?;
-    let mut tally = Tally::default();
-    tally += read(&fs, &stage.model.sample(SHARE, 0)).await?.0;
-    close(fs, &mut tally).await?;
-    tally += bucket(stage, "").await?;
-    Ok(tally)
+/// Checks that the namespace and the bucket contain exactly the model's files. Compares every byte
+/// in the bucket, and a sample of the files through a client.
+pub(crate) async fn verify_all(fixture: &mut Fixture) -> Result<StepCounters> {
+    let fs = fixture.client().await?;
+    verify_listing(&fs, &fixture.model).await?;
+    let mut counters = StepCounters::default();
+    counters += verify_reads(&fs, &fixture.model.sample(SAMPLE_INTERVAL, 0))
+        .await?
+        .0;
+    close(fs, &mut counters).await?;
+    counters += verify_bucket(fixture, "").await?;
+    Ok(counters)
 }
 
-/// The namespace below the mount has the names and sizes of the model.
-pub(crate) async fn names(fs: &ArustioFileSystem, model: &Tree) -> Result<()> {
+/// Checks that the paths and sizes listed under the mount match the model.
+pub(crate) async fn verify_listing(fs: &ArustioFileSystem, model: &Tree) -> Result<()> {
     let found = list(fs, model).await?.0;
     model.check(&found, "the listing of the mount")
 }
 
-/// What is listed below the mount: files, with the sums that their sizes make likely, and
-/// directories.
+/// Lists the mount recursively and returns its files and directories. A file gets the model's
+/// digest if the sizes match, and a placeholder digest otherwise.
 async fn list(fs: &ArustioFileSystem, model: &Tree) -> Result<(Tree, BTreeSet<String>)> {
     let options = ListOptions {
         recursive: true,
@@ -53,27 +57,33 @@ async fn list(fs: &ArustioFileSystem, model: &Tree) -> Result<(Tree, BTreeSet<St
             directories.insert(path.to_owned());
             continue;
         }
-        // Of the bytes only the number is known yet.
-        let known = model.get(path).filter(|sum| sum.size == entry.size);
-        files.put(path, known.unwrap_or_else(|| Sum::of(b"another size")));
+        // A listing provides only the size, not the contents.
+        let known = model.get(path).filter(|digest| digest.size == entry.size);
+        files.put(
+            path,
+            known.unwrap_or_else(|| FileDigest::of(b"another size")),
+        );
     }
     Ok((files, directories))
 }
 
-/// Reads all files of a tree and compares them.
-pub(crate) async fn read(fs: &ArustioFileSystem, tree: &Tree) -> Result<(Tally, ReadStats)> {
-    let files: Vec<(String, Sum)> = tree
+/// Reads every file of `tree` through `fs` and checks its digest.
+pub(crate) async fn verify_reads(
+    fs: &ArustioFileSystem,
+    tree: &Tree,
+) -> Result<(StepCounters, ReadStats)> {
+    let files: Vec<(String, FileDigest)> = tree
         .iter()
-        .map(|(path, sum)| (path.to_owned(), sum))
+        .map(|(path, digest)| (path.to_owned(), digest))
         .collect();
     let reads = files
         .into_iter()
-        .map(|(path, sum)| read_one(fs.clone(), path, sum));
-    let mut reads = stream::iter(reads).buffer_unordered(TOGETHER);
-    let (mut tally, mut total) = (Tally::default(), ReadStats::default());
+        .map(|(path, digest)| verify_file(fs.clone(), path, digest));
+    let mut reads = stream::iter(reads).buffer_unordered(READ_CONCURRENCY);
+    let (mut counters, mut total) = (StepCounters::default(), ReadStats::default());
     while let Some((bytes, stats)) = reads.try_next().await? {
-        tally.operations += 1;
-        tally.bytes += bytes;
+        counters.operations += 1;
+        counters.bytes += bytes;
         total.cache_bytes += stats.cache_bytes;
         total.ufs_bytes += stats.ufs_bytes;
         total.ufs_requests += stats.ufs_requests;
@@ -84,81 +94,85 @@ pub(crate) async fn read(fs: &ArustioFileSystem, tree: &Tree) -> Result<(Tally, 
         "{} blocks did not match their checksums",
         total.corrupt_blocks
     );
-    Ok((tally, total))
+    Ok((counters, total))
 }
 
-/// Reads a file and compares it.
-pub(crate) async fn read_one(
+/// Reads a file and checks it against `expected`. Returns its size and the read statistics.
+pub(crate) async fn verify_file(
     fs: ArustioFileSystem,
     path: String,
-    expected: Sum,
+    expected: FileDigest,
 ) -> Result<(u64, ReadStats)> {
-    let full = FsPath::new(&format!("{MOUNT}/{path}"))?;
-    let reader = fs.open(&full, OpenOptions::default()).await?;
-    let mut summing = Summing::default();
-    let mut pieces = reader.stream(0..u64::MAX);
-    while let Some(piece) = pieces.try_next().await? {
-        summing.add(&piece);
+    let full_path = FsPath::new(&format!("{MOUNT}/{path}"))?;
+    let reader = fs.open(&full_path, OpenOptions::default()).await?;
+    let mut hasher = FileHasher::default();
+    let mut chunks = reader.stream(0..u64::MAX);
+    while let Some(chunk) = chunks.try_next().await? {
+        hasher.update(&chunk);
     }
-    ensure!(summing.end() == expected, "{full} reads differently");
+    ensure!(hasher.finish() == expected, "{full_path} reads differently");
     Ok((expected.size, reader.stats()))
 }
 
-/// The bucket has exactly the files of the model below a folder, every byte of them.
-pub(crate) async fn bucket(stage: &Stage, folder: &str) -> Result<Tally> {
-    let (prefix, model) = match folder {
-        "" => (PREFIX.to_owned(), stage.model.clone()),
-        _ => (format!("{PREFIX}/{folder}"), stage.model.below(folder)),
+/// Checks that the bucket contains exactly the model's files under `dir`, byte for byte. An empty
+/// `dir` checks the whole mount.
+pub(crate) async fn verify_bucket(fixture: &Fixture, dir: &str) -> Result<StepCounters> {
+    let (prefix, model) = match dir {
+        "" => (PREFIX.to_owned(), fixture.model.clone()),
+        _ => (format!("{PREFIX}/{dir}"), fixture.model.under(dir)),
     };
-    let mut tally = Tally::default();
-    let fs = stage.client().await?;
-    let (_, directories) = list(&fs, &stage.model).await?;
-    close(fs, &mut tally).await?;
-    let store = Arc::new(stage.bucket()?);
+    let mut counters = StepCounters::default();
+    let fs = fixture.client().await?;
+    let (_, directories) = list(&fs, &fixture.model).await?;
+    close(fs, &mut counters).await?;
+    let store = Arc::new(fixture.bucket()?);
     let objects = store.list(Some(&Key::from(prefix.as_str())));
-    let objects = objects.try_filter(|meta| future::ready(!is_marker(meta, &directories)));
+    let objects = objects.try_filter(|meta| future::ready(!is_dir_marker(meta, &directories)));
     let get = |meta: ObjectMeta| {
         let store = Arc::clone(&store);
         async move {
             let bytes = store.get(&meta.location).await?.bytes().await?;
-            Ok::<_, object_store::Error>((meta.location, Sum::of(&bytes)))
+            Ok::<_, object_store::Error>((meta.location, FileDigest::of(&bytes)))
         }
     };
-    let mut objects = objects.map_ok(get).try_buffer_unordered(TOGETHER).boxed();
+    let mut objects = objects
+        .map_ok(get)
+        .try_buffer_unordered(READ_CONCURRENCY)
+        .boxed();
     let mut found = Tree::default();
-    while let Some((key, sum)) = objects.try_next().await.context("the bucket")? {
-        found.put(path_of(&key), sum);
+    while let Some((key, digest)) = objects.try_next().await.context("the bucket")? {
+        found.put(path_of(&key), digest);
     }
     model.check(&found, "the bucket")?;
-    tally += tally_of(&found);
-    Ok(tally)
+    counters += counters_for(&found);
+    Ok(counters)
 }
 
-/// The path below the mount that a key stands for.
+/// Returns the path, relative to the mount, that corresponds to an object key.
 fn path_of(key: &Key) -> &str {
     let path = key.as_ref().strip_prefix(PREFIX).unwrap_or_default();
     path.trim_start_matches('/')
 }
 
-/// The marker of a directory that the namespace has: its key ends in a slash, which this
-/// library does not show.
-fn is_marker(meta: &ObjectMeta, directories: &BTreeSet<String>) -> bool {
+/// Returns whether the object is the marker of a directory in the namespace. A marker's key ends in
+/// a slash, but `object_store` strips that.
+fn is_dir_marker(meta: &ObjectMeta, directories: &BTreeSet<String>) -> bool {
     let path = path_of(&meta.location);
     meta.size == 0 && (path.is_empty() || directories.contains(path))
 }
 
-/// A local folder holds exactly this tree.
-pub(crate) async fn folder(root: &Path, expected: &Tree) -> Result<Tally> {
+/// Checks that the local directory `root` contains exactly the files in `expected`.
+pub(crate) async fn verify_local_dir(root: &Path, expected: &Tree) -> Result<StepCounters> {
     let owned = root.to_owned();
-    let found = tokio::task::spawn_blocking(move || Tree::of_folder(&owned)).await??;
+    let found = tokio::task::spawn_blocking(move || Tree::from_dir(&owned)).await??;
     expected.check(&found, &root.display().to_string())?;
-    Ok(tally_of(&found))
+    Ok(counters_for(&found))
 }
 
-fn tally_of(tree: &Tree) -> Tally {
-    Tally {
+fn counters_for(tree: &Tree) -> StepCounters {
+    StepCounters {
         operations: tree.len() as u64,
         bytes: tree.bytes(),
-        repeats: 0,
+        retries: 0,
     }
 }

@@ -1,65 +1,66 @@
-//! The cluster is hurt while clients work, and no operation of theirs fails.
+//! Kills and restarts servers while clients are working, and checks that no client operation fails.
 
 use anyhow::{Context as _, Result};
 use rustix::process::Signal;
 
+use super::fixture::{Fixture, eventually};
 use super::load::Load;
-use super::stage::{Stage, eventually};
-use super::table::Tally;
+use super::table::StepCounters;
 
-/// Operations that have to end well before, during and after each fault.
-const SOME: u64 = 60;
-pub(crate) const KILL: &str = "kill the leader under load";
-pub(crate) const RESTART: &str = "restart all six, one by one, under load";
+/// Number of client operations that must succeed before, during and after each fault.
+const OPERATIONS_PER_PHASE: u64 = 60;
+pub(crate) const KILL_STEP: &str = "kill the leader under load";
+pub(crate) const RESTART_STEP: &str = "restart all six, one by one, under load";
 
-pub(crate) async fn play(stage: &mut Stage) -> Result<()> {
-    stage.step(KILL, kill_leader).await?;
-    stage.step(RESTART, restart).await
+pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
+    fixture.step(KILL_STEP, kill_leader).await?;
+    fixture.step(RESTART_STEP, rolling_restart).await
 }
 
-async fn kill_leader(stage: &mut Stage) -> Result<Tally> {
-    let mut load = Load::start(stage, "killed").await?;
-    load.goes_on(SOME).await?;
-    let leader = leader(stage).await?;
-    stage.cluster.signal(&leader, Signal::KILL).await?;
-    load.goes_on(SOME).await?;
-    stage.cluster.start(&leader).await?;
-    load.goes_on(SOME).await?;
-    stage.whole().await?;
-    load.stop(stage).await
+async fn kill_leader(fixture: &mut Fixture) -> Result<StepCounters> {
+    let mut load = Load::start(fixture, "killed").await?;
+    load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
+    let leader = leader_name(fixture).await?;
+    fixture.cluster.signal(&leader, Signal::KILL).await?;
+    load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
+    fixture.cluster.start(&leader).await?;
+    load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
+    fixture.wait_until_healthy().await?;
+    load.stop(fixture).await
 }
 
-async fn restart(stage: &mut Stage) -> Result<Tally> {
-    let mut load = Load::start(stage, "restarted").await?;
-    let nodes = stage.cluster.plan().nodes.iter();
+async fn rolling_restart(fixture: &mut Fixture) -> Result<StepCounters> {
+    let mut load = Load::start(fixture, "restarted").await?;
+    let nodes = fixture.cluster.plan().nodes.iter();
     let running = nodes.filter(|node| node.is_running());
     let names: Vec<String> = running.map(|node| node.name.clone()).collect();
     for name in &names {
-        let restarted = restart_one(stage, &mut load, name).await;
+        let restarted = restart_one(fixture, &mut load, name).await;
         restarted.with_context(|| format!("restarting {name}"))?;
     }
-    load.stop(stage).await
+    load.stop(fixture).await
 }
 
-/// The next one is not touched before this one is back with everything.
-async fn restart_one(stage: &mut Stage, load: &mut Load, name: &str) -> Result<()> {
-    stage.cluster.signal(name, Signal::TERM).await?;
-    load.goes_on(SOME).await?;
-    stage.cluster.start(name).await?;
-    stage.whole().await?;
-    load.goes_on(SOME).await
+/// Restarts one node and waits until the cluster is healthy again, so that only one node is down at
+/// a time.
+async fn restart_one(fixture: &mut Fixture, load: &mut Load, name: &str) -> Result<()> {
+    fixture.cluster.signal(name, Signal::TERM).await?;
+    load.wait_for_operations(OPERATIONS_PER_PHASE).await?;
+    fixture.cluster.start(name).await?;
+    fixture.wait_until_healthy().await?;
+    load.wait_for_operations(OPERATIONS_PER_PHASE).await
 }
 
-/// Who leads, as the name of a node.
-async fn leader(stage: &Stage) -> Result<String> {
-    let admin = stage.admin()?;
-    let led = async || {
+/// Waits for a leader and returns its node name.
+async fn leader_name(fixture: &Fixture) -> Result<String> {
+    let admin = fixture.admin()?;
+    let has_leader = async || {
         let group = admin.group().await?;
         group.leader.context("nobody leads").map(drop)
     };
-    eventually("no leader", led).await?;
+    eventually("no leader", has_leader).await?;
     let leader = admin.group().await?.leader.context("nobody leads")?;
-    let mut nodes = stage.cluster.plan().nodes.iter();
+    let mut nodes = fixture.cluster.plan().nodes.iter();
     let node = nodes.find(|node| node.member == Some(leader.get()));
     Ok(node
         .context("a leader that is no node of ours")?

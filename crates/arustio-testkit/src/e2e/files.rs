@@ -1,156 +1,162 @@
-//! The main job: mount, copy a tree of real files in, read it cold and warm from several clients.
+//! Tests the main use case: mount a bucket, upload a tree of real files, and read it from several
+//! clients with a cold and a warm cache.
 
 use std::path::Path;
 
 use anyhow::{Result, ensure};
 
 use super::compare;
-use super::stage::{BUCKET, MOUNT, PREFIX, Stage, close};
-use super::table::Tally;
-use super::tree::{Sum, Tree};
+use super::fixture::{BUCKET, Fixture, MOUNT, PREFIX, close};
+use super::table::StepCounters;
+use super::tree::{FileDigest, Tree};
 use crate::demo::data;
 
-/// The first step: in its logs is how the cluster was started.
+/// The name of the first step. Its log check also covers the cluster's startup.
 pub(crate) const MOUNT_STEP: &str = "mount a bucket and a directory";
-/// Where the tree lies below the mount.
-pub(crate) const TREE: &str = "tree";
-/// A file of several blocks beside the small ones.
-pub(crate) const BIG: &str = "big.bin";
+/// The directory under the mount that holds the uploaded tree.
+pub(crate) const TREE_DIR: &str = "tree";
+/// The name of a multi-block file that is uploaded along with the small files.
+pub(crate) const BIG_FILE: &str = "big.bin";
 const BIG_BYTES: u64 = 64 << 20;
-/// Files that the command copies at once.
-const THREADS: &str = "32";
-/// Programs that read warm beside a command that reads everything, and the share of the files that
-/// each of them reads: all of them would say no more, and take minutes.
-const WARM: usize = 2;
-const WARM_SHARE: usize = 3;
+/// Number of files that the CLI copies concurrently.
+const COPY_THREADS: &str = "32";
+/// Number of library clients that read from the warm cache while the CLI reads the whole tree. Each
+/// reads one in `WARM_SAMPLE_INTERVAL` files, because reading all would take minutes and add no
+/// coverage.
+const WARM_READERS: usize = 2;
+const WARM_SAMPLE_INTERVAL: usize = 3;
 
-pub(crate) async fn play(stage: &mut Stage) -> Result<()> {
-    stage.step(MOUNT_STEP, mount).await?;
-    stage.step("copy the tree in", copy).await?;
-    stage
-        .step("compare with the bucket", async |stage: &mut Stage| {
-            compare::bucket(stage, "").await
+pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
+    fixture.step(MOUNT_STEP, mount).await?;
+    fixture.step("copy the tree in", copy).await?;
+    fixture
+        .step("compare with the bucket", async |fixture: &mut Fixture| {
+            compare::verify_bucket(fixture, "").await
         })
         .await?;
-    stage
-        .step("read it cold, several clients at once", cold)
+    fixture
+        .step("read it cold, several clients at once", read_cold)
         .await?;
-    stage
-        .step("read it warm, several clients at once", warm)
+    fixture
+        .step("read it warm, several clients at once", read_warm)
         .await
 }
 
-async fn mount(stage: &mut Stage) -> Result<Tally> {
-    let options = stage.store_options();
+async fn mount(fixture: &mut Fixture) -> Result<StepCounters> {
+    let options = fixture.store_options();
     let uri = format!("s3://{BUCKET}/{PREFIX}");
-    let mut words = vec!["fs", "mount"];
-    words.extend(options.iter().map(String::as_str));
-    words.extend([MOUNT, &uri]);
-    let mut tally = stage.arustio(&words).await?.tally();
-    let local = stage.path("local");
+    let mut args = vec!["fs", "mount"];
+    args.extend(options.iter().map(String::as_str));
+    args.extend([MOUNT, &uri]);
+    let mut counters = fixture.arustio(&args).await?.counters();
+    let local = fixture.path("local");
     std::fs::create_dir_all(&local)?;
     let uri = format!("file://{}", local.display());
-    tally += stage
+    counters += fixture
         .arustio(&["fs", "mount", "/local", &uri])
         .await?
-        .tally();
-    // Into the bucket only, so that the first read is a cold one.
-    let tree = format!("{MOUNT}/{TREE}");
-    tally += stage.arustio(&["fs", "mkdir", &tree]).await?.tally();
+        .counters();
+    // Write to the bucket without caching, so that the first read is a cache miss.
+    let tree = format!("{MOUNT}/{TREE_DIR}");
+    counters += fixture.arustio(&["fs", "mkdir", &tree]).await?.counters();
     let conf = ["fs", "set-conf", &tree, "write.type=THROUGH"];
-    tally += stage.arustio(&conf).await?.tally();
-    Ok(tally)
+    counters += fixture.arustio(&conf).await?.counters();
+    Ok(counters)
 }
 
-async fn copy(stage: &mut Stage) -> Result<Tally> {
-    let big = stage.path(BIG);
+async fn copy(fixture: &mut Fixture) -> Result<StepCounters> {
+    let big = fixture.path(BIG_FILE);
     data::write_big(&big, BIG_BYTES, 1)?;
-    let target = format!("{MOUNT}/{TREE}");
-    let mut words = vec!["fs", "copy-from-local", "-r", "--threads", THREADS];
-    words.extend(
-        stage
-            .sources
-            .folders
-            .iter()
-            .filter_map(|folder| folder.to_str()),
-    );
-    words.extend([text(&big), &target]);
-    let said = stage.arustio(&words).await?;
-    let copied = stage.sources.tree.clone().moved("", &format!("{TREE}/"));
-    stage.model.extend(copied);
-    stage
+    let target = format!("{MOUNT}/{TREE_DIR}");
+    let mut args = vec!["fs", "copy-from-local", "-r", "--threads", COPY_THREADS];
+    args.extend(fixture.sources.dirs.iter().filter_map(|dir| dir.to_str()));
+    args.extend([path_str(&big), &target]);
+    let output = fixture.arustio(&args).await?;
+    let copied = fixture
+        .sources
+        .tree
+        .clone()
+        .with_prefix_replaced("", &format!("{TREE_DIR}/"));
+    fixture.model.extend(copied);
+    fixture
         .model
-        .put(format!("{TREE}/{BIG}"), Sum::of_file(&big)?);
+        .put(format!("{TREE_DIR}/{BIG_FILE}"), FileDigest::of_file(&big)?);
     std::fs::remove_file(&big)?;
-    let files = said.number("files")?;
+    let files = output.number("files")?;
     ensure!(
-        files == stage.model.len() as u64,
+        files == fixture.model.len() as u64,
         "{files} files were copied"
     );
-    Ok(said.tally())
+    Ok(output.counters())
 }
 
-/// Nothing is cached yet, and each file is asked for once, whoever reads it (R5).
-async fn cold(stage: &mut Stage) -> Result<Tally> {
-    let before = stage.store.requests().await?;
-    let tally = read_by_all(stage, vec![stage.model.clone()]).await?;
-    if let Some(requests) = stage.requests_since(before).await? {
-        let files = stage.model.len() as u64;
+/// Reads the tree with an empty cache, and checks that each file is fetched from the store once,
+/// regardless of the number of readers (R5).
+async fn read_cold(fixture: &mut Fixture) -> Result<StepCounters> {
+    let before = fixture.store.requests().await?;
+    let counters = read_concurrently(fixture, vec![fixture.model.clone()]).await?;
+    if let Some(requests) = fixture.requests_since(before).await? {
+        let files = fixture.model.len() as u64;
         let reads = requests.of("GetObject");
-        // Beside them the pieces of the large files, and readers that did not wait any longer.
-        let most = files + files / 10 + 100;
+        // Allow extra requests for the ranges of large files, and for readers that timed out
+        // waiting for a fill.
+        let max_reads = files + files / 10 + 100;
         ensure!(
-            reads <= most,
-            "{reads} reads of {files} files, at most {most}: {requests}"
+            reads <= max_reads,
+            "{reads} reads of {files} files, at most {max_reads}: {requests}"
         );
     }
-    Ok(tally)
+    Ok(counters)
 }
 
-async fn warm(stage: &mut Stage) -> Result<Tally> {
-    let parts = (0..WARM).map(|first| stage.model.sample(WARM_SHARE, first));
+async fn read_warm(fixture: &mut Fixture) -> Result<StepCounters> {
+    let parts = (0..WARM_READERS).map(|first| fixture.model.sample(WARM_SAMPLE_INTERVAL, first));
     let parts = parts.collect();
-    read_by_all(stage, parts).await
+    read_concurrently(fixture, parts).await
 }
 
-/// One command reads all of it while a program reads each of these parts.
-async fn read_by_all(stage: &Stage, parts: Vec<Tree>) -> Result<Tally> {
+/// Downloads the whole tree with the CLI while one library client per entry of `parts` reads those
+/// files.
+async fn read_concurrently(fixture: &Fixture, parts: Vec<Tree>) -> Result<StepCounters> {
     let mut clients = tokio::task::JoinSet::new();
     for part in parts {
-        let fs = stage.client().await?;
+        let fs = fixture.client().await?;
         clients.spawn(async move {
-            let (mut tally, _) = compare::read(&fs, &part).await?;
-            close(fs, &mut tally).await?;
-            anyhow::Ok(tally)
+            let (mut counters, _) = compare::verify_reads(&fs, &part).await?;
+            close(fs, &mut counters).await?;
+            anyhow::Ok(counters)
         });
     }
-    let mut tally = download(stage).await?;
-    while let Some(ended) = clients.join_next().await {
-        tally += ended??;
+    let mut counters = download(fixture).await?;
+    while let Some(result) = clients.join_next().await {
+        counters += result??;
     }
-    Ok(tally)
+    Ok(counters)
 }
 
-/// The command copies the tree to a local folder.
-async fn download(stage: &Stage) -> Result<Tally> {
-    let target = stage.path("copy");
-    let tree = format!("{MOUNT}/{TREE}");
-    let words = [
+/// Copies the tree to a local directory with the CLI and verifies the copy.
+async fn download(fixture: &Fixture) -> Result<StepCounters> {
+    let target = fixture.path("copy");
+    let tree = format!("{MOUNT}/{TREE_DIR}");
+    let args = [
         "fs",
         "copy-to-local",
         "-r",
         "--threads",
-        THREADS,
+        COPY_THREADS,
         &tree,
-        text(&target),
+        path_str(&target),
     ];
-    let mut tally = stage.arustio(&words).await?.tally();
-    let expected = stage.model.below(TREE).moved(&format!("{TREE}/"), "");
-    tally.bytes = compare::folder(&target, &expected).await?.bytes;
+    let mut counters = fixture.arustio(&args).await?.counters();
+    let expected = fixture
+        .model
+        .under(TREE_DIR)
+        .with_prefix_replaced(&format!("{TREE_DIR}/"), "");
+    counters.bytes = compare::verify_local_dir(&target, &expected).await?.bytes;
     std::fs::remove_dir_all(&target)?;
-    Ok(tally)
+    Ok(counters)
 }
 
-pub(crate) fn text(path: &Path) -> &str {
+pub(crate) fn path_str(path: &Path) -> &str {
     path.to_str().unwrap_or("<not UTF-8>")
 }

@@ -1,9 +1,9 @@
-//! Clients that work while the cluster is hurt, and notice everything.
+//! A background workload that runs while faults are injected, and verifies every result.
 //!
-//! Writers make files, read them back, rename and remove some; readers read the tree; the command is
-//! typed again and again. Each of them ends with the first operation that fails: there must be none,
-//! since whatever has to be repeated is repeated inside the client. What the writers have left is
-//! added to the model and compared later, in the bucket, too.
+//! Writers create files, read them back, and rename or delete some of them. Readers read the
+//! uploaded tree, and one task runs the CLI in a loop. Each worker stops at its first failed
+//! operation. No operation may fail, because the client retries internally. The files that the
+//! writers leave behind are added to the model and verified later, including in the bucket.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,145 +17,151 @@ use rand::{Rng as _, RngCore as _, SeedableRng as _};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::compare::read_one;
-use super::stage::{MOUNT, Stage, close};
-use super::table::Tally;
-use super::tree::{Sum, Tree};
+use super::compare::verify_file;
+use super::fixture::{Fixture, MOUNT, close};
+use super::table::StepCounters;
+use super::tree::{FileDigest, Tree};
 use crate::processes::ArustioCommand;
 
 const WRITERS: u64 = 2;
 const READERS: u64 = 2;
-/// Files above this are left to other steps.
-const LARGEST: u64 = 1 << 20;
-const PROGRESS_LIMIT: Duration = Duration::from_secs(180);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Size in bytes of the largest file that the readers use. Other steps cover larger files.
+const MAX_READ_FILE_BYTES: u64 = 1 << 20;
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What all of them share.
+/// State shared by all workers.
 #[derive(Debug, Default)]
 struct Shared {
     stop: AtomicBool,
     operations: AtomicU64,
-    /// Of one operation, in milliseconds.
-    slowest: AtomicU64,
+    /// Duration of the slowest operation so far, in milliseconds.
+    slowest_ms: AtomicU64,
 }
 
 impl Shared {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Acquire)
     }
 
-    /// An operation that began then has ended.
-    fn done(&self, began: Instant) {
-        let millis = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.slowest.fetch_max(millis, Ordering::Relaxed);
+    /// Records a completed operation that began at `started`.
+    fn record_operation(&self, started: Instant) {
+        let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.slowest_ms.fetch_max(millis, Ordering::Relaxed);
         self.operations.fetch_add(1, Ordering::Release);
     }
 }
 
-/// What one of them did.
+/// The result of one worker.
 #[derive(Debug, Default)]
-struct Done {
-    tally: Tally,
-    /// What it has left, by paths below the mount.
-    left: Tree,
+struct WorkerReport {
+    counters: StepCounters,
+    /// The files that the worker left behind, by path relative to the mount.
+    files: Tree,
 }
 
-/// Clients at work; they end when this is dropped.
+/// A running background workload. Dropping it aborts the workers.
 #[derive(Debug)]
 pub(crate) struct Load {
     shared: Arc<Shared>,
-    tasks: JoinSet<Result<Done>>,
+    tasks: JoinSet<Result<WorkerReport>>,
 }
 
 impl Load {
-    /// Starts them; `name` is the folder of what they write.
-    pub(crate) async fn start(stage: &Stage, name: &str) -> Result<Self> {
+    /// Starts the workers. `name` is the prefix of the directories that the writers use.
+    pub(crate) async fn start(fixture: &Fixture, name: &str) -> Result<Self> {
         let mut load = Self {
             shared: Arc::default(),
             tasks: JoinSet::new(),
         };
         for number in 0..WRITERS {
             let writer = Writer {
-                fs: stage.client().await?,
-                folder: format!("load/{name}-{number}"),
-                chance: SmallRng::seed_from_u64(number),
-                done: Done::default(),
+                fs: fixture.client().await?,
+                dir: format!("load/{name}-{number}"),
+                rng: SmallRng::seed_from_u64(number),
+                report: WorkerReport::default(),
             };
             load.tasks.spawn(writer.run(Arc::clone(&load.shared)));
         }
-        let files = stage.model.below(super::files::TREE);
-        let files = files.iter().filter(|(_, sum)| sum.size <= LARGEST);
-        let files: Vec<(String, Sum)> = files.map(|(path, sum)| (path.to_owned(), sum)).collect();
+        let files = fixture.model.under(super::files::TREE_DIR);
+        let files = files
+            .iter()
+            .filter(|(_, digest)| digest.size <= MAX_READ_FILE_BYTES);
+        let files: Vec<(String, FileDigest)> = files
+            .map(|(path, digest)| (path.to_owned(), digest))
+            .collect();
         let files = Arc::new(files);
         for number in 0..READERS {
-            let (fs, files) = (stage.client().await?, Arc::clone(&files));
+            let (fs, files) = (fixture.client().await?, Arc::clone(&files));
             let shared = Arc::clone(&load.shared);
-            load.tasks.spawn(read(fs, files, number, shared));
+            load.tasks.spawn(run_reader(fs, files, number, shared));
         }
-        let cli = stage.cli_of(&stage.cluster.plan().metadata().join(","));
-        load.tasks.spawn(command(cli, Arc::clone(&load.shared)));
+        let cli = fixture.cli_for(&fixture.cluster.plan().metadata().join(","));
+        load.tasks
+            .spawn(run_cli_loop(cli, Arc::clone(&load.shared)));
         Ok(load)
     }
 
-    /// Waits until so many more operations have ended well.
-    pub(crate) async fn goes_on(&mut self, more: u64) -> Result<()> {
-        let until = self.shared.operations.load(Ordering::Acquire) + more;
-        let deadline = Instant::now() + PROGRESS_LIMIT;
-        while self.shared.operations.load(Ordering::Acquire) < until {
-            if let Some(ended) = self.tasks.try_join_next() {
-                ended?.context("under load")?;
+    /// Waits until `count` more operations have succeeded. Fails if a worker exits or progress
+    /// stalls.
+    pub(crate) async fn wait_for_operations(&mut self, count: u64) -> Result<()> {
+        let target = self.shared.operations.load(Ordering::Acquire) + count;
+        let deadline = Instant::now() + PROGRESS_TIMEOUT;
+        while self.shared.operations.load(Ordering::Acquire) < target {
+            if let Some(result) = self.tasks.try_join_next() {
+                result?.context("under load")?;
                 bail!("a client ended too early");
             }
             if Instant::now() >= deadline {
-                bail!("no progress in {} s", PROGRESS_LIMIT.as_secs());
+                bail!("no progress in {} s", PROGRESS_TIMEOUT.as_secs());
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    /// Lets them end; what they have left goes into the model.
-    pub(crate) async fn stop(mut self, stage: &mut Stage) -> Result<Tally> {
+    /// Stops the workers and adds the files that they left behind to the model.
+    pub(crate) async fn stop(mut self, fixture: &mut Fixture) -> Result<StepCounters> {
         self.shared.stop.store(true, Ordering::Release);
-        let mut tally = Tally::default();
-        while let Some(ended) = self.tasks.join_next().await {
-            let done = ended?.context("under load")?;
-            tally += done.tally;
-            stage.model.extend(done.left);
+        let mut counters = StepCounters::default();
+        while let Some(result) = self.tasks.join_next().await {
+            let report = result?.context("under load")?;
+            counters += report.counters;
+            fixture.model.extend(report.files);
         }
-        let slowest = self.shared.slowest.load(Ordering::Relaxed);
-        eprintln!("    no operation failed, the slowest took {slowest} ms");
-        Ok(tally)
+        let slowest_ms = self.shared.slowest_ms.load(Ordering::Relaxed);
+        eprintln!("    no operation failed, the slowest took {slowest_ms} ms");
+        Ok(counters)
     }
 }
 
-/// Makes files and changes them.
+/// A worker that creates, renames and deletes files.
 struct Writer {
     fs: ArustioFileSystem,
-    folder: String,
-    chance: SmallRng,
-    done: Done,
+    dir: String,
+    rng: SmallRng,
+    report: WorkerReport,
 }
 
 impl Writer {
-    async fn run(mut self, shared: Arc<Shared>) -> Result<Done> {
+    async fn run(mut self, shared: Arc<Shared>) -> Result<WorkerReport> {
         for number in 0.. {
-            if !shared.goes_on() {
+            if !shared.is_running() {
                 break;
             }
-            let began = Instant::now();
-            let name = format!("{}/{number}", self.folder);
+            let started = Instant::now();
+            let name = format!("{}/{number}", self.dir);
             let changed = self.change(&name, number).await;
-            changed.with_context(|| format!("{name} after {:.1?}", began.elapsed()))?;
-            shared.done(began);
+            changed.with_context(|| format!("{name} after {:.1?}", started.elapsed()))?;
+            shared.record_operation(started);
         }
-        close(self.fs, &mut self.done.tally).await?;
-        Ok(self.done)
+        close(self.fs, &mut self.report.counters).await?;
+        Ok(self.report)
     }
 
     async fn change(&mut self, name: &str, number: u64) -> Result<()> {
-        let sum = self.make(name).await?;
-        self.done.left.put(name, sum);
+        let digest = self.write_and_verify(name).await?;
+        self.report.files.put(name, digest);
         match number % 4 {
             1 => self.rename(name).await?,
             3 => self.remove(name).await?,
@@ -165,87 +171,93 @@ impl Writer {
     }
 
     /// Writes a file and reads it back.
-    async fn make(&mut self, name: &str) -> Result<Sum> {
-        let mut content = vec![0; self.chance.random_range(0..64 << 10)];
-        self.chance.fill_bytes(&mut content);
-        let sum = Sum::of(&content);
+    async fn write_and_verify(&mut self, name: &str) -> Result<FileDigest> {
+        let mut content = vec![0; self.rng.random_range(0..64 << 10)];
+        self.rng.fill_bytes(&mut content);
+        let digest = FileDigest::of(&content);
         let options = CreateOptions {
             parents: true,
             ..CreateOptions::default()
         };
         let mut writer = self
             .fs
-            .create(&full(name)?, options)
+            .create(&full_path(name)?, options)
             .await
             .context("create")?;
         writer.write(content.into()).await.context("write")?;
         writer.commit().await.context("commit")?;
-        let read = read_one(self.fs.clone(), name.to_owned(), sum).await;
-        self.done.tally += Tally {
+        let read = verify_file(self.fs.clone(), name.to_owned(), digest).await;
+        self.report.counters += StepCounters {
             operations: 2,
             bytes: 2 * read.context("read back")?.0,
-            repeats: 0,
+            retries: 0,
         };
-        Ok(sum)
+        Ok(digest)
     }
 
     async fn rename(&mut self, name: &str) -> Result<()> {
         let to = format!("{name}-renamed");
         let options = RenameOptions::default();
-        let renamed = self.fs.rename(&full(name)?, &full(&to)?, options).await;
+        let renamed = self
+            .fs
+            .rename(&full_path(name)?, &full_path(&to)?, options)
+            .await;
         renamed.context("rename")?;
-        let sum = self.done.left.remove(name).context("what was written")?;
-        self.done.left.put(to, sum);
-        self.done.tally.operations += 1;
+        let digest = self.report.files.remove(name).context("what was written")?;
+        self.report.files.put(to, digest);
+        self.report.counters.operations += 1;
         Ok(())
     }
 
     async fn remove(&mut self, name: &str) -> Result<()> {
-        let removed = self.fs.delete(&full(name)?, DeleteOptions::default()).await;
+        let removed = self
+            .fs
+            .delete(&full_path(name)?, DeleteOptions::default())
+            .await;
         removed.context("remove")?;
-        self.done.left.remove(name);
-        self.done.tally.operations += 1;
+        self.report.files.remove(name);
+        self.report.counters.operations += 1;
         Ok(())
     }
 }
 
-fn full(name: &str) -> Result<FsPath> {
+fn full_path(name: &str) -> Result<FsPath> {
     Ok(FsPath::new(&format!("{MOUNT}/{name}"))?)
 }
 
-/// Reads files of the tree in random order.
-async fn read(
+/// Reads and verifies random files of the tree until the workload stops.
+async fn run_reader(
     fs: ArustioFileSystem,
-    files: Arc<Vec<(String, Sum)>>,
+    files: Arc<Vec<(String, FileDigest)>>,
     seed: u64,
     shared: Arc<Shared>,
-) -> Result<Done> {
-    let mut chance = SmallRng::seed_from_u64(seed);
-    let mut done = Done::default();
-    while shared.goes_on() {
-        let began = Instant::now();
-        let (path, sum) = &files[chance.random_range(0..files.len())];
-        let read = read_one(fs.clone(), path.clone(), *sum).await;
-        done.tally.operations += 1;
-        done.tally.bytes += read
-            .with_context(|| format!("reading {path}, after {:.1?}", began.elapsed()))?
+) -> Result<WorkerReport> {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut report = WorkerReport::default();
+    while shared.is_running() {
+        let started = Instant::now();
+        let (path, digest) = &files[rng.random_range(0..files.len())];
+        let read = verify_file(fs.clone(), path.clone(), *digest).await;
+        report.counters.operations += 1;
+        report.counters.bytes += read
+            .with_context(|| format!("reading {path}, after {:.1?}", started.elapsed()))?
             .0;
-        shared.done(began);
+        shared.record_operation(started);
     }
-    close(fs, &mut done.tally).await?;
-    Ok(done)
+    close(fs, &mut report.counters).await?;
+    Ok(report)
 }
 
-/// Types a command again and again.
-async fn command(cli: ArustioCommand, shared: Arc<Shared>) -> Result<Done> {
-    let mut done = Done::default();
-    while shared.goes_on() {
-        let began = Instant::now();
-        let words = ["fs", "ls", MOUNT];
-        let said = cli.output(&words).await;
-        said.with_context(|| format!("after {:.1?}", began.elapsed()))?;
-        done.tally.operations += 1;
-        shared.done(began);
+/// Runs `arustio fs ls` in a loop until the workload stops.
+async fn run_cli_loop(cli: ArustioCommand, shared: Arc<Shared>) -> Result<WorkerReport> {
+    let mut report = WorkerReport::default();
+    while shared.is_running() {
+        let started = Instant::now();
+        let args = ["fs", "ls", MOUNT];
+        let output = cli.output(&args).await;
+        output.with_context(|| format!("after {:.1?}", started.elapsed()))?;
+        report.counters.operations += 1;
+        shared.record_operation(started);
     }
-    Ok(done)
+    Ok(report)
 }

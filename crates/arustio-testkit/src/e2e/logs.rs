@@ -1,7 +1,7 @@
-//! What the programs have logged, read after each step.
+//! Checks the logs of the servers and the CLI after each step.
 //!
-//! A clean run has no line of WARN or ERROR but those that its steps bring about; which these are
-//! is the list [`EXPECTED`], each with its reason.
+//! A clean run logs no WARN or ERROR lines except those that its steps cause on purpose.
+//! [`EXPECTED_WARNINGS`] lists these, each with its reason.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,109 +10,115 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 
-use super::stage::STOP;
+use super::fixture::STOP_STEP;
 use super::{backup, faults, files};
 use crate::cluster::LocalCluster;
 
-/// Lines that are shown of those that were not expected.
-const SHOWN: usize = 10;
+/// Maximum number of unexpected log lines included in the error.
+const MAX_REPORTED_LINES: usize = 10;
 
-/// A line that may be there.
-struct Expected {
-    /// In these steps; in all of them where none is named.
+/// A warning or error that is allowed in the logs.
+struct ExpectedWarning {
+    /// The steps in which the line is allowed. Empty means all steps.
     steps: &'static [&'static str],
-    /// What it says.
-    words: &'static str,
+    /// Text that the log line contains.
+    substring: &'static str,
 }
 
-/// Steps in which servers start or stop while others run.
-const RESTARTS: &[&str] = &[
+/// Steps in which servers start or stop while others are running.
+const RESTART_STEPS: &[&str] = &[
     files::MOUNT_STEP,
-    faults::KILL,
-    faults::RESTART,
-    backup::RESTORE,
-    STOP,
+    faults::KILL_STEP,
+    faults::RESTART_STEP,
+    backup::RESTORE_STEP,
+    STOP_STEP,
 ];
 
-const EXPECTED: &[Expected] = &[
-    // A server that is not there yet, or not there any more, is noticed by the members of its
-    // group, each once.
-    Expected {
-        steps: RESTARTS,
-        words: "another metadata server cannot be reached",
+const EXPECTED_WARNINGS: &[ExpectedWarning] = &[
+    // Each member of the group warns once about a peer that has not started yet or has stopped.
+    ExpectedWarning {
+        steps: RESTART_STEPS,
+        substring: "another metadata server cannot be reached",
     },
-    // The same, by block nodes, which tell all metadata servers that they live.
-    Expected {
-        steps: RESTARTS,
-        words: "cannot announce this block node",
+    // Block nodes send heartbeats to all metadata servers, and warn about those that are down.
+    ExpectedWarning {
+        steps: RESTART_STEPS,
+        substring: "cannot announce this block node",
     },
-    // A leader that stops under load no longer hears what became of the last proposals; whoever
-    // made them asks the next leader meanwhile.
-    Expected {
-        steps: &[faults::RESTART],
-        words: "requests had not ended after",
+    // A leader that stops under load never learns the outcome of its last proposals. The clients
+    // retry them on the next leader.
+    ExpectedWarning {
+        steps: &[faults::RESTART_STEP],
+        substring: "requests had not ended after",
     },
     // When all servers stop together, the leader may outlive the others by an election timeout.
-    Expected {
-        steps: &[STOP],
-        words: "stepped down to follower since quorum is not active",
+    ExpectedWarning {
+        steps: &[STOP_STEP],
+        substring: "stepped down to follower since quorum is not active",
     },
-    // Founders wait for each other, and a member that comes back for a leader.
-    Expected {
-        steps: RESTARTS,
-        words: "waiting for",
+    // Initial members wait for each other during bootstrap, and a restarted member waits for a
+    // leader.
+    ExpectedWarning {
+        steps: RESTART_STEPS,
+        substring: "waiting for",
     },
 ];
 
-/// How far each log was read.
+/// Checks log files incrementally, remembering how far each has been read.
 #[derive(Debug)]
-pub(crate) struct Logs {
-    commands: PathBuf,
-    read: BTreeMap<PathBuf, u64>,
+pub(crate) struct LogChecker {
+    cli_log: PathBuf,
+    offsets: BTreeMap<PathBuf, u64>,
 }
 
-impl Logs {
-    /// Nothing was read yet.
-    pub(crate) fn new(commands: PathBuf) -> Self {
+impl LogChecker {
+    /// Creates a checker that starts at the beginning of each log. `cli_log` holds the stderr of
+    /// CLI commands.
+    pub(crate) fn new(cli_log: PathBuf) -> Self {
         Self {
-            commands,
-            read: BTreeMap::new(),
+            cli_log,
+            offsets: BTreeMap::new(),
         }
     }
 
-    /// Reads on, and refuses what this step does not explain.
+    /// Reads the new lines of all logs, and fails if one is a warning, error or panic that is not
+    /// expected in `step`.
     pub(crate) fn check(&mut self, step: &str, cluster: &LocalCluster) -> Result<()> {
         let logs = cluster.plan().nodes.iter().map(|node| node.log.clone());
-        let logs: Vec<PathBuf> = logs.chain([self.commands.clone()]).collect();
-        let mut strange = Vec::new();
+        let logs: Vec<PathBuf> = logs.chain([self.cli_log.clone()]).collect();
+        let mut unexpected = Vec::new();
         for log in logs {
             let name = log
                 .file_stem()
                 .unwrap_or_default()
                 .to_string_lossy()
                 .into_owned();
-            let text = self.rest(&log)?;
-            let lines = text.lines().filter(|line| is_strange(line, step));
-            strange.extend(lines.map(|line| format!("{name}: {line}")));
+            let text = self.read_new_lines(&log)?;
+            let lines = text.lines().filter(|line| is_unexpected(line, step));
+            unexpected.extend(lines.map(|line| format!("{name}: {line}")));
         }
-        let first = strange.iter().take(SHOWN).cloned().collect::<Vec<_>>();
+        let first = unexpected
+            .iter()
+            .take(MAX_REPORTED_LINES)
+            .cloned()
+            .collect::<Vec<_>>();
         ensure!(
-            strange.is_empty(),
+            unexpected.is_empty(),
             "{} lines in the logs of step {step:?} were not expected:\n{}",
-            strange.len(),
+            unexpected.len(),
             first.join("\n")
         );
         Ok(())
     }
 
-    /// What was added since the last time, whole lines only.
-    fn rest(&mut self, log: &Path) -> Result<String> {
-        let read = self.read.entry(log.to_owned()).or_default();
-        let added = read_from(log, *read).with_context(|| log.display().to_string())?;
-        let whole = added.iter().rposition(|byte| *byte == b'\n');
-        let whole = &added[..whole.map_or(0, |end| end + 1)];
-        *read += whole.len() as u64;
-        Ok(String::from_utf8_lossy(whole).into_owned())
+    /// Returns the complete lines that were appended to `log` since the previous call.
+    fn read_new_lines(&mut self, log: &Path) -> Result<String> {
+        let offset = self.offsets.entry(log.to_owned()).or_default();
+        let added = read_from(log, *offset).with_context(|| log.display().to_string())?;
+        let complete = added.iter().rposition(|byte| *byte == b'\n');
+        let complete = &added[..complete.map_or(0, |end| end + 1)];
+        *offset += complete.len() as u64;
+        Ok(String::from_utf8_lossy(complete).into_owned())
     }
 }
 
@@ -124,16 +130,19 @@ fn read_from(log: &Path, start: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn is_strange(line: &str, step: &str) -> bool {
+fn is_unexpected(line: &str, step: &str) -> bool {
     let level = line.split_whitespace().nth(1);
-    let loud = matches!(level, Some("WARN" | "ERROR")) || line.contains("panicked");
-    loud && !EXPECTED.iter().any(|expected| expected.covers(line, step))
+    let is_warning = matches!(level, Some("WARN" | "ERROR")) || line.contains("panicked");
+    is_warning
+        && !EXPECTED_WARNINGS
+            .iter()
+            .any(|expected| expected.matches(line, step))
 }
 
-impl Expected {
-    fn covers(&self, line: &str, step: &str) -> bool {
-        let here = self.steps.is_empty() || self.steps.contains(&step);
-        here && line.contains(self.words)
+impl ExpectedWarning {
+    fn matches(&self, line: &str, step: &str) -> bool {
+        let in_step = self.steps.is_empty() || self.steps.contains(&step);
+        in_step && line.contains(self.substring)
     }
 }
 
@@ -142,29 +151,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_is_strange_unless_its_step_explains_it() {
+    fn warning_is_unexpected_unless_listed_for_its_step() {
         let line = "2026-01-01T00:00:00Z  WARN link: another metadata server cannot be reached: x";
-        assert!(!is_strange(line, faults::KILL));
-        assert!(is_strange(line, "copy the tree in"));
-        assert!(is_strange(
+        assert!(!is_unexpected(line, faults::KILL_STEP));
+        assert!(is_unexpected(line, "copy the tree in"));
+        assert!(is_unexpected(
             "2026-01-01T00:00:00Z ERROR x: broken",
-            faults::KILL
+            faults::KILL_STEP
         ));
-        assert!(!is_strange("2026-01-01T00:00:00Z  INFO x: WARN me", "any"));
-        assert!(is_strange(
+        assert!(!is_unexpected(
+            "2026-01-01T00:00:00Z  INFO x: WARN me",
+            "any"
+        ));
+        assert!(is_unexpected(
             "thread 'main' panicked at src/x.rs",
-            faults::KILL
+            faults::KILL_STEP
         ));
     }
 
     #[test]
-    fn a_line_is_read_once_it_is_whole() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("x.log");
-        let mut logs = Logs::new(log.clone());
+    fn partial_line_is_read_only_once_complete() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("x.log");
+        let mut logs = LogChecker::new(log.clone());
         std::fs::write(&log, "one\ntw").unwrap();
-        assert_eq!(logs.rest(&log).unwrap(), "one\n");
+        assert_eq!(logs.read_new_lines(&log).unwrap(), "one\n");
         std::fs::write(&log, "one\ntwo\n").unwrap();
-        assert_eq!(logs.rest(&log).unwrap(), "two\n");
+        assert_eq!(logs.read_new_lines(&log).unwrap(), "two\n");
     }
 }

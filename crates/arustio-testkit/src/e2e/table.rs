@@ -1,4 +1,4 @@
-//! The table at the end: a row for each step.
+//! The table of results, with one row per step.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -6,21 +6,21 @@ use std::time::Duration;
 
 use arustio_types::ByteSize;
 
-use crate::processes::Requests;
+use crate::processes::S3RequestCounts;
 
-/// What a step did, as whoever did it counts.
+/// The work that a step did, as counted by the clients.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Tally {
-    /// Files and names.
+pub(crate) struct StepCounters {
+    /// Number of files or paths operated on.
     pub(crate) operations: u64,
-    /// Bytes that were written or read, and compared.
+    /// Number of bytes written, or read and verified.
     pub(crate) bytes: u64,
-    /// Requests to metadata servers that were repeated inside clients.
-    pub(crate) repeats: u64,
+    /// Number of metadata requests that the clients retried internally.
+    pub(crate) retries: u64,
 }
 
-impl Tally {
-    /// So many operations.
+impl StepCounters {
+    /// Creates counters with the given number of operations, and no bytes or retries.
     pub(crate) fn operations(operations: u64) -> Self {
         Self {
             operations,
@@ -29,32 +29,32 @@ impl Tally {
     }
 }
 
-impl AddAssign for Tally {
+impl AddAssign for StepCounters {
     fn add_assign(&mut self, other: Self) {
         self.operations += other.operations;
         self.bytes += other.bytes;
-        self.repeats += other.repeats;
+        self.retries += other.retries;
     }
 }
 
-/// A step that has ended.
+/// The measurements of one finished step.
 #[derive(Debug)]
 pub(crate) struct Row {
     pub(crate) step: &'static str,
-    pub(crate) tally: Tally,
+    pub(crate) counters: StepCounters,
     pub(crate) time: Duration,
-    /// Requests that the store has counted, where it does.
-    pub(crate) requests: Option<Requests>,
+    /// The requests that the store received during the step; `None` if it does not count them.
+    pub(crate) requests: Option<S3RequestCounts>,
 }
 
 impl Row {
     fn cells(&self) -> [String; 6] {
         [
             self.step.to_owned(),
-            self.tally.operations.to_string(),
-            ByteSize(self.tally.bytes).human(),
+            self.counters.operations.to_string(),
+            ByteSize(self.counters.bytes).human(),
             format!("{:.1} s", self.time.as_secs_f64()),
-            self.tally.repeats.to_string(),
+            self.counters.retries.to_string(),
             self.requests
                 .as_ref()
                 .map_or_else(|| "-".to_owned(), |requests| requests.total().to_string()),
@@ -62,15 +62,15 @@ impl Row {
     }
 }
 
-/// All of them.
+/// The rows of all finished steps.
 #[derive(Debug, Default)]
 pub(crate) struct Table(Vec<Row>);
 
 impl Table {
-    /// Adds a row, and shows it at once to whoever waits.
+    /// Adds a row and immediately prints it to stderr as progress.
     pub(crate) fn add(&mut self, row: Row) {
-        let [step, operations, bytes, time, repeats, _] = row.cells();
-        eprintln!("  {step:<44} {operations:>6} ops {bytes:>9} {time:>7}, {repeats} retries");
+        let [step, operations, bytes, time, retries, _] = row.cells();
+        eprintln!("  {step:<44} {operations:>6} ops {bytes:>9} {time:>7}, {retries} retries");
         if let Some(requests) = row
             .requests
             .as_ref()
@@ -81,14 +81,14 @@ impl Table {
         self.0.push(row);
     }
 
-    fn sum(&self) -> Row {
-        let mut tally = Tally::default();
-        self.0.iter().for_each(|row| tally += row.tally);
+    fn total_row(&self) -> Row {
+        let mut counters = StepCounters::default();
+        self.0.iter().for_each(|row| counters += row.counters);
         let requests = self.0.iter().map(|row| row.requests.clone());
-        let requests: Option<Vec<Requests>> = requests.collect();
+        let requests: Option<Vec<S3RequestCounts>> = requests.collect();
         Row {
             step: "all",
-            tally,
+            counters,
             time: self.0.iter().map(|row| row.time).sum(),
             requests: requests.map(|all| all.into_iter().sum()),
         }
@@ -107,7 +107,7 @@ impl fmt::Display for Table {
             "retries",
             "UFS requests",
         ]);
-        for row in self.0.iter().chain([&self.sum()]) {
+        for row in self.0.iter().chain([&self.total_row()]) {
             table.add_row(row.cells());
         }
         write!(f, "{table}")

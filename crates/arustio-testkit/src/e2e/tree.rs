@@ -1,8 +1,8 @@
-//! Real files, and the model of what the mount has to hold.
+//! The test's input files, and the model of the mount's expected contents.
 //!
-//! The files are the sources of the packages that this workspace is built from, as cargo keeps them:
-//! there wherever this program was built, of all sizes, with names that people gave. They are read
-//! where they lie and never changed.
+//! The input files are the sources of this workspace's dependencies in Cargo's registry. They exist
+//! wherever this binary was built, and have realistic names and sizes. They are read in place and
+//! never modified.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,70 +11,71 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use sha2::{Digest as _, Sha256};
 
-/// No folder has more than one of so many parts of the tree.
-const SHARE: usize = 10;
-/// A folder with fewer files is too small for the steps that change names.
-pub(crate) const MANY: usize = 60;
-/// They use up so many folders, one of which loses a file before its turn comes.
-const FOLDERS: usize = 5;
-const CHUNK: usize = 1 << 20;
+/// A directory is skipped if it has more files than the run's file limit divided by this number.
+const MAX_DIR_SHARE_DIVISOR: usize = 10;
+/// Minimum number of files in a directory that the namespace steps can use.
+pub(crate) const MIN_FILES_PER_DIR: usize = 60;
+/// Number of large directories that the namespace steps consume. One of them loses a file before it
+/// is used.
+const MIN_LARGE_DIRS: usize = 5;
+const CHUNK_BYTES: usize = 1 << 20;
 
-/// Size and SHA-256 of a file.
+/// The size and SHA-256 of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Sum {
+pub(crate) struct FileDigest {
     pub(crate) size: u64,
     hash: [u8; 32],
 }
 
-/// Adds up what comes in pieces.
+/// Computes a `FileDigest` incrementally.
 #[derive(Debug, Default)]
-pub(crate) struct Summing {
+pub(crate) struct FileHasher {
     size: u64,
     hash: Sha256,
 }
 
-impl Summing {
-    pub(crate) fn add(&mut self, piece: &[u8]) {
-        self.size += piece.len() as u64;
-        self.hash.update(piece);
+impl FileHasher {
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        self.size += bytes.len() as u64;
+        self.hash.update(bytes);
     }
 
-    pub(crate) fn end(self) -> Sum {
-        Sum {
+    pub(crate) fn finish(self) -> FileDigest {
+        FileDigest {
             size: self.size,
             hash: self.hash.finalize().into(),
         }
     }
 }
 
-impl Sum {
+impl FileDigest {
     pub(crate) fn of(bytes: &[u8]) -> Self {
-        let mut summing = Summing::default();
-        summing.add(bytes);
-        summing.end()
+        let mut hasher = FileHasher::default();
+        hasher.update(bytes);
+        hasher.finish()
     }
 
     pub(crate) fn of_file(path: &Path) -> Result<Self> {
         use std::io::Read as _;
         let read = || -> std::io::Result<Self> {
             let mut file = fs::File::open(path)?;
-            let mut summing = Summing::default();
-            let mut chunk = vec![0; CHUNK];
+            let mut hasher = FileHasher::default();
+            let mut chunk = vec![0; CHUNK_BYTES];
             loop {
                 let length = file.read(&mut chunk)?;
                 if length == 0 {
-                    return Ok(summing.end());
+                    return Ok(hasher.finish());
                 }
-                summing.add(&chunk[..length]);
+                hasher.update(&chunk[..length]);
             }
         };
         read().with_context(|| path.display().to_string())
     }
 }
 
-/// Files by their path below a root.
+/// A set of files: their digests, keyed by path relative to a root.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Tree(BTreeMap<String, Sum>);
+pub(crate) struct Tree(BTreeMap<String, FileDigest>);
 
 impl Tree {
     pub(crate) fn len(&self) -> usize {
@@ -82,22 +83,22 @@ impl Tree {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.0.values().map(|sum| sum.size).sum()
+        self.0.values().map(|digest| digest.size).sum()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, Sum)> {
-        self.0.iter().map(|(path, sum)| (path.as_str(), *sum))
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, FileDigest)> {
+        self.0.iter().map(|(path, digest)| (path.as_str(), *digest))
     }
 
-    pub(crate) fn get(&self, path: &str) -> Option<Sum> {
+    pub(crate) fn get(&self, path: &str) -> Option<FileDigest> {
         self.0.get(path).copied()
     }
 
-    pub(crate) fn put(&mut self, path: impl Into<String>, sum: Sum) {
-        self.0.insert(path.into(), sum);
+    pub(crate) fn put(&mut self, path: impl Into<String>, digest: FileDigest) {
+        self.0.insert(path.into(), digest);
     }
 
-    pub(crate) fn remove(&mut self, path: &str) -> Option<Sum> {
+    pub(crate) fn remove(&mut self, path: &str) -> Option<FileDigest> {
         self.0.remove(path)
     }
 
@@ -105,69 +106,78 @@ impl Tree {
         self.0.extend(other.0);
     }
 
-    /// One of so many files, beginning at the `first`.
-    pub(crate) fn sample(&self, one_of: usize, first: usize) -> Self {
-        let chosen = self.0.iter().skip(first).step_by(one_of);
-        Self(chosen.map(|(path, sum)| (path.clone(), *sum)).collect())
+    /// Returns every `interval`-th file, starting at index `first`.
+    pub(crate) fn sample(&self, interval: usize, first: usize) -> Self {
+        let chosen = self.0.iter().skip(first).step_by(interval);
+        Self(
+            chosen
+                .map(|(path, digest)| (path.clone(), *digest))
+                .collect(),
+        )
     }
 
-    /// What lies below a folder, with whole paths.
-    pub(crate) fn below(&self, folder: &str) -> Self {
-        let inside = format!("{folder}/");
+    /// Returns the files under `dir`, with their paths unchanged.
+    pub(crate) fn under(&self, dir: &str) -> Self {
+        let inside = format!("{dir}/");
         let inside = self.0.iter().filter(|(path, _)| path.starts_with(&inside));
-        Self(inside.map(|(path, sum)| (path.clone(), *sum)).collect())
+        Self(
+            inside
+                .map(|(path, digest)| (path.clone(), *digest))
+                .collect(),
+        )
     }
 
-    /// Takes out what lies below a folder.
-    pub(crate) fn take(&mut self, folder: &str) -> Self {
-        let taken = self.below(folder);
+    /// Removes and returns the files under `dir`.
+    pub(crate) fn take(&mut self, dir: &str) -> Self {
+        let taken = self.under(dir);
         self.0.retain(|path, _| !taken.0.contains_key(path));
         taken
     }
 
-    /// The same with another folder in front: `from/x` becomes `to/x`.
-    pub(crate) fn moved(self, from: &str, to: &str) -> Self {
-        let moved = self.0.into_iter().map(|(path, sum)| {
+    /// Replaces the prefix `from` with `to` in every path, so `from/x` becomes `to/x`.
+    pub(crate) fn with_prefix_replaced(self, from: &str, to: &str) -> Self {
+        let renamed = self.0.into_iter().map(|(path, digest)| {
             let rest = path.strip_prefix(from).unwrap_or(&path);
-            (format!("{to}{rest}"), sum)
+            (format!("{to}{rest}"), digest)
         });
-        Self(moved.collect())
+        Self(renamed.collect())
     }
 
-    /// Is the same as what was found; the first differences are named.
+    /// Checks that `found` equals this tree. The error lists the first differences, and `what`
+    /// describes `found` in it.
     pub(crate) fn check(&self, found: &Self, what: &str) -> Result<()> {
         let missing = self.0.keys().filter(|path| !found.0.contains_key(*path));
-        let strange = found.0.keys().filter(|path| !self.0.contains_key(*path));
-        let differs = self.0.iter().filter(|(path, sum)| {
+        let unexpected = found.0.keys().filter(|path| !self.0.contains_key(*path));
+        let differs = self.0.iter().filter(|(path, digest)| {
             let found = found.0.get(*path);
-            found.is_some_and(|found| found != *sum)
+            found.is_some_and(|found| found != *digest)
         });
-        let said = [
-            named("missing", missing),
-            named("not expected", strange),
-            named("different", differs.map(|(path, _)| path)),
+        let differences = [
+            describe_paths("missing", missing),
+            describe_paths("not expected", unexpected),
+            describe_paths("different", differs.map(|(path, _)| path)),
         ];
-        let said: Vec<String> = said.into_iter().flatten().collect();
+        let differences: Vec<String> = differences.into_iter().flatten().collect();
         ensure!(
-            said.is_empty(),
+            differences.is_empty(),
             "{what} is not as it should be: {}",
-            said.join("; ")
+            differences.join("; ")
         );
         Ok(())
     }
 
-    /// A local folder, every byte of it.
-    pub(crate) fn of_folder(root: &Path) -> Result<Self> {
+    /// Builds a tree by hashing every file under the local directory `root`.
+    pub(crate) fn from_dir(root: &Path) -> Result<Self> {
         let mut tree = Self::default();
         walk(root, &mut |path| {
-            tree.put(relative(root, path)?, Sum::of_file(path)?);
+            tree.put(relative(root, path)?, FileDigest::of_file(path)?);
             Ok(())
         })?;
         Ok(tree)
     }
 }
 
-fn named<'a>(what: &str, paths: impl Iterator<Item = &'a String>) -> Option<String> {
+fn describe_paths<'a>(what: &str, paths: impl Iterator<Item = &'a String>) -> Option<String> {
     let paths: Vec<&str> = paths.map(String::as_str).collect();
     let first: Vec<&str> = paths.iter().take(3).copied().collect();
     (!paths.is_empty()).then(|| format!("{} {what} ({})", paths.len(), first.join(", ")))
@@ -180,65 +190,68 @@ fn relative(root: &Path, path: &Path) -> Result<String> {
     Ok(text.to_owned())
 }
 
-fn walk(folder: &Path, each: &mut impl FnMut(&Path) -> Result<()>) -> Result<()> {
-    let failed = || folder.display().to_string();
-    for entry in fs::read_dir(folder).with_context(failed)? {
+fn walk(dir: &Path, visit: &mut impl FnMut(&Path) -> Result<()>) -> Result<()> {
+    let failed = || dir.display().to_string();
+    for entry in fs::read_dir(dir).with_context(failed)? {
         let path = entry.with_context(failed)?.path();
         match path.is_dir() {
-            true => walk(&path, each)?,
-            false => each(&path)?,
+            true => walk(&path, visit)?,
+            false => visit(&path)?,
         }
     }
     Ok(())
 }
 
-/// Folders of real files.
+/// The local directories chosen as test input.
 #[derive(Debug)]
 pub(crate) struct Sources {
-    /// What is copied, in the order of names.
-    pub(crate) folders: Vec<PathBuf>,
-    /// Everything in them, by paths that begin with the folder's name.
+    /// The directories to upload, sorted by name.
+    pub(crate) dirs: Vec<PathBuf>,
+    /// All files in those directories. Each path starts with the directory's name.
     pub(crate) tree: Tree,
 }
 
 impl Sources {
-    /// At most so many files of the folders at `root`.
-    pub(crate) fn choose(root: &Path, most: usize) -> Result<Self> {
-        let mut folders: Vec<PathBuf> = fs::read_dir(root)
+    /// Chooses subdirectories of `root` with at most `max_files` files in total. Fails if too few
+    /// of them are large enough.
+    pub(crate) fn choose(root: &Path, max_files: usize) -> Result<Self> {
+        let mut dirs: Vec<PathBuf> = fs::read_dir(root)
             .with_context(|| root.display().to_string())?
             .filter_map(|entry| Some(entry.ok()?.path()))
             .filter(|path| path.is_dir())
             .collect();
-        folders.sort();
+        dirs.sort();
         let mut chosen = Self {
-            folders: Vec::new(),
+            dirs: Vec::new(),
             tree: Tree::default(),
         };
         let mut large = 0;
-        for folder in folders {
-            let part = Tree::of_folder(&folder)?;
-            let room = most - chosen.tree.len();
-            if part.len() > room.min(most / SHARE) {
+        for dir in dirs {
+            let subtree = Tree::from_dir(&dir)?;
+            let remaining = max_files - chosen.tree.len();
+            if subtree.len() > remaining.min(max_files / MAX_DIR_SHARE_DIVISOR) {
                 continue;
             }
-            large += usize::from(part.len() > MANY);
-            let name = relative(root, &folder)?;
-            chosen.tree.extend(part.moved("", &format!("{name}/")));
-            chosen.folders.push(folder);
+            large += usize::from(subtree.len() > MIN_FILES_PER_DIR);
+            let name = relative(root, &dir)?;
+            chosen
+                .tree
+                .extend(subtree.with_prefix_replaced("", &format!("{name}/")));
+            chosen.dirs.push(dir);
         }
         ensure!(
-            large >= FOLDERS,
-            "{} has {large} folders with {} to {} files, {FOLDERS} are needed; name another folder \
+            large >= MIN_LARGE_DIRS,
+            "{} has {large} folders with {} to {} files, {MIN_LARGE_DIRS} are needed; name another folder \
              of folders with --tree",
             root.display(),
-            MANY + 1,
-            most / SHARE
+            MIN_FILES_PER_DIR + 1,
+            max_files / MAX_DIR_SHARE_DIVISOR
         );
         Ok(chosen)
     }
 }
 
-/// Where cargo keeps the sources of packages: the registry with the most of them.
+/// Returns the source directory of the Cargo registry that has the most packages.
 pub(crate) fn cargo_sources() -> Result<PathBuf> {
     let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
@@ -246,8 +259,8 @@ pub(crate) fn cargo_sources() -> Result<PathBuf> {
     let sources = sources.join("registry").join("src");
     let registries = fs::read_dir(&sources).into_iter().flatten();
     let registries = registries.filter_map(|entry| Some(entry.ok()?.path()));
-    let most = registries.max_by_key(|path| fs::read_dir(path).map_or(0, Iterator::count));
-    most.with_context(|| {
+    let largest = registries.max_by_key(|path| fs::read_dir(path).map_or(0, Iterator::count));
+    largest.with_context(|| {
         format!(
             "cargo keeps no sources in {}; fetch them with `cargo fetch`, or name a folder of \
              folders with --tree",
@@ -263,51 +276,51 @@ mod tests {
     fn tree(paths: &[&str]) -> Tree {
         let mut tree = Tree::default();
         for path in paths {
-            tree.put(*path, Sum::of(path.as_bytes()));
+            tree.put(*path, FileDigest::of(path.as_bytes()));
         }
         tree
     }
 
     #[test]
-    fn folders_are_taken_out_and_moved() {
+    fn directories_can_be_taken_out_and_renamed() {
         let mut all = tree(&["a/x", "a/b/y", "ab/z"]);
-        let moved = all.take("a").moved("a", "c");
+        let renamed = all.take("a").with_prefix_replaced("a", "c");
         assert_eq!(all, tree(&["ab/z"]));
-        let names: Vec<&str> = moved.iter().map(|(path, _)| path).collect();
+        let names: Vec<&str> = renamed.iter().map(|(path, _)| path).collect();
         assert_eq!(names, ["c/b/y", "c/x"]);
     }
 
     #[test]
-    fn differences_are_named() {
+    fn check_reports_missing_unexpected_and_different_files() {
         let mut found = tree(&["a", "b", "new"]);
-        found.put("b", Sum::of(b"other"));
-        let said = tree(&["a", "b", "c"]).check(&found, "it").unwrap_err();
-        let said = said.to_string();
+        found.put("b", FileDigest::of(b"other"));
+        let error = tree(&["a", "b", "c"]).check(&found, "it").unwrap_err();
+        let error = error.to_string();
         for word in ["1 missing (c)", "1 not expected (new)", "1 different (b)"] {
-            assert!(said.contains(word), "{said}");
+            assert!(error.contains(word), "{error}");
         }
         tree(&["a"]).check(&tree(&["a"]), "it").unwrap();
     }
 
     #[test]
-    fn of_many_files_some_are_chosen_and_no_folder_has_most_of_them() {
+    fn choose_skips_directories_that_would_dominate_the_tree() {
         let root = tempfile::tempdir().unwrap();
-        let folder = |name: &str, files: usize| {
-            let folder = root.path().join(name);
-            fs::create_dir(&folder).unwrap();
+        let create_dir = |name: &str, files: usize| {
+            let dir = root.path().join(name);
+            fs::create_dir(&dir).unwrap();
             for file in 0..files {
-                fs::write(folder.join(file.to_string()), "x").unwrap();
+                fs::write(dir.join(file.to_string()), "x").unwrap();
             }
         };
-        folder("big", 300);
+        create_dir("big", 300);
         for name in ["five", "four", "one", "two"] {
-            folder(name, 90);
+            create_dir(name, 90);
         }
-        let few = Sources::choose(root.path(), 1000).unwrap_err().to_string();
-        assert!(few.contains("4 folders with 61 to 100 files"), "{few}");
-        folder("three", 90);
+        let error = Sources::choose(root.path(), 1000).unwrap_err().to_string();
+        assert!(error.contains("4 folders with 61 to 100 files"), "{error}");
+        create_dir("three", 90);
         let chosen = Sources::choose(root.path(), 1000).unwrap();
-        assert_eq!((chosen.tree.len(), chosen.folders.len()), (450, 5));
+        assert_eq!((chosen.tree.len(), chosen.dirs.len()), (450, 5));
         assert!(chosen.tree.get("two/0").is_some());
         let all = Sources::choose(root.path(), 3000).unwrap();
         assert_eq!(all.tree.len(), 750);

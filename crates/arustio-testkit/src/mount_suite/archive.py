@@ -1,4 +1,4 @@
-"""Adds to an archive in place: the list of its files at the end gives way, and is written anew."""
+"""Appends to a ZIP archive in place, which overwrites and rewrites its central directory."""
 
 import sys
 import zipfile

@@ -1,4 +1,4 @@
-"""Writes as `torch.save` does: an archive whose headers are filled in afterwards, made safe, then renamed."""
+"""Writes like `torch.save`: seeks back to fill in the archive's headers, then fsyncs and renames the file."""
 
 import hashlib
 import os
@@ -12,7 +12,7 @@ for step in range(5):
     with open(part, "wb") as file:
         with zipfile.ZipFile(file, "w", zipfile.ZIP_STORED) as archive:
             for name, data in tensors.items():
-                # Its length and checksum are written at its beginning when it has ended.
+                # Closing the member seeks back to write its length and checksum into its header.
                 with archive.open(name, "w") as member:
                     for at in range(0, len(data), 1 << 20):
                         member.write(data[at : at + (1 << 20)])

@@ -3,7 +3,7 @@ cp -a source "$ONE/copy"
 same source "$ONE/copy"
 same source "$OTHER/copy"
 [ "$("$ONE/copy/program")" = runs ]
-# Within the mount, and out of it again.
+# Copy within the mount, and then out of it.
 cp -a "$ONE/copy" "$ONE/again"
 same source "$ONE/again"
 cp -a "$OTHER/again" back

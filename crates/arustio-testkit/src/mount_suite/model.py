@@ -1,4 +1,4 @@
-"""Random operations on a mount and on a local folder beside it: the same answers, and the same tree in the end."""
+"""Applies random operations to a mount and a local directory, and compares the results and the final trees."""
 
 import os
 import random
@@ -15,7 +15,7 @@ def path(rng):
 
 
 def attempt(act, root, opened):
-    """What a program is told: a value, or the number of an error."""
+    """Runs an operation and returns its value, or its errno if it fails."""
     try:
         return act(root, opened)
     except OSError as error:
@@ -33,7 +33,7 @@ def operation(rng):
 
         return act
 
-    def begin(root, opened):
+    def open_file(root, opened):
         file = os.open(f"{root}/{one}", rng_flags, 0o644)
         if number in opened:
             os.close(opened.pop(number))
@@ -46,7 +46,7 @@ def operation(rng):
         with open(f"{root}/{one}", "rb") as file:
             return file.read()
 
-    def look(root, opened):
+    def lstat(root, opened):
         found = os.lstat(f"{root}/{one}")
         return stat.S_IFMT(found.st_mode), stat.S_IMODE(found.st_mode), stat.S_ISREG(found.st_mode) and found.st_size
 
@@ -58,7 +58,7 @@ def operation(rng):
         ("append", write("ab")),
         ("change", write("r+b")),
         ("read", read),
-        ("look", look),
+        ("lstat", lstat),
         ("list", lambda root, opened: sorted(os.listdir(f"{root}/{one}"))),
         ("mkdir", lambda root, opened: os.mkdir(f"{root}/{one}")),
         ("mkdir", lambda root, opened: os.mkdir(f"{root}/{two}")),
@@ -69,7 +69,7 @@ def operation(rng):
         ("truncate", lambda root, opened: os.truncate(f"{root}/{one}", at)),
         ("chmod", lambda root, opened: os.chmod(f"{root}/{one}", 0o700 | size % 0o100)),
         ("symlink", lambda root, opened: os.symlink(two, f"{root}/{one}")),
-        ("begin", begin),
+        ("open_file", open_file),
         ("pwrite", on_open(lambda file: os.pwrite(file, data, at))),
         ("pread", on_open(lambda file: os.pread(file, size, at))),
         ("fstat", on_open(lambda file: os.fstat(file).st_size)),
@@ -83,9 +83,9 @@ def operation(rng):
 
 def tree(root):
     found = {}
-    for folder, folders, files in os.walk(root):
-        for name in folders + files:
-            full = f"{folder}/{name}"
+    for parent, subdirs, files in os.walk(root):
+        for name in subdirs + files:
+            full = f"{parent}/{name}"
             mode = os.lstat(full).st_mode
             if stat.S_ISLNK(mode):
                 content = os.readlink(full)
@@ -104,23 +104,23 @@ for seed in range(seeds):
     for root in roots:
         os.mkdir(root)
     opened = [{}, {}]
-    told = []
+    history = []
     for step in range(steps):
         what, act = operation(rng)
-        answers = [attempt(act, root, files) for root, files in zip(roots, opened)]
-        told.append(f"{what}: {str(answers[1])[:60]}")
-        if answers[0] != answers[1]:
-            print("\n".join(told[-25:]))
-            sys.exit(f"seed {seed}, step {step}: {str(answers[0])[:100]} instead")
+        results = [attempt(act, root, files) for root, files in zip(roots, opened)]
+        history.append(f"{what}: {str(results[1])[:60]}")
+        if results[0] != results[1]:
+            print("\n".join(history[-25:]))
+            sys.exit(f"seed {seed}, step {step}: the mount returned {str(results[0])[:100]}")
     for files in opened:
         for file in files.values():
             os.close(file)
-    wanted = tree(roots[1])
-    # Attributes of names that another mount has seen may be a second old.
+    expected = tree(roots[1])
+    # The second mount may cache attributes for up to one second.
     time.sleep(1.1)
     for root in (roots[0], f"{there}/{seed}"):
         found = tree(root)
-        differ = [name for name in {**wanted, **found} if wanted.get(name) != found.get(name)]
+        differ = [name for name in {**expected, **found} if expected.get(name) != found.get(name)]
         if differ:
-            print("\n".join(told[-60:]))
+            print("\n".join(history[-60:]))
             sys.exit(f"seed {seed}: {root} differs in {differ}")

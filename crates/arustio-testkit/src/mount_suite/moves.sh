@@ -1,5 +1,5 @@
-# A large tree is moved and made anew, and files change below both places while its objects follow. A local
-# folder gets the same.
+# Renames and recreates a large tree, and changes files under both paths while the objects are still
+# being moved in the store. A local directory gets the same operations, for comparison.
 for dir in here "$ONE"; do
     mkdir -p "$dir"/old/{0..9}
     for sub in {0..9}; do
@@ -8,7 +8,7 @@ for dir in here "$ONE"; do
     wait
     mv "$dir/old" "$dir/new"
     mkdir -p "$dir"/old/{5..9}
-    # From the end, against the order in which objects move.
+    # Go in reverse order, opposite to the order in which the objects are moved.
     for sub in {9..5}; do
         (for file in {99..90}; do
             echo again > "$dir/old/$sub/$file"
@@ -22,6 +22,6 @@ for dir in here "$ONE"; do
     wait
 done
 diff -r here "$OTHER"
-# This waits for the first move.
+# This rename waits for the first one to complete.
 for dir in here "$ONE"; do mv "$dir/new" "$dir/last"; done
 diff -r here "$OTHER"

@@ -1,7 +1,8 @@
-# What the scripts share. The folder is there on both mounts when they begin.
+# Shared by all scripts. The test directory exists on both mounts when a script starts.
 mkdir "$ONE"
 
-# A tree of everything that a copy has to keep: modes, times, links, empty folders and files, odd names.
+# Creates a tree with everything that a copy must preserve: modes, timestamps, symlinks, empty
+# directories and files, and unusual names.
 make_tree() {
     mkdir -p "$1"/{empty,deep/er/still,"with blank"}
     local i
@@ -21,12 +22,12 @@ make_tree() {
     touch -d '2003-04-05 06:07:08' "$1/empty"
 }
 
-# Everything that can be told of a tree, in one order.
+# Prints the metadata of every entry in a tree, sorted by path.
 listing() {
     (cd "$1" && find . -printf '%P %y %m %U %G %l ' \( -type d -printf '\n' -o -printf '%s %Ts\n' \) | sort)
 }
 
-# Two trees are the same, in bytes and in all that is told of them.
+# Checks that two trees have the same contents and metadata.
 same() {
     diff -r --no-dereference "$1" "$2"
     diff <(listing "$1") <(listing "$2")

@@ -1,31 +1,32 @@
-//! The programs, and what each of them is to do.
+//! The programs of the mount suite and their scripts.
 //!
-//! A script runs in a local folder of its own. `$ONE` is its folder on one mount, `$OTHER` the same one
-//! on another, `$FILES` has the files below, and `$SERVER` is the process of the daemon.
+//! Each script runs in its own local directory. `$ONE` is its test directory on the first mount,
+//! and `$OTHER` is the same directory on the second mount. `$FILES` contains the files listed in
+//! `FILES`, and `$SERVER` is the PID of `arustio-server`.
 
 use std::time::Duration;
 
-/// Something that has to be installed.
+/// An executable that a script needs, and the command that installs it.
 #[derive(Debug)]
-pub(super) struct Need {
+pub(super) struct Requirement {
     pub(super) program: &'static str,
     pub(super) install: &'static str,
 }
 
-/// A program, or a few of a kind.
+/// One test of the suite: a script that exercises a program or a few related programs.
 #[derive(Debug)]
 pub(super) struct Program {
     pub(super) name: &'static str,
-    pub(super) needs: &'static [Need],
-    /// It never takes so long unless it hangs.
+    pub(super) needs: &'static [Requirement],
+    /// The script's timeout. It is reached only if the script hangs.
     pub(super) limit: Duration,
     pub(super) script: &'static str,
 }
 
-/// What scripts share.
+/// Shell code that is prepended to every script.
 pub(super) const PRELUDE: &str = include_str!("prelude.sh");
 
-/// Configuration of programs, and scripts in other languages.
+/// Configuration files and Python helpers that the scripts use, as (file name, contents).
 pub(super) const FILES: [(&str, &str); 8] = [
     ("pjdfstest.toml", include_str!("pjdfstest.toml")),
     ("fsx.toml", include_str!("fsx.toml")),
@@ -37,12 +38,12 @@ pub(super) const FILES: [(&str, &str); 8] = [
     ("model.py", include_str!("model.py")),
 ];
 
-const fn need(program: &'static str, install: &'static str) -> Need {
-    Need { program, install }
+const fn requirement(program: &'static str, install: &'static str) -> Requirement {
+    Requirement { program, install }
 }
 
-const PYTHON: Need = need("python3", "apt-get install python3");
-const MINUTES: Duration = Duration::from_secs(300);
+const PYTHON: Requirement = requirement("python3", "apt-get install python3");
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 
 macro_rules! program {
     ($name:literal, $limit:expr, $needs:expr) => {
@@ -55,38 +56,63 @@ macro_rules! program {
     };
 }
 
-/// In this order: what fails early says most.
+/// All programs, in the order in which they run. Those whose failures are most informative come
+/// first.
 pub(super) const PROGRAMS: [Program; 17] = [
-    program!("cp", MINUTES, []),
-    program!("tar", MINUTES, [need("tar", "apt-get install tar")]),
-    program!("rsync", MINUTES, [need("rsync", "apt-get install rsync")]),
-    program!("editors", MINUTES, [need("vim", "apt-get install vim")]),
-    program!("git", MINUTES, [need("git", "apt-get install git")]),
+    program!("cp", DEFAULT_TIMEOUT, []),
+    program!(
+        "tar",
+        DEFAULT_TIMEOUT,
+        [requirement("tar", "apt-get install tar")]
+    ),
+    program!(
+        "rsync",
+        DEFAULT_TIMEOUT,
+        [requirement("rsync", "apt-get install rsync")]
+    ),
+    program!(
+        "editors",
+        DEFAULT_TIMEOUT,
+        [requirement("vim", "apt-get install vim")]
+    ),
+    program!(
+        "git",
+        DEFAULT_TIMEOUT,
+        [requirement("git", "apt-get install git")]
+    ),
     program!(
         "pip",
-        MINUTES,
-        [PYTHON, need("pip", "apt-get install python3-pip")]
+        DEFAULT_TIMEOUT,
+        [PYTHON, requirement("pip", "apt-get install python3-pip")]
     ),
     program!(
         "sqlite",
-        MINUTES,
-        [need("sqlite3", "apt-get install sqlite3")]
+        DEFAULT_TIMEOUT,
+        [requirement("sqlite3", "apt-get install sqlite3")]
     ),
-    program!("zipfile", MINUTES, [PYTHON]),
-    program!("checkpoint", MINUTES, [PYTHON]),
-    program!("replace", MINUTES, [PYTHON]),
-    program!("moves", MINUTES, []),
-    program!("crowd", MINUTES, [PYTHON]),
-    program!("model", MINUTES, [PYTHON]),
-    program!("fsx", MINUTES, [need("fsx", "cargo install fsx")]),
-    program!("fio", MINUTES, [need("fio", "apt-get install fio")]),
+    program!("zipfile", DEFAULT_TIMEOUT, [PYTHON]),
+    program!("checkpoint", DEFAULT_TIMEOUT, [PYTHON]),
+    program!("replace", DEFAULT_TIMEOUT, [PYTHON]),
+    program!("moves", DEFAULT_TIMEOUT, []),
+    program!("crowd", DEFAULT_TIMEOUT, [PYTHON]),
+    program!("model", DEFAULT_TIMEOUT, [PYTHON]),
+    program!(
+        "fsx",
+        DEFAULT_TIMEOUT,
+        [requirement("fsx", "cargo install fsx")]
+    ),
+    program!(
+        "fio",
+        DEFAULT_TIMEOUT,
+        [requirement("fio", "apt-get install fio")]
+    ),
     program!(
         "pjdfstest",
         Duration::from_secs(1_200),
-        [need(
+        [requirement(
             "pjdfstest",
             "apt-get install libacl1-dev && cargo install pjdfstest"
         )]
     ),
-    program!("server-away", MINUTES, []),
+    program!("server-away", DEFAULT_TIMEOUT, []),
 ];

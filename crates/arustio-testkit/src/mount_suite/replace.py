@@ -1,11 +1,11 @@
-"""One replaces a file all the time, and another host reads it: always there, always whole, never older."""
+"""Replaces a file repeatedly while another mount reads it. Reads must never fail, be torn or go back in time."""
 
 import os
 import sys
 
 ROUNDS = 200
-job, folder = sys.argv[1:]
-name = f"{folder}/latest"
+job, directory = sys.argv[1:]
+name = f"{directory}/latest"
 
 
 def content(number, length):
@@ -14,7 +14,7 @@ def content(number, length):
 
 if job == "write":
     for number in range(ROUNDS + 1):
-        # Some fit into the first request of a reader, some do not.
+        # Alternate between sizes that do and do not fit in a reader's first request.
         with open(f"{name}.tmp", "wb") as file:
             file.write(content(number, 1 if number % 3 else 300_000))
         os.replace(f"{name}.tmp", name)
@@ -27,7 +27,7 @@ else:
             size = os.fstat(file.fileno()).st_size
             data = file.read()
         number = int(data[:8])
-        assert data == content(number, len(data) // 8), f"{number} is in pieces"
+        assert data == content(number, len(data) // 8), f"{number} has mixed contents"
         assert len(data) == size, f"{number}: {len(data)} of {size} bytes"
         assert number >= last, f"{number} after {last}"
         last = number

@@ -1,6 +1,6 @@
 for journal in delete truncate persist wal; do
     db="$ONE/$journal.db"
-    # The switch says which mode is on: what cannot be had would be refused here.
+    # The pragma prints the mode in effect, so this check fails if a mode is unsupported.
     [ "$(sqlite3 "$db" "pragma journal_mode=$journal")" = "$journal" ]
     sqlite3 "$db" 'create table t(a integer primary key, b)'
     for i in 1 2 3; do
@@ -9,12 +9,12 @@ for journal in delete truncate persist wal; do
     done
     sqlite3 "$db" 'begin; delete from t; rollback; vacuum'
     [ "$(sqlite3 "$db" 'pragma integrity_check')" = ok ]
-    # Another host finds a whole database.
+    # The second mount must see a complete database.
     cp "$OTHER/$journal.db" copy.db
     [ "$(sqlite3 copy.db 'select count(*) from t')" = "$(sqlite3 "$db" 'select count(*) from t')" ]
     rm copy.db
 done
-# Two programs take turns by the locks of this host.
+# Two processes on the same mount are serialized by file locks.
 add='for i in $(seq 20); do sqlite3 -cmd ".timeout 60000" "$0" "insert into t(b) values (0)"; done'
 sqlite3 "$ONE/delete.db" 'delete from t'
 bash -euc "$add" "$ONE/delete.db" &

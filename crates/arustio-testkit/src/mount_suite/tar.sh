@@ -4,7 +4,7 @@ mkdir "$ONE/out"
 tar xpf "$ONE/t.tar" -C "$ONE/out"
 same source "$ONE/out"
 tar df "$ONE/t.tar" -C "$OTHER/out"
-# Adds to the end of an archive that is there.
+# Append to an existing archive.
 echo more > more
 tar rf "$ONE/t.tar" more
 [ "$(tar xOf "$OTHER/t.tar" more)" = more ]

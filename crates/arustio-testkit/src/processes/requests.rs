@@ -1,6 +1,8 @@
-//! What S3 servers have counted: ours as JSON, MinIO as metrics in the text format of Prometheus.
+//! Reads the request counters of S3 servers: JSON from the built-in server, and Prometheus metrics
+//! from MinIO.
 //!
-//! Both count by operation and since their start, so a look before and one after are needed.
+//! Both count per operation since startup, so a measurement takes one snapshot before and one
+//! after.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,59 +13,60 @@ use arustio_server::http_client::{HttpTextResponse, http_get};
 use serde_json::Value;
 use tokio::time::timeout;
 
-/// For one look.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for one request for the counters.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where MinIO shows what it has counted up to this moment; the metrics of its version 2 are up
-/// to ten seconds old.
+/// The path of MinIO's version 3 request metrics, which are current. Its version 2 metrics can be
+/// ten seconds old.
 const MINIO_METRICS: &str = "/minio/metrics/v3/api/requests";
 
-/// Who counts, and where.
+/// The location and format of an S3 server's request counters.
 #[derive(Debug, Clone)]
-pub(super) enum Counter {
-    /// Our own server: the address of `GET /stats`.
+pub(super) enum CounterSource {
+    /// The built-in server, with the address that serves `GET /stats`.
     Builtin(String),
-    /// MinIO: its endpoint.
+    /// MinIO, with its S3 endpoint.
     Minio(String),
 }
 
-impl Counter {
-    /// The numbers of now; `None` where the server is too old to count like this.
-    pub(super) async fn read(&self) -> Result<Option<Requests>> {
+impl CounterSource {
+    /// Returns the current request counts, or `None` if MinIO is too old to provide these metrics.
+    pub(super) async fn read(&self) -> Result<Option<S3RequestCounts>> {
         match self {
-            Self::Builtin(address) => Requests::of_stats(&stats(address).await?).map(Some),
-            Self::Minio(endpoint) => match look(endpoint, MINIO_METRICS).await? {
+            Self::Builtin(address) => S3RequestCounts::from_stats(&stats(address).await?).map(Some),
+            Self::Minio(endpoint) => match http_get_with_timeout(endpoint, MINIO_METRICS).await? {
                 HttpTextResponse { status: 404, .. } => Ok(None),
                 HttpTextResponse { status, text } => {
                     ensure!(status == 200, "MinIO shows no metrics: {status} {text}");
-                    Requests::of_metrics(&text).map(Some)
+                    S3RequestCounts::from_metrics(&text).map(Some)
                 }
             },
         }
     }
 }
 
-/// What the built-in S3 server has counted so far.
+/// Fetches the built-in S3 server's counters from its statistics endpoint at `address`.
 pub async fn stats(address: &str) -> Result<Value> {
-    let answer = look(address, "/stats").await?;
-    serde_json::from_str(&answer.text).context("its answer")
+    let response = http_get_with_timeout(address, "/stats").await?;
+    serde_json::from_str(&response.text).context("its answer")
 }
 
-/// One answer of whoever listens at an address such as `http://127.0.0.1:1/anything`.
-async fn look(address: &str, path: &str) -> Result<HttpTextResponse> {
+/// Sends `GET path` to the host and port of `address`, a URL such as `http://127.0.0.1:1/ignored`.
+async fn http_get_with_timeout(address: &str, path: &str) -> Result<HttpTextResponse> {
     let address = address.trim_start_matches("http://");
     let address = address.split('/').next().unwrap_or_default();
-    let answer = timeout(PATIENCE, http_get(address, path)).await;
-    let answer = answer.with_context(|| format!("no answer from {address} in {PATIENCE:?}"))?;
-    answer.with_context(|| format!("no answer from {address}"))
+    let response = timeout(REQUEST_TIMEOUT, http_get(address, path)).await;
+    let response =
+        response.with_context(|| format!("no answer from {address} in {REQUEST_TIMEOUT:?}"))?;
+    response.with_context(|| format!("no answer from {address}"))
 }
 
-/// Requests of S3 by operation.
+/// The number of S3 requests, by operation name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Requests(BTreeMap<String, u64>);
+pub struct S3RequestCounts(BTreeMap<String, u64>);
 
-impl Requests {
-    fn of_stats(counted: &Value) -> Result<Self> {
+impl S3RequestCounts {
+    fn from_stats(counted: &Value) -> Result<Self> {
         let operations = counted["operations"].as_object();
         let operations = operations.context("its counters")?.iter();
         let counts = operations.filter_map(|(name, one)| {
@@ -73,8 +76,9 @@ impl Requests {
         Ok(Self(counts.collect()))
     }
 
-    /// Lines such as `minio_api_requests_total{name="GetObject",server="…",type="s3"} 2`.
-    fn of_metrics(text: &str) -> Result<Self> {
+    /// Parses Prometheus lines such as
+    /// `minio_api_requests_total{name="GetObject",server="…",type="s3"} 2`.
+    fn from_metrics(text: &str) -> Result<Self> {
         let mut found = Self::default();
         let lines = text.lines();
         let lines = lines.filter_map(|line| line.strip_prefix("minio_api_requests_total{"));
@@ -90,17 +94,18 @@ impl Requests {
         Ok(found)
     }
 
-    /// All of them.
+    /// Returns the number of requests across all operations.
     pub fn total(&self) -> u64 {
         self.0.values().sum()
     }
 
-    /// Of one operation, as the server calls it.
+    /// Returns the number of requests for one operation, named as the server names it, such as
+    /// `GetObject`.
     pub fn of(&self, operation: &str) -> u64 {
         self.0.get(operation).copied().unwrap_or_default()
     }
 
-    /// Those that came after an earlier look.
+    /// Returns the requests that were received after the snapshot `before`.
     pub fn since(&self, before: &Self) -> Self {
         let counts = self.0.iter().map(|(name, count)| {
             let before = before.of(name);
@@ -110,7 +115,7 @@ impl Requests {
     }
 }
 
-impl std::iter::Sum for Requests {
+impl std::iter::Sum for S3RequestCounts {
     fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
         let mut sum = Self::default();
         for (name, count) in all.flat_map(|one| one.0) {
@@ -120,8 +125,8 @@ impl std::iter::Sum for Requests {
     }
 }
 
-/// `12 GetObject, 3 PutObject`.
-impl fmt::Display for Requests {
+/// Formats the counts like `12 GetObject, 3 PutObject`.
+impl fmt::Display for S3RequestCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counts: Vec<String> = self
             .0
@@ -137,19 +142,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn minio_tells_its_requests_by_operation() {
+    fn parses_minio_request_counts_by_operation() {
         let text = "# HELP minio_api_requests_total Total number of requests\n\
                     # TYPE minio_api_requests_total counter\n\
                     minio_api_requests_total{name=\"GetObject\",server=\"127.0.0.1:9\",type=\"s3\"} 2\n\
                     minio_api_requests_total{name=\"PutObject\",server=\"127.0.0.1:9\",type=\"s3\"} 1\n\
                     minio_api_requests_total{name=\"Health\",server=\"127.0.0.1:9\",type=\"minio\"} 7\n\
                     minio_api_requests_traffic_sent_bytes{server=\"127.0.0.1:9\",type=\"s3\"} 2\n";
-        let counted = Requests::of_metrics(text).unwrap();
+        let counted = S3RequestCounts::from_metrics(text).unwrap();
         assert_eq!(counted.to_string(), "2 GetObject, 1 PutObject");
         assert_eq!(counted.total(), 3);
-        let nothing = Requests::of_metrics("").unwrap();
-        assert_eq!(nothing, Requests::default());
-        let wrong = "minio_api_requests_total{name=\"GetObject\",type=\"s3\"} many\n";
-        assert!(Requests::of_metrics(wrong).is_err());
+        let empty = S3RequestCounts::from_metrics("").unwrap();
+        assert_eq!(empty, S3RequestCounts::default());
+        let malformed = "minio_api_requests_total{name=\"GetObject\",type=\"s3\"} many\n";
+        assert!(S3RequestCounts::from_metrics(malformed).is_err());
     }
 }

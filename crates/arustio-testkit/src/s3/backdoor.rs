@@ -1,8 +1,7 @@
-//! The back door: objects put, read and removed without a request.
+//! Direct access to the S3 server's objects, without HTTP.
 //!
-//! A test uses it to play the outsider who changes the bucket behind our back,
-//! and to look at what is really there. Nothing here is counted, delayed or
-//! failed, and no condition is asked for.
+//! Tests use it to act as an external writer and to inspect the bucket's actual contents. These
+//! calls are not counted, are not subject to faults, and check no preconditions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,35 +13,35 @@ use super::blob::Blob;
 use super::condition::Conditions;
 use super::store::{Object, ObjectAttributes, Store};
 
-/// Direct access to the objects of one server; clones share them.
+/// Direct access to the objects of one S3 server. Clones access the same objects.
 #[derive(Clone, Debug)]
 pub struct Backdoor {
     store: Arc<Store>,
 }
 
-/// What is known of one object.
+/// The metadata of a stored object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectInfo {
-    /// The length in bytes.
+    /// The object's length in bytes.
     pub len: u64,
-    /// The entity tag without quotes.
+    /// The object's ETag, without quotes.
     pub etag: String,
-    /// When it became visible.
+    /// The time at which the object was written.
     pub modified: SystemTime,
-    /// `x-amz-meta-*`, names without the prefix.
+    /// The user metadata (`x-amz-meta-*` headers), with the prefix removed from the names.
     pub metadata: HashMap<String, String>,
 }
 
-/// A multipart upload under way.
+/// A multipart upload in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UploadInfo {
-    /// The key that it will have.
+    /// The key of the object being uploaded.
     pub key: String,
-    /// Its id.
+    /// The upload ID.
     pub upload_id: String,
-    /// When it began.
+    /// The time at which the upload was created.
     pub initiated: SystemTime,
-    /// The numbers and lengths of the parts that have arrived.
+    /// The parts received so far, as (part number, length in bytes).
     pub parts: Vec<(i32, u64)>,
 }
 
@@ -51,13 +50,13 @@ impl Backdoor {
         Self { store }
     }
 
-    /// Puts an object, whatever was there; its entity tag without quotes. The
-    /// bucket is created if need be. The bytes are shared, not copied.
+    /// Creates or overwrites an object and returns its ETag without quotes. Creates the bucket if
+    /// necessary. The bytes are shared, not copied.
     pub fn put(&self, bucket: &str, key: &str, bytes: impl Into<Bytes>) -> String {
         self.put_with_metadata(bucket, key, bytes, HashMap::new())
     }
 
-    /// As [`Backdoor::put`], with `x-amz-meta-*` metadata.
+    /// Puts an object like [`Backdoor::put`], with `x-amz-meta-*` metadata.
     pub fn put_with_metadata(
         &self,
         bucket: &str,
@@ -81,26 +80,26 @@ impl Backdoor {
         attributes: ObjectAttributes,
     ) -> String {
         let blob = Blob::from_bytes(bytes.into());
-        let md5 = blob.md5_now();
+        let md5 = blob.md5_blocking();
         let object = Arc::new(Object::new(blob, md5, attributes));
         let etag = object.etag.clone();
         self.store.create_bucket(bucket);
         let put = self.store.write(bucket, |bucket| {
             bucket.put(key.to_owned(), object, &Conditions::default())
         });
-        // Fails only if somebody deletes the bucket in this very moment.
+        // This fails only if the bucket is deleted concurrently.
         drop(put);
         etag
     }
 
-    /// The bytes of an object, if it is there.
+    /// Returns the contents of an object, if it exists.
     #[must_use]
     pub fn get(&self, bucket: &str, key: &str) -> Option<Bytes> {
         let object = self.store.object(bucket, key).ok()?;
         Some(object.blob.to_bytes())
     }
 
-    /// The description of an object, if it is there.
+    /// Returns the metadata of an object, if it exists.
     #[must_use]
     pub fn stat(&self, bucket: &str, key: &str) -> Option<ObjectInfo> {
         let object = self.store.object(bucket, key).ok()?;
@@ -118,7 +117,7 @@ impl Backdoor {
         Some(self.store.object(bucket, key).ok()?.attributes.clone())
     }
 
-    /// Deletes an object; was it there?
+    /// Deletes an object. Returns whether it existed.
     pub fn delete(&self, bucket: &str, key: &str) -> bool {
         let deleted = self
             .store
@@ -131,7 +130,7 @@ impl Backdoor {
         self.store.delete_bucket(bucket).is_ok()
     }
 
-    /// The keys that start with `prefix`, in byte order.
+    /// Returns the keys that start with `prefix`, in byte order.
     #[must_use]
     pub fn list(&self, bucket: &str, prefix: &str) -> Vec<String> {
         let keys = self.store.read(bucket, |bucket| {
@@ -144,7 +143,7 @@ impl Backdoor {
         keys.unwrap_or_default()
     }
 
-    /// The multipart uploads under way, in order of key and id.
+    /// Returns the multipart uploads in progress, sorted by key and upload ID.
     #[must_use]
     pub fn uploads(&self, bucket: &str) -> Vec<UploadInfo> {
         let uploads = self.store.read(bucket, |bucket| {
@@ -163,7 +162,7 @@ impl Backdoor {
         uploads.unwrap_or_default()
     }
 
-    /// Gives an upload up; was it there?
+    /// Aborts a multipart upload. Returns whether it existed.
     pub fn abort_upload(&self, bucket: &str, key: &str, upload_id: &str) -> bool {
         let aborted = self
             .store

@@ -1,9 +1,8 @@
-//! Bytes of an object: immutable, shared, in pieces.
+//! The contents of an object, stored as immutable, shared segments.
 //!
-//! A body is cut into pieces of [`PIECE`] bytes when it arrives, so that a
-//! gigabyte needs no contiguous memory and a reader holds on to no more than
-//! it is sending. Reading, slicing and joining parts share the pieces and copy
-//! nothing.
+//! A body is split into segments of [`SEGMENT_BYTES`] bytes as it arrives. A gigabyte object
+//! therefore needs no contiguous memory, and a reader retains no more than it is sending. Reading,
+//! slicing and concatenating share the segments without copying.
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -16,137 +15,141 @@ use md5::{Digest, Md5};
 use s3s::StdError;
 use s3s::stream::{ByteStream, RemainingLength};
 
-/// The size of a piece: large enough that a write to a socket is never short
-/// of bytes, small enough that its memory is found quickly.
-pub(crate) const PIECE: usize = 1 << 20;
+/// Size of a segment in bytes. It is large enough to keep a socket write full, and small enough to
+/// allocate quickly.
+pub(crate) const SEGMENT_BYTES: usize = 1 << 20;
 
-/// An MD5 digest, of which entity tags are made.
-pub(crate) type Md5Sum = [u8; 16];
+/// An MD5 digest, from which ETags are derived.
+pub(crate) type Md5Digest = [u8; 16];
 
-/// Immutable bytes in pieces; clones share them.
+/// An immutable byte sequence stored in segments. Clones share the segments.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Blob {
-    pieces: Arc<[Piece]>,
+    segments: Arc<[Segment]>,
     len: u64,
 }
 
-/// A piece and where it starts.
+/// One segment of a blob and its offset within the blob.
 #[derive(Clone, Debug)]
-struct Piece {
+struct Segment {
     start: u64,
     bytes: Bytes,
 }
 
 impl Blob {
-    /// Shares `bytes`, copying nothing.
+    /// Creates a blob that shares `bytes` without copying.
     pub(crate) fn from_bytes(mut bytes: Bytes) -> Self {
-        let mut pieces = Vec::with_capacity(bytes.len().div_ceil(PIECE));
-        while bytes.len() > PIECE {
-            pieces.push(bytes.split_to(PIECE));
+        let mut segments = Vec::with_capacity(bytes.len().div_ceil(SEGMENT_BYTES));
+        while bytes.len() > SEGMENT_BYTES {
+            segments.push(bytes.split_to(SEGMENT_BYTES));
         }
-        pieces.push(bytes);
-        Self::from_pieces(pieces)
+        segments.push(bytes);
+        Self::from_segments(segments)
     }
 
-    fn from_pieces(pieces: impl IntoIterator<Item = Bytes>) -> Self {
+    fn from_segments(segments: impl IntoIterator<Item = Bytes>) -> Self {
         let mut len = 0;
-        let placed = pieces.into_iter().filter(|bytes| !bytes.is_empty());
-        let pieces = placed
+        let non_empty = segments.into_iter().filter(|bytes| !bytes.is_empty());
+        let segments = non_empty
             .map(|bytes| {
                 let start = len;
                 len += bytes.len() as u64;
-                Piece { start, bytes }
+                Segment { start, bytes }
             })
             .collect();
-        Self { pieces, len }
+        Self { segments, len }
     }
 
-    /// Joins blobs, sharing their pieces.
+    /// Concatenates blobs without copying their segments.
     pub(crate) fn concat<'a>(blobs: impl IntoIterator<Item = &'a Self>) -> Self {
-        let pieces = blobs.into_iter().flat_map(|blob| blob.pieces.iter());
-        Self::from_pieces(pieces.map(|piece| piece.bytes.clone()))
+        let segments = blobs.into_iter().flat_map(|blob| blob.segments.iter());
+        Self::from_segments(segments.map(|segment| segment.bytes.clone()))
     }
 
-    /// The length in bytes.
+    /// Returns the blob's length in bytes.
     pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
-    /// The pieces that cover `range`, which is cut to the length.
-    pub(crate) fn pieces(&self, range: Range<u64>) -> impl Iterator<Item = Bytes> + '_ {
+    /// Returns the bytes in `range`, one slice per segment. The range is clamped to the blob's
+    /// length.
+    pub(crate) fn segments(&self, range: Range<u64>) -> impl Iterator<Item = Bytes> + '_ {
         let end = range.end.min(self.len);
         let start = range.start.min(end);
-        let first = self.pieces.partition_point(|piece| piece.end() <= start);
-        let touched = self.pieces[first..].iter();
-        touched
-            .take_while(move |piece| piece.start < end)
-            .map(move |piece| piece.cut(start, end))
+        let first = self
+            .segments
+            .partition_point(|segment| segment.end() <= start);
+        let overlapping = self.segments[first..].iter();
+        overlapping
+            .take_while(move |segment| segment.start < end)
+            .map(move |segment| segment.slice(start, end))
     }
 
-    /// The same bytes of that range, shared.
+    /// Returns a blob of the bytes in `range`, without copying.
     pub(crate) fn slice(&self, range: Range<u64>) -> Self {
-        Self::from_pieces(self.pieces(range))
+        Self::from_segments(self.segments(range))
     }
 
-    /// A stream of the bytes of that range.
+    /// Returns a stream of the bytes in `range`.
     pub(crate) fn stream(&self, range: Range<u64>) -> BlobStream {
         let end = range.end.min(self.len);
         BlobStream {
             next: self
-                .pieces
-                .partition_point(|piece| piece.end() <= range.start),
+                .segments
+                .partition_point(|segment| segment.end() <= range.start),
             position: range.start.min(end),
             end,
             blob: self.clone(),
         }
     }
 
-    /// All bytes in one piece; copies unless there is only one.
+    /// Returns the contents as one contiguous buffer. Copies unless the blob has a single segment.
     pub(crate) fn to_bytes(&self) -> Bytes {
-        if let [only] = &*self.pieces {
+        if let [only] = &*self.segments {
             return only.bytes.clone();
         }
         let mut all = BytesMut::with_capacity(self.len as usize);
-        for piece in &*self.pieces {
-            all.extend_from_slice(&piece.bytes);
+        for segment in &*self.segments {
+            all.extend_from_slice(&segment.bytes);
         }
         all.freeze()
     }
 
-    /// The MD5 of the bytes; gives way to other tasks between pieces.
-    pub(crate) async fn md5(&self) -> Md5Sum {
+    /// Computes the MD5 of the contents, yielding to other tasks after each segment.
+    pub(crate) async fn md5(&self) -> Md5Digest {
         let mut digest = Md5::new();
-        for piece in &*self.pieces {
-            digest.update(&piece.bytes);
+        for segment in &*self.segments {
+            digest.update(&segment.bytes);
             tokio::task::yield_now().await;
         }
         digest.finalize().into()
     }
 
-    /// As [`Blob::md5`], at once.
-    pub(crate) fn md5_now(&self) -> Md5Sum {
+    /// Computes the MD5 of the contents without yielding.
+    pub(crate) fn md5_blocking(&self) -> Md5Digest {
         let mut digest = Md5::new();
-        for piece in &*self.pieces {
-            digest.update(&piece.bytes);
+        for segment in &*self.segments {
+            digest.update(&segment.bytes);
         }
         digest.finalize().into()
     }
 }
 
-impl Piece {
+impl Segment {
     fn end(&self) -> u64 {
         self.start + self.bytes.len() as u64
     }
 
-    /// The part of this piece inside `start..end`, both of the whole blob.
-    fn cut(&self, start: u64, end: u64) -> Bytes {
+    /// Returns the part of this segment that is within `start..end`, where both are offsets in the
+    /// blob.
+    fn slice(&self, start: u64, end: u64) -> Bytes {
         let from = start.saturating_sub(self.start) as usize;
         let to = (end.min(self.end()) - self.start) as usize;
         self.bytes.slice(from..to)
     }
 }
 
-/// Bytes of a blob on their way out.
+/// A stream over a byte range of a blob, used as a response body.
 #[derive(Debug)]
 pub(crate) struct BlobStream {
     blob: Blob,
@@ -162,7 +165,7 @@ impl Stream for BlobStream {
         if self.position >= self.end {
             return Poll::Ready(None);
         }
-        let bytes = self.blob.pieces[self.next].cut(self.position, self.end);
+        let bytes = self.blob.segments[self.next].slice(self.position, self.end);
         self.next += 1;
         self.position += bytes.len() as u64;
         Poll::Ready(Some(Ok(bytes)))
@@ -175,10 +178,10 @@ impl ByteStream for BlobStream {
     }
 }
 
-/// Collects a body into a blob and digests it on the way.
+/// Collects a request body into a blob and computes its MD5 incrementally.
 #[derive(Debug)]
 pub(crate) struct BlobWriter {
-    pieces: Vec<Bytes>,
+    segments: Vec<Bytes>,
     tail: BytesMut,
     digest: Md5,
     len: u64,
@@ -186,11 +189,11 @@ pub(crate) struct BlobWriter {
 }
 
 impl BlobWriter {
-    /// `expected` is a hint about the length; it never makes the writer
-    /// allocate more than one piece ahead.
+    /// Creates a writer. `expected` is a length hint in bytes; the writer never allocates more than
+    /// one segment ahead.
     pub(crate) fn new(expected: u64) -> Self {
         Self {
-            pieces: Vec::new(),
+            segments: Vec::new(),
             tail: BytesMut::new(),
             digest: Md5::new(),
             len: 0,
@@ -198,42 +201,42 @@ impl BlobWriter {
         }
     }
 
-    /// Takes the next bytes.
+    /// Appends `data` to the blob.
     pub(crate) fn push(&mut self, mut data: &[u8]) {
         self.digest.update(data);
         while !data.is_empty() {
             if self.tail.capacity() == 0 {
                 self.tail.reserve(self.next_capacity());
             }
-            let (now, later) = data.split_at(data.len().min(PIECE - self.tail.len()));
-            self.tail.extend_from_slice(now);
-            self.len += now.len() as u64;
-            data = later;
-            if self.tail.len() == PIECE {
-                self.cut();
+            let (head, rest) = data.split_at(data.len().min(SEGMENT_BYTES - self.tail.len()));
+            self.tail.extend_from_slice(head);
+            self.len += head.len() as u64;
+            data = rest;
+            if self.tail.len() == SEGMENT_BYTES {
+                self.finish_segment();
             }
         }
     }
 
     fn next_capacity(&self) -> usize {
-        let left = self.expected.saturating_sub(self.len);
-        left.clamp(64, PIECE as u64) as usize
+        let remaining = self.expected.saturating_sub(self.len);
+        remaining.clamp(64, SEGMENT_BYTES as u64) as usize
     }
 
-    fn cut(&mut self) {
-        self.pieces.push(std::mem::take(&mut self.tail).freeze());
+    fn finish_segment(&mut self) {
+        self.segments.push(std::mem::take(&mut self.tail).freeze());
     }
 
-    /// The number of bytes taken so far.
+    /// Returns the number of bytes written so far.
     pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
-    /// The bytes and their MD5.
-    pub(crate) fn finish(mut self) -> (Blob, Md5Sum) {
-        self.cut();
+    /// Returns the finished blob and its MD5.
+    pub(crate) fn finish(mut self) -> (Blob, Md5Digest) {
+        self.finish_segment();
         (
-            Blob::from_pieces(self.pieces),
+            Blob::from_segments(self.segments),
             self.digest.finalize().into(),
         )
     }
@@ -248,22 +251,30 @@ mod tests {
     }
 
     fn read(blob: &Blob, range: Range<u64>) -> Vec<u8> {
-        blob.pieces(range)
-            .flat_map(|piece| piece.to_vec())
+        blob.segments(range)
+            .flat_map(|segment| segment.to_vec())
             .collect()
     }
 
     #[test]
-    fn any_range_of_a_blob_in_pieces_is_the_same_range_of_the_bytes() {
-        let all = bytes(2 * PIECE + 17);
+    fn ranges_across_segment_boundaries_match_the_original_bytes() {
+        let all = bytes(2 * SEGMENT_BYTES + 17);
         let mut writer = BlobWriter::new(0);
         for part in all.chunks(70_001) {
             writer.push(part);
         }
-        let (blob, sum) = writer.finish();
+        let (blob, md5) = writer.finish();
         assert_eq!(blob.len(), all.len() as u64);
-        assert_eq!(sum, blob.md5_now());
-        let edges = [0, 1, PIECE - 1, PIECE, PIECE + 1, 2 * PIECE, all.len()];
+        assert_eq!(md5, blob.md5_blocking());
+        let edges = [
+            0,
+            1,
+            SEGMENT_BYTES - 1,
+            SEGMENT_BYTES,
+            SEGMENT_BYTES + 1,
+            2 * SEGMENT_BYTES,
+            all.len(),
+        ];
         for start in edges {
             for end in edges.into_iter().filter(|end| *end >= start) {
                 let range = start as u64..end as u64;
@@ -274,8 +285,8 @@ mod tests {
     }
 
     #[test]
-    fn joined_parts_read_as_one() {
-        let all = bytes(PIECE + 5);
+    fn concatenated_blobs_read_as_one() {
+        let all = bytes(SEGMENT_BYTES + 5);
         let left = Blob::from_bytes(Bytes::copy_from_slice(&all[..7]));
         let right = Blob::from_bytes(Bytes::copy_from_slice(&all[7..]));
         let joined = Blob::concat([&left, &Blob::default(), &right]);

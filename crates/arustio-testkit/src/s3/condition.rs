@@ -1,8 +1,8 @@
-//! Conditions on entity tags: what `If-Match` and `If-None-Match` mean for a
-//! read, a write and the source of a copy.
+//! Evaluates the ETag preconditions `If-Match` and `If-None-Match` for reads, writes, deletes and
+//! copy sources.
 //!
-//! Pure decisions over the object that is there now; the caller holds the lock
-//! under which the decision stays true.
+//! These are pure functions of the current object. The caller holds the lock that keeps the result
+//! valid.
 
 use http::HeaderMap;
 use http::header::{IF_MATCH, IF_NONE_MATCH};
@@ -11,17 +11,17 @@ use s3s::{S3Error, S3ErrorCode, S3Result, s3_error};
 
 use super::store::Object;
 
-/// The two conditions that one request may carry.
+/// The ETag preconditions of one request.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Conditions {
-    /// Only if the object is there and has this tag.
+    /// Requires that the object exists and has this ETag.
     pub(crate) if_match: Option<ETagCondition>,
-    /// Only if the object is absent or has another tag.
+    /// Requires that the object is absent or has a different ETag.
     pub(crate) if_none_match: Option<ETagCondition>,
 }
 
 impl Conditions {
-    /// Reads both from headers, for operations whose typed input lacks them.
+    /// Parses the preconditions from headers, for operations whose `s3s` input type lacks them.
     pub(crate) fn from_headers(headers: &HeaderMap) -> S3Result<Self> {
         let parse = |name| {
             let value = headers.get(name);
@@ -33,7 +33,7 @@ impl Conditions {
         })
     }
 
-    /// May this object be read?
+    /// Checks the preconditions for reading `object`.
     pub(crate) fn check_read(&self, object: &Object) -> S3Result<()> {
         self.check_if_match(object)?;
         if is_match(self.if_none_match.as_ref(), object) == Some(true) {
@@ -42,7 +42,7 @@ impl Conditions {
         Ok(())
     }
 
-    /// May this object be the source of a copy?
+    /// Checks the preconditions for using `object` as the source of a copy.
     pub(crate) fn check_source(&self, object: &Object) -> S3Result<()> {
         self.check_if_match(object)?;
         if is_match(self.if_none_match.as_ref(), object) == Some(true) {
@@ -51,7 +51,7 @@ impl Conditions {
         Ok(())
     }
 
-    /// May a new object take the place of `current`?
+    /// Checks the preconditions for writing to a key. `current` is the existing object, if any.
     pub(crate) fn check_write(&self, current: Option<&Object>) -> S3Result<()> {
         match (current, &self.if_match) {
             (_, None) => {}
@@ -68,7 +68,7 @@ impl Conditions {
         }
     }
 
-    /// May `current` be deleted?
+    /// Checks the preconditions for deleting a key. `current` is the existing object, if any.
     pub(crate) fn check_delete(&self, current: Option<&Object>) -> S3Result<()> {
         match (current, &self.if_match) {
             (_, None) => Ok(()),

@@ -1,4 +1,4 @@
-//! Connections: accepting them, serving HTTP/1 on them, ending them.
+//! Accepts TCP connections, serves HTTP/1 on them, and closes or resets them.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -14,99 +14,99 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::front::Front;
+use super::frontend::Frontend;
 use super::throttle::Throttled;
 
-/// More connections than this wait to be accepted.
+/// Maximum number of open connections. Further connections wait in the accept queue.
 const MAX_CONNECTIONS: usize = 16_384;
-/// How long answers that are under way may take once the server stops.
-const GRACE: Duration = Duration::from_secs(1);
-/// How long to wait when accepting fails, as it does without free descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
+/// Time that in-flight responses get to finish when the server stops.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// Delay before retrying a failed `accept`, for example when file descriptors are exhausted.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
 
 /// Accepts connections until the server stops.
-pub(crate) async fn accept(listener: TcpListener, front: Front) {
+pub(crate) async fn accept(listener: TcpListener, frontend: Frontend) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    let tasks = front.tasks.clone();
+    let tasks = frontend.tasks.clone();
     let accepting = async {
         loop {
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
                 return;
             };
             match listener.accept().await {
-                Ok((stream, _)) => drop(tasks.spawn(serve(stream, front.clone(), permit))),
-                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+                Ok((stream, _)) => drop(tasks.spawn(serve(stream, frontend.clone(), permit))),
+                Err(_) => tokio::time::sleep(ACCEPT_BACKOFF).await,
             }
         }
     };
-    front.stopping.run_until_cancelled(accepting).await;
+    frontend.stopping.run_until_cancelled(accepting).await;
 }
 
-async fn serve(stream: TcpStream, front: Front, _permit: OwnedSemaphorePermit) {
-    front.stats.connected();
-    // Without it small answers wait for acknowledgements; failing changes nothing else.
+async fn serve(stream: TcpStream, frontend: Frontend, _permit: OwnedSemaphorePermit) {
+    frontend.stats.record_connection();
+    // Without `TCP_NODELAY`, small responses wait for ACKs. A failure only affects latency.
     let _ = stream.set_nodelay(true);
-    let fate = Arc::new(ConnectionFate::default());
-    let io = FatefulStream {
+    let reset_flag = Arc::new(ResetFlag::default());
+    let io = ResettableStream {
         stream,
-        fate: Arc::clone(&fate),
+        reset_flag: Arc::clone(&reset_flag),
     };
-    match front.bytes_per_second {
-        Some(rate) => serve_http(Throttled::new(io, rate), front, fate).await,
-        None => serve_http(io, front, fate).await,
+    match frontend.bytes_per_second {
+        Some(rate) => serve_http(Throttled::new(io, rate), frontend, reset_flag).await,
+        None => serve_http(io, frontend, reset_flag).await,
     }
 }
 
 async fn serve_http(
     io: impl AsyncRead + AsyncWrite + Unpin,
-    front: Front,
-    fate: Arc<ConnectionFate>,
+    frontend: Frontend,
+    reset_flag: Arc<ResetFlag>,
 ) {
-    let stopping = front.stopping.clone();
-    let handle = service_fn(move |request| front.clone().handle(request, Arc::clone(&fate)));
+    let stopping = frontend.stopping.clone();
+    let handle =
+        service_fn(move |request| frontend.clone().handle(request, Arc::clone(&reset_flag)));
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .serve_connection(TokioIo::new(io), handle);
     let mut connection = pin!(connection);
-    // How a connection ended concerns its client; the counters have the rest.
+    // Connection errors matter only to the client. The counters record how each request ended.
     tokio::select! {
         _ = connection.as_mut() => return,
         () = stopping.cancelled() => {}
     }
     connection.as_mut().graceful_shutdown();
-    let _ = tokio::time::timeout(GRACE, connection).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, connection).await;
 }
 
-/// Whether a connection shall end by a reset.
+/// Records whether a connection must end with a TCP reset.
 #[derive(Debug, Default)]
-pub(crate) struct ConnectionFate(AtomicBool);
+pub(crate) struct ResetFlag(AtomicBool);
 
-impl ConnectionFate {
-    /// The connection ends by a reset when it is dropped.
-    pub(crate) fn reset(&self) {
+impl ResetFlag {
+    /// Makes the connection send a TCP reset when it is dropped.
+    pub(crate) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// A stream that ends as its fate says: dropping it closes it in good order,
-/// or resets it.
+/// A TCP stream that is reset on drop if its `ResetFlag` is set, and closed normally otherwise.
 #[derive(Debug)]
-struct FatefulStream {
+struct ResettableStream {
     stream: TcpStream,
-    fate: Arc<ConnectionFate>,
+    reset_flag: Arc<ResetFlag>,
 }
 
-impl Drop for FatefulStream {
+impl Drop for ResettableStream {
     fn drop(&mut self) {
-        if self.fate.0.load(Ordering::Relaxed) {
-            // A socket closed without lingering sends a reset. Where that
-            // cannot be set the client sees a plain end, which is no answer either.
+        if self.reset_flag.0.load(Ordering::Relaxed) {
+            // Closing a socket with a zero linger time sends a reset. If the option cannot be set,
+            // the client sees a normal close, still without a response.
             let _ = self.stream.set_zero_linger();
         }
     }
 }
 
-impl AsyncRead for FatefulStream {
+impl AsyncRead for ResettableStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -116,7 +116,7 @@ impl AsyncRead for FatefulStream {
     }
 }
 
-impl AsyncWrite for FatefulStream {
+impl AsyncWrite for ResettableStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -130,7 +130,7 @@ impl AsyncWrite for FatefulStream {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.fate.0.load(Ordering::Relaxed) {
+        if self.reset_flag.0.load(Ordering::Relaxed) {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.stream).poll_shutdown(cx)

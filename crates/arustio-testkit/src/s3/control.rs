@@ -1,5 +1,5 @@
-//! The control port of a server that runs as a program: the counters, read and
-//! reset over plain HTTP, without a signature.
+//! The control port of the standalone S3 server, which reads and resets the counters over
+//! unauthenticated HTTP.
 
 use std::convert::Infallible;
 
@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use super::stats::Stats;
 
-/// What the control port needs.
+/// The server state that the control port uses.
 #[derive(Clone, Debug)]
 pub(crate) struct Control {
     pub(crate) stats: Stats,
@@ -29,26 +29,30 @@ pub(crate) async fn serve(listener: TcpListener, control: Control) {
     let stopping = control.stopping.clone();
     let accepting = async {
         while let Ok((stream, _)) = listener.accept().await {
-            drop(control.tasks.spawn(serve_one(stream, control.clone())));
+            drop(
+                control
+                    .tasks
+                    .spawn(serve_connection(stream, control.clone())),
+            );
         }
     };
     stopping.run_until_cancelled(accepting).await;
 }
 
-async fn serve_one(stream: TcpStream, control: Control) {
+async fn serve_connection(stream: TcpStream, control: Control) {
     let stopping = control.stopping.clone();
     let handle = service_fn(move |request| {
-        let answer = answer(&request, &control.stats);
-        async move { Ok::<_, Infallible>(answer) }
+        let response = route(&request, &control.stats);
+        async move { Ok::<_, Infallible>(response) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .serve_connection(TokioIo::new(stream), handle);
-    // How it ended concerns only the client.
+    // Connection errors matter only to the client.
     let _ = stopping.run_until_cancelled(connection).await;
 }
 
-fn answer(request: &Request<Incoming>, stats: &Stats) -> Response<s3s::Body> {
+fn route(request: &Request<Incoming>, stats: &Stats) -> Response<s3s::Body> {
     match (request.method(), request.uri().path()) {
         (&Method::GET, "/stats") => json(&stats.snapshot()),
         (&Method::POST, "/reset") => json(&stats.snapshot_and_reset()),

@@ -1,9 +1,8 @@
-//! One request and its answer, as the layers of the server see it together.
+//! Per-request state that the layers of the S3 server share.
 //!
-//! The front door makes an exchange for each request and sends it along in the
-//! request's extensions; the gate writes into it what the request turned out
-//! to be and what shall happen to it; the front door reads that when the
-//! answer is there.
+//! The frontend creates an `Exchange` for each request and passes it in the request's extensions.
+//! The access check records the S3 operation and the faults to inject. The frontend reads those
+//! once the response is ready.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,79 +11,87 @@ use s3s::S3Result;
 use s3s::s3_error;
 use tokio_util::sync::CancellationToken;
 
-use super::faults::{FaultAction, Verdict};
+use super::faults::{FaultAction, FaultDecision};
 use super::operation::S3Operation;
 use super::stats::Stats;
 
-/// What the layers share about one request.
+/// The state of one request that the frontend, the access check and the handlers share.
 #[derive(Debug)]
 pub(crate) struct Exchange {
     stats: Stats,
-    judged: OnceLock<Judged>,
-    /// Cancelled when nobody waits for the answer any more.
+    classification: OnceLock<Classification>,
+    /// Canceled when the client is no longer waiting for the response.
     client_gone: CancellationToken,
-    /// Cancelled when the server stops.
+    /// Canceled when the server stops.
     stopping: CancellationToken,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Judged {
+struct Classification {
     operation: S3Operation,
-    verdict: Verdict,
+    verdict: FaultDecision,
 }
 
 impl Exchange {
     pub(crate) fn new(stats: Stats, stopping: CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             stats,
-            judged: OnceLock::new(),
+            classification: OnceLock::new(),
             client_gone: CancellationToken::new(),
             stopping,
         })
     }
 
-    /// Writes down what the request is and counts it. Only the first call of
-    /// an exchange has an effect.
-    pub(crate) fn judge(&self, operation: S3Operation, verdict: Verdict) {
-        if self.judged.set(Judged { operation, verdict }).is_ok() {
-            self.stats.requested(operation);
-            (0..verdict.faults).for_each(|_| self.stats.injected(operation));
+    /// Records the request's operation and faults, and updates the counters. Only the first call
+    /// has an effect.
+    pub(crate) fn classify(&self, operation: S3Operation, verdict: FaultDecision) {
+        if self
+            .classification
+            .set(Classification { operation, verdict })
+            .is_ok()
+        {
+            self.stats.record_request(operation);
+            (0..verdict.faults).for_each(|_| self.stats.record_fault(operation));
         }
     }
 
-    /// What the request is, as far as it is known.
+    /// Returns the request's operation, or `Other` if it has not been classified.
     pub(crate) fn operation(&self) -> S3Operation {
-        self.judged
+        self.classification
             .get()
-            .map_or(S3Operation::Other, |judged| judged.operation)
+            .map_or(S3Operation::Other, |classification| {
+                classification.operation
+            })
     }
 
-    /// What shall happen to it.
+    /// Returns the fault to inject into this request, if any, not counting delays.
     pub(crate) fn action(&self) -> Option<FaultAction> {
-        self.judged.get().and_then(|judged| judged.verdict.action)
+        self.classification
+            .get()
+            .and_then(|classification| classification.verdict.action)
     }
 
     pub(crate) fn stats(&self) -> &Stats {
         &self.stats
     }
 
-    /// Ends when nobody waits for the answer any more.
+    /// Returns a token that is canceled when the client is no longer waiting for the response.
     pub(crate) fn client_gone(&self) -> &CancellationToken {
         &self.client_gone
     }
 
-    /// Waits, unless the server stops or the client goes away.
-    pub(crate) async fn pause(&self, time: Duration) -> S3Result<()> {
-        if time.is_zero() {
+    /// Sleeps for `duration`. Fails early if the server stops or the client disconnects.
+    pub(crate) async fn delay(&self, duration: Duration) -> S3Result<()> {
+        if duration.is_zero() {
             return Ok(());
         }
         tokio::select! {
-            () = tokio::time::sleep(time) => Ok(()),
+            () = tokio::time::sleep(duration) => Ok(()),
             () = self.abandoned() => Err(s3_error!(ServiceUnavailable)),
         }
     }
 
-    /// Comes back when nobody can get an answer any more.
+    /// Waits until the client disconnects or the server stops.
     pub(crate) async fn abandoned(&self) {
         tokio::select! {
             () = self.client_gone.cancelled() => {}
@@ -92,16 +99,19 @@ impl Exchange {
         }
     }
 
-    /// The moment between receiving a change and making it. Goes on when the
-    /// client has gone, as a store does that has received the whole request.
+    /// Waits for the injected `DelayApply` time, between receiving a change and applying it.
+    /// Continues even if the client disconnects, like a real store that has received the whole
+    /// request.
     pub(crate) async fn before_apply(&self) -> S3Result<()> {
-        let judged = self.judged.get();
-        let time = judged.map_or(Duration::ZERO, |judged| judged.verdict.delay_apply);
-        if time.is_zero() {
+        let classification = self.classification.get();
+        let duration = classification.map_or(Duration::ZERO, |classification| {
+            classification.verdict.delay_apply
+        });
+        if duration.is_zero() {
             return Ok(());
         }
         tokio::select! {
-            () = tokio::time::sleep(time) => Ok(()),
+            () = tokio::time::sleep(duration) => Ok(()),
             () = self.stopping.cancelled() => Err(s3_error!(ServiceUnavailable)),
         }
     }

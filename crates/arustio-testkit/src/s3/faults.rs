@@ -1,13 +1,12 @@
-//! Faults by rule: which requests fail, and how.
+//! Rule-based fault injection: which requests fail, and how.
 //!
-//! A rule says which requests it looks at (operations, bucket, keys), which of
-//! those it strikes (all, all but the first few, some by chance, at most so
-//! many) and what happens to them. Rules are tried in the order in which they
-//! were added; delays add up, the first other action that strikes wins.
+//! A rule has a filter (operations, bucket, keys), a selection among the matching requests (skip
+//! the first few, a probability, a maximum count), and an action. Rules are evaluated in the order
+//! in which they were added. Delays accumulate, and the first other action that fires wins.
 //!
-//! Chance comes from a seed in the rule, so the same requests in the same
-//! order meet the same faults. Faults strike after the signature was checked
-//! and before the body is read, unless the action says otherwise.
+//! Each rule has its own seeded RNG, so the same requests in the same order get the same faults.
+//! Unless the action specifies otherwise, a fault is injected after the signature check and before
+//! the body is read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,49 +18,48 @@ use wildmatch::WildMatch;
 
 use super::operation::S3Operation;
 
-/// What happens to a request that is struck.
+/// The fault that a [`FaultRule`] injects into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultAction {
-    /// Not carried out; answered 503 `SlowDown`.
+    /// Not executed; the response is 503 `SlowDown`.
     SlowDown,
-    /// Not carried out; answered 500 `InternalError`.
+    /// Not executed; the response is 500 `InternalError`.
     InternalError,
-    /// Not carried out; answered 429 `TooManyRequests`.
+    /// Not executed; the response is 429 `TooManyRequests`.
     TooManyRequests,
-    /// Not carried out; answered 403 `AccessDenied`, as where a right is missing.
+    /// Not executed; the response is 403 `AccessDenied`, as for a missing permission.
     Deny,
     /// Not executed; the response is 507 `XMinioStorageFull`.
     StorageFull,
-    /// Not carried out; the connection is reset.
+    /// Not executed; the connection is reset.
     Reset,
-    /// Carried out; the connection is reset instead of an answer.
+    /// The request is executed, but the connection is reset instead of sending the response.
     ApplyThenReset,
-    /// Carried out that much later.
+    /// The request is executed after this delay.
     Delay(Duration),
-    /// The body is received, then the change is made that much later, even if
-    /// the client has gone by then: a request that outlives its sender. Reads
-    /// and listings, which change nothing, are not delayed by it.
+    /// The body is received, and the change is applied after this delay even if the client has
+    /// disconnected. This simulates a request that outlives its sender. Reads and listings are not
+    /// delayed.
     DelayApply(Duration),
-    /// Carried out; half of the answer's body is sent, then the connection is
-    /// closed.
+    /// The request is executed, but the connection is closed after half of the response body.
     TruncateBody,
-    /// Carried out; the answer is well-formed but its body is one byte shorter
-    /// than the object or range asked for, and so says its `Content-Length`.
+    /// The request is executed and the response is well-formed, but its body and its
+    /// `Content-Length` are one byte shorter than the requested object or range.
     WrongLength,
-    /// Nothing, until the client goes away or the server stops.
+    /// Not executed; the request hangs until the client disconnects or the server stops.
     Hang,
 }
 
-/// Names a rule that was added.
+/// Identifies a rule that was added to [`Faults`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RuleId(u64);
 
-/// Which requests fail, and how.
+/// A fault injection rule: which requests fail, and how.
 ///
 /// ```
 /// use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 ///
-/// // The third and fourth GET below `data/` lose half of their bodies.
+/// Truncate the responses to the third and fourth GET under `data/`.
 /// let rule = FaultRule::new(FaultAction::TruncateBody)
 ///     .on(S3Operation::GetObject)
 ///     .key_prefix("data/")
@@ -77,7 +75,7 @@ pub struct FaultRule {
     key: KeyPattern,
     skip: u64,
     times: u64,
-    chance: Option<(f64, StdRng)>,
+    probability_and_rng: Option<(f64, StdRng)>,
 }
 
 #[derive(Clone, Debug)]
@@ -88,7 +86,7 @@ enum KeyPattern {
 }
 
 impl FaultRule {
-    /// A rule that strikes every request of every operation.
+    /// Creates a rule that applies `action` to every request.
     #[must_use]
     pub fn new(action: FaultAction) -> Self {
         Self {
@@ -98,63 +96,65 @@ impl FaultRule {
             key: KeyPattern::Any,
             skip: 0,
             times: u64::MAX,
-            chance: None,
+            probability_and_rng: None,
         }
     }
 
-    /// Only this operation, and those of further calls.
+    /// Restricts the rule to `operation`. Call it repeatedly to match several operations.
     #[must_use]
     pub fn on(mut self, operation: S3Operation) -> Self {
         self.operations.push(operation);
         self
     }
 
-    /// Only requests in this bucket.
+    /// Restricts the rule to requests for `bucket`.
     #[must_use]
     pub fn bucket(mut self, bucket: impl Into<String>) -> Self {
         self.bucket = Some(bucket.into());
         self
     }
 
-    /// Only keys that start so. A listing has no key and matches no pattern.
+    /// Restricts the rule to keys that start with `prefix`. A listing has no key, so it never
+    /// matches.
     #[must_use]
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.key = KeyPattern::Prefix(prefix.into());
         self
     }
 
-    /// Only keys of this form; `*` stands for any characters, slashes
-    /// included, `?` for one.
+    /// Restricts the rule to keys that match `glob`. `*` matches any characters, including slashes,
+    /// and `?` matches one character.
     #[must_use]
     pub fn key_glob(mut self, glob: &str) -> Self {
         self.key = KeyPattern::Glob(WildMatch::new(glob));
         self
     }
 
-    /// Spares the first `requests` that match.
+    /// Lets the first `requests` matching requests pass without a fault.
     #[must_use]
     pub fn skip(mut self, requests: u64) -> Self {
         self.skip = requests;
         self
     }
 
-    /// Strikes at most so many requests.
+    /// Limits the rule to injecting its fault into at most `requests` requests.
     #[must_use]
     pub fn times(mut self, requests: u64) -> Self {
         self.times = requests;
         self
     }
 
-    /// Strikes only the `n`th request that matches, counted from one.
+    /// Applies the rule only to the `n`th matching request, counting from 1.
     #[must_use]
     pub fn nth(self, n: u64) -> Self {
         self.skip(n.saturating_sub(1)).times(1)
     }
 
-    /// Strikes a matching request with this probability, drawn from `seed`.
+    /// Applies the rule to each matching request with this probability, using an RNG seeded with
+    /// `seed`.
     #[must_use]
     pub fn probability(mut self, probability: f64, seed: u64) -> Self {
-        self.chance = Some((probability.clamp(0.0, 1.0), StdRng::seed_from_u64(seed)));
+        self.probability_and_rng = Some((probability.clamp(0.0, 1.0), StdRng::seed_from_u64(seed)));
         self
     }
 
@@ -164,8 +164,9 @@ impl FaultRule {
         operation && (wanted.is_none() || wanted == bucket) && self.key.matches(key)
     }
 
-    /// Does it strike this request, which matches?
-    fn strike(&mut self) -> bool {
+    /// Decides whether to inject the fault into a matching request, and updates the rule's
+    /// remaining counts.
+    fn should_fire(&mut self) -> bool {
         if self.skip > 0 {
             self.skip -= 1;
             return false;
@@ -173,8 +174,8 @@ impl FaultRule {
         if self.times == 0 {
             return false;
         }
-        if let Some((probability, random)) = &mut self.chance
-            && !random.random_bool(*probability)
+        if let Some((probability, rng)) = &mut self.probability_and_rng
+            && !rng.random_bool(*probability)
         {
             return false;
         }
@@ -194,7 +195,7 @@ impl KeyPattern {
     }
 }
 
-/// The rules of one server; clones share them.
+/// The fault injection rules of one S3 server. Clones share the rules.
 #[derive(Clone, Debug, Default)]
 pub struct Faults(Arc<Mutex<Rules>>);
 
@@ -212,7 +213,7 @@ struct ActiveRule {
 }
 
 impl Faults {
-    /// Adds a rule behind those that are there.
+    /// Adds a rule after the existing ones and returns its ID.
     pub fn add(&self, rule: FaultRule) -> RuleId {
         let mut rules = self.0.lock();
         let id = RuleId(rules.next_id);
@@ -221,19 +222,20 @@ impl Faults {
         id
     }
 
-    /// Removes a rule; how many requests it struck, `None` if it is not there.
+    /// Removes a rule. Returns the number of requests that it affected, or `None` if it does not
+    /// exist.
     pub fn remove(&self, id: RuleId) -> Option<u64> {
         let mut rules = self.0.lock();
-        let at = rules.rules.iter().position(|active| active.id == id)?;
-        Some(rules.rules.remove(at).hits)
+        let index = rules.rules.iter().position(|active| active.id == id)?;
+        Some(rules.rules.remove(index).hits)
     }
 
-    /// Removes all rules. Requests that hang already go on hanging.
+    /// Removes all rules. Requests that are already hanging continue to hang.
     pub fn clear(&self) {
         self.0.lock().rules.clear();
     }
 
-    /// How many requests a rule has struck, zero if it is not there.
+    /// Returns the number of requests that a rule has affected, or 0 if the rule does not exist.
     #[must_use]
     pub fn hits(&self, id: RuleId) -> u64 {
         let rules = self.0.lock();
@@ -241,40 +243,41 @@ impl Faults {
         found.map_or(0, |active| active.hits)
     }
 
-    /// Decides what happens to a request.
+    /// Evaluates the rules for a request and returns the faults to inject.
     pub(crate) fn decide(
         &self,
         operation: S3Operation,
         bucket: Option<&str>,
         key: Option<&str>,
-    ) -> Verdict {
-        let mut verdict = Verdict::default();
+    ) -> FaultDecision {
+        let mut decision = FaultDecision::default();
         for active in &mut self.0.lock().rules {
-            if !active.rule.matches(operation, bucket, key) || !active.rule.strike() {
+            if !active.rule.matches(operation, bucket, key) || !active.rule.should_fire() {
                 continue;
             }
             active.hits += 1;
-            verdict.faults += 1;
+            decision.faults += 1;
             match active.rule.action {
-                FaultAction::Delay(time) => verdict.delay += time,
-                FaultAction::DelayApply(time) => verdict.delay_apply += time,
+                FaultAction::Delay(duration) => decision.delay += duration,
+                FaultAction::DelayApply(duration) => decision.delay_apply += duration,
                 other => {
-                    verdict.action = Some(other);
+                    decision.action = Some(other);
                     break;
                 }
             }
         }
-        verdict
+        decision
     }
 }
 
-/// What was decided for one request.
+/// The faults to inject into one request.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Verdict {
+pub(crate) struct FaultDecision {
     pub(crate) faults: u64,
     pub(crate) delay: Duration,
     pub(crate) delay_apply: Duration,
-    /// Never one of the delays.
+    /// The fault to inject, if any. It is never `Delay` or `DelayApply`, which have their own
+    /// fields.
     pub(crate) action: Option<FaultAction>,
 }
 
@@ -282,37 +285,40 @@ pub(crate) struct Verdict {
 mod tests {
     use super::*;
 
-    fn strikes(rule: FaultRule, key: &str, requests: u64) -> Vec<u64> {
+    fn affected_requests(rule: FaultRule, key: &str, requests: u64) -> Vec<u64> {
         let faults = Faults::default();
         faults.add(rule);
-        let strike = |_: &u64| {
-            let verdict = faults.decide(S3Operation::GetObject, Some("b"), Some(key));
-            verdict.action.is_some()
+        let is_affected = |_: &u64| {
+            let decision = faults.decide(S3Operation::GetObject, Some("b"), Some(key));
+            decision.action.is_some()
         };
-        (1..=requests).filter(strike).collect()
+        (1..=requests).filter(is_affected).collect()
     }
 
     #[test]
-    fn rules_count_only_what_they_match() {
+    fn rules_count_only_matching_requests() {
         let rule = || FaultRule::new(FaultAction::SlowDown);
-        assert_eq!(strikes(rule().nth(3), "k", 6), [3]);
-        assert_eq!(strikes(rule().skip(1).times(2), "k", 6), [2, 3]);
-        assert!(strikes(rule().on(S3Operation::PutObject), "k", 3).is_empty());
-        assert!(strikes(rule().bucket("other"), "k", 3).is_empty());
-        assert_eq!(strikes(rule().key_prefix("a/").times(1), "a/x", 3), [1]);
-        assert!(strikes(rule().key_glob("a/*.parquet"), "a/b/c.txt", 3).is_empty());
+        assert_eq!(affected_requests(rule().nth(3), "k", 6), [3]);
+        assert_eq!(affected_requests(rule().skip(1).times(2), "k", 6), [2, 3]);
+        assert!(affected_requests(rule().on(S3Operation::PutObject), "k", 3).is_empty());
+        assert!(affected_requests(rule().bucket("other"), "k", 3).is_empty());
         assert_eq!(
-            strikes(rule().key_glob("a/*.parquet"), "a/b/c.parquet", 1),
+            affected_requests(rule().key_prefix("a/").times(1), "a/x", 3),
+            [1]
+        );
+        assert!(affected_requests(rule().key_glob("a/*.parquet"), "a/b/c.txt", 3).is_empty());
+        assert_eq!(
+            affected_requests(rule().key_glob("a/*.parquet"), "a/b/c.parquet", 1),
             [1]
         );
     }
 
     #[test]
-    fn the_same_seed_strikes_the_same_requests() {
+    fn same_seed_affects_the_same_requests() {
         let rule = || FaultRule::new(FaultAction::SlowDown).probability(0.3, 42);
-        let struck = strikes(rule(), "k", 200);
-        assert_eq!(struck, strikes(rule(), "k", 200));
-        assert!((30..90).contains(&struck.len()), "{struck:?}");
+        let affected = affected_requests(rule(), "k", 200);
+        assert_eq!(affected, affected_requests(rule(), "k", 200));
+        assert!((30..90).contains(&affected.len()), "{affected:?}");
     }
 
     #[test]
@@ -322,9 +328,9 @@ mod tests {
         faults.add(FaultRule::new(FaultAction::Delay(Duration::from_millis(3))));
         let id = faults.add(FaultRule::new(FaultAction::Reset));
         faults.add(FaultRule::new(FaultAction::Hang));
-        let verdict = faults.decide(S3Operation::ListBuckets, None, None);
-        assert_eq!(verdict.delay, Duration::from_millis(5));
-        assert_eq!(verdict.action, Some(FaultAction::Reset));
+        let decision = faults.decide(S3Operation::ListBuckets, None, None);
+        assert_eq!(decision.delay, Duration::from_millis(5));
+        assert_eq!(decision.action, Some(FaultAction::Reset));
         assert_eq!(faults.remove(id), Some(1));
         assert_eq!(faults.hits(id), 0);
     }

@@ -1,12 +1,13 @@
-//! Listing the keys of a bucket: prefix, delimiter, pages.
+//! Lists the keys of a bucket, with prefix, delimiter and pagination.
 //!
-//! Pure over the ordered map of keys. A page starts by a search, so a bucket
-//! of millions is listed in time proportional to what is returned.
+//! These are pure functions over the sorted map of keys. A page starts with a lookup, so the time
+//! to list a bucket with millions of keys is proportional to the result. A *group* is what S3 calls
+//! a common prefix.
 //!
-//! Stores differ on one point: asked to start after a key inside a group
-//! (`a/x` with delimiter `/`), AWS still returns the group `a/` if a later key
-//! is in it, MinIO skips every group that sorts at or before the start. Both
-//! are offered, because a client must live with both.
+//! Stores differ when a listing starts after a key inside a group (`a/x` with delimiter `/`). AWS
+//! still returns the group `a/` if it contains a later key, whereas MinIO skips every group that
+//! sorts at or before the start key. Both behaviors are available, because clients must handle
+//! both.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -16,7 +17,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::store::Object;
 
-/// What is asked for.
+/// The parameters for one page of a listing.
 #[derive(Debug)]
 pub(crate) struct ListRequest<'a> {
     pub(crate) prefix: &'a str,
@@ -25,19 +26,20 @@ pub(crate) struct ListRequest<'a> {
     pub(crate) max_entries: usize,
 }
 
-/// Where a page starts.
+/// The position at which a page starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Resume {
-    /// At the first key.
+    /// Starts at the first key.
     #[default]
     Start,
-    /// At the first key greater than this one.
+    /// Starts at the first key greater than this one.
     After(String),
-    /// As [`Resume::After`], and groups that sort at or before it are skipped.
+    /// Starts like [`Resume::After`], and also skips common prefixes that sort at or before this
+    /// key.
     Past(String),
 }
 
-/// One entry of a listing.
+/// One entry of a listing: an object or a common prefix.
 #[derive(Debug)]
 pub(crate) enum Entry {
     Object(String, Arc<Object>),
@@ -45,7 +47,7 @@ pub(crate) enum Entry {
 }
 
 impl Entry {
-    /// The key or the common prefix.
+    /// Returns the object's key or the common prefix.
     pub(crate) fn name(&self) -> &str {
         match self {
             Self::Object(name, _) | Self::Group(name) => name,
@@ -53,23 +55,23 @@ impl Entry {
     }
 }
 
-/// One page.
+/// One page of a listing.
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) entries: Vec<Entry>,
-    /// Is there more behind the last entry?
+    /// Whether more entries follow the last one on this page.
     pub(crate) truncated: bool,
 }
 
 impl Page {
-    /// Where the next page starts.
+    /// Returns the start of the next page, or `None` if this is the last page.
     pub(crate) fn next(&self) -> Option<Resume> {
         let last = self.entries.last().filter(|_| self.truncated)?;
         Some(Resume::Past(last.name().to_owned()))
     }
 }
 
-/// Lists one page.
+/// Returns one page of the listing of `objects`.
 pub(crate) fn list(objects: &BTreeMap<String, Arc<Object>>, request: &ListRequest<'_>) -> Page {
     let mut page = Page {
         entries: Vec::new(),
@@ -87,7 +89,7 @@ pub(crate) fn list(objects: &BTreeMap<String, Arc<Object>>, request: &ListReques
             break;
         }
         from = match group {
-            Some(group) => behind_group(objects, group),
+            Some(group) => bound_after_group(objects, group),
             None => Bound::Excluded(key.clone()),
         };
         if !skipped {
@@ -120,24 +122,23 @@ fn first_from<'a>(
     range.next().filter(|(key, _)| key.starts_with(prefix))
 }
 
-/// The common prefix under which `key` is shown, if any.
+/// Returns the common prefix that `key` is grouped under, if any.
 fn group_of<'a>(key: &'a str, request: &ListRequest<'_>) -> Option<&'a str> {
     let delimiter = request
         .delimiter
         .filter(|delimiter| !delimiter.is_empty())?;
-    let behind = &key[request.prefix.len()..];
-    let at = behind.find(delimiter)?;
-    Some(&key[..request.prefix.len() + at + delimiter.len()])
+    let suffix = &key[request.prefix.len()..];
+    let index = suffix.find(delimiter)?;
+    Some(&key[..request.prefix.len() + index + delimiter.len()])
 }
 
 fn is_skipped(group: &str, resume: &Resume) -> bool {
     matches!(resume, Resume::Past(last) if group <= last.as_str())
 }
 
-/// A bound behind every key that starts with `group`. No character is greater
-/// than the last one of Unicode, so one jump passes all keys but those that
-/// contain it, and those are passed one by one.
-fn behind_group(objects: &BTreeMap<String, Arc<Object>>, group: &str) -> Bound<String> {
+/// Returns a bound after every key that starts with `group`. Appending `char::MAX` skips all such
+/// keys except those that continue with that character, and the loop skips those one by one.
+fn bound_after_group(objects: &BTreeMap<String, Arc<Object>>, group: &str) -> Bound<String> {
     let mut from = Bound::Excluded(format!("{group}{}", char::MAX));
     while let Some((key, _)) = first_from(objects, &from, group) {
         from = Bound::Excluded(key.clone());
@@ -145,7 +146,8 @@ fn behind_group(objects: &BTreeMap<String, Arc<Object>>, group: &str) -> Bound<S
     from
 }
 
-/// What stays as it is under `encoding-type=url`.
+/// The characters to percent-encode for `encoding-type=url`: all except alphanumerics and those
+/// removed here.
 const UNENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
@@ -154,14 +156,14 @@ const UNENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
     .remove(b' ');
 
-/// Encodes a key as S3 does under `encoding-type=url`: a blank becomes `+`.
+/// Encodes a key as S3 does for `encoding-type=url`. A space becomes `+`.
 pub(crate) fn url_encode(key: &str) -> String {
     utf8_percent_encode(key, UNENCODED)
         .to_string()
         .replace(' ', "+")
 }
 
-/// The opaque token of a page.
+/// Encodes a position as an opaque continuation token. Returns `None` for the start of the listing.
 pub(crate) fn encode_token(resume: &Resume) -> Option<String> {
     match resume {
         Resume::Start => None,
@@ -170,7 +172,7 @@ pub(crate) fn encode_token(resume: &Resume) -> Option<String> {
     }
 }
 
-/// The inverse of [`encode_token`]; `None` for anything that it did not make.
+/// Decodes a token from [`encode_token`]. Returns `None` for any other input.
 pub(crate) fn decode_token(token: &str) -> Option<Resume> {
     let text = |hex: &str| String::from_utf8(hex::decode(hex).ok()?).ok();
     if let Some(key) = token.strip_prefix('a') {

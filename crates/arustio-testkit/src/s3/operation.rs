@@ -1,5 +1,5 @@
-//! The operations of S3 that are counted and can be made to fail, by their
-//! names in the S3 reference.
+//! The S3 operations that the server counts and can inject faults into, named as in the S3 API
+//! reference.
 
 use std::fmt;
 
@@ -11,8 +11,8 @@ macro_rules! operations {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum S3Operation {
             $($(#[$doc])* $name,)*
-            /// A request that never became an operation: refused for its
-            /// signature, malformed, or unknown to this server.
+            /// A request that was not identified as an operation: it had an invalid signature, was
+            /// malformed, or is unknown to this server.
             Other,
         }
 
@@ -20,7 +20,7 @@ macro_rules! operations {
             /// Every operation, in declaration order.
             pub const ALL: &[Self] = &[$(Self::$name,)* Self::Other];
 
-            /// The name that the S3 reference uses.
+            /// Returns the operation's name in the S3 API reference.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -29,8 +29,8 @@ macro_rules! operations {
                 }
             }
 
-            /// The operation of that name, [`S3Operation::Other`] if this server
-            /// does not know it.
+            /// Returns the operation with this name, or [`S3Operation::Other`] if the name is
+            /// unknown.
             #[must_use]
             pub fn from_name(name: &str) -> Self {
                 match name {
@@ -47,39 +47,39 @@ operations! {
     ListBuckets,
     /// Creates a bucket.
     CreateBucket,
-    /// Asks whether a bucket exists.
+    /// Checks whether a bucket exists.
     HeadBucket,
-    /// Asks for the region of a bucket.
+    /// Returns the region of a bucket.
     GetBucketLocation,
     /// Removes an empty bucket.
     DeleteBucket,
     /// Reads an object or a range of one.
     GetObject,
-    /// Asks for the description of an object.
+    /// Returns the metadata of an object.
     HeadObject,
     /// Writes a whole object.
     PutObject,
     /// Deletes one object.
     DeleteObject,
-    /// Deletes up to a thousand objects.
+    /// Deletes up to 1,000 objects.
     DeleteObjects,
     /// Copies an object inside the store.
     CopyObject,
-    /// Lists objects, first version of the protocol.
+    /// Lists objects (version 1 of the API).
     ListObjects,
-    /// Lists objects.
+    /// Lists objects (version 2 of the API).
     ListObjectsV2,
-    /// Begins a multipart upload.
+    /// Starts a multipart upload.
     CreateMultipartUpload,
-    /// Sends one part.
+    /// Uploads one part of a multipart upload.
     UploadPart,
-    /// Makes one part from bytes of another object.
+    /// Creates one part of a multipart upload by copying from another object.
     UploadPartCopy,
-    /// Makes the parts one object.
+    /// Assembles the parts of a multipart upload into an object.
     CompleteMultipartUpload,
-    /// Gives a multipart upload up.
+    /// Aborts a multipart upload.
     AbortMultipartUpload,
-    /// Lists the multipart uploads that are under way.
+    /// Lists the multipart uploads in progress.
     ListMultipartUploads,
     /// Lists the parts of one upload.
     ListParts,
@@ -88,7 +88,7 @@ operations! {
 }
 
 impl S3Operation {
-    /// Its place in [`S3Operation::ALL`].
+    /// Returns the operation's index in [`S3Operation::ALL`].
     pub(crate) const fn index(self) -> usize {
         self as usize
     }

@@ -1,4 +1,4 @@
-//! The server as a value: settings, start, access, stop.
+//! Configures, starts and stops the S3 server.
 
 use std::fmt;
 use std::io;
@@ -12,75 +12,76 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::access::{AcceptedKeys, AccessCheck, KeyLookup, RequestRequirements};
 use super::backdoor::Backdoor;
 use super::connection;
 use super::control::{self, Control};
 use super::faults::Faults;
-use super::front::Front;
-use super::gate::{Demands, Gate, KnownKeys, LetIn};
+use super::frontend::Frontend;
 use super::service::Service;
 use super::stats::Stats;
 use super::store::Store;
 
-/// Whose habits the server follows where stores differ.
+/// The object store that the server emulates where S3 implementations differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Profile {
-    /// Every condition is obeyed.
+    /// AWS S3: enforces all preconditions.
     #[default]
     Aws,
-    /// `DELETE` ignores its condition and deletes, `CopyObject` ignores the
-    /// condition on its destination, an upload under a key that ends in `/` is
-    /// refused, and a listing that starts inside a group skips that group. Conditions of `PUT`, of a copy's source and of
-    /// completing an upload are obeyed.
+    /// MinIO: `DELETE` ignores its precondition, `CopyObject` ignores the precondition on its
+    /// destination, a multipart upload to a key that ends in `/` is rejected, and a listing that
+    /// starts inside a common prefix skips that prefix. Preconditions on `PUT`, on the source of a
+    /// copy, and on completing an upload are enforced.
     Minio,
-    /// Cloudflare R2: as MinIO with DELETE and copies, and the source of a copy must not begin
-    /// with a slash, that of a part takes no condition, and all parts but the last of an upload
-    /// have to be of one size.
+    /// Cloudflare R2: ignores the same preconditions on `DELETE` and copies as MinIO. In addition,
+    /// a copy source must not start with a slash, `UploadPartCopy` rejects preconditions, and all
+    /// parts of an upload except the last must have the same size.
     R2,
-    /// Alibaba OSS: a request that states a condition on what it changes is answered 501.
+    /// Alibaba OSS: responds with 501 to a request that has a precondition on the object it
+    /// modifies.
     Oss,
-    /// Google Cloud Storage with keys for S3: conditions on what is changed are ignored, and
-    /// parts cannot be copied.
+    /// Google Cloud Storage through its S3-compatible API: ignores preconditions on the object
+    /// being modified, and does not support `UploadPartCopy`.
     Gcs,
-    /// No store in particular: every condition but those of reads is ignored, that on the source
-    /// of a copy, too.
-    Careless,
+    /// A hypothetical worst-case store: ignores all preconditions except on reads, including those
+    /// on the source of a copy.
+    NoPreconditions,
 }
 
 impl Profile {
-    /// All of them.
+    /// All profiles.
     pub const ALL: [Self; 6] = [
         Self::Aws,
         Self::Minio,
         Self::R2,
         Self::Oss,
         Self::Gcs,
-        Self::Careless,
+        Self::NoPreconditions,
     ];
 }
 
-/// Why the server did not start.
+/// An error that prevented the S3 server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The address could not be taken.
+    /// The server could not bind to an address.
     #[error("cannot listen on {address}: {source}; choose another address, or port 0")]
     Listen {
-        /// What was asked for.
+        /// The requested address.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A bucket's name is none.
+    /// A bucket name is invalid.
     #[error(
         "{name:?} cannot name a bucket: 3 to 63 lower-case letters, digits, dots and hyphens can"
     )]
     BucketName {
-        /// The name.
+        /// The invalid name.
         name: String,
     },
 }
 
-/// The settings of a server that is not started yet.
+/// Configures and starts an [`S3Server`].
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -106,8 +107,8 @@ pub struct S3ServerBuilder {
     listen: SocketAddr,
     control_listen: Option<SocketAddr>,
     min_part_bytes: u64,
-    page: usize,
-    demands: Demands,
+    page_size: usize,
+    requirements: RequestRequirements,
     bytes_per_second: Option<NonZeroU64>,
 }
 
@@ -122,15 +123,14 @@ impl fmt::Debug for S3ServerBuilder {
 }
 
 impl S3ServerBuilder {
-    /// Whose habits it follows; [`Profile::Aws`] unless said otherwise.
+    /// Sets the store to emulate. The default is [`Profile::Aws`].
     #[must_use]
     pub fn profile(mut self, profile: Profile) -> Self {
         self.profile = profile;
         self
     }
 
-    /// The one pair of keys that is let in; `test` and `test-secret` unless
-    /// said otherwise.
+    /// Sets the key pair that the server accepts. The default is `test` and `test-secret`.
     #[must_use]
     pub fn credentials(
         mut self,
@@ -142,62 +142,60 @@ impl S3ServerBuilder {
         self
     }
 
-    /// A bucket that is there from the start; may be called again.
+    /// Adds a bucket that exists at startup. Can be called repeatedly.
     #[must_use]
     pub fn bucket(mut self, name: impl Into<String>) -> Self {
         self.buckets.push(name.into());
         self
     }
 
-    /// Where to listen; a free port of 127.0.0.1 unless said otherwise.
+    /// Sets the listen address. The default is a free port on 127.0.0.1.
     #[must_use]
     pub fn listen(mut self, address: SocketAddr) -> Self {
         self.listen = address;
         self
     }
 
-    /// Serves the counters there as well: `GET /stats`, `POST /reset`.
+    /// Serves the request counters on `address`: `GET /stats` and `POST /reset`.
     #[must_use]
     pub fn stats_listen(mut self, address: SocketAddr) -> Self {
         self.control_listen = Some(address);
         self
     }
 
-    /// The least size of every part but the last; 5 MiB as in S3 unless said
-    /// otherwise.
+    /// Sets the minimum size of every part of a multipart upload except the last. The default is 5
+    /// MiB, as in S3.
     #[must_use]
     pub fn min_part_bytes(mut self, bytes: u64) -> Self {
         self.min_part_bytes = bytes;
         self
     }
 
-    /// The most names on one page of a listing; 1000 as in S3 unless said
-    /// otherwise.
+    /// Sets the maximum number of entries on one page of a listing. The default is 1,000, as in S3.
     #[must_use]
-    pub fn page(mut self, names: usize) -> Self {
-        self.page = names;
+    pub fn page_size(mut self, entries: usize) -> Self {
+        self.page_size = entries;
         self
     }
 
-    /// The only region whose signatures it takes; any unless said otherwise.
+    /// Accepts only requests that are signed for `region`. By default any region is accepted.
     #[must_use]
     pub fn region(mut self, region: impl Into<String>) -> Self {
-        self.demands.region = Some(region.into());
+        self.requirements.region = Some(region.into());
         self
     }
 
-    /// Takes no upload without a `Content-MD5`, as a bucket whose objects are
-    /// locked.
+    /// Rejects uploads without a `Content-MD5` header, like a bucket with Object Lock.
     #[must_use]
-    pub fn insists_on_digests(mut self) -> Self {
-        self.demands.digests = true;
+    pub fn require_content_md5(mut self) -> Self {
+        self.requirements.content_md5 = true;
         self
     }
 
-    /// Takes no body that its signature does not cover, as the policy of a bucket may say.
+    /// Rejects requests whose signature does not cover the body, as a bucket policy can require.
     #[must_use]
-    pub fn insists_on_signed_bodies(mut self) -> Self {
-        self.demands.signed_bodies = true;
+    pub fn require_signed_bodies(mut self) -> Self {
+        self.requirements.signed_bodies = true;
         self
     }
 
@@ -213,7 +211,7 @@ impl S3ServerBuilder {
     ///
     /// # Errors
     ///
-    /// If an address cannot be taken or a bucket's name is none.
+    /// Fails if an address cannot be bound or a bucket name is invalid.
     pub async fn start(self) -> Result<S3Server, StartError> {
         if let Some(name) = self.buckets.iter().find(|name| !check_bucket_name(name)) {
             return Err(StartError::BucketName { name: name.clone() });
@@ -223,14 +221,18 @@ impl S3ServerBuilder {
             Some(address) => Some(bind(address).await?),
             None => None,
         };
-        let store = Arc::new(Store::new(self.profile, self.min_part_bytes, self.page));
+        let store = Arc::new(Store::new(
+            self.profile,
+            self.min_part_bytes,
+            self.page_size,
+        ));
         for name in &self.buckets {
             store.create_bucket(name);
         }
         let (faults, stats) = (Faults::default(), Stats::new());
-        let let_in = LetIn::new(&self.access_key, &self.secret_key);
-        let front = Front {
-            service: service(&store, &faults, self.demands, let_in.clone()),
+        let accepted_keys = AcceptedKeys::new(&self.access_key, &self.secret_key);
+        let frontend = Frontend {
+            service: service(&store, &faults, self.requirements, accepted_keys.clone()),
             stats: stats.clone(),
             tasks: TaskTracker::new(),
             stopping: CancellationToken::new(),
@@ -242,23 +244,28 @@ impl S3ServerBuilder {
             store,
             stats,
             faults,
-            let_in,
-            tasks: front.tasks.clone(),
-            stopping: front.stopping.clone(),
+            accepted_keys,
+            tasks: frontend.tasks.clone(),
+            stopping: frontend.stopping.clone(),
         };
-        server.run(listener, front, control.map(|(listener, _)| listener));
+        server.run(listener, frontend, control.map(|(listener, _)| listener));
         Ok(server)
     }
 }
 
-fn service(store: &Arc<Store>, faults: &Faults, demands: Demands, let_in: LetIn) -> S3Service {
+fn service(
+    store: &Arc<Store>,
+    faults: &Faults,
+    requirements: RequestRequirements,
+    accepted_keys: AcceptedKeys,
+) -> S3Service {
     let mut builder = ServiceBuilder::new(Service {
         store: Arc::clone(store),
     });
-    builder.set_auth(KnownKeys(let_in));
-    builder.set_access(Gate {
+    builder.set_auth(KeyLookup(accepted_keys));
+    builder.set_access(AccessCheck {
         faults: faults.clone(),
-        demands,
+        requirements,
     });
     builder.build()
 }
@@ -266,7 +273,7 @@ fn service(store: &Arc<Store>, faults: &Faults, demands: Demands, let_in: LetIn)
 async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
     let bound = async {
         let listener = TcpListener::bind(address).await?;
-        // One congestion control for all that is compared, whatever the machine's default.
+        // Use the same congestion control in all benchmarks, regardless of the machine's default.
         let _ = rustix::net::sockopt::set_tcp_congestion(&listener, "cubic");
         let local = listener.local_addr()?;
         Ok((listener, local))
@@ -276,7 +283,7 @@ async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartErr
         .map_err(|source| StartError::Listen { address, source })
 }
 
-/// A running server. Dropping it stops it without waiting.
+/// A running in-memory S3 server. Dropping it stops the server without waiting for its tasks.
 #[derive(Debug)]
 pub struct S3Server {
     address: SocketAddr,
@@ -284,13 +291,13 @@ pub struct S3Server {
     store: Arc<Store>,
     stats: Stats,
     faults: Faults,
-    let_in: LetIn,
+    accepted_keys: AcceptedKeys,
     tasks: TaskTracker,
     stopping: CancellationToken,
 }
 
 impl S3Server {
-    /// The settings of a new server.
+    /// Returns a builder with the default settings.
     #[must_use]
     pub fn builder() -> S3ServerBuilder {
         S3ServerBuilder {
@@ -301,73 +308,73 @@ impl S3Server {
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             control_listen: None,
             min_part_bytes: 5 << 20,
-            page: 1000,
-            demands: Demands::default(),
+            page_size: 1000,
+            requirements: RequestRequirements::default(),
             bytes_per_second: None,
         }
     }
 
-    fn run(&self, listener: TcpListener, front: Front, control: Option<TcpListener>) {
-        let serving = Control {
+    fn run(&self, listener: TcpListener, frontend: Frontend, control: Option<TcpListener>) {
+        let control_state = Control {
             stats: self.stats.clone(),
             tasks: self.tasks.clone(),
             stopping: self.stopping.clone(),
         };
-        drop(self.tasks.spawn(connection::accept(listener, front)));
+        drop(self.tasks.spawn(connection::accept(listener, frontend)));
         if let Some(listener) = control {
-            drop(self.tasks.spawn(control::serve(listener, serving)));
+            drop(self.tasks.spawn(control::serve(listener, control_state)));
         }
     }
 
-    /// Where it listens, as a URL without a slash at the end.
+    /// Returns the server's URL, without a trailing slash.
     #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Where it listens.
+    /// Returns the socket address that the server listens on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Where the counters are served, if they are.
+    /// Returns the URL that serves the request counters, if one was configured.
     #[must_use]
     pub fn stats_endpoint(&self) -> Option<String> {
         self.control_address
             .map(|address| format!("http://{address}"))
     }
 
-    /// The counters.
+    /// Returns the server's request counters.
     #[must_use]
     pub fn stats(&self) -> &Stats {
         &self.stats
     }
 
-    /// The faults; there are none at the start.
+    /// Returns the server's fault injection rules, which are initially empty.
     #[must_use]
     pub fn faults(&self) -> &Faults {
         &self.faults
     }
 
-    /// Lets another pair of keys in, too.
-    pub fn let_in(&self, access_key: &str, secret_key: &str) {
-        self.let_in.add(access_key, secret_key);
+    /// Makes the server accept another key pair, in addition to the existing ones.
+    pub fn add_credentials(&self, access_key: &str, secret_key: &str) {
+        self.accepted_keys.add(access_key, secret_key);
     }
 
-    /// Lets one pair of keys in from now on, and no other one any more.
-    pub fn rotate(&self, access_key: &str, secret_key: &str) {
-        self.let_in.change(access_key, secret_key);
+    /// Replaces all accepted key pairs with this one.
+    pub fn rotate_credentials(&self, access_key: &str, secret_key: &str) {
+        self.accepted_keys.replace_all(access_key, secret_key);
     }
 
-    /// The objects, without HTTP.
+    /// Returns a handle for accessing the objects directly, without HTTP.
     #[must_use]
     pub fn backdoor(&self) -> Backdoor {
         Backdoor::new(Arc::clone(&self.store))
     }
 
-    /// Stops accepting, gives answers under way a second, ends every task and
-    /// waits for all of them.
+    /// Stops accepting connections, gives in-flight responses one second to finish, and waits for
+    /// all tasks to exit.
     pub async fn stop(self) {
         self.stopping.cancel();
         self.tasks.close();

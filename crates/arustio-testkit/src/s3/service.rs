@@ -1,7 +1,6 @@
-//! The S3 operations over the store: one line for each here, their bodies by
-//! subject in the modules below.
+//! Dispatches each S3 operation to its handler in one of the submodules.
 //!
-//! Operations that are not here are answered 501 by `s3s`.
+//! `s3s` responds with 501 to operations that are not listed here.
 
 mod bucket;
 mod copy;
@@ -14,18 +13,18 @@ use std::sync::Arc;
 use s3s::dto::*;
 use s3s::{S3, S3Request, S3Response, S3Result, s3_error};
 
+use super::access::exchange_of;
 use super::exchange::Exchange;
-use super::gate::exchange_of;
 use super::store::Store;
 
-/// The store as `s3s` calls it.
+/// Implements the `s3s` service trait on top of the in-memory store.
 #[derive(Debug)]
 pub(crate) struct Service {
     pub(crate) store: Arc<Store>,
 }
 
-/// Writes one method of [`S3`] for each line: the operation, its input and
-/// output, and the function that does it.
+/// Generates one [`S3`] method per line, from the operation's name, input type, output type and
+/// handler.
 macro_rules! operations {
     ($($name:ident($input:ty) -> $output:ty = $does:path;)*) => {
         #[async_trait::async_trait]
@@ -56,8 +55,8 @@ operations! {
     delete_object(DeleteObjectInput) -> DeleteObjectOutput = object::delete;
     delete_objects(DeleteObjectsInput) -> DeleteObjectsOutput = object::delete_many;
     copy_object(CopyObjectInput) -> CopyObjectOutput = copy::copy;
-    list_objects(ListObjectsInput) -> ListObjectsOutput = list::first_version;
-    list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output = list::second_version;
+    list_objects(ListObjectsInput) -> ListObjectsOutput = list::objects_v1;
+    list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output = list::objects_v2;
     create_multipart_upload(CreateMultipartUploadInput) -> CreateMultipartUploadOutput
         = multipart::create;
     upload_part(UploadPartInput) -> UploadPartOutput = multipart::part;
@@ -71,13 +70,13 @@ operations! {
     list_parts(ListPartsInput) -> ListPartsOutput = list::parts;
 }
 
-/// The exchange to which a request belongs.
+/// Returns the `Exchange` that the frontend attached to the request.
 fn exchange<T>(request: &S3Request<T>) -> S3Result<Arc<Exchange>> {
     exchange_of(&request.extensions)
         .ok_or_else(|| s3_error!(InternalError, "the request came by another door"))
 }
 
-/// There are no versions here; the only one that can be named is `null`.
+/// Rejects any version ID other than `null`, because this server has no versioning.
 fn check_version(version: Option<&str>) -> S3Result<()> {
     match version {
         None | Some("null") => Ok(()),
@@ -85,7 +84,7 @@ fn check_version(version: Option<&str>) -> S3Result<()> {
     }
 }
 
-/// A length as the protocol has it.
-fn signed(len: u64) -> i64 {
+/// Converts a length to the signed type that the S3 API uses, saturating on overflow.
+fn to_i64(len: u64) -> i64 {
     i64::try_from(len).unwrap_or(i64::MAX)
 }

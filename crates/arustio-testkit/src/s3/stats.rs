@@ -1,9 +1,9 @@
-//! Counters of requests and bytes, by operation.
+//! Request and byte counters of the S3 server, per operation.
 //!
-//! They are what a test of "one request for each range" reads, and what the
-//! benchmark subtracts. A request is counted when it has been understood,
-//! bytes when they pass; a snapshot taken during traffic is therefore not
-//! one instant, but each counter is exact.
+//! Tests use them to assert properties such as "one request per range", and benchmarks compare them
+//! before and after a run. A request is counted once it has been parsed, and bytes are counted as
+//! they are transferred. A snapshot taken during traffic is therefore not atomic, but each counter
+//! is exact.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::operation::S3Operation;
 
-/// The counters of one server; clones share them.
+/// The request counters of one S3 server. Clones share the counters.
 #[derive(Clone, Debug)]
 pub struct Stats(Arc<Counters>);
 
@@ -37,52 +37,52 @@ struct OperationCounters {
     bytes_out: AtomicU64,
 }
 
-/// What was counted for one operation.
+/// The counter values for one S3 operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OperationStats {
-    /// Requests that arrived.
+    /// Number of requests received.
     pub requests: u64,
-    /// Answers below 400.
+    /// Number of responses with a status below 400.
     pub ok: u64,
-    /// Answers from 400 to 499.
+    /// Number of responses with a 4xx status.
     pub client_errors: u64,
-    /// Answers from 500 on.
+    /// Number of responses with a 5xx status.
     pub server_errors: u64,
-    /// Requests that got no answer.
+    /// Number of requests that got no response.
     pub dropped: u64,
-    /// Faults that were injected.
+    /// Number of faults injected.
     pub faults: u64,
-    /// Body bytes received.
+    /// Number of request body bytes received.
     pub bytes_in: u64,
-    /// Body bytes handed to the connection.
+    /// Number of response body bytes passed to the connection.
     pub bytes_out: u64,
 }
 
-/// All counters at one moment.
+/// A snapshot of all counters of an S3 server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StatsSnapshot {
-    /// Operations that were asked for at least once.
+    /// The counters of each operation that was requested at least once.
     pub operations: BTreeMap<S3Operation, OperationStats>,
-    /// Connections that were accepted.
+    /// Number of connections accepted.
     pub connections: u64,
-    /// The greatest number of requests that were being carried out at once.
+    /// The highest number of requests that were in flight concurrently.
     pub peak_in_flight: u64,
 }
 
 impl StatsSnapshot {
-    /// The counters of one operation, zero if it was never asked for.
+    /// Returns the counters of one operation, which are all zero if it was never requested.
     #[must_use]
     pub fn of(&self, operation: S3Operation) -> OperationStats {
         self.operations.get(&operation).copied().unwrap_or_default()
     }
 
-    /// The number of requests for one operation.
+    /// Returns the number of requests for one operation.
     #[must_use]
     pub fn requests(&self, operation: S3Operation) -> u64 {
         self.of(operation).requests
     }
 
-    /// The sum over all operations.
+    /// Returns the counters summed over all operations.
     #[must_use]
     pub fn total(&self) -> OperationStats {
         let mut total = OperationStats::default();
@@ -100,12 +100,12 @@ impl StatsSnapshot {
     }
 }
 
-/// How a request ended, for the counters.
+/// How a request ended.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Ended {
-    /// With this status.
-    Answered(http::StatusCode),
-    /// Without an answer.
+pub(crate) enum RequestOutcome {
+    /// The server responded with this status.
+    Responded(http::StatusCode),
+    /// The request got no response.
     Dropped,
 }
 
@@ -120,25 +120,25 @@ impl Stats {
         }))
     }
 
-    /// The counters as they are now.
+    /// Returns the current counter values.
     #[must_use]
     pub fn snapshot(&self) -> StatsSnapshot {
-        self.take(AtomicU64::load)
+        self.snapshot_with(AtomicU64::load)
     }
 
-    /// The counters as they are now, which start again from zero. No event is
-    /// lost between two such snapshots or counted in both.
+    /// Returns the current counter values and resets them to zero. Every event is counted in
+    /// exactly one such snapshot.
     #[must_use = "the counts are gone afterwards; call `reset` to discard them"]
     pub fn snapshot_and_reset(&self) -> StatsSnapshot {
-        self.take(|counter, order| counter.swap(0, order))
+        self.snapshot_with(|counter, order| counter.swap(0, order))
     }
 
-    /// Starts all counters again from zero.
+    /// Resets all counters to zero.
     pub fn reset(&self) {
         drop(self.snapshot_and_reset());
     }
 
-    fn take(&self, read: impl Fn(&AtomicU64, Ordering) -> u64) -> StatsSnapshot {
+    fn snapshot_with(&self, read: impl Fn(&AtomicU64, Ordering) -> u64) -> StatsSnapshot {
         let read = |counter: &AtomicU64| read(counter, Ordering::Relaxed);
         let one = |counters: &OperationCounters| OperationStats {
             requests: read(&counters.requests),
@@ -166,40 +166,44 @@ impl Stats {
         &self.0.operations[operation.index()]
     }
 
-    pub(crate) fn connected(&self) {
+    pub(crate) fn record_connection(&self) {
         bump(&self.0.connections, 1);
     }
 
-    /// A request is being carried out until the guard is dropped.
+    /// Counts a request as in flight until the returned guard is dropped.
     pub(crate) fn enter(&self) -> InFlight {
         let now = self.0.in_flight.fetch_add(1, Ordering::Relaxed) + 1;
         self.0.peak_in_flight.fetch_max(now, Ordering::Relaxed);
         InFlight(self.clone())
     }
 
-    pub(crate) fn requested(&self, operation: S3Operation) {
+    pub(crate) fn record_request(&self, operation: S3Operation) {
         bump(&self.of(operation).requests, 1);
     }
 
-    pub(crate) fn injected(&self, operation: S3Operation) {
+    pub(crate) fn record_fault(&self, operation: S3Operation) {
         bump(&self.of(operation).faults, 1);
     }
 
-    pub(crate) fn received(&self, operation: S3Operation, bytes: u64) {
+    pub(crate) fn record_bytes_in(&self, operation: S3Operation, bytes: u64) {
         bump(&self.of(operation).bytes_in, bytes);
     }
 
-    pub(crate) fn sent(&self, operation: S3Operation, bytes: u64) {
+    pub(crate) fn record_bytes_out(&self, operation: S3Operation, bytes: u64) {
         bump(&self.of(operation).bytes_out, bytes);
     }
 
-    pub(crate) fn ended(&self, operation: S3Operation, ended: Ended) {
+    pub(crate) fn record_outcome(&self, operation: S3Operation, record_outcome: RequestOutcome) {
         let counters = self.of(operation);
-        let counter = match ended {
-            Ended::Dropped => &counters.dropped,
-            Ended::Answered(status) if status.is_server_error() => &counters.server_errors,
-            Ended::Answered(status) if status.is_client_error() => &counters.client_errors,
-            Ended::Answered(_) => &counters.ok,
+        let counter = match record_outcome {
+            RequestOutcome::Dropped => &counters.dropped,
+            RequestOutcome::Responded(status) if status.is_server_error() => {
+                &counters.server_errors
+            }
+            RequestOutcome::Responded(status) if status.is_client_error() => {
+                &counters.client_errors
+            }
+            RequestOutcome::Responded(_) => &counters.ok,
         };
         bump(counter, 1);
     }
@@ -209,7 +213,7 @@ fn bump(counter: &AtomicU64, by: u64) {
     counter.fetch_add(by, Ordering::Relaxed);
 }
 
-/// A request that is being carried out.
+/// A guard that counts a request as in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlight(Stats);
 

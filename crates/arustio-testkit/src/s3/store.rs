@@ -1,8 +1,7 @@
-//! The objects of all buckets, in memory, behind one lock.
+//! The in-memory objects of all buckets, protected by one lock.
 //!
-//! Every change is made by one method that checks its condition and swaps an
-//! `Arc` under the write lock; bodies are collected and digested before, so the
-//! lock is only ever held for a map operation.
+//! Each change checks its precondition and swaps an `Arc` under the write lock. Bodies are received
+//! and hashed beforehand, so the lock is held only for a map operation.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -12,32 +11,32 @@ use parking_lot::RwLock;
 use percent_encoding::percent_decode_str;
 use s3s::{S3Result, s3_error};
 
-use super::blob::{Blob, Md5Sum};
+use super::blob::{Blob, Md5Digest};
+use super::clock_and_ids::now;
 use super::condition::Conditions;
-use super::outside::now;
 use super::server::Profile;
 use super::upload::Uploads;
 
-/// One version of one object; never changes.
+/// One immutable version of an object.
 #[derive(Debug)]
 pub(crate) struct Object {
-    /// The bytes.
+    /// The object's contents.
     pub(crate) blob: Blob,
-    /// The entity tag without quotes.
+    /// The object's ETag, without quotes.
     pub(crate) etag: String,
-    /// When it became visible.
+    /// The time at which the object was written.
     pub(crate) modified: SystemTime,
-    /// What came with it.
+    /// The headers, metadata and tags stored with the object.
     pub(crate) attributes: ObjectAttributes,
 }
 
 impl Object {
-    /// An object whose tag is the MD5 of its bytes.
-    pub(crate) fn new(blob: Blob, md5: Md5Sum, attributes: ObjectAttributes) -> Self {
+    /// Creates an object whose ETag is the MD5 of its contents.
+    pub(crate) fn new(blob: Blob, md5: Md5Digest, attributes: ObjectAttributes) -> Self {
         Self::with_etag(blob, hex::encode(md5), attributes)
     }
 
-    /// An object with a tag of another form.
+    /// Creates an object with an explicit ETag, as needed for multipart uploads.
     pub(crate) fn with_etag(blob: Blob, etag: String, attributes: ObjectAttributes) -> Self {
         Self {
             blob,
@@ -48,20 +47,20 @@ impl Object {
     }
 }
 
-/// What a writer says about an object and a reader gets back.
+/// The headers, user metadata and tags that are stored with an object and returned to readers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ObjectAttributes {
-    /// `Content-Type`.
+    /// The `Content-Type` header.
     pub content_type: Option<String>,
-    /// `Content-Encoding`.
+    /// The `Content-Encoding` header.
     pub content_encoding: Option<String>,
-    /// `Content-Disposition`.
+    /// The `Content-Disposition` header.
     pub content_disposition: Option<String>,
-    /// `Content-Language`.
+    /// The `Content-Language` header.
     pub content_language: Option<String>,
-    /// `Cache-Control`.
+    /// The `Cache-Control` header.
     pub cache_control: Option<String>,
-    /// `x-amz-meta-*`, names without the prefix.
+    /// The user metadata (`x-amz-meta-*` headers), with the prefix removed from the names.
     pub metadata: HashMap<String, String>,
     /// Object tags.
     pub tags: BTreeMap<String, String>,
@@ -77,11 +76,11 @@ pub(crate) fn parse_tags(header: Option<&str>) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// One bucket.
+/// The objects and multipart uploads of one bucket.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     pub(crate) created: SystemTime,
-    /// In byte order of the keys, which is S3's order.
+    /// The objects, sorted by key in byte order, as S3 lists them.
     pub(crate) objects: BTreeMap<String, Arc<Object>>,
     pub(crate) uploads: Uploads,
 }
@@ -107,8 +106,8 @@ impl Bucket {
         Ok(())
     }
 
-    /// Removes the object under `key` if the conditions hold; an absent one is
-    /// removed already.
+    /// Deletes the object at `key` if the preconditions hold. Deleting a missing object without
+    /// preconditions succeeds.
     pub(crate) fn delete(&mut self, key: &str, conditions: &Conditions) -> S3Result<()> {
         conditions.check_delete(self.objects.get(key).map(AsRef::as_ref))?;
         self.objects.remove(key);
@@ -116,42 +115,42 @@ impl Bucket {
     }
 }
 
-/// All buckets and the rules that hold for them.
+/// All buckets of the S3 server, and the settings that apply to them.
 #[derive(Debug)]
 pub(crate) struct Store {
     profile: Profile,
     min_part_bytes: u64,
-    page: usize,
+    page_size: usize,
     buckets: RwLock<BTreeMap<String, Bucket>>,
 }
 
 impl Store {
-    /// A store with no bucket.
-    pub(crate) fn new(profile: Profile, min_part_bytes: u64, page: usize) -> Self {
+    /// Creates a store with no buckets.
+    pub(crate) fn new(profile: Profile, min_part_bytes: u64, page_size: usize) -> Self {
         Self {
             profile,
             min_part_bytes,
-            page,
+            page_size,
             buckets: RwLock::default(),
         }
     }
 
-    /// Whose habits it follows.
+    /// Returns the kind of store that is being emulated.
     pub(crate) fn profile(&self) -> Profile {
         self.profile
     }
 
-    /// The least size of every part but the last.
+    /// Returns the minimum size in bytes of every part of a multipart upload except the last.
     pub(crate) fn min_part_bytes(&self) -> u64 {
         self.min_part_bytes
     }
 
-    /// The most names on one page of a listing.
-    pub(crate) fn page(&self) -> usize {
-        self.page
+    /// Returns the maximum number of entries on one page of a listing.
+    pub(crate) fn page_size(&self) -> usize {
+        self.page_size
     }
 
-    /// Creates a bucket; false if it was there.
+    /// Creates a bucket. Returns `false` if it already exists.
     pub(crate) fn create_bucket(&self, name: &str) -> bool {
         let mut buckets = self.buckets.write();
         if buckets.contains_key(name) {
@@ -161,7 +160,7 @@ impl Store {
         true
     }
 
-    /// Removes a bucket that holds no object and no upload.
+    /// Deletes a bucket. Fails if it is missing, or contains an object or a multipart upload.
     pub(crate) fn delete_bucket(&self, name: &str) -> S3Result<()> {
         let mut buckets = self.buckets.write();
         let bucket = buckets.get(name).ok_or_else(|| s3_error!(NoSuchBucket))?;
@@ -172,7 +171,7 @@ impl Store {
         Ok(())
     }
 
-    /// The names of the buckets and when each was created.
+    /// Returns the name and creation time of each bucket.
     pub(crate) fn buckets(&self) -> Vec<(String, SystemTime)> {
         let buckets = self.buckets.read();
         let named = buckets.iter();
@@ -181,17 +180,17 @@ impl Store {
             .collect()
     }
 
-    /// Looks at a bucket.
+    /// Calls `read` on a bucket under the read lock. Fails with `NoSuchBucket` if it is missing.
     pub(crate) fn read<T>(
         &self,
         bucket: &str,
-        look: impl FnOnce(&Bucket) -> S3Result<T>,
+        read: impl FnOnce(&Bucket) -> S3Result<T>,
     ) -> S3Result<T> {
         let buckets = self.buckets.read();
-        look(buckets.get(bucket).ok_or_else(|| s3_error!(NoSuchBucket))?)
+        read(buckets.get(bucket).ok_or_else(|| s3_error!(NoSuchBucket))?)
     }
 
-    /// Changes a bucket; nobody sees a half-made change.
+    /// Calls `change` on a bucket under the write lock, so that the change is atomic for readers.
     pub(crate) fn write<T>(
         &self,
         bucket: &str,
@@ -205,7 +204,7 @@ impl Store {
         )
     }
 
-    /// The object that is under `key` now.
+    /// Returns the current object at `key`, or fails with `NoSuchKey` or `NoSuchBucket`.
     pub(crate) fn object(&self, bucket: &str, key: &str) -> S3Result<Arc<Object>> {
         self.read(bucket, |bucket| {
             let object = bucket.objects.get(key);

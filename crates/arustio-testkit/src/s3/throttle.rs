@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// The most that one write sends. A write is delayed only by earlier ones, so this bounds the burst.
+/// Maximum number of bytes per write. A write is delayed only by earlier ones, so this bounds the
+/// burst.
 const MAX_WRITE_BYTES: usize = 128 << 10;
 /// A transfer that is less than this far behind schedule catches up, so that late timers do not
 /// lower the rate. A longer gap is idle time, which earns no credit.
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     const RATE: NonZeroU64 = NonZeroU64::new(90_000_000).unwrap();
-    /// Takes 100 ms at `RATE`.
+    /// Number of bytes that take 100 ms to transfer at `RATE`.
     const BYTES: usize = 9_000_000;
 
     fn assert_took_100_ms(started: Instant) {

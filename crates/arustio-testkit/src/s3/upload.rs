@@ -1,5 +1,4 @@
-//! Multipart uploads: parts that belong to nothing yet, and how they become
-//! one object.
+//! Stores the parts of multipart uploads and assembles them into objects.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -7,24 +6,24 @@ use std::time::SystemTime;
 use md5::{Digest, Md5};
 use s3s::{S3Result, s3_error};
 
-use super::blob::{Blob, Md5Sum};
-use super::outside::{fresh_id, now};
+use super::blob::{Blob, Md5Digest};
+use super::clock_and_ids::{new_upload_id, now};
 use super::store::{Object, ObjectAttributes};
 
-/// The greatest part number that S3 accepts.
+/// The highest part number that S3 accepts.
 pub(crate) const MAX_PART_NUMBER: i32 = 10_000;
 
-/// One part that has arrived.
+/// One uploaded part of a multipart upload.
 #[derive(Clone, Debug)]
 pub(crate) struct Part {
     pub(crate) blob: Blob,
-    pub(crate) md5: Md5Sum,
+    pub(crate) md5: Md5Digest,
     pub(crate) modified: SystemTime,
 }
 
 impl Part {
-    /// A part that arrives now.
-    pub(crate) fn new(blob: Blob, md5: Md5Sum) -> Self {
+    /// Creates a part, timestamped with the current time.
+    pub(crate) fn new(blob: Blob, md5: Md5Digest) -> Self {
         Self {
             blob,
             md5,
@@ -32,13 +31,13 @@ impl Part {
         }
     }
 
-    /// The tag under which the part is named at the end.
+    /// Returns the part's ETag, which the client passes to `CompleteMultipartUpload`.
     pub(crate) fn etag(&self) -> String {
         hex::encode(self.md5)
     }
 }
 
-/// An upload under way.
+/// A multipart upload in progress.
 #[derive(Debug)]
 pub(crate) struct Upload {
     pub(crate) initiated: SystemTime,
@@ -47,7 +46,7 @@ pub(crate) struct Upload {
 }
 
 impl Upload {
-    /// An upload that begins now.
+    /// Creates an upload with no parts, timestamped with the current time.
     pub(crate) fn new(attributes: ObjectAttributes) -> Self {
         Self {
             initiated: now(),
@@ -56,20 +55,21 @@ impl Upload {
         }
     }
 
-    /// The object that the named parts make: (number, tag) in rising order.
+    /// Concatenates the `requested` parts into an object. They are given as (part number, ETag), in
+    /// ascending order.
     pub(crate) fn assemble(
         &self,
-        named: &[(i32, Option<String>)],
+        requested: &[(i32, Option<String>)],
         min_part_bytes: u64,
         equal_parts: bool,
     ) -> S3Result<Object> {
-        if named.is_empty() {
+        if requested.is_empty() {
             return Err(s3_error!(MalformedXML, "no parts are named"));
         }
-        if named.windows(2).any(|pair| pair[0].0 >= pair[1].0) {
+        if requested.windows(2).any(|pair| pair[0].0 >= pair[1].0) {
             return Err(s3_error!(InvalidPartOrder));
         }
-        let parts = self.named_parts(named)?;
+        let parts = self.find_parts(requested)?;
         let all_but_last = &parts[..parts.len() - 1];
         if all_but_last
             .iter()
@@ -91,52 +91,52 @@ impl Upload {
         Ok(Object::with_etag(blob, etag, self.attributes.clone()))
     }
 
-    fn named_parts(&self, named: &[(i32, Option<String>)]) -> S3Result<Vec<&Part>> {
+    fn find_parts(&self, requested: &[(i32, Option<String>)]) -> S3Result<Vec<&Part>> {
         let find = |(number, tag): &(i32, Option<String>)| {
             let part = self.parts.get(number);
             part.filter(|part| tag.as_ref().is_none_or(|tag| *tag == part.etag()))
                 .ok_or_else(|| s3_error!(InvalidPart))
         };
-        named.iter().map(find).collect()
+        requested.iter().map(find).collect()
     }
 }
 
-/// The uploads of one bucket, in the order in which they are listed.
+/// The multipart uploads of one bucket, sorted by key and upload ID, as S3 lists them.
 #[derive(Debug, Default)]
 pub(crate) struct Uploads(BTreeMap<(String, String), Upload>);
 
 impl Uploads {
-    /// Is none under way?
+    /// Returns whether no upload is in progress.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Begins one under an id that nobody else has.
-    pub(crate) fn begin(&mut self, key: String, attributes: ObjectAttributes) -> String {
-        let id = fresh_id();
+    /// Starts an upload for `key` and returns its unique ID.
+    pub(crate) fn create(&mut self, key: String, attributes: ObjectAttributes) -> String {
+        let id = new_upload_id();
         self.0.insert((key, id.clone()), Upload::new(attributes));
         id
     }
 
-    /// The upload of that key and id.
+    /// Returns the upload with this key and ID, or fails with `NoSuchUpload`.
     pub(crate) fn get(&self, key: &str, id: &str) -> S3Result<&Upload> {
         let found = self.0.get(&(key.to_owned(), id.to_owned()));
         found.ok_or_else(|| s3_error!(NoSuchUpload))
     }
 
-    /// The same, to add parts.
+    /// Returns the upload with this key and ID for adding parts, or fails with `NoSuchUpload`.
     pub(crate) fn get_mut(&mut self, key: &str, id: &str) -> S3Result<&mut Upload> {
         let found = self.0.get_mut(&(key.to_owned(), id.to_owned()));
         found.ok_or_else(|| s3_error!(NoSuchUpload))
     }
 
-    /// Forgets an upload and its parts.
+    /// Removes an upload and its parts, or fails with `NoSuchUpload`.
     pub(crate) fn remove(&mut self, key: &str, id: &str) -> S3Result<()> {
         let removed = self.0.remove(&(key.to_owned(), id.to_owned()));
         removed.map(drop).ok_or_else(|| s3_error!(NoSuchUpload))
     }
 
-    /// (key, id, upload) in order of key, then id.
+    /// Iterates over (key, upload ID, upload), sorted by key and then by ID.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str, &Upload)> {
         self.0
             .iter()

@@ -1,4 +1,4 @@
-//! Metadata servers that found a group together.
+//! Test clusters with a Raft group of several metadata servers.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -7,37 +7,38 @@ use arustio_meta::namespace::limits::Limits;
 use arustio_meta::store::{MetadataStore as _, RaftRole};
 use arustio_server::{Engine, Role, Server, ServerConfig, data_dir};
 
-use super::{LIMIT, TestCluster, TestServer, eventually};
+use super::{HANG_TIMEOUT, TestCluster, TestServer, eventually};
 use crate::s3::Profile;
 
 impl TestCluster {
-    /// Metadata servers that were given one list; they do not run yet.
-    pub async fn group(count: u64, change: impl Fn(&mut ServerConfig)) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let key = folder.path().join("cluster.key");
+    /// Creates `count` metadata servers with the same member list and cluster key, without starting
+    /// them.
+    pub async fn group(count: u64, configure: impl Fn(&mut ServerConfig)) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let key = dir.path().join("cluster.key");
         data_dir::create_key_file(&key).unwrap();
         let mut servers: Vec<_> = (1..=count).map(TestServer::member).collect();
-        let listed = |server: &TestServer| format!("{}={}", server.number(), server.address());
+        let listed = |server: &TestServer| format!("{}={}", server.member_id(), server.address());
         let listed: Vec<_> = servers.iter().map(listed).collect();
         for server in &mut servers {
             server.config.cluster.members.clone_from(&listed);
             server.config.cluster.key_file = Some(key.clone());
-            change(&mut server.config);
+            configure(&mut server.config);
         }
-        Self::of(Profile::Aws, servers, Some(folder)).await
+        Self::from_servers(Profile::Aws, servers, Some(dir)).await
     }
 
-    /// Metadata servers that have founded a group.
-    pub async fn founded(count: u64) -> Self {
+    /// Starts `count` metadata servers and waits until they have bootstrapped a group.
+    pub async fn bootstrapped(count: u64) -> Self {
         let mut cluster = Self::group(count, |_| ()).await;
         cluster.start_all().await;
         cluster
     }
 
-    /// Another metadata server, with the list and the key of the first one. It does not run yet, and
-    /// is no member before the group has taken it in.
-    pub fn add_server(&mut self, number: u64) {
-        let mut server = TestServer::member(number);
+    /// Adds a metadata server with the first server's member list and cluster key, without starting
+    /// it. It is not a member until it has been added to the group.
+    pub fn add_server(&mut self, member_id: u64) {
+        let mut server = TestServer::member(member_id);
         let first = &self.servers[0].config;
         server
             .config
@@ -53,8 +54,9 @@ impl TestCluster {
         self.servers.push(server);
     }
 
-    /// Starts all servers and waits until the group is at rest: they take requests, and each has heard
-    /// which rules the others know. They say that after they are ready, and it changes the membership.
+    /// Starts all servers and waits until they are ready and have all reached the newest feature
+    /// level. Members report their feature level only after they are ready, and that changes the
+    /// membership.
     pub async fn start_all(&mut self) {
         for server in &mut self.servers {
             server.open().await.unwrap();
@@ -71,56 +73,59 @@ impl TestCluster {
         }
     }
 
-    /// Stops those that run, one after the other.
+    /// Stops all running servers, one at a time.
     pub async fn stop_all(&mut self) {
         for server in &mut self.servers {
             server.stop().await;
         }
     }
 
-    /// Which running server leads.
+    /// Waits for a leader and returns its index in `servers`.
     pub async fn leader(&self) -> usize {
         eventually(async || {
-            let leads = |server: &TestServer| {
+            let is_leader = |server: &TestServer| {
                 let metadata = server.running.as_ref().and_then(Server::metadata);
                 metadata.is_some_and(|metadata| metadata.status().role == RaftRole::Leader)
             };
-            self.servers.iter().position(leads).ok_or("nobody leads")
+            self.servers
+                .iter()
+                .position(is_leader)
+                .ok_or("nobody leads")
         })
         .await
     }
 
-    /// A running server that does not lead.
+    /// Returns the index in `servers` of a running server that is not the leader.
     pub async fn follower(&self) -> usize {
         let leader = self.leader().await;
-        let running = |at: &usize| *at != leader && self.servers[*at].running.is_some();
+        let running = |index: &usize| *index != leader && self.servers[*index].running.is_some();
         (0..self.servers.len()).find(running).unwrap()
     }
 }
 
 impl TestServer {
-    /// A metadata server that is to be a member of a group under this number. What it holds outlives
-    /// a restart.
-    fn member(number: u64) -> Self {
+    /// Creates a metadata server with this member ID. Its metadata survives restarts of the server.
+    fn member(member_id: u64) -> Self {
         let mut server = Self::new(|config| {
             config.server.role = vec![Role::Metadata];
             config.server.listen = free_address();
-            // Who holds up the end shows.
-            config.server.shutdown_grace = 10 * LIMIT;
-            config.cluster.member = Some(number);
+            // With a grace period longer than the test timeout, anything that blocks shutdown fails
+            // the test.
+            config.server.shutdown_grace = 10 * HANG_TIMEOUT;
+            config.cluster.member = Some(member_id);
         });
         server.engine = Engine::retained();
         server
     }
 
-    /// Its number among the metadata servers.
-    pub fn number(&self) -> u64 {
+    /// Returns the server's member ID. Panics if none is configured.
+    pub fn member_id(&self) -> u64 {
         self.config.cluster.member.unwrap()
     }
 }
 
-/// An address of this process alone: other addresses of loopback than everybody's, so that no
-/// outgoing connection takes the port while a server is down.
+/// Returns a free address on a loopback IP derived from this process's ID. It avoids 127.0.0.1, so
+/// that an outgoing connection cannot take the port while a server is down.
 pub fn free_address() -> String {
     static NEXT: AtomicU16 = AtomicU16::new(1);
     let [_, _, high, low] = std::process::id().to_be_bytes();

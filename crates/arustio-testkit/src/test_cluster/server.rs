@@ -1,4 +1,4 @@
-//! One server of a test: its settings, its folder, and the server while it runs.
+//! An in-process server for tests, with its configuration and data directory.
 
 use std::fs;
 use std::path::Path;
@@ -12,61 +12,62 @@ use tempfile::TempDir;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-use super::within;
+use super::with_timeout;
 
-/// A server in this process, running or not.
+/// An in-process Arustio server that a test can start, stop and restart.
 #[derive(Debug)]
 pub struct TestServer {
-    /// It starts with these.
+    /// The configuration that the server starts with.
     pub config: ServerConfig,
-    /// Where its metadata lives; forgotten when it stops, unless a test says otherwise.
+    /// The metadata storage engine. The default loses its contents when the server stops.
     pub engine: Engine,
-    /// The server while it runs.
+    /// The running server; `None` while it is stopped.
     pub running: Option<Server>,
-    folder: TempDir,
+    data_dir: TempDir,
 }
 
 impl TestServer {
-    /// One with small caches, on free ports. It does not run yet.
-    pub fn new(change: impl FnOnce(&mut ServerConfig)) -> Self {
-        // With ARUSTIO_LOG a failing test tells what its servers did.
+    /// Creates a server with small caches and free ports, without starting it.
+    pub fn new(configure: impl FnOnce(&mut ServerConfig)) -> Self {
+        // Set ARUSTIO_LOG to see the servers' logs in the output of a failing test.
         let filter = std::env::var("ARUSTIO_LOG").ok();
         if let Some(filter) = filter.and_then(|text| text.parse::<Targets>().ok()) {
             let lines = tracing_subscriber::fmt::layer().with_test_writer();
             let log = tracing_subscriber::registry().with(lines.with_filter(filter));
             let _ = log.try_init();
         }
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = ServerConfig::ephemeral(folder.path());
+        let data_dir = tempfile::tempdir().unwrap();
+        let mut config = ServerConfig::ephemeral(data_dir.path());
         config.recovery.enabled = false;
         config.block.memory.capacity = Some(ByteSize::mib(64));
         config.block.disk.capacity = Some(ByteSize::mib(64));
         config.block.disk.min_free = ByteSize::mib(1);
-        change(&mut config);
+        configure(&mut config);
         Self {
             config,
             engine: Engine::Memory,
             running: None,
-            folder,
+            data_dir,
         }
     }
 
-    /// Its data folder.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    /// Returns the server's data directory.
+    pub fn data_dir(&self) -> &Path {
+        self.data_dir.path()
     }
 
-    /// The server, which runs.
+    /// Returns the running server. Panics if it is stopped.
     pub fn server(&self) -> &Server {
         self.running.as_ref().unwrap()
     }
 
-    /// Its metadata node.
+    /// Returns the server's metadata consensus handle. Panics if the server is stopped or has no
+    /// metadata role.
     pub fn metadata(&self) -> Arc<Consensus<Namespace>> {
         self.server().metadata().unwrap()
     }
 
-    /// Where gRPC is served, or will be.
+    /// Returns the server's gRPC address, or its configured listen address if it is stopped.
     pub fn address(&self) -> String {
         match &self.running {
             Some(server) => server.addresses().grpc.to_string(),
@@ -74,65 +75,67 @@ impl TestServer {
         }
     }
 
-    /// Begins to start it.
+    /// Starts the server without waiting until it is ready.
     ///
     /// # Errors
-    /// When its settings or its folder are refused.
+    /// Fails if the configuration or the data directory is rejected.
     pub async fn open(&mut self) -> Result<(), ServerError> {
         self.open_with(self.config.clone()).await
     }
 
-    /// The same with other settings for this time.
+    /// Starts the server like [`open`](Self::open), but uses `config` for this start only.
     ///
     /// # Errors
-    /// As for [`open`](Self::open).
+    /// Fails in the same cases as [`open`](Self::open).
     pub async fn open_with(&mut self, config: ServerConfig) -> Result<(), ServerError> {
         let server = Server::open(config.validate()?, self.engine.clone()).await?;
         self.running = Some(server);
         Ok(())
     }
 
-    /// Waits until it takes requests.
+    /// Waits until the server accepts requests.
     ///
     /// # Errors
-    /// When it never will.
+    /// Fails if the server cannot become ready.
     pub async fn ready(&mut self) -> Result<(), ServerError> {
-        within(self.running.as_mut().unwrap().ready()).await
+        with_timeout(self.running.as_mut().unwrap().ready()).await
     }
 
-    /// Starts it and waits until it takes requests.
+    /// Starts the server and waits until it accepts requests.
     pub async fn start(&mut self) {
         self.open().await.unwrap();
         self.ready().await.unwrap();
     }
 
-    /// Stops it if it runs; nobody may hold that up. Its folder stays.
+    /// Stops the server if it is running, and keeps its data directory. Panics if the shutdown
+    /// hangs.
     pub async fn stop(&mut self) {
         if let Some(server) = self.running.take() {
-            within(server.stop()).await;
+            with_timeout(server.stop()).await;
         }
     }
 
-    /// Everything that it kept is lost; it does not run.
+    /// Deletes the server's data and metadata. The server must be stopped.
     pub fn wipe(&mut self) {
-        fs::remove_dir_all(self.folder()).unwrap();
-        fs::create_dir(self.folder()).unwrap();
+        fs::remove_dir_all(self.data_dir()).unwrap();
+        fs::create_dir(self.data_dir()).unwrap();
         self.engine = Engine::retained();
     }
 
-    /// The value of a metric; the name with its labels.
+    /// Returns the value of one of the server's metrics. `name` includes the labels.
     pub async fn metric(&self, name: &str) -> f64 {
         metric(&self.server().addresses().http.to_string(), name).await
     }
 }
 
-/// The value of a metric of the server that serves HTTP there; the name with its labels.
+/// Returns the value of a metric from the HTTP endpoint at `address`. `name` includes the labels.
+/// Panics if the metric is missing.
 pub async fn metric(address: &str, name: &str) -> f64 {
-    let answer = http_client::http_get(address, "/metrics")
+    let metrics = http_client::http_get(address, "/metrics")
         .await
         .unwrap()
         .text;
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
-    let value = answer.lines().find_map(value);
-    value.unwrap_or_else(|| panic!("no {name} in {answer}"))
+    let value = metrics.lines().find_map(value);
+    value.unwrap_or_else(|| panic!("no {name} in {metrics}"))
 }

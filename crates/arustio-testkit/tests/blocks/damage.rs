@@ -117,9 +117,9 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 
 /// The file that storing a block makes.
 async fn file_of(server: &TestServer, key: BlockKey) -> PathBuf {
-    let before = files(server.folder());
+    let before = files(server.data_dir());
     store(server, key, LENGTH).await;
-    let mut new = files(server.folder());
+    let mut new = files(server.data_dir());
     new.retain(|file| !before.contains(file));
     assert_eq!(new.len(), 1, "{new:?}");
     new.remove(0)

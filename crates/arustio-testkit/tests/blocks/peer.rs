@@ -11,7 +11,7 @@ use arustio_proto::frame::body::{self, Hello};
 use arustio_proto::frame::io::{BufferPool, FrameReceiver};
 use arustio_proto::frame::{FrameOperation, HEADER_LEN, Header, Status};
 use arustio_server::ServerConfig;
-use arustio_testkit::test_cluster::{LIMIT, TestServer, eventually};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestServer, eventually};
 use arustio_types::cluster::{DataEndpoints, NodeInfo};
 use arustio_types::{BlockKey, BlockSize, ByteSize, Checksum, ContentId, MountId, NodeId};
 use bytes::Bytes;
@@ -29,7 +29,7 @@ pub(crate) async fn start(change: impl FnOnce(&mut ServerConfig)) -> TestServer 
         // Peers here speak in bytes of their own, and show no token.
         config.server.insecure = true;
         // Who holds up the end shows.
-        config.server.shutdown_grace = 10 * LIMIT;
+        config.server.shutdown_grace = 10 * HANG_TIMEOUT;
         change(config);
     });
     server.start().await;
@@ -54,7 +54,7 @@ pub(crate) trait BlockNode {
 
 impl BlockNode for TestServer {
     fn socket(&self) -> PathBuf {
-        self.folder().join("block.sock")
+        self.data_dir().join("block.sock")
     }
 
     fn node(&self) -> NodeInfo {

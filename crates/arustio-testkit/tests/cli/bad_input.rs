@@ -1,6 +1,6 @@
 //! What people get wrong, and what they are told.
 
-use arustio_testkit::test_cluster::{BUCKET, LIMIT};
+use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT};
 use tokio::time::timeout;
 
 use super::env::{TestEnv, server_command};
@@ -203,7 +203,10 @@ async fn without_a_server_the_command_says_how_to_start_one() {
     command
         .env("ARUSTIO_SERVER", "127.0.0.1:1")
         .args(["--config", &config, "fs", "ls", "/"]);
-    let output = timeout(LIMIT, command.output()).await.unwrap().unwrap();
+    let output = timeout(HANG_TIMEOUT, command.output())
+        .await
+        .unwrap()
+        .unwrap();
     assert_eq!(output.status.code(), Some(7));
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(said.contains("cannot reach 127.0.0.1:1"), "{said}");

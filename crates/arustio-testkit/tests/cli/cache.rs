@@ -1,7 +1,7 @@
 //! What people see of the cache: what `load`, `du`, `free` and `bench` print, and how they end.
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
-use arustio_testkit::test_cluster::{self, BUCKET, LIMIT, eventually};
+use arustio_testkit::test_cluster::{self, BUCKET, HANG_TIMEOUT, eventually};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -151,7 +151,7 @@ async fn ctrl_c_ends_a_load_and_what_was_loaded_stays() {
     })
     .await;
     signal(&child, rustix::process::Signal::INT);
-    let ended = timeout(LIMIT, child.wait()).await;
+    let ended = timeout(HANG_TIMEOUT, child.wait()).await;
     assert_eq!(ended.unwrap().unwrap().code(), Some(130));
     env.s3.faults().remove(rule);
     let rest = fs(&env, &["load", "--wait", "/data"]).await.ok();

@@ -5,7 +5,7 @@ use std::process::{Output, Stdio};
 
 use arustio_testkit::processes::{self, ACCESS_KEY, Process, SECRET_KEY};
 use arustio_testkit::s3::{Profile, S3Server};
-use arustio_testkit::test_cluster::{BUCKET, LIMIT};
+use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
@@ -182,7 +182,7 @@ impl TestEnv {
 
     /// Runs a command that was changed to its end.
     pub(crate) async fn finish(&self, mut command: Command) -> Done {
-        let run = timeout(LIMIT, command.output()).await;
+        let run = timeout(HANG_TIMEOUT, command.output()).await;
         Done::of(run.expect("it never ended").unwrap())
     }
 

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, LIMIT, eventually, within};
+use arustio_testkit::test_cluster::{BUCKET, HANG_TIMEOUT, eventually, with_timeout};
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
@@ -56,7 +56,7 @@ impl TestEnv {
         command.stdin(Stdio::null()).kill_on_drop(true);
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
-        let first = timeout(LIMIT, lines.next_line())
+        let first = timeout(HANG_TIMEOUT, lines.next_line())
             .await
             .expect("it never mounted")
             .unwrap();
@@ -78,7 +78,7 @@ impl Mounted {
 
     /// Runs a script in the directory, to its end.
     async fn run(&self, script: &str) -> Done {
-        let output = timeout(LIMIT, self.script(script).output()).await;
+        let output = timeout(HANG_TIMEOUT, self.script(script).output()).await;
         Done::of(
             output
                 .unwrap_or_else(|_| panic!("it never ended: {script}"))
@@ -160,7 +160,7 @@ async fn m3_others_see_a_file_whole_when_it_is_closed_and_its_own_mount_sees_eve
     assert!(env.s3.backdoor().list(BUCKET, "").is_empty());
     one.says(&format!("echo > {go_on}")).await;
     assert!(
-        timeout(LIMIT, writer.wait())
+        timeout(HANG_TIMEOUT, writer.wait())
             .await
             .unwrap()
             .unwrap()
@@ -190,7 +190,7 @@ async fn m4_an_edit_replaces_only_the_version_that_was_opened() {
             "until [ -p {pipe} ]; do sleep 0.01; done; echo new > f; echo > {pipe}"
         ))
         .await;
-    timeout(LIMIT, edit.wait()).await.unwrap().unwrap();
+    timeout(HANG_TIMEOUT, edit.wait()).await.unwrap().unwrap();
     assert_eq!(other.says("cat f").await, "new");
     assert_eq!(one.says("cat f").await, "new");
     // Who wants nothing of what was there replaces whatever there is.
@@ -213,7 +213,7 @@ async fn m5_what_a_dead_mount_has_not_published_is_named_by_the_next() {
     let there = format!("until [ -p {pipe} ]; do sleep 0.01; done; cat {pipe}");
     let mut there = Command::new("bash").args(["-c", &there]).spawn().unwrap();
     assert!(
-        timeout(LIMIT, there.wait())
+        timeout(HANG_TIMEOUT, there.wait())
             .await
             .unwrap()
             .unwrap()
@@ -239,7 +239,7 @@ async fn m5_what_a_dead_mount_has_not_published_is_named_by_the_next() {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut next = command.spawn().unwrap();
     let mut said = BufReader::new(next.stderr.take().unwrap()).lines();
-    let line = timeout(LIMIT, said.next_line())
+    let line = timeout(HANG_TIMEOUT, said.next_line())
         .await
         .unwrap()
         .unwrap()
@@ -270,7 +270,7 @@ async fn m6_a_file_that_is_replaced_all_the_time_is_always_there() {
         "while read -r a b < f; do [ \"$a\" = \"$b\" ]; [ $a = end ] && exit 0; done; exit 1";
     other.says(reads).await;
     assert!(
-        timeout(LIMIT, writes.wait())
+        timeout(HANG_TIMEOUT, writes.wait())
             .await
             .unwrap()
             .unwrap()
@@ -428,7 +428,7 @@ async fn what_a_program_saw_of_its_file_is_true_after_it_has_closed_it() {
         format!("until [ -p {pipe} ]; do sleep 0.01; done; cat {pipe}; cat g h; echo > {pipe}");
     assert_eq!(other.says(&there).await, "\nclosed\nsafe");
     assert!(
-        timeout(LIMIT, reads.wait())
+        timeout(HANG_TIMEOUT, reads.wait())
             .await
             .unwrap()
             .unwrap()
@@ -672,7 +672,7 @@ async fn r1_an_open_file_is_read_on_when_its_object_has_followed_a_move() {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(reader.stdout.take().unwrap()).lines();
-    within(lines.next_line()).await.unwrap();
+    with_timeout(lines.next_line()).await.unwrap();
     env.s3.faults().remove(not_yet);
     eventually(async || {
         env.s3
@@ -683,7 +683,10 @@ async fn r1_an_open_file_is_read_on_when_its_object_has_followed_a_move() {
     })
     .await;
     drop(reader.stdin.take());
-    assert_eq!(within(lines.next_line()).await.unwrap().unwrap(), "4194304");
+    assert_eq!(
+        with_timeout(lines.next_line()).await.unwrap().unwrap(),
+        "4194304"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

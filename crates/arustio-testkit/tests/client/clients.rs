@@ -19,7 +19,7 @@ use arustio_client::{
     SyncOptions,
 };
 use arustio_testkit::s3::Profile;
-use arustio_testkit::test_cluster::{TestCluster, eventually, p, within};
+use arustio_testkit::test_cluster::{TestCluster, eventually, p, with_timeout};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -399,11 +399,11 @@ async fn write(
 #[async_trait]
 impl FileSystemExt for ArustioFileSystem {
     async fn write(&self, path: &str, bytes: &str) -> Result<Committed> {
-        within(write(self, path, bytes, false)).await
+        with_timeout(write(self, path, bytes, false)).await
     }
 
     async fn overwrite(&self, path: &str, bytes: &str) -> Result<Committed> {
-        within(write(self, path, bytes, true)).await
+        with_timeout(write(self, path, bytes, true)).await
     }
 
     async fn read(&self, path: &str) -> Result<String> {
@@ -451,12 +451,12 @@ impl FileSystemExt for ArustioFileSystem {
     }
 
     async fn mv(&self, from: &str, to: &str) -> Result<()> {
-        let moved = within(self.rename(&p(from), &p(to), RenameOptions::default())).await;
+        let moved = with_timeout(self.rename(&p(from), &p(to), RenameOptions::default())).await;
         moved.map(drop)
     }
 
     async fn rm(&self, path: &str) -> Result<u64> {
-        let removed = within(self.delete(&p(path), DeleteOptions::default())).await?;
+        let removed = with_timeout(self.delete(&p(path), DeleteOptions::default())).await?;
         Ok(removed.entries)
     }
 
@@ -465,7 +465,7 @@ impl FileSystemExt for ArustioFileSystem {
             recursive: true,
             ..DeleteOptions::default()
         };
-        Ok(within(self.delete(&p(path), options)).await?.entries)
+        Ok(with_timeout(self.delete(&p(path), options)).await?.entries)
     }
 
     async fn mkdirs(&self, path: &str) {

@@ -15,7 +15,7 @@ use arustio_client::{
 };
 use arustio_server::ServerConfig;
 use arustio_testkit::s3::{FaultAction, FaultRule, OperationStats, Profile, S3Operation};
-use arustio_testkit::test_cluster::{TestCluster, TestServer, p, within};
+use arustio_testkit::test_cluster::{TestCluster, TestServer, p, with_timeout};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::join_all;
@@ -101,7 +101,7 @@ async fn r5_r6_eight_clients_that_read_a_cold_file_at_once_cost_one_request() {
     let herd = herd(&cluster).await;
     let readers = opened(&herd).await;
     gets(&cluster);
-    let all = within(join_all(readers.iter().map(whole))).await;
+    let all = with_timeout(join_all(readers.iter().map(whole))).await;
     for got in all {
         assert!(got.unwrap() == bytes, "wrong bytes");
     }
@@ -124,7 +124,7 @@ async fn r5_a_large_file_is_read_from_the_store_once() {
     slowly(&cluster);
     let readers = opened(&herd(&cluster).await).await;
     gets(&cluster);
-    for got in within(join_all(readers.iter().map(whole))).await {
+    for got in with_timeout(join_all(readers.iter().map(whole))).await {
         assert!(got.unwrap() == bytes, "wrong bytes");
     }
     assert_eq!(gets(&cluster).bytes_out, bytes.len() as u64);
@@ -146,7 +146,7 @@ async fn r5_a_small_buffer_costs_the_store_nothing_while_others_wait() {
     let herd = join_all((0..CLIENTS).map(little)).await;
     let readers = opened(&herd).await;
     gets(&cluster);
-    for got in within(join_all(readers.iter().map(whole))).await {
+    for got in with_timeout(join_all(readers.iter().map(whole))).await {
         assert!(got.unwrap() == bytes, "wrong bytes");
     }
     assert_eq!(gets(&cluster).bytes_out, bytes.len() as u64);
@@ -162,7 +162,7 @@ async fn r5_r6_the_same_random_read_of_eight_clients_costs_min_fetch_once() {
     gets(&cluster);
     let at = 4 * MIB + 300_000;
     let reads = readers.iter().map(|reader| reader.read_at(at as u64, 1000));
-    for got in within(join_all(reads)).await {
+    for got in with_timeout(join_all(reads)).await {
         assert_eq!(got.unwrap(), bytes[at..at + 1000]);
     }
     let cost = gets(&cluster);
@@ -182,13 +182,13 @@ async fn r4_when_the_client_that_reads_for_all_is_killed_another_one_does() {
     gets(&cluster);
     let dying = victim.start(async move { whole(&open(&fs).await).await });
     // It holds the leases of the whole file.
-    cluster.struck(hangs).await;
+    cluster.wait_for_fault(hangs).await;
     let reading = join_all(readers.iter().map(whole));
     let killing = async {
         victim.kill().await;
         drop(dying);
     };
-    let (all, ()) = within(async { tokio::join!(reading, killing) }).await;
+    let (all, ()) = with_timeout(async { tokio::join!(reading, killing) }).await;
     for got in all {
         assert!(got.unwrap() == bytes, "wrong bytes");
     }
@@ -208,8 +208,8 @@ async fn r4_a_client_whose_store_hangs_loses_its_lease_to_the_next() {
     let hangs = FaultRule::new(FaultAction::Hang).on(S3Operation::GetObject);
     let hangs = cluster.fault(hangs.times(1));
     let hanging = tokio::spawn(async move { whole(&open(&stuck).await).await });
-    cluster.struck(hangs).await;
-    for got in within(join_all(readers.iter().map(whole))).await {
+    cluster.wait_for_fault(hangs).await;
+    for got in with_timeout(join_all(readers.iter().map(whole))).await {
         assert!(got.unwrap() == bytes, "wrong bytes");
     }
     hanging.abort();
@@ -228,7 +228,7 @@ async fn r1_r4_readers_that_wait_for_a_version_that_is_gone_never_get_another() 
     cluster.put("f", vec![b'b'; 5 * MIB]);
     let late = begun.read_at(4 * MIB as u64, 10);
     let all = join_all(readers.iter().map(whole));
-    let (late, all) = within(async { tokio::join!(late, all) }).await;
+    let (late, all) = with_timeout(async { tokio::join!(late, all) }).await;
     assert_eq!(late.unwrap_err().kind(), ErrorKind::Stale);
     for got in all {
         match got {
@@ -250,7 +250,7 @@ async fn r4_a_node_without_room_slows_nobody_down() {
         let bytes = pattern(salt, 3 * MIB);
         put(&cluster, bytes.clone()).await;
         let readers = opened(&herd(&cluster).await).await;
-        for got in within(join_all(readers.iter().map(whole))).await {
+        for got in with_timeout(join_all(readers.iter().map(whole))).await {
             assert!(got.unwrap() == bytes, "wrong bytes");
         }
     }
@@ -265,14 +265,14 @@ async fn r4_who_waits_for_nobody_reads_for_itself() {
     let hangs = FaultRule::new(FaultAction::Hang).on(S3Operation::GetObject);
     let hangs = cluster.fault(hangs.times(1));
     let hanging = tokio::spawn(async move { whole(&open(&stuck).await).await });
-    cluster.struck(hangs).await;
+    cluster.wait_for_fault(hangs).await;
     for wait in [Duration::ZERO, Duration::from_millis(200)] {
         let fs = cluster
             .client_with(|config| config.read.fill_wait = wait)
             .await;
         let reader = open(&fs).await;
         assert!(
-            within(whole(&reader)).await.unwrap() == bytes,
+            with_timeout(whole(&reader)).await.unwrap() == bytes,
             "wrong bytes"
         );
     }
@@ -322,7 +322,7 @@ async fn r5_r6_blocks_of_several_nodes_are_read_from_the_store_once() {
     let nodes = Nodes::start(&cluster).await;
     let readers = opened(&nodes.herd(&cluster).await).await;
     gets(&cluster);
-    for got in within(join_all(readers.iter().map(whole))).await {
+    for got in with_timeout(join_all(readers.iter().map(whole))).await {
         assert!(got.unwrap() == bytes, "wrong bytes");
     }
     let cost = gets(&cluster);
@@ -342,7 +342,7 @@ async fn r4_nodes_that_stop_one_after_the_other_cost_no_byte() {
             server.stop().await;
         }
     };
-    let all = within(async {
+    let all = with_timeout(async {
         tokio::select! {
             all = &mut reads => all,
             () = stopping => reads.await,
@@ -353,7 +353,10 @@ async fn r4_nodes_that_stop_one_after_the_other_cost_no_byte() {
     }
     // Without any node it goes on all the same.
     let late = readers[0].read_at(7 * MIB as u64, 1000);
-    assert_eq!(within(late).await.unwrap(), bytes[7 * MIB..7 * MIB + 1000]);
+    assert_eq!(
+        with_timeout(late).await.unwrap(),
+        bytes[7 * MIB..7 * MIB + 1000]
+    );
 }
 
 /// How a node behaves that has never anything.
@@ -449,9 +452,12 @@ async fn r4_whatever_a_node_says_about_leases_readers_get_the_right_bytes() {
         let builder = Builder::new().config(config).blocks(liar);
         let fs = builder.connect().await.unwrap();
         let reader = open(&fs).await;
-        assert!(within(whole(&reader)).await.unwrap() == bytes, "{lie:?}");
+        assert!(
+            with_timeout(whole(&reader)).await.unwrap() == bytes,
+            "{lie:?}"
+        );
         let at = 4 * MIB - 100;
-        let some = within(reader.read_at(at as u64, 200)).await.unwrap();
+        let some = with_timeout(reader.read_at(at as u64, 200)).await.unwrap();
         assert_eq!(some, bytes[at..at + 200], "{lie:?}");
     }
 }

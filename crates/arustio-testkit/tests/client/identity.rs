@@ -7,7 +7,7 @@ use arustio_client::{
     MkdirOptions, RenameOptions, Result, StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, within};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
 use arustio_types::FileId;
 use arustio_types::meta::command::AttributeChange;
 use arustio_types::meta::guard::MAX_GUARDS;
@@ -182,7 +182,7 @@ async fn move_directory_at_every_step(
 
         client.pause_after(step);
         let mut sending = Box::pin(request.send(&client.fs, guards));
-        let finished = within(async {
+        let finished = with_timeout(async {
             tokio::select! {
                 result = &mut sending => Some(result),
                 () = client.paused() => None,
@@ -203,7 +203,7 @@ async fn move_directory_at_every_step(
             before
         };
         // A store request may be in flight during the pause, and times out unless it is polled.
-        let (result, before) = within(futures::future::join(sending, interference)).await;
+        let (result, before) = with_timeout(futures::future::join(sending, interference)).await;
         match result {
             Err(error) => assert_eq!(error.kind(), ErrorKind::Moved, "{key}: {error}"),
             Ok(()) => assert!(
@@ -249,11 +249,11 @@ async fn n12_a_listing_never_continues_in_another_directory() {
     // One RPC for the status, one for the first page.
     client.pause_after(2);
     let listing = client.fs.list(&p("/data"), options);
-    within(client.paused()).await;
+    with_timeout(client.paused()).await;
     fs.unmount(&p("/data"), false).await.unwrap();
     fs.mkdirs("/data/z").await;
     client.resume();
-    let mut results: Vec<_> = within(listing.collect()).await;
+    let mut results: Vec<_> = with_timeout(listing.collect()).await;
     fails(results.pop().unwrap(), ErrorKind::Moved);
     assert_eq!(results.len(), MAX_LIST_ENTRIES);
 }
@@ -367,10 +367,10 @@ async fn n12_deleting_a_directory_that_was_just_renamed_is_not_a_success() {
     client.pause_after(1);
     let fs = client.fs.clone();
     let deleting = tokio::spawn(async move { fs.delete(&p("/data/d"), options).await });
-    within(client.paused()).await;
+    with_timeout(client.paused()).await;
     other.mv("/data/d", "/data/e").await.unwrap();
     client.resume();
-    fails(within(deleting).await.unwrap(), ErrorKind::NotFound);
+    fails(with_timeout(deleting).await.unwrap(), ErrorKind::NotFound);
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use arustio_client::types::meta::setting::{PathConf, SyncInterval};
 use arustio_client::types::meta::sync::{SyncCompletion, SyncLockResult, SyncRequest, SyncTarget};
 use arustio_client::{ErrorKind, FileSystem, ListOptions, StatOptions, SyncOptions};
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, within};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p, with_timeout};
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::clients::{FileSystemExt as _, counted_client};
@@ -101,9 +101,9 @@ async fn n5_the_first_entries_come_while_the_store_still_lists() {
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::ListObjectsV2);
     let rule = cluster.fault(hang.skip(4));
     let mut entries = fresh.list(&p("/data/flat"), ListOptions::default());
-    let first = within(entries.next()).await.unwrap().unwrap();
+    let first = with_timeout(entries.next()).await.unwrap().unwrap();
     assert_eq!(first.path.as_str(), "/data/flat/f00000");
-    cluster.struck(rule).await;
+    cluster.wait_for_fault(rule).await;
 }
 
 #[tokio::test]
@@ -119,10 +119,10 @@ async fn l4_whoever_comes_next_does_not_wait_for_a_look_that_was_dropped() {
         hang(S3Operation::HeadObject),
     );
     let listing = fs.list(&p("/data/d"), ListOptions::default());
-    cluster.struck(lists).await;
+    cluster.wait_for_fault(lists).await;
     drop(listing);
     let looking = tokio::spawn(async move { fs.exists("/data/g").await });
-    cluster.struck(heads).await;
+    cluster.wait_for_fault(heads).await;
     looking.abort();
     cluster.s3.faults().clear();
     // A turn that nobody gives back is waited for much longer.
@@ -168,7 +168,7 @@ async fn l4_a_name_that_somebody_else_is_looking_for_is_found_by_all_who_wait() 
     let looks = FaultRule::new(FaultAction::Delay(Duration::from_millis(300)));
     let looks = cluster.fault(looks.on(S3Operation::ListObjectsV2).times(1));
     let first = tokio::spawn(async move { fs.read("/data/d/f").await });
-    cluster.struck(looks).await;
+    cluster.wait_for_fault(looks).await;
     assert_eq!(other.read("/data/d/f").await.unwrap(), "put there");
     assert_eq!(first.await.unwrap().unwrap(), "put there");
 }
@@ -310,7 +310,7 @@ async fn l4_a_paused_listing_yields_its_sync_lock_and_still_returns_every_entry(
     let other = cluster.client().await;
     let remaining = ENTRIES - deleted.len();
     assert_eq!(other.names("/data/d").await.len(), remaining);
-    let rest: Vec<_> = within(paused.try_collect()).await.unwrap();
+    let rest: Vec<_> = with_timeout(paused.try_collect()).await.unwrap();
     assert!(rest.len() >= remaining - 1);
     assert_eq!(other.names("/data/d").await.len(), remaining, "L2");
 }

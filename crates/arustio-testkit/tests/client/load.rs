@@ -17,7 +17,7 @@ use arustio_client::{
 };
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::{FaultAction, FaultRule, OperationStats, Profile, S3Operation};
-use arustio_testkit::test_cluster::{LIMIT, TestCluster, p, within};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, p, with_timeout};
 use async_trait::async_trait;
 use futures::TryStreamExt as _;
 use futures::future::join_all;
@@ -52,7 +52,7 @@ async fn load(fs: &ArustioFileSystem, paths: &[&str], options: LoadOptions) -> R
     let paths = paths.iter().map(|path| p(path)).collect();
     let mut events = fs.load(paths, options);
     let mut told = Told::default();
-    while let Some(event) = within(events.try_next()).await? {
+    while let Some(event) = with_timeout(events.try_next()).await? {
         match event {
             LoadEvent::Started { replicas } => told.replicas = replicas,
             LoadEvent::Bytes(bytes) => told.bytes += bytes,
@@ -354,7 +354,7 @@ impl Answers for Unsound {
             return Some(Err(NodeError::Corrupt { address, key }));
         }
         let one = BlockSelector::Block(key);
-        let removed = framed().remove(node, one, LIMIT).await;
+        let removed = framed().remove(node, one, HANG_TIMEOUT).await;
         Some(removed.map(|_| Vec::new()))
     }
 }
@@ -413,8 +413,8 @@ async fn a_load_that_is_dropped_leaves_nobody_waiting() {
     let hangs = FaultRule::new(FaultAction::Hang).on(S3Operation::GetObject);
     let rule = cluster.fault(hangs.times(1));
     let mut events = fs.load(vec![p("/data/f")], LoadOptions::default());
-    within(events.try_next()).await.unwrap();
-    cluster.struck(rule).await;
+    with_timeout(events.try_next()).await.unwrap();
+    cluster.wait_for_fault(rule).await;
     drop(events);
     let others = join_all((0..2).map(|_| cluster.client())).await;
     let loaded = timeout(lease * 3 / 4, join_all(others.iter().map(load_all)));

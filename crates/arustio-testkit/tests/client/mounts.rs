@@ -69,7 +69,7 @@ async fn n8_work_owed_to_the_store_keeps_the_mount_unless_it_is_abandoned_by_for
     let victim = Victim::of(&cluster).await;
     let remover = victim.fs.clone();
     victim.start(async move { remover.rm("/data/f").await });
-    cluster.struck(rule).await;
+    cluster.wait_for_fault(rule).await;
     victim.kill().await;
     fails(fs.unmount(&p("/data"), false).await, ErrorKind::Conflict);
     let left = fs.unmount(&p("/data"), true).await.unwrap();
@@ -199,14 +199,14 @@ async fn u6_open_handles_go_on_when_the_keys_of_their_mount_are_changed() {
     // More than one part: an upload is under way.
     writer.write(vec![b'w'; 9 * MIB].into()).await.unwrap();
 
-    cluster.s3.let_in("other", "a new secret");
+    cluster.s3.add_credentials("other", "a new secret");
     let other = cluster.client().await;
     let update = cluster
         .mount_request("/data", "s3://test-bucket")
         .option("access_key_id", "other")
         .option("secret_access_key", "a new secret");
     other.update_mount(update).await.unwrap();
-    cluster.s3.rotate("other", "a new secret");
+    cluster.s3.rotate_credentials("other", "a new secret");
 
     assert_eq!(reader.read_at(11 * MIB as u64, 3).await.unwrap(), "fff");
     writer.write(vec![b'w'; 9 * MIB].into()).await.unwrap();

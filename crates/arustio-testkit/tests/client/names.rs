@@ -12,7 +12,7 @@ use arustio_client::{
 };
 use arustio_meta::testing::history::{self, CallOutcome, linearizable};
 use arustio_testkit::s3::Profile;
-use arustio_testkit::test_cluster::{TestCluster, p, within};
+use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::{ContentId, SystemClock};
 use arustio_ufs::local::LocalUfs;
@@ -123,7 +123,7 @@ async fn history(profile: Profile, interval: SyncInterval, seed: u64) -> Vec<Eve
     }
     let mut events = Vec::new();
     for task in tasks {
-        events.extend(within(task).await.unwrap());
+        events.extend(with_timeout(task).await.unwrap());
     }
     fs.nothing_owed().await;
     settled(&cluster, &fs).await;

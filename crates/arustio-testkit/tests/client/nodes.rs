@@ -26,7 +26,7 @@ use arustio_proto::node::v1::HeartbeatRequest;
 use arustio_proto::node::v1::node_service_client::NodeServiceClient;
 use arustio_server::{Role, ServerConfig};
 use arustio_testkit::s3::Profile;
-use arustio_testkit::test_cluster::{TestCluster, TestServer, eventually, p, within};
+use arustio_testkit::test_cluster::{TestCluster, TestServer, eventually, p, with_timeout};
 use arustio_types::NodeId;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -109,7 +109,9 @@ impl Node {
 
     /// Waits until it says why it ends by itself.
     async fn ends(&self) -> String {
-        within(self.server.server().failed()).await.to_string()
+        with_timeout(self.server.server().failed())
+            .await
+            .to_string()
     }
 
     async fn stop(&mut self) {
@@ -169,7 +171,7 @@ async fn read(cluster: &TestCluster, path: &str, expected: &Bytes) -> ReadStats 
 
 async fn read_by(fs: &ArustioFileSystem, path: &str, expected: &Bytes) -> ReadStats {
     let reader = fs.open(&p(path), OpenOptions::default()).await.unwrap();
-    let pieces: Vec<Bytes> = within(reader.stream(0..u64::MAX).try_collect())
+    let pieces: Vec<Bytes> = with_timeout(reader.stream(0..u64::MAX).try_collect())
         .await
         .unwrap();
     assert!(pieces.concat() == *expected, "{path} has other bytes");
@@ -437,7 +439,7 @@ async fn r4_a_reader_of_a_node_that_stalls_gets_the_bytes_from_the_store() {
     let reader = fs.open(&p("/data/f"), OpenOptions::default()).await;
     let reader = reader.unwrap();
     let wanted = content.slice(..100);
-    assert_eq!(within(reader.read_at(0, 100)).await.unwrap(), wanted);
+    assert_eq!(with_timeout(reader.read_at(0, 100)).await.unwrap(), wanted);
     let stats = reader.stats();
     assert_eq!((stats.hedges, stats.hedges_won), (1, 1));
     assert_eq!((stats.ufs_requests, stats.cache_bytes), (1, 0));
@@ -450,7 +452,7 @@ async fn r5_a_stream_to_which_nothing_comes_asks_the_store_as_well() {
     let reader = fs.open(&p("/data/f"), OpenOptions::default()).await;
     let reader = reader.unwrap();
     let pieces = reader.stream(0..100).try_collect::<Vec<_>>();
-    let pieces = within(pieces).await.unwrap();
+    let pieces = with_timeout(pieces).await.unwrap();
     assert_eq!(pieces.concat(), content.slice(..100));
     let stats = reader.stats();
     assert_eq!((stats.hedges, stats.hedges_won), (1, 1));
@@ -492,7 +494,7 @@ async fn a_copied_data_folder_is_refused_while_the_other_lives_and_moves_afterwa
     let mut first = Node::started(&cluster);
     let node = known(&admin, &first.address(), "serves").await;
     let mut second = Node::new(&cluster);
-    let file = |node: &Node| node.server.folder().join("node.json");
+    let file = |node: &Node| node.server.data_dir().join("node.json");
     std::fs::copy(file(&first), file(&second)).unwrap();
     second.start();
     let refused = register(&cluster, node.entry.instance, &second.address()).await;
@@ -568,7 +570,7 @@ async fn load(fs: &ArustioFileSystem, replicas: usize) -> (ReadStats, Vec<FsErro
     };
     let mut events = fs.load(vec![p("/data")], options);
     let (mut stats, mut failed) = (ReadStats::default(), Vec::new());
-    while let Some(event) = within(events.try_next()).await.unwrap() {
+    while let Some(event) = with_timeout(events.try_next()).await.unwrap() {
         let LoadEvent::File(file) = event else {
             continue;
         };

@@ -11,7 +11,9 @@ use arustio_client::{
     RenameOptions, Result,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, LIMIT, TestCluster, eventually, p, within};
+use arustio_testkit::test_cluster::{
+    BUCKET, HANG_TIMEOUT, TestCluster, eventually, p, with_timeout,
+};
 use tokio::sync::Notify;
 
 use crate::clients::{
@@ -23,7 +25,7 @@ const OUTAGE_REQUESTS: u64 = 7;
 
 async fn retrying_client(cluster: &TestCluster, late_request: Duration) -> ArustioFileSystem {
     let client = cluster.client_with(|config| {
-        config.store_timeout = Some(LIMIT);
+        config.store_timeout = Some(HANG_TIMEOUT);
         config.late_request = late_request;
         // The allowance for clock skew grows with `late_request` and is taken from the lease.
         config.session_ttl += late_request;
@@ -38,7 +40,7 @@ async fn outlasts<T: std::fmt::Debug>(
     operation: impl Future<Output = Result<T>>,
 ) {
     let rule = cluster.fault(FaultRule::new(action).on(request).times(OUTAGE_REQUESTS));
-    let result = within(operation).await;
+    let result = with_timeout(operation).await;
     assert!(result.is_ok(), "{action:?} on {request}: {result:?}");
     let hits = cluster.s3.faults().remove(rule);
     assert_eq!(hits, Some(OUTAGE_REQUESTS), "{action:?} on {request}");
@@ -117,7 +119,7 @@ async fn p5_a_successful_retry_returns_immediately_but_keeps_the_name_until_expi
     let (cluster, other) = TestCluster::mounted().await;
     other.write("/data/old", "x").await.unwrap();
     // Longer than the test may take, so an operation that waited for the expiry would fail it.
-    let fs = retrying_client(&cluster, 5 * LIMIT).await;
+    let fs = retrying_client(&cluster, 5 * HANG_TIMEOUT).await;
     let (put, delete) = (S3Operation::PutObject, S3Operation::DeleteObject);
     let (reset, dir) = (FaultAction::Reset, p("/data/d"));
     outlasts(&cluster, (reset, put), fs.write("/data/f", "new")).await;
@@ -139,7 +141,7 @@ async fn w2_a_write_in_doubt_that_finds_a_foreign_object_is_unknown() {
     cluster.fault(put(FaultAction::ApplyThenReset).times(1));
     let outage = cluster.fault(put(FaultAction::SlowDown));
     let overwrite = async {
-        cluster.struck(outage).await;
+        cluster.wait_for_fault(outage).await;
         assert_eq!(cluster.object("f").unwrap(), "ours");
         cluster.put("f", "theirs");
         cluster.s3.faults().clear();
@@ -231,7 +233,7 @@ async fn p4_another_client_can_settle_effects_that_their_live_executor_cannot() 
     let (cluster, other) = TestCluster::mounted().await;
     // The lease outlasts the test.
     let fs = cluster
-        .client_with(|config| config.session_ttl = 10 * LIMIT)
+        .client_with(|config| config.session_ttl = 10 * HANG_TIMEOUT)
         .await;
     let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
     let rule = cluster.fault(deny);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use arustio_client::types::meta::Command;
 use arustio_client::{CreateOptions, ErrorKind, FileSystem, PendingKind};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, within};
+use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, with_timeout};
 
 use crate::clients::{
     FileSystemExt as _, PROFILES, SHORT, Victim, client_that_says, client_with_hook, fails,
@@ -100,7 +100,7 @@ async fn p2_a_name_whose_removal_is_owed_is_finished_first_and_the_wait_is_told(
     let victim = Victim::of(&cluster).await;
     let remover = victim.fs.clone();
     victim.start(async move { remover.rm("/data/f").await });
-    cluster.struck(rule).await;
+    cluster.wait_for_fault(rule).await;
     victim.kill().await;
     cluster.s3.faults().clear();
     assert!(
@@ -154,7 +154,7 @@ async fn p2_what_is_being_written_is_neither_removed_nor_moved_and_nothing_above
     assert!(said.lines()[0].contains("/data/d/f"), "{:?}", said.lines());
     writer.write("new".into()).await.unwrap();
     writer.commit().await.unwrap();
-    assert_eq!(within(removing).await.unwrap().unwrap(), 2);
+    assert_eq!(with_timeout(removing).await.unwrap().unwrap(), 2);
     assert_eq!(cluster.keys(), Vec::<String>::new());
     assert_eq!(fs.names("/data").await, Vec::<String>::new());
 }
@@ -181,7 +181,7 @@ async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
         begun.await.unwrap();
         fs.write("/data/d/sub/f7", "new").await.unwrap();
         fs.write("/data/d/g", "new").await.unwrap();
-        within(removal).await.unwrap().unwrap();
+        with_timeout(removal).await.unwrap().unwrap();
         fs.nothing_owed().await;
         assert_eq!(cluster.object("d/sub/f7").unwrap(), "new");
         let left: Vec<_> = cluster
@@ -238,8 +238,8 @@ async fn p3_whoever_takes_a_removal_over_spares_what_was_replaced_meanwhile() {
         let remover = victim.fs.clone();
         victim.start(async move { remover.rm_r(path).await });
     }
-    cluster.struck(tree).await;
-    cluster.struck(single).await;
+    cluster.wait_for_fault(tree).await;
+    cluster.wait_for_fault(single).await;
     victim.kill().await;
     cluster.s3.faults().clear();
     cluster.put("d/f3", "replaced");

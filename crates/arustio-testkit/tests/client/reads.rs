@@ -8,7 +8,7 @@ use arustio_client::types::meta::setting::PathConf;
 use arustio_client::{
     ArustioFileSystem, ByteSize, ErrorKind, FileSystem, OpenOptions, StatOptions,
 };
-use arustio_testkit::test_cluster::{TestCluster, p, within};
+use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::StreamExt as _;
 
 use crate::clients::{FileSystemExt as _, SHORT, Victim, fails};
@@ -134,7 +134,10 @@ async fn r2_an_open_after_a_close_sees_that_content_or_a_newer_one() {
     }
     stop.store(true, Ordering::SeqCst);
     for reader in readers {
-        assert!(within(reader).await.unwrap() > 0, "a reader never read");
+        assert!(
+            with_timeout(reader).await.unwrap() > 0,
+            "a reader never read"
+        );
     }
 }
 
@@ -193,5 +196,5 @@ async fn m9_a_version_that_is_known_is_opened_while_no_server_answers() {
         version: Some(Arc::new(status)),
         ..OpenOptions::default()
     };
-    within(alone.fs.open(&path, options)).await.unwrap();
+    with_timeout(alone.fs.open(&path, options)).await.unwrap();
 }

@@ -144,7 +144,7 @@ async fn u4_an_object_that_comes_while_the_copy_is_on_its_way_is_not_destroyed()
             .client_with(|config| config.session_ttl = SHORT)
             .await;
         let moving = tokio::spawn(async move { brief.mv("/data/a", "/data/b").await });
-        cluster.struck(rule).await;
+        cluster.wait_for_fault(rule).await;
         cluster.put("b", "foreign");
         fails(moving.await.unwrap(), ErrorKind::Conflict);
         assert_eq!(cluster.object("b").unwrap(), "foreign");

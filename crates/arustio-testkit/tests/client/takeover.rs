@@ -9,7 +9,9 @@ use arustio_client::{
     StatOptions,
 };
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, RuleId, S3Operation};
-use arustio_testkit::test_cluster::{BUCKET, LIMIT, TestCluster, eventually, p, within};
+use arustio_testkit::test_cluster::{
+    BUCKET, HANG_TIMEOUT, TestCluster, eventually, p, with_timeout,
+};
 use arustio_types::Timestamp;
 use arustio_types::meta::Command;
 use arustio_types::meta::command::AttributeChange;
@@ -147,7 +149,7 @@ async fn until_it_hangs(cluster: &TestCluster, victim: &Victim, scene: &Scene) -
     if cluster.s3.faults().hits(scene.rule) > 0 {
         return None;
     }
-    let ended = within(working).await.unwrap();
+    let ended = with_timeout(working).await.unwrap();
     Some(format!(
         "{work:?} {:?} {}: {ended:?}",
         scene.death, scene.at
@@ -193,7 +195,9 @@ async fn die_at_every_request(profile: Profile, works: &[Work], most: u64) {
     let dying = scenes
         .chunks(AT_ONCE)
         .map(|some| die(&cluster, lease, some));
-    let ended = within(futures::future::join_all(dying)).await.concat();
+    let ended = with_timeout(futures::future::join_all(dying))
+        .await
+        .concat();
     let reached = |scene: &&Scene| cluster.s3.faults().hits(scene.rule) > 0;
     let died = scenes.iter().filter(reached).count();
     assert!(
@@ -277,7 +281,7 @@ async fn w3_a_late_commit_keeps_attributes_that_changed_after_its_contents_becam
         let (cluster, fs) = TestCluster::mounted().await;
         let path = p("/data/f");
         cluster.put("f", "old");
-        let victim = Victim::with_session(&cluster, 10 * LIMIT).await;
+        let victim = Victim::with_session(&cluster, 10 * HANG_TIMEOUT).await;
         let options = CreateOptions {
             overwrite: true,
             ..CreateOptions::default()
@@ -296,7 +300,7 @@ async fn w3_a_late_commit_keeps_attributes_that_changed_after_its_contents_becam
         fs.set_attributes(&path, later).await.unwrap();
 
         victim.connect_again();
-        within(commit).await.unwrap().unwrap();
+        with_timeout(commit).await.unwrap().unwrap();
         let now = fs.stat(&path, StatOptions::default()).await.unwrap();
         assert_eq!((now.mode, &*now.owner, now.modified.millis()), expected);
     }
@@ -309,7 +313,7 @@ async fn w3_a_file_is_readable_while_its_writer_is_stalled_between_the_store_and
         // No block node has the old bytes.
         cluster.put("f", "old");
         // The lease outlasts the test.
-        let victim = Victim::with_session(&cluster, 10 * LIMIT).await;
+        let victim = Victim::with_session(&cluster, 10 * HANG_TIMEOUT).await;
         let options = CreateOptions {
             overwrite: true,
             modified: Some(Timestamp::from_millis(1_000)),
@@ -334,7 +338,7 @@ async fn w3_a_file_is_readable_while_its_writer_is_stalled_between_the_store_and
         assert_eq!(fs.owed().await.len(), 1);
 
         victim.connect_again();
-        let committed = within(commit).await.unwrap().unwrap();
+        let committed = with_timeout(commit).await.unwrap().unwrap();
         assert_eq!(committed.status.id, seen.id);
         assert_eq!(Some(committed.content), seen.content_id());
         assert_eq!(committed.status.modified, Timestamp::from_millis(1_000));
@@ -357,7 +361,7 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
         let moving = victim.start(async move { mover.mv("/data/a", "/data/b").await });
         let removing = victim.start(async move { remover.rm("/data/x").await.map(drop) });
         for rule in rules {
-            cluster.struck(rule).await;
+            cluster.wait_for_fault(rule).await;
         }
         victim.cut_off();
         // Its lease ends; others go on and use the names again.
@@ -368,8 +372,8 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
         fs.rm("/data/b").await.unwrap();
         victim.connect_again();
         for ended in [
-            within(moving).await.unwrap(),
-            within(removing).await.unwrap(),
+            with_timeout(moving).await.unwrap(),
+            with_timeout(removing).await.unwrap(),
         ] {
             if let Err(error) = ended {
                 assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
@@ -408,7 +412,7 @@ async fn n4_a_large_directory_has_its_new_name_at_once_and_another_finishes_the_
     let victim = Victim::of(&cluster).await;
     let mover = victim.fs.clone();
     let moving = victim.start(async move { mover.mv("/data/d", "/data/e").await });
-    cluster.struck(rule).await;
+    cluster.wait_for_fault(rule).await;
     // Some objects have moved, some are on their way, some wait: names and bytes are whole.
     assert!(!fs.exists("/data/d").await);
     assert_eq!(fs.tree("/data/e").await, before);

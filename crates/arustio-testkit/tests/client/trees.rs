@@ -64,7 +64,7 @@ async fn with_pages_of(names: usize) -> (TestCluster, ArustioFileSystem) {
     let s3 = S3Server::builder()
         .credentials("test", SECRET)
         .bucket(BUCKET)
-        .page(names);
+        .page_size(names);
     cluster.s3 = s3.start().await.unwrap();
     let fs = cluster.client().await;
     let mounted = cluster.mount(&fs, "/data", "s3://test-bucket").await;

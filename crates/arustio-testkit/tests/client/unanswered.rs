@@ -102,7 +102,7 @@ async fn p5_a_write_dropped_while_its_upload_begins_waits_for_the_upload_and_abo
     let created = writing.create(&path, CreateOptions::default()).await;
     let mut writer = created.unwrap();
     let sending = tokio::spawn(async move { writer.write(Bytes::from(large())).await });
-    cluster.struck(rule).await;
+    cluster.wait_for_fault(rule).await;
     sending.abort();
     assert!(sending.await.unwrap_err().is_cancelled());
     writing.close().await.unwrap();
@@ -120,7 +120,7 @@ async fn p5_a_write_that_nobody_could_look_for_is_recovered_after_it_can_have_ar
     let put = cluster.fault(put.key_prefix("f").times(1));
     let writer = writing.clone();
     let written = tokio::spawn(async move { writer.write("/data/f", "late").await });
-    cluster.struck(put).await;
+    cluster.wait_for_fault(put).await;
     let looks = FaultRule::new(FaultAction::SlowDown).on(S3Operation::HeadObject);
     let looks = cluster.fault(looks.key_prefix("f"));
     fails(written.await.unwrap(), ErrorKind::Unknown);

@@ -282,7 +282,7 @@ async fn w3_a_commit_dropped_while_parts_are_sent_leaves_nothing() {
         .await
         .unwrap();
     let commit = tokio::spawn(writer.commit());
-    cluster.struck(rule).await;
+    cluster.wait_for_fault(rule).await;
     commit.abort();
     assert!(commit.await.unwrap_err().is_cancelled());
     writing.close().await.unwrap();
@@ -302,7 +302,7 @@ async fn w3_a_commit_that_nobody_waits_for_goes_on_to_its_end() {
         .unwrap();
     writer.write("whole".into()).await.unwrap();
     let commit = tokio::spawn(writer.commit());
-    cluster.struck(rule).await;
+    cluster.wait_for_fault(rule).await;
     commit.abort();
     fs.nothing_owed().await;
     assert_eq!(fs.read("/data/f").await.unwrap(), "whole");
@@ -400,7 +400,7 @@ async fn w5_writers_share_a_bound_on_what_is_on_its_way() {
     let (mut first, mut second) = (create("/data/a").await, create("/data/b").await);
     let bytes = Bytes::from(vec![7; 9 * MIB]);
     first.write(bytes.clone()).await.unwrap();
-    cluster.struck(hang).await;
+    cluster.wait_for_fault(hang).await;
     let mut waiting = second.write(bytes);
     let early = tokio::time::timeout(Duration::from_millis(500), &mut waiting).await;
     assert!(early.is_err(), "there is no room for its part");

@@ -9,7 +9,7 @@ use arustio_client::{
     ArustioFileSystem, Builder, ClientConfig, FileSystem, ListOptions, MkdirOptions, Result,
 };
 use arustio_testkit::cluster::LocalCluster;
-use arustio_testkit::test_cluster::{LIMIT, eventually, p};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, eventually, p};
 use futures::TryStreamExt as _;
 
 /// So many metadata servers and block nodes.
@@ -27,7 +27,7 @@ async fn connect(addresses: Vec<String>) -> ArustioFileSystem {
 fn config(addresses: Vec<String>) -> ClientConfig {
     ClientConfig {
         addresses,
-        request_timeout: LIMIT,
+        request_timeout: HANG_TIMEOUT,
         ..ClientConfig::default()
     }
 }

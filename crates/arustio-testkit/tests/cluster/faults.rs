@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arustio_client::{ArustioFileSystem, FileSystem, StatOptions};
-use arustio_testkit::test_cluster::{LIMIT, p};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, p};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -33,7 +33,7 @@ impl Load {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(LIMIT, going).await.expect("nobody gets on");
+        timeout(HANG_TIMEOUT, going).await.expect("nobody gets on");
     }
 }
 

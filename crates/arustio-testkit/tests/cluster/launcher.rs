@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use arustio_testkit::test_cluster::LIMIT;
+use arustio_testkit::test_cluster::HANG_TIMEOUT;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
@@ -28,7 +28,7 @@ fn launcher(words: &[&str], dir: &Path) -> Command {
 }
 
 async fn run(words: &[&str], dir: &Path) -> (bool, String, String) {
-    let done = tokio::time::timeout(3 * LIMIT, launcher(words, dir).output());
+    let done = tokio::time::timeout(3 * HANG_TIMEOUT, launcher(words, dir).output());
     let done = done.await.unwrap().unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     (done.status.success(), text(done.stdout), text(done.stderr))
@@ -84,12 +84,12 @@ async fn in_the_foreground_it_ends_with_its_daemons_when_it_is_told_to() {
     let mut up = launcher(&["up", "--meta", "1", "--block", "0"], &dir);
     let mut up: Child = up.spawn().unwrap();
     let mut lines = BufReader::new(up.stdout.take().unwrap()).lines();
-    let line = tokio::time::timeout(3 * LIMIT, lines.next_line());
+    let line = tokio::time::timeout(3 * HANG_TIMEOUT, lines.next_line());
     let line = line.await.unwrap().unwrap().unwrap();
     assert_eq!(running(&line), [("meta-1".to_owned(), true)]);
     let pid = rustix::process::Pid::from_raw(i32::try_from(up.id().unwrap()).unwrap()).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-    let ended = tokio::time::timeout(LIMIT, up.wait())
+    let ended = tokio::time::timeout(HANG_TIMEOUT, up.wait())
         .await
         .unwrap()
         .unwrap();
@@ -104,7 +104,9 @@ async fn a_daemon_that_does_not_start_is_shown_with_the_end_of_its_log() {
     let dir = folder.path().join("cluster");
     let mut command = launcher(&["up", "--meta", "1", "--block", "0"], &dir);
     command.env("ARUSTIO_METADATA__RAFT__TICK", "nonsense");
-    let done = tokio::time::timeout(LIMIT, command.output()).await.unwrap();
+    let done = tokio::time::timeout(HANG_TIMEOUT, command.output())
+        .await
+        .unwrap();
     let done = done.unwrap();
     let err = String::from_utf8(done.stderr).unwrap();
     assert!(!done.status.success());
@@ -159,7 +161,7 @@ async fn an_operator_is_told_that_nothing_runs_long_before_a_request_is_given_up
         "raft",
         "list",
     ];
-    let done = tokio::time::timeout(LIMIT, command(&cluster, &words)).await;
+    let done = tokio::time::timeout(HANG_TIMEOUT, command(&cluster, &words)).await;
     let done = done.unwrap();
     let text = String::from_utf8(done.stderr).unwrap();
     assert_eq!(done.status.code(), Some(7), "{text}");

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use arustio_client::{ArustioFileSystem, Builder, FileSystem, StatOptions};
 use arustio_testkit::cluster::LocalCluster;
 use arustio_testkit::processes::{self, Process};
-use arustio_testkit::test_cluster::{LIMIT, p};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, p};
 use futures::StreamExt as _;
 use futures::stream;
 use rustix::process::{Pid, Signal, kill_process};
@@ -181,7 +181,7 @@ async fn slow() -> LocalCluster {
 }
 
 async fn eventually(what: &str, mut look: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + HANG_TIMEOUT;
     while !look() {
         assert!(Instant::now() < deadline, "never happened: {what}");
         sleep(std::time::Duration::from_millis(10)).await;
@@ -211,7 +211,7 @@ async fn an_interrupted_backup_and_one_whose_server_dies_leave_nothing_behind() 
     assert_eq!(names(&snapshots).len(), 1);
     let pid = i32::try_from(interrupted.id().unwrap()).unwrap();
     kill_process(Pid::from_raw(pid).unwrap(), Signal::INT).unwrap();
-    let done = timeout(LIMIT, interrupted.wait_with_output())
+    let done = timeout(HANG_TIMEOUT, interrupted.wait_with_output())
         .await
         .unwrap();
     assert_eq!(done.unwrap().status.code(), Some(130));
@@ -224,7 +224,9 @@ async fn an_interrupted_backup_and_one_whose_server_dies_leave_nothing_behind() 
     let orphaned = begin();
     eventually("the first piece is written", half).await;
     cluster.signal("meta-1", Signal::KILL).await.unwrap();
-    let done = timeout(LIMIT, orphaned.wait_with_output()).await.unwrap();
+    let done = timeout(HANG_TIMEOUT, orphaned.wait_with_output())
+        .await
+        .unwrap();
     failed(&done.unwrap(), 7, "Unavailable");
     assert_eq!(names(folder.path()), [""; 0]);
     // What a server leaves that is killed, its next start removes.

@@ -9,7 +9,7 @@ use crate::client::{Client, eventually, query, readyz, sees, stat};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_servers_found_one_cluster_and_all_of_them_answer() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     Client::of(&cluster).mkdir("/a/b").await;
     let identity = cluster.servers[0].metadata().identity().cluster;
     for member in &cluster.servers {
@@ -54,14 +54,14 @@ async fn founding_waits_for_all_and_says_for_whom() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_member_is_refused_and_told_what_to_do() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let at = cluster.follower().await;
     cluster.servers[at].stop().await;
     cluster.servers[at].wipe();
     cluster.servers[at].open().await.unwrap();
     let error = cluster.servers[at].ready().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
-    let number = cluster.servers[at].number();
+    let number = cluster.servers[at].member_id();
     let told = format!("arustio admin raft remove {number}");
     assert!(error.to_string().contains(&told), "{error}");
     // The others go on.
@@ -72,7 +72,7 @@ async fn a_wiped_member_is_refused_and_told_what_to_do() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_whose_log_alone_is_gone_is_refused() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let at = cluster.follower().await;
     cluster.servers[at].stop().await;
     cluster.servers[at].engine = Engine::retained();
@@ -107,7 +107,7 @@ async fn who_has_another_cluster_key_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_key_and_another_members_folder_are_refused_at_once() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     cluster.servers[2].stop().await;
     let mut config = cluster.servers[2].config.clone();
     config.cluster.key_file = Some("/nowhere/cluster.key".into());
@@ -130,7 +130,7 @@ async fn a_missing_key_and_another_members_folder_are_refused_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_without_a_majority_waits_says_so_and_can_be_stopped() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     Client::of(&cluster).mkdir("/before").await;
     cluster.stop_all().await;
     cluster.servers[0].open().await.unwrap();

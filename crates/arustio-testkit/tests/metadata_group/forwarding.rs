@@ -13,7 +13,7 @@ use arustio_proto::meta::v1 as meta;
 use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
 use arustio_server::http_client;
 use arustio_testkit::test_cluster::{
-    self, LIMIT, TestCluster, client_config, free_address, p, within,
+    self, HANG_TIMEOUT, TestCluster, client_config, free_address, p, with_timeout,
 };
 use arustio_types::meta::{Command, Consistency, Outcome, Query, QueryResponse, RequestContext};
 use arustio_types::{ErrorKind, LogIndex, NodeId};
@@ -24,7 +24,7 @@ use tonic::Request;
 use crate::client::{eventually, mkdir, propose, query, service, stat};
 
 fn member_id(cluster: &TestCluster, index: usize) -> NodeId {
-    NodeId::new(cluster.servers[index].number())
+    NodeId::new(cluster.servers[index].member_id())
 }
 
 /// Transfers leadership to the server at `index` and waits until all servers know it.
@@ -32,7 +32,10 @@ async fn elect(cluster: &TestCluster, index: usize) {
     let target = Some(member_id(cluster, index));
     eventually("all servers know the new leader", async || {
         let leader = cluster.servers[cluster.leader().await].metadata();
-        leader.transfer_leadership(target, LIMIT).await.ok()?;
+        leader
+            .transfer_leadership(target, HANG_TIMEOUT)
+            .await
+            .ok()?;
         let mut servers = cluster.servers.iter();
         let agreed = servers.all(|server| server.metadata().status().leader == target);
         agreed.then_some(())
@@ -60,7 +63,7 @@ fn query_request(query: &Query, consistency: Consistency) -> meta::QueryRequest 
     meta::QueryRequest {
         consistency: Some((&consistency).into()),
         query: Some(query.into()),
-        deadline_millis: LIMIT.as_millis() as u64,
+        deadline_millis: HANG_TIMEOUT.as_millis() as u64,
         ..meta::QueryRequest::default()
     }
 }
@@ -78,7 +81,7 @@ async fn forwarded_to(address: &str, query: &Query, consistency: Consistency) ->
 
 fn context() -> RequestContext {
     RequestContext {
-        deadline: LIMIT,
+        deadline: HANG_TIMEOUT,
         ..RequestContext::default()
     }
 }
@@ -202,7 +205,7 @@ async fn operators_and_block_nodes_need_to_reach_only_a_follower() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn n2_a_mutation_that_is_retried_through_every_server_is_applied_once() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let send = async |index: usize, context: &RequestContext, command: &Command| {
         let address = cluster.servers[index].address();
         test_cluster::eventually(|| propose(&address, context, command)).await
@@ -227,7 +230,7 @@ async fn n2_a_mutation_that_is_retried_through_every_server_is_applied_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_returns_to_the_direct_route_after_a_leader_change() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let fs = cluster.client().await;
     create_directory(&fs, "/a").await;
     elect(&cluster, cluster.follower().await).await;
@@ -244,7 +247,7 @@ async fn a_client_returns_to_the_direct_route_after_a_leader_change() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_serves_stale_reads_itself_except_for_the_cluster_view() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let address = cluster.servers[cluster.follower().await].address();
     query(&address, stat("/"), Consistency::Stale)
         .await
@@ -257,7 +260,7 @@ async fn a_follower_serves_stale_reads_itself_except_for_the_cluster_view() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forwarded_request_is_not_forwarded_again_or_executed_in_another_cluster() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let send = async |index: usize, cluster_id: u128| {
         let mut request = Request::new(meta::ProposeRequest {
             context: Some((&context()).into()),
@@ -287,7 +290,7 @@ async fn a_forwarded_request_is_not_forwarded_again_or_executed_in_another_clust
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forwarded_request_is_abandoned_when_the_leader_is_replaced() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     elect(&cluster, 1).await;
     // The leader holds this request until its deadline, like a leader that has hung.
     let request = query_request(&stat("/"), Consistency::AtLeast(LogIndex::new(1 << 40)));
@@ -324,7 +327,7 @@ async fn forwarding_does_not_admit_a_caller_without_a_token() {
             command: convert::encode_command_with_secrets(&open_session()).into(),
             more: Vec::new(),
         };
-        within(service.propose(request))
+        with_timeout(service.propose(request))
             .await
             .err()
             .map(Failure::from)

@@ -3,7 +3,7 @@
 use arustio_meta::store::MetadataStore as _;
 use arustio_proto::failure::Failure;
 use arustio_proto::meta::v1 as meta;
-use arustio_testkit::test_cluster::{LIMIT, TestCluster, free_address};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster, free_address};
 use arustio_types::meta::{Consistency, QueryResponse};
 use arustio_types::{ErrorKind, LogIndex, NodeId};
 
@@ -11,7 +11,7 @@ use crate::client::{Client, eventually, forgetful, query, sees, service, stat};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn n3_what_was_acknowledged_survives_the_loss_of_a_minority_and_a_new_leader_goes_on() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let mut client = Client::of(&cluster);
     client.mkdir("/first").await;
     let lost = cluster.leader().await;
@@ -73,11 +73,11 @@ async fn a_member_that_was_away_for_too_long_gets_a_snapshot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_has_moved_is_found_and_bound_to_its_new_address() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let moved = cluster.follower().await;
     let server = &mut cluster.servers[moved];
     server.stop().await;
-    let (number, address) = (server.number(), free_address());
+    let (number, address) = (server.member_id(), free_address());
     server.config.server.listen.clone_from(&address);
     server.config.cluster.members[moved] = format!("{number}={address}");
     server.start().await;
@@ -96,18 +96,23 @@ async fn a_member_that_has_moved_is_found_and_bound_to_its_new_address() {
 /// What it waits for comes from the others, whose streams to it end when it stops.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_stops_sends_away_at_once_who_waits_in_it() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let at = cluster.follower().await;
     cluster.servers[at].stop().await;
     let mut config = cluster.servers[at].config.clone();
-    config.server.shutdown_grace = 3 * LIMIT;
+    config.server.shutdown_grace = 3 * HANG_TIMEOUT;
     cluster.servers[at].open_with(config).await.unwrap();
     cluster.servers[at].ready().await.unwrap();
-    let own = NodeId::new(cluster.servers[at].number());
+    let own = NodeId::new(cluster.servers[at].member_id());
     eventually("it leads", async || {
         let store = cluster.servers[cluster.leader().await].metadata();
         let leads = store.status().member == own;
-        (leads || store.transfer_leadership(Some(own), LIMIT).await.is_ok()).then_some(())
+        (leads
+            || store
+                .transfer_leadership(Some(own), HANG_TIMEOUT)
+                .await
+                .is_ok())
+        .then_some(())
     })
     .await;
 
@@ -116,7 +121,7 @@ async fn a_leader_that_stops_sends_away_at_once_who_waits_in_it() {
     let request = meta::QueryRequest {
         consistency: Some((&never).into()),
         query: Some((&stat("/")).into()),
-        deadline_millis: 2 * LIMIT.as_millis() as u64,
+        deadline_millis: 2 * HANG_TIMEOUT.as_millis() as u64,
         ..meta::QueryRequest::default()
     };
     let mut first = service(&cluster.servers[at].address()).await.unwrap();
@@ -126,7 +131,7 @@ async fn a_leader_that_stops_sends_away_at_once_who_waits_in_it() {
         // Goes behind the question on the same connection, so that one has arrived.
         let hello = second.hello(meta::HelloRequest::default()).await;
         hello.unwrap();
-        tokio::time::timeout(LIMIT, member.stop()).await
+        tokio::time::timeout(HANG_TIMEOUT, member.stop()).await
     };
     let (answer, stopped) = tokio::join!(first.query(request), stopping);
     stopped.expect("it waited for what never comes");

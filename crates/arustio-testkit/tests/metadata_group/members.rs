@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use arustio_meta::StoreError;
 use arustio_meta::consensus::MembershipChange;
-use arustio_testkit::test_cluster::{LIMIT, TestCluster};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster};
 use arustio_types::{Classify as _, ErrorKind, NodeId};
 
 use crate::client::{Client, eventually, forgetful, sees};
@@ -64,10 +64,10 @@ async fn a_fourth_joins_learns_by_a_snapshot_and_replaces_another() {
 
     // It replaces a follower, which ends and is told why.
     let old = cluster.follower().await;
-    let replacing = Some(NodeId::new(cluster.servers[old].number()));
+    let replacing = Some(NodeId::new(cluster.servers[old].member_id()));
     change(&cluster, MembershipChange::Promote { id, replacing }).await;
     let replaced = cluster.servers[old].server();
-    let error = tokio::time::timeout(LIMIT, replaced.failed());
+    let error = tokio::time::timeout(HANG_TIMEOUT, replaced.failed());
     let error = error.await.unwrap();
     assert_eq!(error.kind(), ErrorKind::NotFound);
     assert!(error.to_string().contains("removed"), "{error}");
@@ -78,7 +78,7 @@ async fn a_fourth_joins_learns_by_a_snapshot_and_replaces_another() {
     // It does not come back under its number, with its old folder or an empty one.
     cluster.servers[old].open().await.unwrap();
     let error = cluster.servers[old].server().failed();
-    let error = tokio::time::timeout(LIMIT, error).await.unwrap();
+    let error = tokio::time::timeout(HANG_TIMEOUT, error).await.unwrap();
     assert_eq!(error.kind(), ErrorKind::NotFound, "{error}");
     cluster.servers[old].stop().await;
     cluster.servers[old].wipe();
@@ -90,7 +90,7 @@ async fn a_fourth_joins_learns_by_a_snapshot_and_replaces_another() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_of_one_grows() {
-    let mut cluster = TestCluster::founded(1).await;
+    let mut cluster = TestCluster::bootstrapped(1).await;
     Client::of(&cluster).mkdir("/alone").await;
     cluster.add_server(2);
     cluster.servers[1].open().await.unwrap();
@@ -110,7 +110,7 @@ async fn a_cluster_of_one_grows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_without_a_vote_that_was_removed_while_it_was_away_is_told() {
-    let mut cluster = TestCluster::founded(1).await;
+    let mut cluster = TestCluster::bootstrapped(1).await;
     cluster.add_server(2);
     cluster.servers[1].open().await.unwrap();
     let (id, address) = (NodeId::new(2), cluster.servers[1].address());

@@ -16,7 +16,7 @@ use arustio_meta::namespace::Namespace;
 use arustio_meta::state_machine::{FeatureLevel, LogEntry, StateMachine as _};
 use arustio_meta::store::MetadataStore as _;
 use arustio_server::Engine;
-use arustio_testkit::test_cluster::{LIMIT, TestCluster};
+use arustio_testkit::test_cluster::{HANG_TIMEOUT, TestCluster};
 use arustio_types::meta::credential::{Credential, SecretOptions};
 use arustio_types::meta::mount::{MountCapabilities, MountSpec};
 use arustio_types::meta::{Command, Outcome, Query, QueryResponse, RequestContext};
@@ -102,7 +102,7 @@ async fn no_copies(data: &Path) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_under_load_holds_everything_that_was_acknowledged_before() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let mut client = Client::of(&cluster);
     let (stop, writing) = writer(&cluster, "/load");
     for number in 0..20 {
@@ -112,7 +112,7 @@ async fn a_backup_under_load_holds_everything_that_was_acknowledged_before() {
         let made = backup.completed().unwrap().clone();
         assert_eq!(made.bytes, bytes.len() as u64);
         for member in &cluster.servers {
-            assert_eq!(copies(member.folder()), 0);
+            assert_eq!(copies(member.data_dir()), 0);
         }
         let state = restored(&bytes);
         let path = FsPath::new(&format!("/before/{number}")).unwrap();
@@ -153,7 +153,7 @@ async fn slow() -> TestCluster {
 async fn a_backup_that_is_given_up_leaves_nothing_and_the_next_one_has_its_turn() {
     let mut cluster = slow().await;
     let admin = operator(&cluster);
-    let data = cluster.servers[0].folder().to_owned();
+    let data = cluster.servers[0].data_dir().to_owned();
     let mut backup = admin.back_up().await.unwrap();
     assert_eq!(backup.next().await.unwrap().unwrap().len(), 1 << 20);
     assert_eq!(copies(&data), 1);
@@ -179,11 +179,11 @@ async fn a_server_that_stops_ends_a_backup_and_leaves_nothing() {
     let admin = operator(&cluster);
     let mut backup = admin.back_up().await.unwrap();
     backup.next().await.unwrap();
-    let stopped = tokio::time::timeout(LIMIT, cluster.stop_all());
+    let stopped = tokio::time::timeout(HANG_TIMEOUT, cluster.stop_all());
     stopped.await.expect("the backup holds up the end");
     let error = received(&mut backup).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert_eq!(copies(cluster.servers[0].folder()), 0);
+    assert_eq!(copies(cluster.servers[0].data_dir()), 0);
     let error = operator(&cluster).back_up().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.message().contains("cannot reach"), "{error}");
@@ -196,7 +196,7 @@ async fn verified(cluster: &TestCluster) -> Verification {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_that_hold_the_same_are_found_to_at_rest_and_under_load() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     Client::of(&cluster).mkdir("/a/b").await;
     for at in 0..3 {
         sees(&cluster.servers[at], "/a/b").await;
@@ -248,12 +248,12 @@ async fn tampered(cluster: &mut TestCluster, change: impl FnOnce(&Arc<dyn KvEngi
     };
     change(state);
     cluster.servers[at].start().await;
-    NodeId::new(cluster.servers[at].number())
+    NodeId::new(cluster.servers[at].member_id())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_record_is_found_and_its_member_named() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     Client::of(&cluster).mkdir("/a/b").await;
     let bad = tampered(&mut cluster, |state| {
         let names = state.scan_to_vec(Family::Dentries, Scan::all()).unwrap();
@@ -297,7 +297,7 @@ fn deviate(state: &Arc<dyn KvEngine>, identity: (ClusterId, Incarnation)) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_deviates_is_named_at_rest_and_under_load() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     Client::of(&cluster).mkdir("/a").await;
     let identity = cluster.servers[0].metadata().identity();
     let identity = (identity.cluster, identity.incarnation);
@@ -323,14 +323,14 @@ async fn a_member_that_deviates_is_named_at_rest_and_under_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_does_not_run_is_named_and_the_others_are_checked() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     Client::of(&cluster).mkdir("/a").await;
     let at = cluster.follower().await;
     cluster.servers[at].stop().await;
     let found = verified(&cluster).await;
     let error = found.verdict().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    let number = cluster.servers[at].number();
+    let number = cluster.servers[at].member_id();
     assert!(
         error.to_string().contains(&format!("member {number}")),
         "{error}"
@@ -357,7 +357,7 @@ async fn dumped(admin: &Admin, path: Option<&str>, member: Option<u64>) -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dump_shows_the_newest_records_and_no_secret() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let mut client = Client::of(&cluster);
     let secrets = [("secret_access_key".to_owned(), SECRET.to_owned())];
     let mount = Command::Mount(MountSpec {
@@ -383,7 +383,7 @@ async fn a_dump_shows_the_newest_records_and_no_secret() {
     assert_eq!(part.lines().count(), 4, "{part}");
     for at in 0..3 {
         sees(&cluster.servers[at], "/seen/now").await;
-        let number = cluster.servers[at].number();
+        let number = cluster.servers[at].member_id();
         let one = dumped(&admin, None, Some(number)).await.unwrap();
         assert!(one.contains(r#""name":"now""#), "{one}");
     }
@@ -396,7 +396,7 @@ async fn a_dump_shows_the_newest_records_and_no_secret() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_is_looked_into_while_nobody_leads() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     Client::of(&cluster).mkdir("/a").await;
     let left = cluster.follower().await;
     sees(&cluster.servers[left], "/a").await;
@@ -404,7 +404,7 @@ async fn one_member_is_looked_into_while_nobody_leads() {
         cluster.servers[at].stop().await;
     }
     let admin = operator(&cluster);
-    let number = NodeId::new(cluster.servers[left].number());
+    let number = NodeId::new(cluster.servers[left].member_id());
     let found = admin.verify(Some(number), 20, |_, _| {}).await.unwrap();
     found.verdict().unwrap();
     let text = dumped(&admin, Some("/a"), Some(number.get()))

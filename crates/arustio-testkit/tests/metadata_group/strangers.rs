@@ -29,7 +29,7 @@ fn refused<T>(answer: Result<Response<T>, Status>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_only_says_that_it_is_a_member_is_not_listened_to() {
-    let mut cluster = TestCluster::founded(3).await;
+    let mut cluster = TestCluster::bootstrapped(3).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let address = cluster.servers[leader].address();
     let own = cluster.servers[leader].metadata();
@@ -39,12 +39,12 @@ async fn who_only_says_that_it_is_a_member_is_not_listened_to() {
         cluster: Some(identity.cluster.get().into()),
         incarnation: identity.incarnation.get(),
         group: 0,
-        member: cluster.servers[follower].number(),
+        member: cluster.servers[follower].member_id(),
     });
     let mut client = connect(&address).await;
     let hello = raft::HelloRequest {
         protocol: 2,
-        member: cluster.servers[follower].number(),
+        member: cluster.servers[follower].member_id(),
         challenge: vec![7; 32].into(),
         ..raft::HelloRequest::default()
     };

@@ -242,7 +242,7 @@ async fn start_s3(profile: Profile) -> S3Server {
     let builder = S3Server::builder()
         .profile(profile)
         .credentials("test", SECRET)
-        .page(PAGE);
+        .page_size(PAGE);
     let builder = BUCKETS.iter().fold(builder, |all, name| all.bucket(*name));
     builder.start().await.unwrap()
 }

@@ -9,8 +9,8 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use arustio_testkit::direct_s3;
 use arustio_testkit::processes::{ACCESS_KEY, SECRET_KEY};
-use arustio_testkit::stranger;
 use object_store::{Attribute, Attributes, GetOptions, ObjectStore as _, PutOptions, TagSet};
 use rustix::fs::Dir;
 
@@ -161,7 +161,7 @@ fn m16_object_headers_survive_append_and_rename_and_new_files_get_a_content_type
     isolated(|| {
         let cluster = Cluster::start();
         let endpoint = cluster.s3.endpoint();
-        let bucket = stranger::bucket(&endpoint, BUCKET, ACCESS_KEY, SECRET_KEY).unwrap();
+        let bucket = direct_s3::bucket(&endpoint, BUCKET, ACCESS_KEY, SECRET_KEY).unwrap();
         let attributes = Attributes::from_iter([
             (Attribute::ContentType, "text/x-custom"),
             (Attribute::CacheControl, "no-store"),

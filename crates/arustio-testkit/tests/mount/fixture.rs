@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use arustio_testkit::processes::{self, ACCESS_KEY, Process, SECRET_KEY};
 use arustio_testkit::s3::S3Server;
 pub(crate) use arustio_testkit::test_cluster::BUCKET;
-use arustio_testkit::test_cluster::LIMIT;
+use arustio_testkit::test_cluster::HANG_TIMEOUT;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -45,7 +45,7 @@ pub(crate) fn parameter<T: FromStr<Err: Debug>>(name: &str, default: T) -> T {
 /// the watchdog fires.
 #[track_caller]
 pub(crate) fn eventually<T, E: Debug>(mut check: impl FnMut() -> Result<T, E>) -> T {
-    let deadline = Instant::now() + LIMIT / 2;
+    let deadline = Instant::now() + HANG_TIMEOUT / 2;
     loop {
         match check() {
             Ok(value) => return value,
@@ -299,11 +299,11 @@ fn start_watchdog(mounts: Arc<Mutex<Vec<Pid>>>) -> mpsc::SyncSender<()> {
     let (sender, receiver) = mpsc::sync_channel(1);
     thread::spawn(move || {
         loop {
-            match receiver.recv_timeout(LIMIT) {
+            match receiver.recv_timeout(HANG_TIMEOUT) {
                 Ok(()) => thread::sleep(POLL_INTERVAL),
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
                 Err(mpsc::RecvTimeoutError::Timeout) => {
-                    eprintln!("no progress for {LIMIT:?}: killing the mounts");
+                    eprintln!("no progress for {HANG_TIMEOUT:?}: killing the mounts");
                     for pid in mounts.lock().iter() {
                         let _already_exited = kill_process(*pid, Signal::KILL);
                     }

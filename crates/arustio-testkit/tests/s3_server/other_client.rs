@@ -1,7 +1,7 @@
 //! The `object_store` crate as the client: one that we did not write.
 
+use arustio_testkit::direct_s3;
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation, S3Server};
-use arustio_testkit::stranger;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use object_store::aws::AmazonS3;
@@ -11,7 +11,7 @@ use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, PutOptions, Upda
 use crate::start;
 
 fn connect(server: &S3Server) -> AmazonS3 {
-    stranger::bucket(&server.endpoint(), "data", "key", "secret").unwrap()
+    direct_s3::bucket(&server.endpoint(), "data", "key", "secret").unwrap()
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Pages of hostile keys, against the plain definition.
+//! Compares paginated listings of unusual keys with a naive reference implementation.
 
 use std::collections::BTreeSet;
 
@@ -48,15 +48,15 @@ fn names(page: &Page) -> Vec<String> {
 fn expected(prefix: &str, delimiter: Option<&str>) -> Vec<String> {
     let mut all = BTreeSet::new();
     for key in KEYS.iter().filter(|key| key.starts_with(prefix)) {
-        let behind = &key[prefix.len()..];
-        let group = delimiter.and_then(|d| Some(prefix.len() + behind.find(d)? + d.len()));
+        let suffix = &key[prefix.len()..];
+        let group = delimiter.and_then(|d| Some(prefix.len() + suffix.find(d)? + d.len()));
         all.insert(key[..group.unwrap_or(key.len())].to_owned());
     }
     all.into_iter().collect()
 }
 
 #[test]
-fn pages_of_any_size_add_up_to_every_key_once() {
+fn pagination_returns_every_key_once_for_any_page_size() {
     let objects = objects();
     for prefix in ["", "a", "a/", "b/", "dir/", "zz", "\u{e4}"] {
         for delimiter in [None, Some("/"), Some("//"), Some("b"), Some("")] {
@@ -84,7 +84,7 @@ fn pages_of_any_size_add_up_to_every_key_once() {
 }
 
 #[test]
-fn the_two_habits_of_starting_inside_a_group() {
+fn starting_inside_a_common_prefix_can_return_or_skip_it() {
     let objects = objects();
     let page = |resume| {
         let request = ListRequest {
@@ -101,12 +101,12 @@ fn the_two_habits_of_starting_inside_a_group() {
 }
 
 #[test]
-fn keys_are_encoded_as_in_a_form_but_for_the_slash() {
+fn keys_are_form_encoded_except_for_slashes() {
     assert_eq!(url_encode("a b/c+d\n\u{e4}"), "a+b/c%2Bd%0A%C3%A4");
 }
 
 #[test]
-fn a_token_of_another_store_is_refused() {
+fn invalid_continuation_tokens_are_rejected() {
     for token in ["", "x00", "pzz", "aff", "p0"] {
         assert_eq!(decode_token(token), None, "{token:?}");
     }

@@ -1,4 +1,4 @@
-//! Buckets: creating, finding and removing them.
+//! Handlers that list, create, inspect and delete buckets.
 
 use s3s::dto::*;
 use s3s::{S3Request, S3Result, s3_error};

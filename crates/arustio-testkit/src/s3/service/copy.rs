@@ -1,4 +1,4 @@
-//! Copies inside the store: whole objects, and ranges that become parts.
+//! Handlers for server-side copies: `CopyObject` and `UploadPartCopy`.
 
 use std::sync::Arc;
 
@@ -7,8 +7,8 @@ use s3s::{S3Request, S3Result, s3_error};
 
 use super::multipart::check_part_number;
 use super::{Store, check_version, exchange};
+use crate::s3::clock_and_ids::now;
 use crate::s3::condition::Conditions;
-use crate::s3::outside::now;
 use crate::s3::store::{Object as Stored, ObjectAttributes};
 use crate::s3::upload::Part as StoredPart;
 
@@ -17,13 +17,13 @@ pub(super) async fn copy(
     request: S3Request<CopyObjectInput>,
 ) -> S3Result<CopyObjectOutput> {
     let exchange = exchange(&request)?;
-    let habits = store.profile().habits();
-    habits.check_source(&request.headers)?;
-    // The typed input knows no condition on the destination; the headers do.
+    let behavior = store.profile().behavior();
+    behavior.check_source(&request.headers)?;
+    // The `s3s` input type has no destination preconditions, so read them from the headers.
     let destination = Conditions::from_headers(&request.headers)?;
-    let destination = habits.copy_target.of(destination)?;
+    let destination = behavior.copy_target.effective(destination)?;
     let input = request.input;
-    let source_conditions = habits.copy_source.of(Conditions {
+    let source_conditions = behavior.copy_source.effective(Conditions {
         if_match: input.copy_source_if_match,
         if_none_match: input.copy_source_if_none_match,
     })?;
@@ -45,7 +45,8 @@ pub(super) async fn copy(
     } else {
         source.attributes.clone()
     };
-    // A copy is one object whatever its source was: its tag is the plain MD5.
+    // A copy is a single-part object even if its source was multipart, so its ETag is the plain
+    // MD5.
     let md5 = source.blob.md5().await;
     let object = Arc::new(Stored::new(source.blob.clone(), md5, attributes));
     let (etag, modified) = (object.etag.clone(), object.modified);
@@ -90,14 +91,14 @@ pub(super) async fn part(
     request: S3Request<UploadPartCopyInput>,
 ) -> S3Result<UploadPartCopyOutput> {
     let exchange = exchange(&request)?;
-    let habits = store.profile().habits();
-    if !habits.copies_parts {
+    let behavior = store.profile().behavior();
+    if !behavior.copies_parts {
         return Err(s3_error!(NotImplemented, "parts cannot be copied"));
     }
-    habits.check_source(&request.headers)?;
+    behavior.check_source(&request.headers)?;
     let input = request.input;
     check_part_number(input.part_number)?;
-    let conditions = habits.part_source.of(Conditions {
+    let conditions = behavior.part_source.effective(Conditions {
         if_match: input.copy_source_if_match,
         if_none_match: input.copy_source_if_none_match,
     })?;
@@ -123,7 +124,8 @@ pub(super) async fn part(
     })
 }
 
-/// Unlike a read's, this range needs both ends and must lie inside the object.
+/// Parses `x-amz-copy-source-range`. Unlike the range of a read, it needs both bounds and must be
+/// within the object. `None` selects the whole object.
 fn source_range(range: Option<&str>, len: u64) -> S3Result<std::ops::Range<u64>> {
     let Some(range) = range else {
         return Ok(0..len);

@@ -1,17 +1,17 @@
-//! Listings: objects in both versions of the protocol, uploads, parts.
+//! Handlers that list objects (API versions 1 and 2), multipart uploads and parts.
 
 use s3s::dto::*;
 use s3s::{S3Request, S3Result, s3_error};
 
-use super::{Store, signed};
+use super::{Store, to_i64};
 use crate::s3::listing::{
     Entry, ListRequest, Page, Resume, decode_token, encode_token, list, url_encode,
 };
 
-/// S3's greatest page.
-const MAX_PAGE: i32 = 1000;
+/// Maximum number of entries on one page of an S3 listing.
+const MAX_PAGE_SIZE: i32 = 1000;
 
-pub(super) async fn second_version(
+pub(super) async fn objects_v2(
     store: &Store,
     request: S3Request<ListObjectsV2Input>,
 ) -> S3Result<ListObjectsV2Output> {
@@ -35,15 +35,15 @@ pub(super) async fn second_version(
             },
         ))
     })?;
-    let names = Names::new(input.encoding_type.as_ref());
+    let encoder = KeyEncoder::new(input.encoding_type.as_ref());
     let key_count = i32::try_from(page.entries.len()).ok();
     let (is_truncated, next) = (page.truncated, page.next());
-    let (contents, common_prefixes) = split(page, names);
+    let (contents, common_prefixes) = split(page, encoder);
     Ok(ListObjectsV2Output {
         name: Some(input.bucket),
-        prefix: names.opt(input.prefix),
-        delimiter: names.opt(input.delimiter),
-        start_after: names.opt(input.start_after),
+        prefix: encoder.encode_opt(input.prefix),
+        delimiter: encoder.encode_opt(input.delimiter),
+        start_after: encoder.encode_opt(input.start_after),
         encoding_type: input.encoding_type,
         max_keys: i32::try_from(max_keys).ok(),
         key_count,
@@ -57,19 +57,19 @@ pub(super) async fn second_version(
 }
 
 fn start_after(store: &Store, key: &str) -> Resume {
-    match store.profile().habits().starts_past_groups {
+    match store.profile().behavior().start_after_skips_prefix {
         true => Resume::Past(key.to_owned()),
         false => Resume::After(key.to_owned()),
     }
 }
 
-pub(super) async fn first_version(
+pub(super) async fn objects_v1(
     store: &Store,
     request: S3Request<ListObjectsInput>,
 ) -> S3Result<ListObjectsOutput> {
     let input = request.input;
     let max_keys = page_size(store, input.max_keys)?;
-    // The marker is what a page ended with, so it passes its group in every store.
+    // The marker is the last entry of the previous page, so every store skips its common prefix.
     let resume = input.marker.clone().map_or(Resume::Start, Resume::Past);
     let page = store.read(&input.bucket, |bucket| {
         Ok(list(
@@ -82,16 +82,16 @@ pub(super) async fn first_version(
             },
         ))
     })?;
-    let names = Names::new(input.encoding_type.as_ref());
+    let encoder = KeyEncoder::new(input.encoding_type.as_ref());
     let is_truncated = page.truncated;
     let last = page.entries.last().filter(|_| is_truncated);
-    let next_marker = last.map(|entry| names.one(entry.name()));
-    let (contents, common_prefixes) = split(page, names);
+    let next_marker = last.map(|entry| encoder.encode(entry.name()));
+    let (contents, common_prefixes) = split(page, encoder);
     Ok(ListObjectsOutput {
         name: Some(input.bucket),
-        prefix: names.opt(input.prefix),
-        delimiter: names.opt(input.delimiter),
-        marker: names.opt(input.marker),
+        prefix: encoder.encode_opt(input.prefix),
+        delimiter: encoder.encode_opt(input.delimiter),
+        marker: encoder.encode_opt(input.marker),
         encoding_type: input.encoding_type,
         max_keys: i32::try_from(max_keys).ok(),
         is_truncated: Some(is_truncated),
@@ -102,27 +102,27 @@ pub(super) async fn first_version(
     })
 }
 
-fn page_size(store: &Store, asked: Option<i32>) -> S3Result<usize> {
-    let asked = asked.unwrap_or(MAX_PAGE).min(MAX_PAGE);
-    let asked = usize::try_from(asked);
-    let asked = asked.map_err(|_| s3_error!(InvalidArgument, "a page size below zero"))?;
-    Ok(asked.min(store.page()))
+fn page_size(store: &Store, requested: Option<i32>) -> S3Result<usize> {
+    let requested = requested.unwrap_or(MAX_PAGE_SIZE).min(MAX_PAGE_SIZE);
+    let requested = usize::try_from(requested);
+    let requested = requested.map_err(|_| s3_error!(InvalidArgument, "a page size below zero"))?;
+    Ok(requested.min(store.page_size()))
 }
 
-/// How names are written into an answer.
+/// Encodes keys and prefixes in a response according to the request's `encoding-type`.
 #[derive(Clone, Copy)]
-struct Names {
+struct KeyEncoder {
     url: bool,
 }
 
-impl Names {
+impl KeyEncoder {
     fn new(encoding: Option<&EncodingType>) -> Self {
         Self {
             url: encoding.is_some_and(|encoding| encoding.as_str() == EncodingType::URL),
         }
     }
 
-    fn one(self, name: &str) -> String {
+    fn encode(self, name: &str) -> String {
         if self.url {
             url_encode(name)
         } else {
@@ -130,23 +130,23 @@ impl Names {
         }
     }
 
-    fn opt(self, name: Option<String>) -> Option<String> {
-        name.map(|name| self.one(&name))
+    fn encode_opt(self, name: Option<String>) -> Option<String> {
+        name.map(|name| self.encode(&name))
     }
 }
 
-fn split(page: Page, names: Names) -> (Vec<Object>, Vec<CommonPrefix>) {
+fn split(page: Page, encoder: KeyEncoder) -> (Vec<Object>, Vec<CommonPrefix>) {
     let (mut contents, mut groups) = (Vec::new(), Vec::new());
     for entry in page.entries {
         match entry {
             Entry::Group(prefix) => groups.push(CommonPrefix {
-                prefix: Some(names.one(&prefix)),
+                prefix: Some(encoder.encode(&prefix)),
             }),
             Entry::Object(key, object) => contents.push(Object {
-                key: Some(names.one(&key)),
+                key: Some(encoder.encode(&key)),
                 e_tag: Some(ETag::Strong(object.etag.clone())),
                 last_modified: Some(object.modified.into()),
-                size: Some(signed(object.blob.len())),
+                size: Some(to_i64(object.blob.len())),
                 storage_class: Some(ObjectStorageClass::from_static(
                     ObjectStorageClass::STANDARD,
                 )),
@@ -172,19 +172,19 @@ pub(super) async fn uploads(
             "uploads are listed without a delimiter"
         ));
     }
-    let names = Names::new(input.encoding_type.as_ref());
+    let encoder = KeyEncoder::new(input.encoding_type.as_ref());
     let max_uploads = page_size(store, input.max_uploads)?;
     let prefix = input.prefix.as_deref().unwrap_or("");
-    let behind = |key: &str, id: &str| {
+    let is_after_marker = |key: &str, id: &str| {
         let marker = input.key_marker.as_deref().unwrap_or("");
         match input.upload_id_marker.as_deref() {
-            Some(marked) if !marked.is_empty() => (key, id) > (marker, marked),
+            Some(id_marker) if !id_marker.is_empty() => (key, id) > (marker, id_marker),
             Some(_) | None => marker.is_empty() || key > marker,
         }
     };
     let mut found = store.read(&input.bucket, |bucket| {
         let all = bucket.uploads.iter();
-        let wanted = all.filter(|(key, id, _)| key.starts_with(prefix) && behind(key, id));
+        let wanted = all.filter(|(key, id, _)| key.starts_with(prefix) && is_after_marker(key, id));
         let described =
             wanted.map(|(key, id, upload)| (key.to_owned(), id.to_owned(), upload.initiated));
         Ok(described.take(max_uploads + 1).collect::<Vec<_>>())
@@ -194,20 +194,20 @@ pub(super) async fn uploads(
     let last = found.last().filter(|_| is_truncated).cloned();
     let describe =
         |(key, id, initiated): (String, String, std::time::SystemTime)| MultipartUpload {
-            key: Some(names.one(&key)),
+            key: Some(encoder.encode(&key)),
             upload_id: Some(id),
             initiated: Some(initiated.into()),
             ..Default::default()
         };
     Ok(ListMultipartUploadsOutput {
         bucket: Some(input.bucket),
-        prefix: names.opt(input.prefix),
-        key_marker: names.opt(input.key_marker),
+        prefix: encoder.encode_opt(input.prefix),
+        key_marker: encoder.encode_opt(input.key_marker),
         upload_id_marker: input.upload_id_marker,
         encoding_type: input.encoding_type,
         max_uploads: i32::try_from(max_uploads).ok(),
         is_truncated: Some(is_truncated),
-        next_key_marker: last.as_ref().map(|(key, ..)| names.one(key)),
+        next_key_marker: last.as_ref().map(|(key, ..)| encoder.encode(key)),
         next_upload_id_marker: last.map(|(_, id, _)| id),
         uploads: Some(found.into_iter().map(describe).collect()),
         ..Default::default()
@@ -220,14 +220,14 @@ pub(super) async fn parts(
 ) -> S3Result<ListPartsOutput> {
     let input = request.input;
     let max_parts = page_size(store, input.max_parts)?;
-    let behind = input.part_number_marker.unwrap_or(0);
+    let marker = input.part_number_marker.unwrap_or(0);
     let mut parts = store.read(&input.bucket, |bucket| {
         let upload = bucket.uploads.get(&input.key, &input.upload_id)?;
-        let wanted = upload.parts.iter().filter(|(number, _)| **number > behind);
+        let wanted = upload.parts.iter().filter(|(number, _)| **number > marker);
         let describe = |(number, part): (&i32, &crate::s3::upload::Part)| Part {
             part_number: Some(*number),
             e_tag: Some(ETag::Strong(part.etag())),
-            size: Some(signed(part.blob.len())),
+            size: Some(to_i64(part.blob.len())),
             last_modified: Some(part.modified.into()),
             ..Default::default()
         };

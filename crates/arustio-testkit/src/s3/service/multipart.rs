@@ -1,11 +1,11 @@
-//! Multipart uploads: begin, parts, complete, abort.
+//! Handlers that create multipart uploads, upload parts, and complete or abort the uploads.
 
 use std::sync::Arc;
 
 use s3s::dto::*;
 use s3s::{S3Request, S3Result, s3_error};
 
-use super::object::Received;
+use super::object::UploadBody;
 use super::{Store, exchange};
 use crate::s3::condition::Conditions;
 use crate::s3::store::{ObjectAttributes, parse_tags};
@@ -17,7 +17,7 @@ pub(super) async fn create(
 ) -> S3Result<CreateMultipartUploadOutput> {
     let exchange = exchange(&request)?;
     let input = request.input;
-    if !store.profile().habits().uploads_of_folders && input.key.ends_with('/') {
+    if !store.profile().behavior().allows_dir_key_uploads && input.key.ends_with('/') {
         return Err(s3_error!(
             InvalidArgument,
             "this store begins no uploads under the keys of directories"
@@ -34,7 +34,7 @@ pub(super) async fn create(
     };
     exchange.before_apply().await?;
     let upload_id = store.write(&input.bucket, |bucket| {
-        Ok(bucket.uploads.begin(input.key.clone(), attributes))
+        Ok(bucket.uploads.create(input.key.clone(), attributes))
     })?;
     Ok(CreateMultipartUploadOutput {
         bucket: Some(input.bucket),
@@ -65,7 +65,7 @@ pub(super) async fn part(
     store.read(&input.bucket, |bucket| {
         bucket.uploads.get(&input.key, &input.upload_id).map(drop)
     })?;
-    let body = Received {
+    let body = UploadBody {
         body: input.body,
         content_length: input.content_length,
         content_md5: input.content_md5,
@@ -91,19 +91,19 @@ pub(super) async fn complete(
 ) -> S3Result<CompleteMultipartUploadOutput> {
     let exchange = exchange(&request)?;
     let input = request.input;
-    let habits = store.profile().habits();
-    let conditions = habits.complete.of(Conditions {
+    let behavior = store.profile().behavior();
+    let conditions = behavior.complete.effective(Conditions {
         if_match: input.if_match,
         if_none_match: input.if_none_match,
     })?;
-    let named = named_parts(input.multipart_upload)?;
+    let requested = requested_parts(input.multipart_upload)?;
     exchange.before_apply().await?;
     let etag = store.write(&input.bucket, |bucket| {
         let upload = bucket.uploads.get(&input.key, &input.upload_id)?;
         let object =
-            Arc::new(upload.assemble(&named, store.min_part_bytes(), habits.equal_parts)?);
+            Arc::new(upload.assemble(&requested, store.min_part_bytes(), behavior.equal_parts)?);
         let etag = object.etag.clone();
-        // A refused condition leaves the upload as it is.
+        // If the precondition fails, the upload is left unchanged.
         bucket.put(input.key.clone(), object, &conditions)?;
         bucket.uploads.remove(&input.key, &input.upload_id)?;
         Ok(etag)
@@ -117,8 +117,12 @@ pub(super) async fn complete(
     })
 }
 
-fn named_parts(named: Option<CompletedMultipartUpload>) -> S3Result<Vec<(i32, Option<String>)>> {
-    let parts = named.and_then(|named| named.parts).unwrap_or_default();
+fn requested_parts(
+    requested: Option<CompletedMultipartUpload>,
+) -> S3Result<Vec<(i32, Option<String>)>> {
+    let parts = requested
+        .and_then(|requested| requested.parts)
+        .unwrap_or_default();
     let name = |part: CompletedPart| {
         let number = part.part_number.ok_or_else(|| s3_error!(MalformedXML))?;
         Ok((number, part.e_tag.map(ETag::into_value)))

@@ -1,4 +1,4 @@
-//! Single objects: read, describe, write, delete.
+//! Handlers that read, inspect, write and delete objects.
 
 use std::ops::Range as ByteRange;
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use futures::StreamExt;
 use s3s::dto::*;
 use s3s::{S3Error, S3ErrorCode, S3Request, S3Response, S3Result, StdError, s3_error};
 
-use super::{Store, check_version, exchange, signed};
-use crate::s3::blob::{Blob, BlobWriter, Md5Sum};
+use super::{Store, check_version, exchange, to_i64};
+use crate::s3::blob::{Blob, BlobWriter, Md5Digest};
 use crate::s3::condition::Conditions;
 use crate::s3::store::{Object as Stored, ObjectAttributes, parse_tags};
 
@@ -24,12 +24,12 @@ pub(super) async fn get(
         if_none_match: input.if_none_match,
     };
     conditions.check_read(&object)?;
-    let (range, content_range) = resolve(input.range, object.blob.len())?;
+    let (range, content_range) = resolve_range(input.range, object.blob.len())?;
     let attributes = object.attributes.clone();
     Ok(GetObjectOutput {
         accept_ranges: Some("bytes".to_owned()),
         body: Some(StreamingBlob::new(object.blob.stream(range.clone()))),
-        content_length: Some(signed(range.end - range.start)),
+        content_length: Some(to_i64(range.end - range.start)),
         content_range,
         e_tag: Some(ETag::Strong(object.etag.clone())),
         last_modified: Some(object.modified.into()),
@@ -58,11 +58,11 @@ pub(super) async fn head(
         if_none_match: input.if_none_match,
     };
     conditions.check_read(&object)?;
-    let (range, content_range) = resolve(input.range, object.blob.len())?;
+    let (range, content_range) = resolve_range(input.range, object.blob.len())?;
     let attributes = object.attributes.clone();
     let mut response = S3Response::new(HeadObjectOutput {
         accept_ranges: Some("bytes".to_owned()),
-        content_length: Some(signed(range.end - range.start)),
+        content_length: Some(to_i64(range.end - range.start)),
         content_range,
         e_tag: Some(ETag::Strong(object.etag.clone())),
         last_modified: Some(object.modified.into()),
@@ -97,8 +97,9 @@ pub(super) async fn tags(
     })
 }
 
-/// The bytes that are asked for, and the header that says so.
-fn resolve(range: Option<Range>, len: u64) -> S3Result<(ByteRange<u64>, Option<String>)> {
+/// Resolves a `Range` header against the object's length. Returns the byte range, and the
+/// `Content-Range` value if a range was requested.
+fn resolve_range(range: Option<Range>, len: u64) -> S3Result<(ByteRange<u64>, Option<String>)> {
     let Some(range) = range else {
         return Ok((0..len, None));
     };
@@ -117,7 +118,7 @@ pub(super) async fn put(
     let exchange = exchange(&request)?;
     let input = request.input;
     store.read(&input.bucket, |_| Ok(()))?;
-    let body = Received {
+    let body = UploadBody {
         body: input.body,
         content_length: input.content_length,
         content_md5: input.content_md5,
@@ -132,7 +133,7 @@ pub(super) async fn put(
         metadata: input.metadata.unwrap_or_default(),
         tags: parse_tags(input.tagging.as_deref()),
     };
-    let conditions = store.profile().habits().write.of(Conditions {
+    let conditions = store.profile().behavior().write.effective(Conditions {
         if_match: input.if_match,
         if_none_match: input.if_none_match,
     })?;
@@ -148,21 +149,22 @@ pub(super) async fn put(
     })
 }
 
-/// A body as it arrives, and what was said about it.
-pub(super) struct Received {
+/// An incoming request body with its declared length and MD5.
+pub(super) struct UploadBody {
     pub(super) body: Option<StreamingBlob>,
     pub(super) content_length: Option<i64>,
     pub(super) content_md5: Option<String>,
 }
 
-impl Received {
-    /// Takes all of it; anything but the bytes that were announced is refused.
-    pub(super) async fn collect(self) -> S3Result<(Blob, Md5Sum)> {
+impl UploadBody {
+    /// Reads the whole body and returns it with its MD5. Fails if it does not match the declared
+    /// length or MD5.
+    pub(super) async fn collect(self) -> S3Result<(Blob, Md5Digest)> {
         let expected = self.content_length.and_then(|len| u64::try_from(len).ok());
         let mut writer = BlobWriter::new(expected.unwrap_or(0));
         if let Some(mut body) = self.body {
             while let Some(data) = body.next().await {
-                writer.push(&data.map_err(|error| broken_body(&error))?);
+                writer.push(&data.map_err(|error| map_body_error(&error))?);
             }
         }
         if expected.is_some_and(|expected| expected != writer.len()) {
@@ -170,15 +172,15 @@ impl Received {
         }
         let (blob, md5) = writer.finish();
         match self.content_md5 {
-            Some(said) if said != base64(md5) => Err(s3_error!(BadDigest)),
+            Some(declared) if declared != base64(md5) => Err(s3_error!(BadDigest)),
             Some(_) | None => Ok((blob, md5)),
         }
     }
 }
 
-/// `s3s` checks the body's SHA-256 in the stream and reports it as an error of
-/// the stream, of a type that it keeps to itself.
-fn broken_body(error: &StdError) -> S3Error {
+/// Converts an error from the body stream to an S3 error. `s3s` reports a SHA-256 mismatch with a
+/// private error type, so it is detected by its message.
+fn map_body_error(error: &StdError) -> S3Error {
     let text = error.to_string();
     if text.contains("Sha256Mismatch") {
         let code = S3ErrorCode::Custom("XAmzContentSHA256Mismatch".into());
@@ -189,7 +191,7 @@ fn broken_body(error: &StdError) -> S3Error {
     S3Error::with_message(S3ErrorCode::IncompleteBody, text)
 }
 
-fn base64(md5: Md5Sum) -> String {
+fn base64(md5: Md5Digest) -> String {
     use base64::Engine as _;
     base64::engine::general_purpose::STANDARD.encode(md5)
 }
@@ -210,7 +212,7 @@ pub(super) async fn delete(
 }
 
 fn delete_conditions(store: &Store, if_match: Option<ETagCondition>) -> S3Result<Conditions> {
-    store.profile().habits().delete.of(Conditions {
+    store.profile().behavior().delete.effective(Conditions {
         if_match,
         if_none_match: None,
     })
@@ -229,11 +231,11 @@ pub(super) async fn delete_many(
     exchange.before_apply().await?;
     let (mut deleted, mut errors) = (Vec::new(), Vec::new());
     store.write(&input.bucket, |bucket| {
-        for named in input.delete.objects {
-            let conditions = delete_conditions(store, named.e_tag.map(ETagCondition::ETag))?;
-            match bucket.delete(&named.key, &conditions) {
-                Ok(()) => deleted.push(named.key),
-                Err(error) => errors.push(refusal(named.key, &error)),
+        for object in input.delete.objects {
+            let conditions = delete_conditions(store, object.e_tag.map(ETagCondition::ETag))?;
+            match bucket.delete(&object.key, &conditions) {
+                Ok(()) => deleted.push(object.key),
+                Err(error) => errors.push(delete_error(object.key, &error)),
             }
         }
         Ok(())
@@ -249,7 +251,7 @@ pub(super) async fn delete_many(
     })
 }
 
-fn refusal(key: String, error: &S3Error) -> Error {
+fn delete_error(key: String, error: &S3Error) -> Error {
     Error {
         code: Some(error.code().as_str().to_owned()),
         key: Some(key),

@@ -1,5 +1,5 @@
-//! Who may come in, and what happens to them: the credentials, what every
-//! request has to say, and the place where faults strike.
+//! Access control for the S3 server: credentials, required headers, and the point at which faults
+//! are injected.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,15 +16,15 @@ use super::exchange::Exchange;
 use super::faults::{FaultAction, Faults};
 use super::operation::S3Operation;
 
-/// The pairs of keys that are let in now; clones share them.
+/// The secret keys that the server currently accepts, by access key ID. Clones share the keys.
 #[derive(Clone)]
-pub(crate) struct LetIn(Arc<RwLock<BTreeMap<String, SecretKey>>>);
+pub(crate) struct AcceptedKeys(Arc<RwLock<BTreeMap<String, SecretKey>>>);
 
-impl LetIn {
+impl AcceptedKeys {
     pub(crate) fn new(access_key: &str, secret_key: &str) -> Self {
-        let none = Self(Arc::default());
-        none.add(access_key, secret_key);
-        none
+        let keys = Self(Arc::default());
+        keys.add(access_key, secret_key);
+        keys
     }
 
     pub(crate) fn add(&self, access_key: &str, secret_key: &str) {
@@ -32,24 +32,24 @@ impl LetIn {
         keys.insert(access_key.to_owned(), SecretKey::from(secret_key));
     }
 
-    pub(crate) fn change(&self, access_key: &str, secret_key: &str) {
+    pub(crate) fn replace_all(&self, access_key: &str, secret_key: &str) {
         self.0.write().clear();
         self.add(access_key, secret_key);
     }
 }
 
-impl fmt::Debug for LetIn {
+impl fmt::Debug for AcceptedKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LetIn").finish_non_exhaustive()
     }
 }
 
-/// Knows those pairs and no other.
+/// Provides the accepted keys to `s3s` for signature verification.
 #[derive(Debug)]
-pub(crate) struct KnownKeys(pub(crate) LetIn);
+pub(crate) struct KeyLookup(pub(crate) AcceptedKeys);
 
 #[async_trait::async_trait]
-impl S3Auth for KnownKeys {
+impl S3Auth for KeyLookup {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         if let Some(secret) = self.0.0.read().get(access_key) {
             return Ok(secret.clone());
@@ -61,35 +61,35 @@ impl S3Auth for KnownKeys {
     }
 }
 
-/// What requests have to say, whatever they ask for.
+/// Optional requirements that the server enforces on requests.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Demands {
-    /// The region that they are signed for; any unless it is set.
+pub(crate) struct RequestRequirements {
+    /// The region that requests must be signed for; `None` accepts any region.
     pub(crate) region: Option<String>,
-    /// The digest of what they upload, as where objects are locked.
-    pub(crate) digests: bool,
-    /// A signature that covers the body.
+    /// Whether uploads need a `Content-MD5` header, as in a bucket with Object Lock.
+    pub(crate) content_md5: bool,
+    /// Whether the signature must cover the body, which rejects `UNSIGNED-PAYLOAD`.
     pub(crate) signed_bodies: bool,
 }
 
-impl Demands {
+impl RequestRequirements {
     fn check(&self, operation: S3Operation, headers: &HeaderMap) -> S3Result<()> {
-        let signed = headers.get("authorization").map(HeaderValue::as_bytes);
-        let signed = String::from_utf8_lossy(signed.unwrap_or_default());
+        let authorization = headers.get("authorization").map(HeaderValue::as_bytes);
+        let authorization = String::from_utf8_lossy(authorization.unwrap_or_default());
         if let Some(region) = &self.region
-            && !signed.contains(&format!("/{region}/s3/"))
+            && !authorization.contains(&format!("/{region}/s3/"))
         {
-            return Err(elsewhere(region));
+            return Err(wrong_region_error(region));
         }
         let body = headers.get("x-amz-content-sha256");
         if self.signed_bodies && body.is_some_and(|body| body == "UNSIGNED-PAYLOAD") {
             return Err(s3_error!(AccessDenied, "Access Denied"));
         }
-        let uploads = matches!(
+        let needs_digest = matches!(
             operation,
             S3Operation::PutObject | S3Operation::UploadPart | S3Operation::DeleteObjects
         );
-        if self.digests && uploads && !headers.contains_key("content-md5") {
+        if self.content_md5 && needs_digest && !headers.contains_key("content-md5") {
             return Err(s3_error!(
                 InvalidRequest,
                 "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests \
@@ -100,7 +100,7 @@ impl Demands {
     }
 }
 
-fn elsewhere(region: &str) -> S3Error {
+fn wrong_region_error(region: &str) -> S3Error {
     let mut error = s3_error!(
         AuthorizationHeaderMalformed,
         "the authorization header is malformed; the region is wrong"
@@ -113,15 +113,16 @@ fn elsewhere(region: &str) -> S3Error {
     error
 }
 
-/// Refuses strangers, names the operation, lets faults strike.
+/// The `s3s` access hook. It rejects unsigned requests, identifies the operation, injects faults
+/// and enforces the request requirements.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct AccessCheck {
     pub(crate) faults: Faults,
-    pub(crate) demands: Demands,
+    pub(crate) requirements: RequestRequirements,
 }
 
 #[async_trait::async_trait]
-impl S3Access for Gate {
+impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         if context.credentials().is_none() {
             return Err(s3_error!(AccessDenied, "the request is not signed"));
@@ -132,25 +133,25 @@ impl S3Access for Gate {
             S3Path::Bucket { bucket } => (Some(&**bucket), None),
             S3Path::Object { bucket, key } => (Some(&**bucket), Some(&**key)),
         };
-        let demanded = self.demands.check(operation, context.headers());
-        let verdict = self.faults.decide(operation, bucket, key);
+        let requirements_met = self.requirements.check(operation, context.headers());
+        let decision = self.faults.decide(operation, bucket, key);
         let Some(exchange) = exchange_of(context.extensions_mut()) else {
             return Err(s3_error!(InternalError, "the request came by another door"));
         };
-        exchange.judge(operation, verdict);
-        exchange.pause(verdict.delay).await?;
-        strike(verdict.action, &exchange).await?;
-        demanded
+        exchange.classify(operation, decision);
+        exchange.delay(decision.delay).await?;
+        inject_fault(decision.action, &exchange).await?;
+        requirements_met
     }
 }
 
-/// The exchange that travels with a request.
+/// Returns the `Exchange` that the frontend attached to a request's extensions.
 pub(crate) fn exchange_of(extensions: &http::Extensions) -> Option<Arc<Exchange>> {
     extensions.get::<Arc<Exchange>>().map(Arc::clone)
 }
 
-/// Ends the request here if the action says that it is not carried out.
-async fn strike(action: Option<FaultAction>, exchange: &Exchange) -> S3Result<()> {
+/// Fails the request if `action` is a fault that prevents its execution.
+async fn inject_fault(action: Option<FaultAction>, exchange: &Exchange) -> S3Result<()> {
     match action {
         Some(FaultAction::SlowDown) => Err(s3_error!(SlowDown, "reduce your request rate")),
         Some(FaultAction::InternalError) => Err(s3_error!(InternalError, "an injected fault")),
@@ -161,7 +162,7 @@ async fn strike(action: Option<FaultAction>, exchange: &Exchange) -> S3Result<()
             error.set_status_code(StatusCode::INSUFFICIENT_STORAGE);
             Err(error)
         }
-        // The front door resets the connection whatever the answer is.
+        // The frontend resets the connection, so this error is never sent.
         Some(FaultAction::Reset) => Err(s3_error!(ServiceUnavailable)),
         Some(FaultAction::Hang) => {
             exchange.abandoned().await;

@@ -1,5 +1,4 @@
-//! Bodies on their way through the front door: counted in, counted out, and
-//! cut short where a fault says so.
+//! Request and response body wrappers that count bytes and truncate responses for fault injection.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,8 +12,8 @@ use s3s::StdError;
 
 use super::exchange::Exchange;
 
-/// A request's body, counted. Whoever drops it before its end leaves the rest
-/// in the [`Remainder`].
+/// A request body that counts the bytes received. If it is dropped early, the unread part moves to
+/// the [`Remainder`].
 #[derive(Debug)]
 pub(crate) struct CountedBody {
     inner: Option<Incoming>,
@@ -22,7 +21,7 @@ pub(crate) struct CountedBody {
     remainder: Remainder,
 }
 
-/// Where the unread rest of a request's body is left.
+/// A shared slot that receives the unread part of a request body.
 pub(crate) type Remainder = Arc<Mutex<Option<Incoming>>>;
 
 impl CountedBody {
@@ -53,7 +52,7 @@ impl Body for CountedBody {
             Some(Ok(frame)) => {
                 let len = frame.data_ref().map_or(0, Bytes::len);
                 let stats = self.exchange.stats();
-                stats.received(self.exchange.operation(), len as u64);
+                stats.record_bytes_in(self.exchange.operation(), len as u64);
             }
             Some(Err(_)) | None => self.inner = None,
         }
@@ -76,65 +75,65 @@ impl Drop for CountedBody {
     }
 }
 
-/// Reads and discards what is left of a request's body, so that a refused
-/// client finds the answer and not a broken connection. Gives up behind
-/// `limit` bytes.
+/// Reads and discards the rest of a request body, so that a rejected client receives the response
+/// instead of a broken connection. Stops after `limit` bytes.
 pub(crate) async fn discard(remainder: &Remainder, limit: u64) {
     let Some(mut body) = remainder.lock().take() else {
         return;
     };
-    let mut seen = 0;
-    while seen < limit {
+    let mut discarded = 0;
+    while discarded < limit {
         let next = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
         let Some(Ok(frame)) = next else { return };
-        seen += frame.data_ref().map_or(0, Bytes::len) as u64;
+        discarded += frame.data_ref().map_or(0, Bytes::len) as u64;
     }
 }
 
-/// An answer's body, counted and perhaps cut.
+/// A response body that counts the bytes sent and can be truncated by an injected fault.
 #[derive(Debug)]
-pub(crate) struct AnswerBody {
+pub(crate) struct ResponseBody {
     inner: s3s::Body,
     exchange: Arc<Exchange>,
-    cut: Cut,
+    truncation: Truncation,
 }
 
-/// Where a body ends before its time.
+/// How a response body is truncated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cut {
-    /// Nowhere.
-    No,
-    /// It ends well after so many bytes.
+pub(crate) enum Truncation {
+    /// The whole body is sent.
+    Disabled,
+    /// The body ends normally after this many more bytes.
     Short(u64),
-    /// It breaks off after so many bytes, `flushed` once these are sent.
-    Break { left: u64, flushed: bool },
+    /// The body fails with an error after `remaining` more bytes. `flushed` is set once those have
+    /// been flushed.
+    Abort { remaining: u64, flushed: bool },
 }
 
-impl AnswerBody {
-    pub(crate) fn new(inner: s3s::Body, exchange: Arc<Exchange>, cut: Cut) -> Self {
+impl ResponseBody {
+    pub(crate) fn new(inner: s3s::Body, exchange: Arc<Exchange>, truncation: Truncation) -> Self {
         Self {
             inner,
             exchange,
-            cut,
+            truncation,
         }
     }
 
-    /// Cuts a frame to what may still be sent.
+    /// Truncates a frame to the number of bytes that may still be sent.
     fn trim(&mut self, frame: Frame<Bytes>) -> Frame<Bytes> {
-        let left = match &mut self.cut {
-            Cut::No => return frame,
-            Cut::Short(left) | Cut::Break { left, .. } => left,
+        let remaining = match &mut self.truncation {
+            Truncation::Disabled => return frame,
+            Truncation::Short(remaining) | Truncation::Abort { remaining, .. } => remaining,
         };
         let Ok(mut data) = frame.into_data() else {
             return Frame::data(Bytes::new());
         };
-        data.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
-        *left -= data.len() as u64;
+        data.truncate(usize::try_from(*remaining).unwrap_or(usize::MAX));
+        *remaining -= data.len() as u64;
         Frame::data(data)
     }
 }
 
-impl Body for AnswerBody {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = StdError;
 
@@ -142,18 +141,21 @@ impl Body for AnswerBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
-        match &mut self.cut {
-            Cut::Short(0) => return Poll::Ready(None),
-            // One turn without a frame makes the connection send what it has.
-            Cut::Break { left: 0, flushed } if !*flushed => {
+        match &mut self.truncation {
+            Truncation::Short(0) => return Poll::Ready(None),
+            // Returning `Pending` once makes hyper flush what it has buffered.
+            Truncation::Abort {
+                remaining: 0,
+                flushed,
+            } if !*flushed => {
                 *flushed = true;
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            Cut::Break { left: 0, .. } => {
+            Truncation::Abort { remaining: 0, .. } => {
                 return Poll::Ready(Some(Err("an injected fault".into())));
             }
-            Cut::No | Cut::Short(_) | Cut::Break { .. } => {}
+            Truncation::Disabled | Truncation::Short(_) | Truncation::Abort { .. } => {}
         }
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
         let Some(Ok(frame)) = frame else {
@@ -163,23 +165,23 @@ impl Body for AnswerBody {
         let len = frame.data_ref().map_or(0, Bytes::len);
         self.exchange
             .stats()
-            .sent(self.exchange.operation(), len as u64);
+            .record_bytes_out(self.exchange.operation(), len as u64);
         Poll::Ready(Some(Ok(frame)))
     }
 
     fn is_end_stream(&self) -> bool {
-        match self.cut {
-            Cut::No => self.inner.is_end_stream(),
-            Cut::Short(left) => left == 0,
-            Cut::Break { .. } => false,
+        match self.truncation {
+            Truncation::Disabled => self.inner.is_end_stream(),
+            Truncation::Short(remaining) => remaining == 0,
+            Truncation::Abort { .. } => false,
         }
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.cut {
-            Cut::Short(left) => SizeHint::with_exact(left),
-            // A broken body promises all of it.
-            Cut::No | Cut::Break { .. } => self.inner.size_hint(),
+        match self.truncation {
+            Truncation::Short(remaining) => SizeHint::with_exact(remaining),
+            // An aborted body still advertises its full length.
+            Truncation::Disabled | Truncation::Abort { .. } => self.inner.size_hint(),
         }
     }
 }

@@ -1,8 +1,9 @@
-//! A bucket as somebody sees it who knows nothing of Arustio: the `object_store` crate as it comes.
+//! An S3 client that accesses a bucket directly, bypassing Arustio, with the unmodified
+//! `object_store` crate.
 //!
-//! Every store of the test bench speaks plain HTTP, so this client trusts no certificate. It has
-//! to be told so, since `object_store` would look for a TLS library of the process, and none is
-//! installed: what tests a library must not do its work for it.
+//! All test stores use plain HTTP, so this client trusts no certificates. It needs an explicit TLS
+//! configuration, because `object_store` would otherwise use the process-wide crypto provider. The
+//! testkit installs none, so that tests notice if the library under test relies on one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::client::{HttpClient, HttpConnector};
 use rustls::{ClientConfig, RootCertStore};
 
-/// Opens a bucket behind an endpoint of `http://`.
+/// Returns an S3 client for a bucket at an `http://` endpoint.
 pub fn bucket(
     endpoint: &str,
     bucket: &str,
@@ -32,15 +33,15 @@ pub fn bucket(
         .context("cannot talk to the S3 server")
 }
 
-/// With the limits that `object_store` gives its own client.
+/// Builds an HTTP client with the same timeouts as the default client of `object_store`.
 fn client() -> Result<HttpClient> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let nobody = ClientConfig::builder_with_provider(provider)
+    let tls_config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(RootCertStore::empty())
         .with_no_client_auth();
     let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(nobody)
+        .tls_backend_preconfigured(tls_config)
         .http1_only()
         .connect_timeout(Duration::from_secs(5))
         .timeout(Duration::from_secs(30))

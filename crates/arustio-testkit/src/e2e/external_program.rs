@@ -1,0 +1,37 @@
+//! Runs a binary that was built against the client library outside the workspace.
+
+use anyhow::{Context as _, Result, ensure};
+use tokio::process::Command;
+
+use super::fixture::Fixture;
+use super::table::StepCounters;
+
+pub(crate) async fn run_steps(fixture: &mut Fixture) -> Result<()> {
+    match fixture.options.outside.is_some() {
+        true => fixture.step("a stranger's program", run).await,
+        false => {
+            eprintln!("  no stranger's program was given with --outside");
+            Ok(())
+        }
+    }
+}
+
+async fn run(fixture: &mut Fixture) -> Result<StepCounters> {
+    let program = fixture.options.outside.as_ref().context("no program")?;
+    let dir = fixture.path("stranger");
+    std::fs::create_dir_all(&dir)?;
+    let servers = fixture.cluster.plan().metadata().join(",");
+    let mut command = Command::new(program);
+    let output = command.arg(servers).arg(&dir).kill_on_drop(true).output();
+    let output = output
+        .await
+        .with_context(|| program.display().to_string())?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        output.status.success(),
+        "it ended with {}: {}",
+        output.status,
+        stderr.trim()
+    );
+    Ok(StepCounters::operations(1))
+}

@@ -1,0 +1,141 @@
+//! The behaviors in which S3-compatible stores differ.
+//!
+//! All differences are in this one table. The request handlers consult it and never test for a
+//! specific store.
+
+use s3s::{S3Result, s3_error};
+
+use super::condition::Conditions;
+use super::server::Profile;
+
+/// How a store handles a precondition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConditionSupport {
+    /// The store enforces the precondition.
+    Enforced,
+    /// The store silently ignores the precondition.
+    Ignored,
+    /// The store rejects a request that has the precondition with 501 `NotImplemented`.
+    NotImplemented,
+}
+
+impl ConditionSupport {
+    /// Returns the preconditions that the store enforces out of those requested, or an error if it
+    /// rejects them.
+    pub(crate) fn effective(self, requested: Conditions) -> S3Result<Conditions> {
+        match self {
+            Self::Enforced => Ok(requested),
+            Self::Ignored => Ok(Conditions::default()),
+            Self::NotImplemented
+                if requested.if_match.is_none() && requested.if_none_match.is_none() =>
+            {
+                Ok(requested)
+            }
+            Self::NotImplemented => Err(s3_error!(
+                NotImplemented,
+                "a header you provided implies functionality that is not implemented"
+            )),
+        }
+    }
+}
+
+/// The implementation-specific behavior of one kind of store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StoreBehavior {
+    /// Support for preconditions on `PutObject`.
+    pub(crate) write: ConditionSupport,
+    /// Support for preconditions on `CompleteMultipartUpload`.
+    pub(crate) complete: ConditionSupport,
+    /// Support for `If-Match` on deletes.
+    pub(crate) delete: ConditionSupport,
+    /// Support for preconditions on the source of `CopyObject`.
+    pub(crate) copy_source: ConditionSupport,
+    /// Support for preconditions on the destination of `CopyObject`.
+    pub(crate) copy_target: ConditionSupport,
+    /// Support for preconditions on the source of `UploadPartCopy`.
+    pub(crate) part_source: ConditionSupport,
+    /// Whether `UploadPartCopy` is supported.
+    pub(crate) copies_parts: bool,
+    /// Whether `x-amz-copy-source` may start with a slash.
+    pub(crate) allows_source_slash: bool,
+    /// Whether all parts of a multipart upload except the last must have the same size.
+    pub(crate) equal_parts: bool,
+    /// Whether a listing with `start-after` skips the entire common prefix that contains that key.
+    pub(crate) start_after_skips_prefix: bool,
+    /// Whether a multipart upload can be created for a key that ends with a slash.
+    pub(crate) allows_dir_key_uploads: bool,
+}
+
+/// The behavior of AWS S3.
+const AWS_BEHAVIOR: StoreBehavior = StoreBehavior {
+    write: ConditionSupport::Enforced,
+    complete: ConditionSupport::Enforced,
+    delete: ConditionSupport::Enforced,
+    copy_source: ConditionSupport::Enforced,
+    copy_target: ConditionSupport::Enforced,
+    part_source: ConditionSupport::Enforced,
+    copies_parts: true,
+    allows_source_slash: true,
+    equal_parts: false,
+    start_after_skips_prefix: false,
+    allows_dir_key_uploads: true,
+};
+
+impl Profile {
+    pub(crate) const fn behavior(self) -> StoreBehavior {
+        match self {
+            Self::Aws => AWS_BEHAVIOR,
+            Self::Minio => StoreBehavior {
+                delete: ConditionSupport::Ignored,
+                copy_target: ConditionSupport::Ignored,
+                start_after_skips_prefix: true,
+                allows_dir_key_uploads: false,
+                ..AWS_BEHAVIOR
+            },
+            Self::R2 => StoreBehavior {
+                delete: ConditionSupport::Ignored,
+                copy_target: ConditionSupport::Ignored,
+                part_source: ConditionSupport::NotImplemented,
+                allows_source_slash: false,
+                equal_parts: true,
+                ..AWS_BEHAVIOR
+            },
+            Self::Oss => StoreBehavior {
+                write: ConditionSupport::NotImplemented,
+                complete: ConditionSupport::NotImplemented,
+                delete: ConditionSupport::NotImplemented,
+                copy_target: ConditionSupport::NotImplemented,
+                ..AWS_BEHAVIOR
+            },
+            Self::Gcs => StoreBehavior {
+                write: ConditionSupport::Ignored,
+                complete: ConditionSupport::Ignored,
+                delete: ConditionSupport::Ignored,
+                copy_target: ConditionSupport::Ignored,
+                copies_parts: false,
+                ..AWS_BEHAVIOR
+            },
+            Self::NoPreconditions => StoreBehavior {
+                write: ConditionSupport::Ignored,
+                complete: ConditionSupport::Ignored,
+                delete: ConditionSupport::Ignored,
+                copy_source: ConditionSupport::Ignored,
+                copy_target: ConditionSupport::Ignored,
+                part_source: ConditionSupport::Ignored,
+                ..AWS_BEHAVIOR
+            },
+        }
+    }
+}
+
+impl StoreBehavior {
+    /// Checks that this store accepts the format of the `x-amz-copy-source` header.
+    pub(crate) fn check_source(&self, headers: &http::HeaderMap) -> S3Result<()> {
+        let source = headers.get("x-amz-copy-source");
+        let leading_slash = source.is_some_and(|source| source.as_bytes().starts_with(b"/"));
+        if leading_slash && !self.allows_source_slash {
+            return Err(s3_error!(InvalidArgument, "copy source bucket name"));
+        }
+        Ok(())
+    }
+}

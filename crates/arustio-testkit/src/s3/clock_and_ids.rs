@@ -1,0 +1,24 @@
+//! The S3 server's nondeterministic inputs: the wall clock and random upload IDs.
+//!
+//! A real store has its own clock and IDs, and clients must work with any values, so tests control
+//! neither. Faults, which tests do control, use the seed of their rule instead.
+
+use std::time::SystemTime;
+
+/// Returns the current time on the store's clock.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a store dates its objects by a clock of its own"
+)]
+pub(crate) fn now() -> SystemTime {
+    SystemTime::now()
+}
+
+/// Returns a new random upload ID.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "no client may rely on the ids that a store hands out"
+)]
+pub(crate) fn new_upload_id() -> String {
+    hex::encode(rand::random::<[u8; 16]>())
+}
