@@ -1,4 +1,4 @@
-//! What every `BlockClient` promises, the same over sockets and by descriptors.
+//! Conformance tests of the `BlockClient` contract, run over sockets and with shared descriptors.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use futures::future::join_all;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use super::peer::{BlockNode as _, PATIENT, bytes_of, clients, key, start, write};
+use super::peer::{BlockNode as _, TEST_TIMEOUT, bytes_of, clients, key, start, write};
 
 const CHUNK: usize = 32 << 10;
 
-/// The bytes of parts, which have to be those of the block, ascend and not overlap.
-fn checked(all: &[u8], parts: &[BlockPart]) -> Vec<std::ops::Range<u64>> {
+/// Returns the contiguous ranges that `parts` cover. Asserts that the parts match the block's bytes
+/// in `all`, are in ascending order, and do not overlap.
+fn verified_ranges(all: &[u8], parts: &[BlockPart]) -> Vec<std::ops::Range<u64>> {
     let mut covered: Vec<std::ops::Range<u64>> = Vec::new();
     for part in parts {
         let start = part.offset as usize;
@@ -34,18 +35,18 @@ fn checked(all: &[u8], parts: &[BlockPart]) -> Vec<std::ops::Range<u64>> {
     covered
 }
 
-/// The same, where one run is expected.
-fn one(all: &[u8], parts: &[BlockPart], run: std::ops::Range<u64>) {
-    assert_eq!(checked(all, parts), std::slice::from_ref(&run));
+/// Asserts that `parts` match the block's bytes in `all` and cover exactly the range `run`.
+fn assert_single_range(all: &[u8], parts: &[BlockPart], run: std::ops::Range<u64>) {
+    assert_eq!(verified_ranges(all, parts), std::slice::from_ref(&run));
 }
 
-/// One client of one node.
-struct Bench<'a> {
+/// A block client and the node that it sends requests to.
+struct Fixture<'a> {
     client: &'a dyn BlockClient,
     node: NodeInfo,
 }
 
-impl Bench<'_> {
+impl Fixture<'_> {
     async fn read(&self, key: BlockKey, range: std::ops::Range<u64>) -> Vec<BlockPart> {
         let request = BlockRead {
             key,
@@ -54,122 +55,140 @@ impl Bench<'_> {
             lane: None,
         };
         self.client
-            .read(&self.node, request, PATIENT)
+            .read(&self.node, request, TEST_TIMEOUT)
             .await
             .unwrap()
     }
 
     async fn write(&self, write: arustio_client::block::NodeWrite) -> BlockWriteResult {
-        self.client.write(&self.node, write, PATIENT).await.unwrap()
+        self.client
+            .write(&self.node, write, TEST_TIMEOUT)
+            .await
+            .unwrap()
     }
 
     async fn remove(&self, selector: BlockSelector) -> u64 {
         self.client
-            .remove(&self.node, selector, PATIENT)
+            .remove(&self.node, selector, TEST_TIMEOUT)
             .await
             .unwrap()
     }
 }
 
 #[tokio::test]
-async fn sockets_and_descriptors_keep_the_contract() {
+async fn socket_and_descriptor_clients_satisfy_the_contract() {
     for (_, client) in clients() {
         let mut server = start(|_| ()).await;
-        let bench = Bench {
+        let fixture = Fixture {
             client: &*client,
             node: server.node(),
         };
-        blocks_are_stored_read_and_forgotten(&bench).await;
-        partial_blocks_have_gaps(&bench).await;
-        wrong_bytes_are_rejected(&bench).await;
-        contents_are_counted(&bench).await;
-        random_ranges_are_exact(&bench).await;
-        many_at_once_are_told_apart(&bench).await;
-        dropping_is_safe(&bench).await;
+        blocks_are_stored_read_and_removed(&fixture).await;
+        partial_blocks_have_gaps(&fixture).await;
+        wrong_bytes_are_rejected(&fixture).await;
+        cached_bytes_are_counted_per_extent(&fixture).await;
+        random_ranges_are_exact(&fixture).await;
+        concurrent_requests_get_their_own_responses(&fixture).await;
+        canceling_reads_is_safe(&fixture).await;
         server.stop().await;
     }
 }
 
-async fn blocks_are_stored_read_and_forgotten(bench: &Bench<'_>) {
+async fn blocks_are_stored_read_and_removed(fixture: &Fixture<'_>) {
     let length = 1_000_000;
-    let of = |index| key(1, index);
-    assert!(bench.read(of(0), 0..10).await.is_empty(), "a miss");
+    let block_key = |index| key(1, index);
+    assert!(fixture.read(block_key(0), 0..10).await.is_empty(), "a miss");
     for index in 0..2 {
-        let stored = bench.write(write(of(index), length, 0..length)).await;
+        let stored = fixture
+            .write(write(block_key(index), length, 0..length))
+            .await;
         assert_eq!(stored, BlockWriteResult::Stored);
     }
-    let again = bench.write(write(of(0), length, 0..length)).await;
+    let again = fixture.write(write(block_key(0), length, 0..length)).await;
     assert_eq!(again, BlockWriteResult::AlreadyPresent);
     // A range beyond the end is clipped.
-    let parts = bench.read(of(0), 900_001..1 << 20).await;
-    one(&bytes_of(&of(0), length), &parts, 900_001..1_000_000);
-    assert!(bench.read(of(0), 1_000_000..1 << 20).await.is_empty());
+    let parts = fixture.read(block_key(0), 900_001..1 << 20).await;
+    assert_single_range(&bytes_of(&block_key(0), length), &parts, 900_001..1_000_000);
+    assert!(
+        fixture
+            .read(block_key(0), 1_000_000..1 << 20)
+            .await
+            .is_empty()
+    );
 
-    assert!(bench.remove(BlockSelector::Block(of(0))).await >= 1);
-    assert!(bench.read(of(0), 0..10).await.is_empty());
-    assert!(!bench.read(of(1), 0..10).await.is_empty());
-    assert!(bench.remove(BlockSelector::Content(of(1).content)).await >= 1);
-    assert!(bench.read(of(1), 0..10).await.is_empty());
-    bench.write(write(of(2), length, 0..length)).await;
+    assert!(fixture.remove(BlockSelector::Block(block_key(0))).await >= 1);
+    assert!(fixture.read(block_key(0), 0..10).await.is_empty());
+    assert!(!fixture.read(block_key(1), 0..10).await.is_empty());
+    assert!(
+        fixture
+            .remove(BlockSelector::Content(block_key(1).content))
+            .await
+            >= 1
+    );
+    assert!(fixture.read(block_key(1), 0..10).await.is_empty());
+    fixture.write(write(block_key(2), length, 0..length)).await;
     assert_eq!(
-        bench.remove(BlockSelector::Mount(MountId::new(99))).await,
+        fixture.remove(BlockSelector::Mount(MountId::new(99))).await,
         0
     );
-    assert!(bench.remove(BlockSelector::Mount(MountId::new(1))).await >= 1);
-    assert!(bench.read(of(2), 0..10).await.is_empty());
+    assert!(fixture.remove(BlockSelector::Mount(MountId::new(1))).await >= 1);
+    assert!(fixture.read(block_key(2), 0..10).await.is_empty());
 }
 
-async fn partial_blocks_have_gaps(bench: &Bench<'_>) {
+async fn partial_blocks_have_gaps(fixture: &Fixture<'_>) {
     let (key, length) = (key(2, 5), 8 * CHUNK);
     let all = bytes_of(&key, length);
     for run in [0..CHUNK, 3 * CHUNK..5 * CHUNK, 7 * CHUNK..8 * CHUNK] {
-        let stored = bench.write(write(key, length, run)).await;
+        let stored = fixture.write(write(key, length, run)).await;
         assert_eq!(stored, BlockWriteResult::Stored);
     }
-    let parts = bench.read(key, 0..length as u64).await;
+    let parts = fixture.read(key, 0..length as u64).await;
     let chunk = CHUNK as u64;
     let runs = [0..chunk, 3 * chunk..5 * chunk, 7 * chunk..8 * chunk];
-    assert_eq!(checked(&all, &parts), runs);
-    let parts = bench.read(key, chunk - 1..3 * chunk + 1).await;
+    assert_eq!(verified_ranges(&all, &parts), runs);
+    let parts = fixture.read(key, chunk - 1..3 * chunk + 1).await;
     let runs = [chunk - 1..chunk, 3 * chunk..3 * chunk + 1];
-    assert_eq!(checked(&all, &parts), runs);
-    assert!(bench.read(key, chunk..3 * chunk).await.is_empty());
+    assert_eq!(verified_ranges(&all, &parts), runs);
+    assert!(fixture.read(key, chunk..3 * chunk).await.is_empty());
 }
 
-async fn wrong_bytes_are_rejected(bench: &Bench<'_>) {
+async fn wrong_bytes_are_rejected(fixture: &Fixture<'_>) {
     let (key, length) = (key(3, 0), 4 * CHUNK);
     let all = bytes_of(&key, length);
     let mut wrong = write(key, length, 0..length);
     wrong.checksum = Checksum(wrong.checksum.0 ^ 1);
-    let BlockWriteResult::Rejected(why) = bench.write(wrong).await else {
+    let BlockWriteResult::Rejected(reason) = fixture.write(wrong).await else {
         panic!("damaged bytes were kept")
     };
-    assert!(why.contains("checksum"), "{why}");
-    assert!(bench.read(key, 0..10).await.is_empty());
+    assert!(reason.contains("checksum"), "{reason}");
+    assert!(fixture.read(key, 0..10).await.is_empty());
 
     let mut outside = write(key, length, 0..length);
     outside.block_length = 10;
-    let outside = bench.client.write(&bench.node, outside, PATIENT).await;
+    let outside = fixture
+        .client
+        .write(&fixture.node, outside, TEST_TIMEOUT)
+        .await;
     assert!(
         matches!(outside, Err(NodeError::Rejected { .. })),
         "wrong answer"
     );
 
-    bench.write(write(key, length, 0..length)).await;
+    fixture.write(write(key, length, 0..length)).await;
     let mut other = write(super::peer::key(4, 0), length, 0..length);
     other.key = key;
-    let BlockWriteResult::Rejected(why) = bench.write(other).await else {
+    let BlockWriteResult::Rejected(reason) = fixture.write(other).await else {
         panic!("other bytes were kept under the same key")
     };
-    assert!(why.contains("other bytes"), "{why}");
-    let parts = bench.read(key, 0..length as u64).await;
-    one(&all, &parts, 0..length as u64);
+    assert!(reason.contains("other bytes"), "{reason}");
+    let parts = fixture.read(key, 0..length as u64).await;
+    assert_single_range(&all, &parts, 0..length as u64);
 }
 
-async fn contents_are_counted(bench: &Bench<'_>) {
+async fn cached_bytes_are_counted_per_extent(fixture: &Fixture<'_>) {
     let length = 3 * CHUNK;
-    bench.write(write(key(5, 0), length, 0..length)).await;
-    bench
+    fixture.write(write(key(5, 0), length, 0..length)).await;
+    fixture
         .write(write(key(5, 1), length, CHUNK..2 * CHUNK))
         .await;
     let run = |content, first, blocks| BlockExtent {
@@ -187,34 +206,35 @@ async fn contents_are_counted(bench: &Bench<'_>) {
         extent(5, 0),
         second,
     ];
-    let cached = bench
+    let cached = fixture
         .client
-        .cached_bytes(&bench.node, &extents, None, PATIENT)
+        .cached_bytes(&fixture.node, &extents, None, TEST_TIMEOUT)
         .await;
     let all = length as u64;
     let chunk = CHUNK as u64;
     assert_eq!(cached.unwrap(), [all, all + chunk, 0, 0, chunk]);
-    let none = bench
+    let none = fixture
         .client
-        .cached_bytes(&bench.node, &[], None, PATIENT)
+        .cached_bytes(&fixture.node, &[], None, TEST_TIMEOUT)
         .await;
     assert_eq!(none.unwrap(), [0_u64; 0]);
     let absurd = [extent(5, u64::MAX)];
-    let refused = bench
+    let rejected = fixture
         .client
-        .cached_bytes(&bench.node, &absurd, None, PATIENT)
+        .cached_bytes(&fixture.node, &absurd, None, TEST_TIMEOUT)
         .await;
     assert!(
-        matches!(refused, Err(NodeError::Rejected { .. })),
+        matches!(rejected, Err(NodeError::Rejected { .. })),
         "wrong answer"
     );
 }
 
-/// The seed makes the same ranges every time.
-async fn random_ranges_are_exact(bench: &Bench<'_>) {
+/// Checks that reads of random ranges return exactly the requested bytes. The seed is fixed, so
+/// every run uses the same ranges.
+async fn random_ranges_are_exact(fixture: &Fixture<'_>) {
     let (key, length) = (key(7, 3), (1 << 20) - 77);
     let all = bytes_of(&key, length);
-    bench.write(write(key, length, 0..length)).await;
+    fixture.write(write(key, length, 0..length)).await;
     let mut state = 0x5eed_u64;
     let mut below = |bound: u64| {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1);
@@ -223,14 +243,14 @@ async fn random_ranges_are_exact(bench: &Bench<'_>) {
     for _ in 0..100 {
         let start = below(length as u64);
         let end = (start + 1 + below(200_000)).min(length as u64);
-        let parts = bench.read(key, start..end).await;
-        one(&all, &parts, start..end);
+        let parts = fixture.read(key, start..end).await;
+        assert_single_range(&all, &parts, start..end);
     }
 }
 
-async fn many_at_once_are_told_apart(bench: &Bench<'_>) {
+async fn concurrent_requests_get_their_own_responses(fixture: &Fixture<'_>) {
     let length = 5 * CHUNK;
-    let writes = (0..40).map(|index| bench.write(write(key(8, index), length, 0..length)));
+    let writes = (0..40).map(|index| fixture.write(write(key(8, index), length, 0..length)));
     for stored in join_all(writes).await {
         assert_eq!(stored, BlockWriteResult::Stored);
     }
@@ -241,16 +261,16 @@ async fn many_at_once_are_told_apart(bench: &Bench<'_>) {
     let reads = (0..400).map(|n| async move {
         let (key, start) = (key(8, n % 40), n * 17);
         let all = &all[n as usize % 40];
-        let parts = bench.read(key, start..start + 100_000).await;
-        one(all, &parts, start..start + 100_000);
+        let parts = fixture.read(key, start..start + 100_000).await;
+        assert_single_range(all, &parts, start..start + 100_000);
     });
     join_all(reads).await;
 }
 
-async fn dropping_is_safe(bench: &Bench<'_>) {
+async fn canceling_reads_is_safe(fixture: &Fixture<'_>) {
     let (key, length) = (key(9, 0), 1 << 20);
     let all = bytes_of(&key, length);
-    bench.write(write(key, length, 0..length)).await;
+    fixture.write(write(key, length, 0..length)).await;
     let request = || BlockRead {
         key,
         range: 0..length as u64,
@@ -258,21 +278,22 @@ async fn dropping_is_safe(bench: &Bench<'_>) {
         lane: None,
     };
     for micros in (0..2000).step_by(100) {
-        let within = Duration::from_micros(micros);
-        let dropped = bench.client.read(&bench.node, request(), PATIENT);
-        // Some are done by then, some are not.
-        let _ = tokio::time::timeout(within, dropped).await;
+        let time_limit = Duration::from_micros(micros);
+        let dropped = fixture.client.read(&fixture.node, request(), TEST_TIMEOUT);
+        // Some reads complete before the timeout, and the others are canceled.
+        let _ = tokio::time::timeout(time_limit, dropped).await;
     }
-    let parts = bench.read(key, 0..length as u64).await;
-    one(&all, &parts, 0..length as u64);
+    let parts = fixture.read(key, 0..length as u64).await;
+    assert_single_range(&all, &parts, 0..length as u64);
 }
 
-/// On a paused clock, which goes on as soon as nobody has anything to do: here nobody answers.
+/// Runs on a paused clock, which advances as soon as all tasks are idle. They are idle here because
+/// the node never responds.
 #[tokio::test(start_paused = true)]
-async fn deadlines_are_kept_whatever_a_node_does_not_do() {
+async fn reads_time_out_when_a_node_does_not_respond() {
     for (name, client) in clients() {
-        let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = mute.local_addr().unwrap().to_string();
+        let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = unresponsive.local_addr().unwrap().to_string();
         let node = NodeInfo {
             id: NodeId::new(1),
             address: address.clone(),
@@ -289,13 +310,13 @@ async fn deadlines_are_kept_whatever_a_node_does_not_do() {
             epoch: 0,
             lane: None,
         };
-        let (began, within) = (Instant::now(), Duration::from_millis(300));
-        let late = client.read(&node, request, within).await;
-        assert!(late.is_err());
+        let (started, time_limit) = (Instant::now(), Duration::from_millis(300));
+        let result = client.read(&node, request, time_limit).await;
+        assert!(result.is_err());
         assert!(
-            began.elapsed() <= within * 2,
+            started.elapsed() <= time_limit * 2,
             "{name}: {:?}",
-            began.elapsed()
+            started.elapsed()
         );
     }
 }

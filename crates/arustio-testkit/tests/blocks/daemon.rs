@@ -1,5 +1,5 @@
-//! The program in a process of its own, so that its descriptors, its memory, its time and its
-//! words can be looked at.
+//! Runs the server in a separate process, so that tests can inspect its descriptors, memory, CPU
+//! time and log.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
@@ -11,17 +11,17 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
-use super::peer::{PATIENT, Peer};
+use super::peer::{Peer, TEST_TIMEOUT};
 
-/// A running program that does not outlive its test.
+/// A server process that is killed when this value is dropped.
 pub(crate) struct Daemon {
     child: Child,
-    ready: String,
-    pub(crate) folder: TempDir,
+    ready_line: String,
+    pub(crate) dir: TempDir,
 }
 
 impl Daemon {
-    /// With settings, as variables of the environment.
+    /// Starts a server with `settings` as environment variables.
     pub(crate) fn start(settings: &[(&str, &str)]) -> Self {
         Self::run(
             Command::new(env!("CARGO_BIN_EXE_arustio-server-under-test")),
@@ -29,24 +29,24 @@ impl Daemon {
         )
     }
 
-    /// One that never has more than so many descriptors.
-    pub(crate) fn with_descriptors(most: usize, settings: &[(&str, &str)]) -> Self {
+    /// Starts a server that can have at most `max_descriptors` open descriptors.
+    pub(crate) fn with_descriptor_limit(max_descriptors: usize, settings: &[(&str, &str)]) -> Self {
         let mut shell = Command::new("sh");
         let program = env!("CARGO_BIN_EXE_arustio-server-under-test");
-        let limited = format!("ulimit -n {most} && exec \"$0\" \"$@\"");
+        let limited = format!("ulimit -n {max_descriptors} && exec \"$0\" \"$@\"");
         shell.args(["-c", &limited, program]);
         Self::run(shell, settings)
     }
 
     fn run(mut command: Command, settings: &[(&str, &str)]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let log = File::create(folder.path().join("log")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let log = File::create(dir.path().join("log")).unwrap();
         let mut child = command
             .args(["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"])
             .arg("--data-dir")
-            .arg(folder.path().join("data"))
+            .arg(dir.path().join("data"))
             .env("ARUSTIO_LOG", "warn")
-            // Peers here speak in bytes of their own, and show no token.
+            // The peers in these tests send handcrafted bytes and present no token.
             .env("ARUSTIO_SERVER__INSECURE", "true")
             .env("ARUSTIO_BLOCK__DISK__CAPACITY", "64MiB")
             .env("ARUSTIO_BLOCK__MEMORY__CAPACITY", "8MiB")
@@ -56,28 +56,28 @@ impl Daemon {
             .stderr(log)
             .spawn()
             .unwrap();
-        let mut ready = String::new();
+        let mut ready_line = String::new();
         let out = child.stdout.take().unwrap();
-        BufReader::new(out).read_line(&mut ready).unwrap();
-        assert!(ready.starts_with("ready: "), "{ready}");
+        BufReader::new(out).read_line(&mut ready_line).unwrap();
+        assert!(ready_line.starts_with("ready: "), "{ready_line}");
         Self {
             child,
-            ready,
-            folder,
+            ready_line,
+            dir,
         }
     }
 
-    /// Where it is reached: `grpc`, `frames`, `http`.
+    /// Returns the address of the listener `name`: `grpc`, `frames` or `http`.
     pub(crate) fn address(&self, name: &str) -> &str {
-        let mut words = self.ready.split_whitespace();
+        let mut words = self.ready_line.split_whitespace();
         words.find(|word| *word == name).unwrap();
         words.next().unwrap()
     }
 
-    /// A peer of frames that was greeted.
+    /// Connects to the frames port and completes the handshake.
     pub(crate) async fn peer(&self) -> Peer<TcpStream> {
         let mut peer = Peer::new(self.connect("frames").await);
-        peer.greet().await;
+        peer.handshake().await;
         peer
     }
 
@@ -85,43 +85,43 @@ impl Daemon {
         TcpStream::connect(self.address(name)).await.unwrap()
     }
 
-    fn proc(&self, file: &str) -> String {
+    fn proc_path(&self, file: &str) -> String {
         format!("/proc/{}/{file}", self.child.id())
     }
 
-    /// Descriptors that it has.
-    pub(crate) fn descriptors(&self) -> usize {
-        fs::read_dir(self.proc("fd")).unwrap().count()
+    /// Returns the number of descriptors that the server has open.
+    pub(crate) fn open_descriptors(&self) -> usize {
+        fs::read_dir(self.proc_path("fd")).unwrap().count()
     }
 
-    /// Its resident memory in bytes.
-    pub(crate) fn memory(&self) -> u64 {
-        let status = fs::read_to_string(self.proc("status")).unwrap();
+    /// Returns the server's resident memory in bytes.
+    pub(crate) fn resident_memory(&self) -> u64 {
+        let status = fs::read_to_string(self.proc_path("status")).unwrap();
         let line = status.lines().find(|line| line.starts_with("VmRSS:"));
         let kib = line.unwrap().split_whitespace().nth(1).unwrap();
         kib.parse::<u64>().unwrap() << 10
     }
 
-    /// The time that it has used so far.
-    pub(crate) fn cpu(&self) -> Duration {
-        let stat = fs::read_to_string(self.proc("stat")).unwrap();
+    /// Returns the CPU time that the server has used so far.
+    pub(crate) fn cpu_time(&self) -> Duration {
+        let stat = fs::read_to_string(self.proc_path("stat")).unwrap();
         let (_, fields) = stat.rsplit_once(") ").unwrap();
         let fields = fields.split(' ').skip(11).take(2);
         let ticks: u64 = fields.map(|field| field.parse::<u64>().unwrap()).sum();
         Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
     }
 
-    /// What it has said on stderr.
+    /// Returns what the server has written to stderr.
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).unwrap()
+        fs::read_to_string(self.dir.path().join("log")).unwrap()
     }
 
-    /// The value of a metric.
+    /// Returns the current value of the server's metric `name`.
     pub(crate) async fn metric(&self, name: &str) -> f64 {
         test_cluster::metric(self.address("http"), name).await
     }
 
-    /// Ends it in order. It never panicked, and nothing was an error.
+    /// Shuts the server down gracefully, and asserts that it never panicked or logged an error.
     pub(crate) fn stop(mut self) {
         kill_process(Pid::from_child(&self.child), Signal::TERM).unwrap();
         let code = self.child.wait().unwrap().code();
@@ -133,19 +133,19 @@ impl Daemon {
 
 impl Drop for Daemon {
     fn drop(&mut self) {
-        // It has ended unless a test failed.
+        // The process has already exited unless the test failed.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Waits until something is so.
-pub(crate) async fn until(what: &str, mut so: impl FnMut() -> bool) {
+/// Polls `condition` until it returns `true`. Panics on timeout with the description `what`.
+pub(crate) async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let waiting = async {
-        while !so() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let waited = tokio::time::timeout(3 * PATIENT, waiting).await;
+    let waited = tokio::time::timeout(3 * TEST_TIMEOUT, waiting).await;
     waited.unwrap_or_else(|_| panic!("{what} in time"));
 }

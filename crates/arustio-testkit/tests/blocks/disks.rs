@@ -1,4 +1,4 @@
-//! A server with several disks of which one is taken away while it runs.
+//! Tests a server with several cache disks, one of which is removed while it runs.
 
 use std::fs;
 use std::time::Duration;
@@ -8,31 +8,31 @@ use arustio_client::block::{BlockClient as _, BlockRead};
 use arustio_testkit::test_cluster::TestServer;
 use arustio_types::{BlockKey, ByteSize};
 
-use super::peer::{BlockNode as _, PATIENT, bytes_of, framed, key, start, store};
+use super::peer::{BlockNode as _, TEST_TIMEOUT, bytes_of, framed, key, start, store};
 
 const LENGTH: usize = 64 << 10;
 const BLOCKS: u64 = 40;
 
-/// The value of a metric of the disk tier.
+/// Returns the value of the metric `name` for the disk tier.
 async fn metric(server: &TestServer, name: &str) -> f64 {
     server.metric(&format!("{name}{{tier=\"disk\"}}")).await
 }
 
-/// Waits until so many directories are off.
-async fn until_off(server: &TestServer, directories: f64) {
+/// Waits until exactly `directories` cache directories are offline.
+async fn wait_until_offline(server: &TestServer, directories: f64) {
     let waiting = async {
         while metric(server, "arustio_block_directories_off").await != directories {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let waited = tokio::time::timeout(2 * PATIENT, waiting).await;
+    let waited = tokio::time::timeout(2 * TEST_TIMEOUT, waiting).await;
     waited.expect("a directory is switched off or on in time");
 }
 
-/// Blocks that are there, each with the right bytes.
-async fn there(server: &TestServer) -> Vec<u64> {
+/// Returns the indexes of the cached blocks, and asserts that their bytes are correct.
+async fn cached_blocks(server: &TestServer) -> Vec<u64> {
     let client = framed();
-    let mut there = Vec::new();
+    let mut cached = Vec::new();
     for index in 0..BLOCKS {
         let key = block(index);
         let request = BlockRead {
@@ -41,21 +41,24 @@ async fn there(server: &TestServer) -> Vec<u64> {
             epoch: 3,
             lane: None,
         };
-        let parts = client.read(&server.node(), request, PATIENT).await.unwrap();
+        let parts = client
+            .read(&server.node(), request, TEST_TIMEOUT)
+            .await
+            .unwrap();
         let bytes: Vec<u8> = parts.iter().flat_map(|part| part.bytes.to_vec()).collect();
         if !bytes.is_empty() {
             assert!(bytes == bytes_of(&key, LENGTH), "block {index}");
-            there.push(index);
+            cached.push(index);
         }
     }
-    there
+    cached
 }
 
 fn block(index: u64) -> BlockKey {
     key(9, index)
 }
 
-/// Writes all blocks.
+/// Writes all test blocks to the node.
 async fn fill(server: &TestServer) {
     for index in 0..BLOCKS {
         store(server, block(index), LENGTH).await;
@@ -63,7 +66,7 @@ async fn fill(server: &TestServer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_is_taken_away_takes_no_others_with_it() {
+async fn removing_one_disk_does_not_affect_the_others() {
     let root = tempfile::tempdir().unwrap();
     let directory = |name: &str| {
         let path = root.path().join(name);
@@ -75,7 +78,7 @@ async fn a_disk_that_is_taken_away_takes_no_others_with_it() {
     };
     let directories = vec![directory("a"), directory("b")];
     let mut server = start(|config| {
-        // Straight to disk.
+        // Disable the memory tier, so that blocks are written directly to disk.
         config.block.memory.capacity = Some(ByteSize(0));
         config.block.disk.capacity = None;
         config.block.disk.directories = directories;
@@ -83,19 +86,22 @@ async fn a_disk_that_is_taken_away_takes_no_others_with_it() {
     })
     .await;
     fill(&server).await;
-    assert_eq!(there(&server).await.len() as u64, BLOCKS);
+    assert_eq!(cached_blocks(&server).await.len() as u64, BLOCKS);
     assert_eq!(metric(&server, "arustio_block_directories_off").await, 0.0);
 
     let (a, away) = (root.path().join("a"), root.path().join("away"));
     fs::rename(&a, &away).unwrap();
-    let left = there(&server).await.len() as u64;
-    assert!(0 < left && left < BLOCKS, "{left} of {BLOCKS}");
-    until_off(&server, 1.0).await;
+    let remaining = cached_blocks(&server).await.len() as u64;
+    assert!(
+        0 < remaining && remaining < BLOCKS,
+        "{remaining} of {BLOCKS}"
+    );
+    wait_until_offline(&server, 1.0).await;
     fill(&server).await;
-    assert_eq!(there(&server).await.len() as u64, BLOCKS);
+    assert_eq!(cached_blocks(&server).await.len() as u64, BLOCKS);
 
     fs::rename(&away, &a).unwrap();
-    until_off(&server, 0.0).await;
-    assert_eq!(there(&server).await.len() as u64, BLOCKS);
+    wait_until_offline(&server, 0.0).await;
+    assert_eq!(cached_blocks(&server).await.len() as u64, BLOCKS);
     server.stop().await;
 }

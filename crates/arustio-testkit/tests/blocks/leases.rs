@@ -1,4 +1,4 @@
-//! Leases: one client brings what is missing, the others wait for it.
+//! Tests of fill leases: one client fetches the missing bytes while the others wait for them.
 
 use std::time::Duration;
 
@@ -14,21 +14,21 @@ use arustio_types::{BlockKey, Checksum, ErrorKind};
 use tokio::time::Instant;
 
 use super::peer::{
-    BlockNode as _, PATIENT, bytes_of, clients, key, read, start, whole_write, write,
+    BlockNode as _, TEST_TIMEOUT, bytes_of, clients, key, read, start, whole_write, write,
 };
 
 const CHUNK: usize = 32 << 10;
 const LENGTH: usize = 4 * CHUNK;
-/// Longer than any test takes.
-const LONG: Duration = Duration::from_secs(60);
+/// A timeout that is longer than any test runs.
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One client of one node.
-struct Bench<'a> {
+/// A block client and the node that it sends requests to.
+struct Fixture<'a> {
     client: &'a dyn BlockClient,
     node: NodeInfo,
 }
 
-impl Bench<'_> {
+impl Fixture<'_> {
     async fn want(
         &self,
         key: BlockKey,
@@ -44,14 +44,14 @@ impl Bench<'_> {
         };
         let offer = self
             .client
-            .read_or_lease(&self.node, request, wait + PATIENT)
+            .read_or_lease(&self.node, request, wait + TEST_TIMEOUT)
             .await;
         offer.unwrap()
     }
 
-    /// The only lease on all of a block of which nothing is there.
+    /// Acquires a single fill lease that covers the whole of an uncached block.
     async fn lease(&self, key: BlockKey) -> BlockLease {
-        let mut offer = self.want(key, 0..LENGTH, PATIENT).await;
+        let mut offer = self.want(key, 0..LENGTH, TEST_TIMEOUT).await;
         assert!(
             offer.parts.is_empty() && offer.bypass.is_none(),
             "{offer:?}"
@@ -69,19 +69,19 @@ impl Bench<'_> {
         range: std::ops::Range<usize>,
     ) -> BlockWriteResult {
         let write = write(key, LENGTH, range);
-        let stored = self.client.fill(&self.node, lease.id, write, PATIENT);
+        let stored = self.client.fill(&self.node, lease.id, write, TEST_TIMEOUT);
         stored.await.unwrap().write_result
     }
 
-    async fn say(&self, lease: &BlockLease, word: LeaseAction) -> bool {
-        let said = self
+    async fn update_lease(&self, lease: &BlockLease, update: LeaseAction) -> bool {
+        let accepted = self
             .client
-            .update_lease(&self.node, lease.id, word, PATIENT);
-        said.await.unwrap()
+            .update_lease(&self.node, lease.id, update, TEST_TIMEOUT);
+        accepted.await.unwrap()
     }
 }
 
-/// The bytes of an offer, which has to be nothing but them.
+/// Returns the bytes of `offer`, and asserts that it contains only cached data.
 fn bytes(offer: ReadOrLeaseResponse) -> Vec<u8> {
     assert!(
         offer.leases.is_empty() && offer.bypass.is_none(),
@@ -91,66 +91,75 @@ fn bytes(offer: ReadOrLeaseResponse) -> Vec<u8> {
     parts.collect::<Vec<_>>().concat()
 }
 
-fn lasting(lease: Duration) -> impl FnOnce(&mut ServerConfig) {
+fn with_lease_duration(lease: Duration) -> impl FnOnce(&mut ServerConfig) {
     move |config| config.block.fill.lease = lease
 }
 
 #[tokio::test]
-async fn r5_one_lease_is_given_and_feeds_those_who_wait() {
+async fn r5_one_lease_is_granted_and_its_fills_reach_the_waiters() {
     for (_, client) in clients() {
-        let mut server = start(lasting(LONG)).await;
-        let bench = Bench {
+        let mut server = start(with_lease_duration(LONG_TIMEOUT)).await;
+        let fixture = Fixture {
             client: &*client,
             node: server.node(),
         };
-        others_are_fed_as_bytes_arrive(&bench).await;
-        holders_hear_that_others_wait(&server, &bench).await;
-        the_rest_is_granted_at_once(&bench).await;
-        nobody_waits_longer_than_it_wants(&bench).await;
-        words_about_a_lease_are_told_to_others(&bench).await;
-        corrupt_bytes_cost_the_lease(&bench).await;
-        plain_writes_feed_them_too(&bench).await;
+        waiters_receive_bytes_as_they_arrive(&fixture).await;
+        holder_is_notified_of_waiters(&server, &fixture).await;
+        unleased_ranges_are_granted_immediately(&fixture).await;
+        waiting_ends_after_the_requested_time(&fixture).await;
+        lease_updates_are_forwarded_to_waiters(&fixture).await;
+        corrupt_fill_releases_the_lease(&fixture).await;
+        plain_writes_also_reach_the_waiters(&fixture).await;
         server.stop().await;
     }
 }
 
-async fn others_are_fed_as_bytes_arrive(bench: &Bench<'_>) {
+async fn waiters_receive_bytes_as_they_arrive(fixture: &Fixture<'_>) {
     let key = key(1, 0);
     let all = bytes_of(&key, LENGTH);
-    let lease = bench.lease(key).await;
-    assert_eq!(lease.ttl, LONG);
+    let lease = fixture.lease(key).await;
+    assert_eq!(lease.ttl, LONG_TIMEOUT);
     let waiting = async {
-        let mut fed = Vec::new();
-        while fed.len() < LENGTH {
-            fed.extend(bytes(bench.want(key, fed.len()..LENGTH, LONG).await));
+        let mut received = Vec::new();
+        while received.len() < LENGTH {
+            received.extend(bytes(
+                fixture
+                    .want(key, received.len()..LENGTH, LONG_TIMEOUT)
+                    .await,
+            ));
         }
-        fed
+        received
     };
     let filling = async {
         for half in [0..LENGTH / 2, LENGTH / 2..LENGTH] {
             assert_eq!(
-                bench.fill(&lease, key, half).await,
+                fixture.fill(&lease, key, half).await,
                 BlockWriteResult::Stored
             );
         }
     };
     let (got, ()) = tokio::join!(waiting, filling);
-    // Both halves may have come before it was served.
+    // Both halves may have arrived before the waiter was served.
     assert!(got == all[..got.len()] && got.len() >= LENGTH / 2);
-    assert_eq!(bytes(bench.want(key, 0..LENGTH, PATIENT).await), all);
+    assert_eq!(bytes(fixture.want(key, 0..LENGTH, TEST_TIMEOUT).await), all);
     assert_eq!(
-        bench.fill(&lease, key, 0..CHUNK).await,
+        fixture.fill(&lease, key, 0..CHUNK).await,
         BlockWriteResult::AlreadyPresent
     );
-    assert!(!bench.say(&lease, LeaseAction::Renew).await, "it is over");
+    assert!(
+        !fixture.update_lease(&lease, LeaseAction::Renew).await,
+        "it is over"
+    );
 }
 
-async fn holders_hear_that_others_wait(server: &TestServer, bench: &Bench<'_>) {
+async fn holder_is_notified_of_waiters(server: &TestServer, fixture: &Fixture<'_>) {
     let key = key(7, 0);
-    let lease = bench.lease(key).await;
+    let lease = fixture.lease(key).await;
     let fill = |range| {
         let write = write(key, LENGTH, range);
-        bench.client.fill(&bench.node, lease.id, write, PATIENT)
+        fixture
+            .client
+            .fill(&fixture.node, lease.id, write, TEST_TIMEOUT)
     };
     assert!(!fill(0..CHUNK).await.unwrap().has_waiters);
     let waited = async || server.metric("arustio_block_fills_waited_total").await;
@@ -162,7 +171,7 @@ async fn holders_hear_that_others_wait(server: &TestServer, bench: &Bench<'_>) {
         }
         fill(CHUNK..LENGTH).await.unwrap()
     };
-    let waiting = bench.want(key, last.clone(), LONG);
+    let waiting = fixture.want(key, last.clone(), LONG_TIMEOUT);
     let (offer, filled) = tokio::join!(waiting, filling);
     assert_eq!(
         (filled.write_result, filled.has_waiters),
@@ -171,17 +180,17 @@ async fn holders_hear_that_others_wait(server: &TestServer, bench: &Bench<'_>) {
     assert_eq!(bytes(offer), bytes_of(&key, LENGTH)[last]);
 }
 
-async fn the_rest_is_granted_at_once(bench: &Bench<'_>) {
+async fn unleased_ranges_are_granted_immediately(fixture: &Fixture<'_>) {
     let key = key(2, 0);
     let here = write(key, LENGTH, CHUNK..2 * CHUNK);
-    bench
+    fixture
         .client
-        .write(&bench.node, here, PATIENT)
+        .write(&fixture.node, here, TEST_TIMEOUT)
         .await
         .unwrap();
-    let first = bench.want(key, 2 * CHUNK..3 * CHUNK, PATIENT).await;
+    let first = fixture.want(key, 2 * CHUNK..3 * CHUNK, TEST_TIMEOUT).await;
     assert_eq!(first.leases.len(), 1);
-    let offer = bench.want(key, 0..LENGTH, LONG).await;
+    let offer = fixture.want(key, 0..LENGTH, LONG_TIMEOUT).await;
     let chunk = CHUNK as u64;
     let ranges: Vec<_> = offer
         .leases
@@ -190,25 +199,25 @@ async fn the_rest_is_granted_at_once(bench: &Bench<'_>) {
         .collect();
     assert_eq!(ranges, [0..chunk, 3 * chunk..4 * chunk]);
     assert_eq!(offer.parts[0].offset, chunk);
-    let there: Vec<u8> = offer
+    let cached: Vec<u8> = offer
         .parts
         .iter()
         .flat_map(|part| part.bytes.to_vec())
         .collect();
-    assert_eq!(there, bytes_of(&key, LENGTH)[CHUNK..2 * CHUNK]);
+    assert_eq!(cached, bytes_of(&key, LENGTH)[CHUNK..2 * CHUNK]);
 }
 
-async fn nobody_waits_longer_than_it_wants(bench: &Bench<'_>) {
+async fn waiting_ends_after_the_requested_time(fixture: &Fixture<'_>) {
     let key = key(3, 0);
-    let _lease = bench.lease(key).await;
-    let (began, wait) = (Instant::now(), Duration::from_millis(50));
-    let nothing = bench.want(key, 0..LENGTH, wait).await;
+    let _lease = fixture.lease(key).await;
+    let (started, wait) = (Instant::now(), Duration::from_millis(50));
+    let nothing = fixture.want(key, 0..LENGTH, wait).await;
     assert_eq!(nothing, ReadOrLeaseResponse::default());
-    assert!(began.elapsed() >= wait && began.elapsed() < PATIENT);
+    assert!(started.elapsed() >= wait && started.elapsed() < TEST_TIMEOUT);
 }
 
-async fn words_about_a_lease_are_told_to_others(bench: &Bench<'_>) {
-    for (index, word, told) in [
+async fn lease_updates_are_forwarded_to_waiters(fixture: &Fixture<'_>) {
+    for (index, update, expected) in [
         (0, LeaseAction::Release, None),
         (1, LeaseAction::Stale, Some(CacheBypassReason::Stale)),
         (
@@ -218,98 +227,105 @@ async fn words_about_a_lease_are_told_to_others(bench: &Bench<'_>) {
         ),
     ] {
         let key = key(4, index);
-        let lease = bench.lease(key).await;
-        assert!(bench.say(&lease, LeaseAction::Renew).await);
-        let (offer, said) = tokio::join!(bench.want(key, 0..LENGTH, LONG), bench.say(&lease, word));
-        assert!(said && !bench.say(&lease, word).await);
-        assert_eq!(offer.bypass, told);
-        assert_eq!(offer.leases.len(), usize::from(told.is_none()));
+        let lease = fixture.lease(key).await;
+        assert!(fixture.update_lease(&lease, LeaseAction::Renew).await);
+        let (offer, accepted) = tokio::join!(
+            fixture.want(key, 0..LENGTH, LONG_TIMEOUT),
+            fixture.update_lease(&lease, update)
+        );
+        assert!(accepted && !fixture.update_lease(&lease, update).await);
+        assert_eq!(offer.bypass, expected);
+        assert_eq!(offer.leases.len(), usize::from(expected.is_none()));
         assert_eq!(
-            bench.fill(&lease, key, 0..LENGTH).await,
+            fixture.fill(&lease, key, 0..LENGTH).await,
             BlockWriteResult::LeaseLost
         );
     }
 }
 
-async fn corrupt_bytes_cost_the_lease(bench: &Bench<'_>) {
+async fn corrupt_fill_releases_the_lease(fixture: &Fixture<'_>) {
     let key = key(5, 0);
-    let lease = bench.lease(key).await;
+    let lease = fixture.lease(key).await;
     let mut wrong = write(key, LENGTH, 0..LENGTH);
     wrong.checksum = Checksum(wrong.checksum.0 ^ 1);
-    let stored = bench.client.fill(&bench.node, lease.id, wrong, PATIENT);
-    let BlockWriteResult::Rejected(why) = stored.await.unwrap().write_result else {
+    let stored = fixture
+        .client
+        .fill(&fixture.node, lease.id, wrong, TEST_TIMEOUT);
+    let BlockWriteResult::Rejected(reason) = stored.await.unwrap().write_result else {
         panic!("damaged bytes were kept")
     };
-    assert!(why.contains("checksum"), "{why}");
-    bench.lease(key).await;
+    assert!(reason.contains("checksum"), "{reason}");
+    fixture.lease(key).await;
 }
 
-async fn plain_writes_feed_them_too(bench: &Bench<'_>) {
+async fn plain_writes_also_reach_the_waiters(fixture: &Fixture<'_>) {
     let key = key(6, 0);
-    let _lease = bench.lease(key).await;
+    let _lease = fixture.lease(key).await;
     let stored = write(key, LENGTH, 0..LENGTH);
     let (offer, stored) = tokio::join!(
-        bench.want(key, 0..LENGTH, LONG),
-        bench.client.write(&bench.node, stored, PATIENT)
+        fixture.want(key, 0..LENGTH, LONG_TIMEOUT),
+        fixture.client.write(&fixture.node, stored, TEST_TIMEOUT)
     );
     assert_eq!(stored.unwrap(), BlockWriteResult::Stored);
     assert_eq!(bytes(offer), bytes_of(&key, LENGTH));
 }
 
 #[tokio::test]
-async fn r4_a_holder_that_is_too_slow_loses_its_lease_and_late_bytes_are_compared() {
+async fn r4_slow_holder_loses_its_lease_and_late_fills_are_compared() {
     for (_, client) in clients() {
-        let mut server = start(lasting(Duration::from_millis(100))).await;
-        let bench = Bench {
+        let mut server = start(with_lease_duration(Duration::from_millis(100))).await;
+        let fixture = Fixture {
             client: &*client,
             node: server.node(),
         };
         let key = key(1, 0);
-        let slow = bench.lease(key).await;
-        let next = bench.lease(key).await;
+        let slow = fixture.lease(key).await;
+        let next = fixture.lease(key).await;
         assert_ne!(slow.id, next.id);
         assert_eq!(
-            bench.fill(&slow, key, 0..LENGTH).await,
+            fixture.fill(&slow, key, 0..LENGTH).await,
             BlockWriteResult::LeaseLost
         );
-        // Nobody else wants it, so that it does not matter how long this takes.
+        // No other client is waiting for the lease, so this fill may take any amount of time.
         assert_eq!(
-            bench.fill(&next, key, 0..LENGTH).await,
+            fixture.fill(&next, key, 0..LENGTH).await,
             BlockWriteResult::Stored
         );
         assert_eq!(
-            bench.fill(&slow, key, 0..LENGTH).await,
+            fixture.fill(&slow, key, 0..LENGTH).await,
             BlockWriteResult::AlreadyPresent
         );
         let mut other = write(super::peer::key(2, 0), LENGTH, 0..LENGTH);
         other.key = key;
-        let other = bench.client.fill(&bench.node, slow.id, other, PATIENT);
+        let other = fixture
+            .client
+            .fill(&fixture.node, slow.id, other, TEST_TIMEOUT);
         assert_eq!(
             other.await.unwrap().write_result,
             BlockWriteResult::LeaseLost
         );
-        let there = bytes(bench.want(key, 0..LENGTH, PATIENT).await);
-        assert_eq!(there, bytes_of(&key, LENGTH));
+        let cached = bytes(fixture.want(key, 0..LENGTH, TEST_TIMEOUT).await);
+        assert_eq!(cached, bytes_of(&key, LENGTH));
         server.stop().await;
     }
 }
 
 #[tokio::test]
-async fn r4_a_node_without_room_sends_readers_away() {
+async fn r4_node_at_its_lease_and_waiter_limits_responds_busy() {
     for (_, client) in clients() {
         let mut server = start(|config| {
-            config.block.fill.lease = LONG;
+            config.block.fill.lease = LONG_TIMEOUT;
             config.block.fill.leases = 1;
             config.block.fill.waiters = 0;
         })
         .await;
-        let bench = Bench {
+        let fixture = Fixture {
             client: &*client,
             node: server.node(),
         };
-        bench.lease(key(1, 0)).await;
+        fixture.lease(key(1, 0)).await;
         for index in 0..2 {
-            let offer = bench.want(key(1, index), 0..LENGTH, LONG).await;
+            let offer = fixture.want(key(1, index), 0..LENGTH, LONG_TIMEOUT).await;
             assert_eq!(offer, ReadOrLeaseResponse::bypass(CacheBypassReason::Busy));
         }
         server.stop().await;
@@ -325,26 +341,33 @@ fn want(key: &BlockKey, offset: u64, length: u64) -> (Header, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn r4_the_leases_of_a_connection_end_with_it() {
-    let mut server = start(lasting(LONG)).await;
+async fn r4_closing_a_connection_releases_its_leases() {
+    let mut server = start(with_lease_duration(LONG_TIMEOUT)).await;
     let key = key(1, 0);
     let mut holder = server.peer().await;
-    let (answer, payload) = holder.ask(want(&key, 0, LENGTH as u64)).await.unwrap();
-    assert_eq!((answer.status, answer.millis), (Status::YouFill, 60_000));
+    let (response, payload) = holder.request(want(&key, 0, LENGTH as u64)).await.unwrap();
+    assert_eq!(
+        (response.status, response.millis),
+        (Status::YouFill, 60_000)
+    );
     assert_eq!(body::decode_grants(&payload).unwrap().len(), 1);
-    // One that waits and goes takes no lease with it.
-    let mut gone = server.peer().await;
+    // A waiter that disconnects must not be granted the lease.
+    let mut departing = server.peer().await;
     let (header, _) = want(&key, 0, LENGTH as u64);
-    gone.send(
-        Header {
-            request_id: 9,
-            ..header
-        },
-        &[],
-    )
-    .await;
-    assert!(gone.is_served().await, "it is served while it waits");
-    drop(gone);
+    departing
+        .send(
+            Header {
+                request_id: 9,
+                ..header
+            },
+            &[],
+        )
+        .await;
+    assert!(
+        departing.responds_to_ping().await,
+        "it is served while it waits"
+    );
+    drop(departing);
     let mut next = server.peer().await;
     next.send(
         Header {
@@ -355,43 +378,46 @@ async fn r4_the_leases_of_a_connection_end_with_it() {
     )
     .await;
     drop(holder);
-    let (answer, _) = next.heard().await.unwrap();
-    assert_eq!((answer.status, answer.request_id), (Status::YouFill, 9));
+    let (response, _) = next.receive().await.unwrap();
+    assert_eq!((response.status, response.request_id), (Status::YouFill, 9));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn nonsense_about_leases_is_refused_one_by_one() {
+async fn invalid_lease_requests_are_rejected_and_the_connection_stays_open() {
     let mut server = start(|_| ()).await;
     let mut peer = server.peer().await;
     let key = key(1, 0);
-    let mut endless = want(&key, 0, LENGTH as u64);
-    endless.0.block_length = u32::MAX;
-    let wrong = Status::Failed(ErrorKind::InvalidArgument);
-    for odd in [
+    let mut oversized = want(&key, 0, LENGTH as u64);
+    oversized.0.block_length = u32::MAX;
+    let invalid_argument = Status::Failed(ErrorKind::InvalidArgument);
+    for invalid in [
         want(&key, 1, 10),
         want(&key, 0, 0),
         want(&key, 0, u64::MAX),
-        endless,
+        oversized,
     ] {
-        let (answer, _) = peer.ask(odd).await.unwrap();
-        assert_eq!(answer.status, wrong);
+        let (response, _) = peer.request(invalid).await.unwrap();
+        assert_eq!(response.status, invalid_argument);
     }
-    // A lease that nobody gave.
+    // Fill under a lease that the node never granted.
     let (header, payload) = whole_write(&key, LENGTH);
     let forged = Header {
         operation: FrameOperation::Fill,
         epoch: 4711,
         ..header
     };
-    let (answer, _) = peer.ask((forged, payload)).await.unwrap();
-    assert_eq!(answer.status, Status::Miss);
-    let mut word = Header::request(FrameOperation::Fill, 0);
-    for (status, told) in [(Status::Stale, Status::Miss), (Status::Busy, wrong)] {
-        word.status = status;
-        let (answer, _) = peer.ask((word, Vec::new())).await.unwrap();
-        assert_eq!(answer.status, told);
+    let (response, _) = peer.request((forged, payload)).await.unwrap();
+    assert_eq!(response.status, Status::Miss);
+    let mut update = Header::request(FrameOperation::Fill, 0);
+    for (status, expected) in [
+        (Status::Stale, Status::Miss),
+        (Status::Busy, invalid_argument),
+    ] {
+        update.status = status;
+        let (response, _) = peer.request((update, Vec::new())).await.unwrap();
+        assert_eq!(response.status, expected);
     }
-    assert!(peer.is_served().await);
+    assert!(peer.responds_to_ping().await);
     server.stop().await;
 }

@@ -1,18 +1,18 @@
-//! The block cache of a server as its clients see it, over sockets and by descriptors,
-//! and what the framed one does with peers that misbehave.
+//! Integration tests of a server's block cache: its behavior toward clients, over sockets and with
+//! shared descriptors, and how the frame protocol handles misbehaving peers.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "tests")]
 
-mod bring;
+mod cancellation;
 mod conformance;
-mod crowd;
+mod connection_flood;
 mod daemon;
 mod damage;
 mod disks;
-mod give_up;
+mod fuzz;
 mod hostile;
 mod leases;
-mod nonsense;
-mod pass;
+mod memfd_writes;
 mod peer;
+mod shared_descriptors;
 mod versions;

@@ -1,4 +1,4 @@
-//! Clients of the blocks of a server, and a peer that speaks by hand.
+//! Helpers for the block cache tests: block clients, and a peer that sends handcrafted frames.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,38 +18,38 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadHalf, WriteHalf, split};
 use tokio::net::{TcpStream, UnixStream};
 
-/// Nothing here takes so long unless it never ends.
-pub(crate) const PATIENT: Duration = Duration::from_secs(60);
+/// A timeout that only an operation that hangs can reach.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A server whose blocks are spoken of here; it runs.
-pub(crate) async fn start(change: impl FnOnce(&mut ServerConfig)) -> TestServer {
+/// Starts a server for block cache tests. `configure` adjusts its default settings.
+pub(crate) async fn start(configure: impl FnOnce(&mut ServerConfig)) -> TestServer {
     let mut server = TestServer::new(|config| {
         config.block.memory.capacity = Some(ByteSize::mib(32));
         config.block.disk.capacity = Some(ByteSize::mib(128));
-        // Peers here speak in bytes of their own, and show no token.
+        // The peers in these tests send handcrafted bytes and present no token.
         config.server.insecure = true;
-        // Who holds up the end shows.
+        // With a long grace period, anything that delays shutdown makes the test time out.
         config.server.shutdown_grace = 10 * HANG_TIMEOUT;
-        change(config);
+        configure(config);
     });
     server.start().await;
     server
 }
 
-/// How the blocks of a server are reached.
+/// Ways to connect to the block node of a test server.
 pub(crate) trait BlockNode {
     fn socket(&self) -> PathBuf;
 
     fn node(&self) -> NodeInfo;
 
-    /// A peer that has not said anything yet.
-    async fn stranger(&self) -> Peer<TcpStream>;
+    /// Connects over TCP without performing the handshake.
+    async fn connect_without_handshake(&self) -> Peer<TcpStream>;
 
-    /// A peer that was greeted.
+    /// Connects over TCP and performs the handshake.
     async fn peer(&self) -> Peer<TcpStream>;
 
-    /// The same on this host.
-    async fn neighbour(&self) -> Peer<UnixStream>;
+    /// Connects over the UNIX socket and performs the handshake.
+    async fn unix_peer(&self) -> Peer<UnixStream>;
 }
 
 impl BlockNode for TestServer {
@@ -72,30 +72,31 @@ impl BlockNode for TestServer {
         }
     }
 
-    async fn stranger(&self) -> Peer<TcpStream> {
+    async fn connect_without_handshake(&self) -> Peer<TcpStream> {
         let address = self.server().addresses().frames.unwrap();
         Peer::new(TcpStream::connect(address).await.unwrap())
     }
 
     async fn peer(&self) -> Peer<TcpStream> {
-        let mut peer = self.stranger().await;
-        peer.greet().await;
+        let mut peer = self.connect_without_handshake().await;
+        peer.handshake().await;
         peer
     }
 
-    async fn neighbour(&self) -> Peer<UnixStream> {
+    async fn unix_peer(&self) -> Peer<UnixStream> {
         let mut peer = Peer::new(UnixStream::connect(self.socket()).await.unwrap());
-        peer.greet().await;
+        peer.handshake().await;
         peer
     }
 }
 
-/// With sockets, without, and without in both directions, by name.
+/// Returns one client per transport, with its name: `framed` sends all data through sockets,
+/// `local` reads through shared descriptors, and `files` also writes by passing memfds.
 pub(crate) fn clients() -> [(&'static str, Box<dyn BlockClient>); 3] {
     [
         ("framed", Box::new(framed())),
         ("local", Box::new(local())),
-        ("files", Box::new(in_files())),
+        ("files", Box::new(memfd_client())),
     ]
 }
 
@@ -103,27 +104,28 @@ pub(crate) fn framed() -> FramedBlocks {
     FramedBlocks::new(ClusterIdentity::default())
 }
 
-/// A system without a name has an empty one: only the tests of this crate compare it.
-fn system() -> String {
+/// Returns the ID of the running system, or an empty string if it has none. That is safe because
+/// only the tests of this crate compare it.
+fn host_id() -> String {
     boot_id().unwrap_or_default()
 }
 
-/// Takes descriptors where it can.
+/// Returns a client that reads through shared descriptors where possible.
 pub(crate) fn local() -> LocalBlocks {
     LocalBlocks::new(
         Box::new(framed()),
-        system(),
+        host_id(),
         &LocalConfig::default(),
         BufferPool::default(),
     )
 }
 
-/// Hands in files, too, whatever their size.
-fn in_files() -> LocalBlocks {
-    let framed = framed().with_fd_passing(system(), 1);
+/// Returns a client that reads through shared descriptors and passes writes of any size as memfds.
+fn memfd_client() -> LocalBlocks {
+    let framed = framed().with_fd_passing(host_id(), 1);
     LocalBlocks::new(
         Box::new(framed),
-        system(),
+        host_id(),
         &LocalConfig::default(),
         BufferPool::default(),
     )
@@ -137,7 +139,8 @@ pub(crate) fn key(content: u128, index: u64) -> BlockKey {
     }
 }
 
-/// Bytes that differ from block to block and from place to place.
+/// Returns `length` bytes of deterministic test data that differ between blocks and between
+/// offsets.
 pub(crate) fn bytes_of(key: &BlockKey, length: usize) -> Vec<u8> {
     let salt = key.content.get() as u64 ^ key.index.rotate_left(17);
     let word = |at: u64| {
@@ -152,7 +155,8 @@ pub(crate) fn bytes_of(key: &BlockKey, length: usize) -> Vec<u8> {
     bytes
 }
 
-/// A write of some bytes of a block, in pieces.
+/// Returns a write request for `range` of a block of `length` bytes, with the data split into two
+/// buffers.
 pub(crate) fn write(key: BlockKey, length: usize, range: std::ops::Range<usize>) -> NodeWrite {
     let bytes = Bytes::from(bytes_of(&key, length)).slice(range.clone());
     let checksum = Checksum(crc32c::crc32c(&bytes));
@@ -168,24 +172,25 @@ pub(crate) fn write(key: BlockKey, length: usize, range: std::ops::Range<usize>)
     }
 }
 
-/// Stores a block; a disk takes nothing until it was looked at.
+/// Stores a block, retrying on rejection because the disk tier accepts no writes until its startup
+/// scan is complete.
 pub(crate) async fn store(server: &TestServer, key: BlockKey, length: usize) {
     let (client, node) = (&framed(), &server.node());
     eventually(async || {
-        let stored = client.write(node, write(key, length, 0..length), PATIENT);
+        let stored = client.write(node, write(key, length, 0..length), TEST_TIMEOUT);
         match stored.await.unwrap() {
-            BlockWriteResult::Rejected(why) => Err(why),
+            BlockWriteResult::Rejected(reason) => Err(reason),
             _ => Ok(()),
         }
     })
     .await;
 }
 
-/// The client's side of a connection, by hand.
+/// The client side of a frame connection, for sending handcrafted frames.
 pub(crate) struct Peer<S> {
     receiver: FrameReceiver<ReadHalf<S>>,
     write: WriteHalf<S>,
-    next: u64,
+    next_request_id: u64,
 }
 
 impl<S: AsyncRead + AsyncWrite> Peer<S> {
@@ -194,46 +199,47 @@ impl<S: AsyncRead + AsyncWrite> Peer<S> {
         Self {
             receiver: FrameReceiver::new(read, BufferPool::default()),
             write,
-            next: 1,
+            next_request_id: 1,
         }
     }
 
-    pub(crate) async fn greet(&mut self) {
-        let (header, payload) = self.ask(hello(&Hello::default())).await.unwrap();
+    pub(crate) async fn handshake(&mut self) {
+        let (header, payload) = self.request(hello(&Hello::default())).await.unwrap();
         assert_eq!(header.status, Status::Ok);
         assert_ne!(Hello::decode(&payload).unwrap().instance, 0);
     }
 
-    pub(crate) async fn raw(&mut self, bytes: &[u8]) {
-        // A peer that was closed already sees that when it reads.
+    pub(crate) async fn send_raw(&mut self, bytes: &[u8]) {
+        // Ignore write errors: the next read detects a closed connection.
         let _ = self.write.write_all(bytes).await;
     }
 
     pub(crate) async fn send(&mut self, header: Header, payload: &[u8]) {
-        self.raw(&header.encode()).await;
-        self.raw(payload).await;
+        self.send_raw(&header.encode()).await;
+        self.send_raw(payload).await;
     }
 
-    /// The next answer; `None` once the node has closed the connection.
-    pub(crate) async fn heard(&mut self) -> Option<(Header, Bytes)> {
-        let heard = async {
+    /// Returns the next response, or `None` if the node has closed the connection.
+    pub(crate) async fn receive(&mut self) -> Option<(Header, Bytes)> {
+        let receiving = async {
             let bytes = self.receiver.header().await.ok()??;
             let header = Header::decode(&bytes).unwrap();
             let payload = self.receiver.payload(&header, || {}).await.ok()?;
             assert_eq!(payload.crc32c, header.payload_crc32c);
             Some((header, payload.bytes))
         };
-        let heard = tokio::time::timeout(PATIENT, heard).await;
-        heard.expect("the node neither answers nor closes")
+        let receiving = tokio::time::timeout(TEST_TIMEOUT, receiving).await;
+        receiving.expect("the node neither answers nor closes")
     }
 
-    /// Asks under a new id, and takes the first answer, which has to be for it.
-    pub(crate) async fn ask(
+    /// Sends a request with a new ID and returns the next response, which must be for that request.
+    /// Returns `None` if the node has closed the connection.
+    pub(crate) async fn request(
         &mut self,
         (header, payload): (Header, Vec<u8>),
     ) -> Option<(Header, Bytes)> {
-        let request = self.next;
-        self.next += 1;
+        let request = self.next_request_id;
+        self.next_request_id += 1;
         self.send(
             Header {
                 request_id: request,
@@ -242,35 +248,38 @@ impl<S: AsyncRead + AsyncWrite> Peer<S> {
             &payload,
         )
         .await;
-        let (header, payload) = self.heard().await?;
+        let (header, payload) = self.receive().await?;
         assert_eq!(header.request_id, request);
         Some((header, payload))
     }
 
-    /// Writes a block until it is there: a disk that is still looked at takes nothing.
+    /// Writes a block repeatedly until it is cached, because the disk tier accepts no writes during
+    /// its startup scan.
     pub(crate) async fn fill(&mut self, key: &BlockKey, length: usize) {
-        let there = async {
+        let until_cached = async {
             loop {
-                self.ask(whole_write(key, length)).await.unwrap();
-                let (_, payload) = self.ask(read(key, 0, length as u64)).await.unwrap();
+                self.request(whole_write(key, length)).await.unwrap();
+                let (_, payload) = self.request(read(key, 0, length as u64)).await.unwrap();
                 if payload.len() == length {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(PATIENT, there).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, until_cached)
+            .await
+            .unwrap();
     }
 
-    /// Whether it still gets answers.
-    pub(crate) async fn is_served(&mut self) -> bool {
+    /// Returns whether the node still responds to a ping on this connection.
+    pub(crate) async fn responds_to_ping(&mut self) -> bool {
         let ping = (Header::request(FrameOperation::Ping, 0), Vec::new());
-        let answer = self.ask(ping).await;
-        answer.is_some_and(|(header, _)| header.status == Status::Ok)
+        let response = self.request(ping).await;
+        response.is_some_and(|(header, _)| header.status == Status::Ok)
     }
 
-    /// Closes our half.
-    pub(crate) async fn leave(&mut self) {
+    /// Shuts down the write half of the connection.
+    pub(crate) async fn shutdown(&mut self) {
         let _ = self.write.shutdown().await;
     }
 }
@@ -297,15 +306,15 @@ pub(crate) fn whole_write(key: &BlockKey, length: usize) -> (Header, Vec<u8>) {
     (header, payload)
 }
 
-/// A header that was changed by hand, with a checksum that fits.
+/// Encodes `header`, overwrites it with `bytes` at offset `at`, and recomputes the header checksum.
 pub(crate) fn forged(header: &Header, at: usize, bytes: &[u8]) -> [u8; HEADER_LEN] {
     let mut raw = header.encode();
     raw[at..at + bytes.len()].copy_from_slice(bytes);
-    let sum = crc32c::crc32c(&raw[..HEADER_LEN - 4]);
-    raw[HEADER_LEN - 4..].copy_from_slice(&sum.to_le_bytes());
+    let checksum = crc32c::crc32c(&raw[..HEADER_LEN - 4]);
+    raw[HEADER_LEN - 4..].copy_from_slice(&checksum.to_le_bytes());
     raw
 }
 
-pub(crate) fn words(payload: &[u8]) -> String {
+pub(crate) fn payload_text(payload: &[u8]) -> String {
     body::decode_text(payload)
 }

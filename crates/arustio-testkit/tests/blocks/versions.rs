@@ -1,126 +1,150 @@
-//! Two releases that meet: what one does not know ends well.
+//! Compatibility tests between releases: unknown versions, operations and flags are handled
+//! gracefully.
 
 use arustio_proto::frame::body::{self, Hello, Versions};
 use arustio_proto::frame::{Flags, FrameOperation, Header, MAX_TOKEN_LEN, Status};
 use arustio_testkit::test_cluster::TestServer;
 use arustio_types::{ClusterId, ErrorKind};
 
-use super::peer::{BlockNode as _, forged, hello, key, read, start, whole_write, words};
+use super::peer::{BlockNode as _, forged, hello, key, payload_text, read, start, whole_write};
 
 #[tokio::test]
-async fn an_unknown_version_is_answered_with_both_versions_and_closed() {
+async fn unknown_version_gets_an_error_with_both_versions_and_is_closed() {
     let mut server = start(|_| ()).await;
-    for greeted in [false, true] {
-        let mut peer = match greeted {
+    for after_handshake in [false, true] {
+        let mut peer = match after_handshake {
             true => server.peer().await,
-            false => server.stranger().await,
+            false => server.connect_without_handshake().await,
         };
         let (header, payload) = hello(&Hello::default());
-        peer.raw(&forged(&header, 4, &[9])).await;
-        peer.raw(&payload).await;
-        let (answer, why) = peer.heard().await.unwrap();
-        assert_eq!(answer.status, Status::UnknownVersion);
-        assert_eq!((answer.index, answer.offset, answer.length), (9, 1, 1));
-        assert!(words(&why).contains("version 9"), "{}", words(&why));
-        assert!(peer.heard().await.is_none());
+        peer.send_raw(&forged(&header, 4, &[9])).await;
+        peer.send_raw(&payload).await;
+        let (response, reason) = peer.receive().await.unwrap();
+        assert_eq!(response.status, Status::UnknownVersion);
+        assert_eq!(
+            (response.index, response.offset, response.length),
+            (9, 1, 1)
+        );
+        assert!(
+            payload_text(&reason).contains("version 9"),
+            "{}",
+            payload_text(&reason)
+        );
+        assert!(peer.receive().await.is_none());
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn an_unknown_operation_is_answered_with_both_versions_and_closed() {
+async fn unknown_operation_gets_an_error_with_both_versions_and_is_closed() {
     let mut server = start(|_| ()).await;
     let mut peer = server.peer().await;
     let header = Header::request(FrameOperation::Ping, 77);
-    peer.raw(&forged(&header, 5, &[200])).await;
-    let (answer, why) = peer.heard().await.unwrap();
+    peer.send_raw(&forged(&header, 5, &[200])).await;
+    let (response, reason) = peer.receive().await.unwrap();
     assert_eq!(
-        (answer.status, answer.request_id),
+        (response.status, response.request_id),
         (Status::UnknownOperation, 77)
     );
-    assert_eq!((answer.index, answer.offset, answer.length), (1, 1, 1));
-    assert!(words(&why).contains("operation 200"), "{}", words(&why));
-    assert!(peer.heard().await.is_none());
+    assert_eq!(
+        (response.index, response.offset, response.length),
+        (1, 1, 1)
+    );
+    assert!(
+        payload_text(&reason).contains("operation 200"),
+        "{}",
+        payload_text(&reason)
+    );
+    assert!(peer.receive().await.is_none());
     server.stop().await;
 }
 
 #[tokio::test]
-async fn an_unknown_flag_is_ignored_or_refused_and_the_connection_goes_on() {
+async fn unknown_flag_is_ignored_or_rejected_and_the_connection_stays_open() {
     let mut server = start(|_| ()).await;
     let mut peer = server.peer().await;
-    let with = |bits| {
+    let write_with_flags = |bits| {
         let (mut header, payload) = whole_write(&key(1, 0), 70_000);
         header.flags = Flags::from_bits(bits);
         (header, payload)
     };
-    let (answer, why) = peer.ask(with(0x4000)).await.unwrap();
-    assert_eq!(answer.status, Status::Unsupported);
-    assert!(words(&why).contains("0x4000"), "{}", words(&why));
-    let (answer, _) = peer.ask(with(0x0080)).await.unwrap();
-    assert_eq!(answer.status, Status::Ok);
+    let (response, reason) = peer.request(write_with_flags(0x4000)).await.unwrap();
+    assert_eq!(response.status, Status::Unsupported);
+    assert!(
+        payload_text(&reason).contains("0x4000"),
+        "{}",
+        payload_text(&reason)
+    );
+    let (response, _) = peer.request(write_with_flags(0x0080)).await.unwrap();
+    assert_eq!(response.status, Status::Ok);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn what_cannot_be_served_is_refused_and_the_connection_goes_on() {
+async fn unsupported_request_is_rejected_and_the_connection_stays_open() {
     let mut server = start(|_| ()).await;
     let mut peer = server.peer().await;
-    // No descriptor can travel over TCP.
+    // Descriptors cannot be passed over TCP.
     let pass = Header::request(FrameOperation::Pass, 0).with_key(&key(1, 0));
-    let (answer, _) = peer.ask((pass, Vec::new())).await.unwrap();
-    assert_eq!(answer.status, Status::Unsupported);
-    assert!(peer.is_served().await);
+    let (response, _) = peer.request((pass, Vec::new())).await.unwrap();
+    assert_eq!(response.status, Status::Unsupported);
+    assert!(peer.responds_to_ping().await);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn who_does_not_say_hello_or_means_another_cluster_is_closed() {
+async fn peer_without_a_handshake_or_of_another_cluster_is_closed() {
     let mut server = start(|_| ()).await;
-    let mut rude = server.stranger().await;
-    let (answer, _) = rude.ask(read(&key(1, 0), 0, 10)).await.unwrap();
-    assert_eq!(answer.status, Status::Failed(ErrorKind::InvalidArgument));
-    assert!(rude.heard().await.is_none());
-    let mut lost = server.stranger().await;
+    let mut without_handshake = server.connect_without_handshake().await;
+    let (response, _) = without_handshake
+        .request(read(&key(1, 0), 0, 10))
+        .await
+        .unwrap();
+    assert_eq!(response.status, Status::Failed(ErrorKind::InvalidArgument));
+    assert!(without_handshake.receive().await.is_none());
+    let mut wrong_cluster = server.connect_without_handshake().await;
     let other = Hello {
         cluster: ClusterId::new(4711),
         ..Hello::default()
     };
-    let (answer, why) = lost.ask(hello(&other)).await.unwrap();
-    assert_eq!(answer.status, Status::Failed(ErrorKind::Conflict));
-    assert!(words(&why).contains("another cluster"));
-    assert!(lost.heard().await.is_none());
+    let (response, reason) = wrong_cluster.request(hello(&other)).await.unwrap();
+    assert_eq!(response.status, Status::Failed(ErrorKind::Conflict));
+    assert!(payload_text(&reason).contains("another cluster"));
+    assert!(wrong_cluster.receive().await.is_none());
     server.stop().await;
 }
 
-/// The features that a node tells of to a peer that says this of itself.
-async fn features_told_to(server: &TestServer, theirs: Hello) -> u32 {
-    let mut peer = server.stranger().await;
-    let (answer, payload) = peer.ask(hello(&theirs)).await.unwrap();
-    assert_eq!(answer.status, Status::Ok);
-    let ours = Hello::decode(&payload).unwrap();
-    assert_eq!(ours.versions, Versions::SUPPORTED);
-    // What every release has known is served.
-    let stored = peer.ask(whole_write(&key(1, 0), 70_000)).await.unwrap();
+/// Returns the features that the node advertises to a peer that sends `peer_hello`, and asserts
+/// that basic requests work on that connection.
+async fn advertised_features(server: &TestServer, peer_hello: Hello) -> u32 {
+    let mut peer = server.connect_without_handshake().await;
+    let (response, payload) = peer.request(hello(&peer_hello)).await.unwrap();
+    assert_eq!(response.status, Status::Ok);
+    let node_hello = Hello::decode(&payload).unwrap();
+    assert_eq!(node_hello.versions, Versions::SUPPORTED);
+    // Requests that every release supports are served.
+    let stored = peer.request(whole_write(&key(1, 0), 70_000)).await.unwrap();
     assert!(matches!(
         stored.0.status,
         Status::Ok | Status::AlreadyPresent
     ));
-    let (answer, payload) = peer.ask(read(&key(1, 0), 0, 10)).await.unwrap();
-    assert_eq!((answer.status, payload.len()), (Status::Ok, 10));
-    // A list of contents as it was before runs were known: from the first block on.
+    let (response, payload) = peer.request(read(&key(1, 0), 0, 10)).await.unwrap();
+    assert_eq!((response.status, payload.len()), (Status::Ok, 10));
+    // A `Stat` request in the format that predates block runs, where every extent starts at block
+    // 0.
     let mut list = key(1, 0).content.get().to_le_bytes().to_vec();
     list.extend(3_u64.to_le_bytes());
     list.extend(u64::from(key(1, 0).size.log2()).to_le_bytes());
-    let asked = Header::request(FrameOperation::Stat, 0).with_payload(&list);
-    let (answer, payload) = peer.ask((asked, list)).await.unwrap();
-    assert_eq!(answer.status, Status::Ok);
+    let request = Header::request(FrameOperation::Stat, 0).with_payload(&list);
+    let (response, payload) = peer.request((request, list)).await.unwrap();
+    assert_eq!(response.status, Status::Ok);
     assert_eq!(body::decode_counts(&payload), Ok(vec![70_000]));
-    assert!(peer.is_served().await);
-    ours.features
+    assert!(peer.responds_to_ping().await);
+    node_hello.features
 }
 
 #[tokio::test]
-async fn clients_of_earlier_and_later_releases_are_served_and_told_what_is_known_here() {
+async fn older_and_newer_clients_are_served_and_get_the_nodes_features() {
     let mut server = start(|_| ()).await;
     let known = Hello::default().features;
     assert_eq!(
@@ -129,43 +153,43 @@ async fn clients_of_earlier_and_later_releases_are_served_and_told_what_is_known
     );
     for features in [0, body::LEASES, u32::MAX] {
         let newest = if features == u32::MAX { 9 } else { 1 };
-        let theirs = Hello {
+        let peer_hello = Hello {
             features,
             versions: Versions { oldest: 1, newest },
             ..Hello::default()
         };
-        assert_eq!(features_told_to(&server, theirs).await, known);
+        assert_eq!(advertised_features(&server, peer_hello).await, known);
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_greeting_that_is_longer_or_shorter_than_any_is_refused_and_harms_nobody() {
+async fn truncated_or_oversized_hello_closes_only_its_own_connection() {
     let mut server = start(|_| ()).await;
     let mut good = server.peer().await;
-    let greeting = Hello::default().encode();
-    for length in [0, 1, greeting.len() - 1] {
-        let payload = greeting[..length].to_vec();
+    let encoded_hello = Hello::default().encode();
+    for length in [0, 1, encoded_hello.len() - 1] {
+        let payload = encoded_hello[..length].to_vec();
         let header = Header::request(FrameOperation::Hello, 0).with_payload(&payload);
-        let mut peer = server.stranger().await;
-        assert!(peer.ask((header, payload)).await.is_none(), "{length}");
+        let mut peer = server.connect_without_handshake().await;
+        assert!(peer.request((header, payload)).await.is_none(), "{length}");
     }
-    // Room for what later releases say, up to a bound.
-    let longest = Hello {
+    // The handshake has space for data of later releases, up to a limit.
+    let max_token = Hello {
         token: vec![7; MAX_TOKEN_LEN],
         ..Hello::default()
     };
-    let mut peer = server.stranger().await;
-    let (answer, _) = peer.ask(hello(&longest)).await.unwrap();
-    assert_eq!(answer.status, Status::Ok);
-    let longer = Hello {
+    let mut peer = server.connect_without_handshake().await;
+    let (response, _) = peer.request(hello(&max_token)).await.unwrap();
+    assert_eq!(response.status, Status::Ok);
+    let oversized_token = Hello {
         token: vec![7; MAX_TOKEN_LEN + 1],
         ..Hello::default()
     };
-    let mut peer = server.stranger().await;
-    let (answer, _) = peer.ask(hello(&longer)).await.unwrap();
-    assert_eq!(answer.status, Status::Failed(ErrorKind::InvalidArgument));
-    assert!(peer.heard().await.is_none());
-    assert!(good.is_served().await);
+    let mut peer = server.connect_without_handshake().await;
+    let (response, _) = peer.request(hello(&oversized_token)).await.unwrap();
+    assert_eq!(response.status, Status::Failed(ErrorKind::InvalidArgument));
+    assert!(peer.receive().await.is_none());
+    assert!(good.responds_to_ping().await);
     server.stop().await;
 }

@@ -1,4 +1,5 @@
-//! Clients that tests listen to, cut off and end, and short forms of what tests do most.
+//! Test clients that can be observed, disconnected and killed, and shorthands for common file
+//! system operations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,62 +30,63 @@ use tokio::task::JoinHandle;
 
 use crate::process::Process;
 
-/// The session of a client that a test ends: others wait no longer for what it left.
-pub(crate) const SHORT: Duration = Duration::from_secs(5);
+/// The session TTL of clients that a test kills. Other clients wait at most this long before taking
+/// over their pending operations.
+pub(crate) const SHORT_SESSION_TTL: Duration = Duration::from_secs(5);
 
-/// A store that keeps every condition, and one that does not.
+/// One store that enforces all request preconditions, and one that does not.
 pub(crate) const PROFILES: [Profile; 2] = [Profile::Aws, Profile::Minio];
 
-/// Larger than one part.
-pub(crate) fn large() -> String {
+/// Returns file content that is larger than one multipart upload part.
+pub(crate) fn multipart_content() -> String {
     "0123456789abcdef".repeat(9 << 16)
 }
 
-/// What makes a client that takes these for the block nodes.
-pub(crate) fn builder_of_nodes(view: ClusterView, config: ClientConfig) -> Builder {
-    let seam = Seam {
+/// Returns a builder for a client that uses the block nodes in `view` instead of those that the
+/// metadata service reports.
+pub(crate) fn builder_with_view(view: ClusterView, config: ClientConfig) -> Builder {
+    let metadata = InterceptedMetadata {
         view: Some(Arc::new(view)),
-        ..Seam::new(&config, Link::default(), Box::new(|_| ()))
+        ..InterceptedMetadata::new(&config, MetadataLink::default(), Box::new(|_| ()))
     };
-    Builder::new().config(config).metadata(Arc::new(seam))
+    Builder::new().config(config).metadata(Arc::new(metadata))
 }
 
-/// A client that says what it waits for.
-pub(crate) async fn client_that_says(
+/// Returns a client and the notices in which it reports what it is waiting for.
+pub(crate) async fn client_with_notices(
     cluster: &TestCluster,
-    change: impl FnOnce(&mut ClientConfig),
-) -> (ArustioFileSystem, Said) {
-    let said = Said::default();
-    let lines = Arc::clone(&said.0);
+    configure: impl FnOnce(&mut ClientConfig),
+) -> (ArustioFileSystem, Notices) {
+    let notices = Notices::default();
+    let lines = Arc::clone(&notices.0);
     let notice = Arc::new(move |line: &str| lines.lock().push(line.to_owned()));
     let mut config = cluster.client_config();
-    change(&mut config);
+    configure(&mut config);
     let builder = Builder::new().config(config).notice(notice);
-    (builder.connect().await.unwrap(), said)
+    (builder.connect().await.unwrap(), notices)
 }
 
-/// A client with a hook: called with each command that was applied, before the client learns what
-/// came of it.
+/// Returns a client that calls `hook` for each applied command, before the client sees the outcome.
 pub(crate) async fn client_with_hook(
     cluster: &TestCluster,
     hook: impl Fn(&Command) + Send + Sync + 'static,
 ) -> ArustioFileSystem {
-    let (config, link) = (cluster.client_config(), Link::default());
+    let (config, link) = (cluster.client_config(), MetadataLink::default());
     connect(config, link, Box::new(hook)).await.unwrap()
 }
 
-/// The same beside a metadata group with a member of an earlier release: attributes that come with
-/// another command are lost.
-pub(crate) async fn client_of_older_group(
+/// Returns a client like [`client_with_hook`] that simulates a metadata group with a member of an
+/// older release: attributes that are sent as part of another command are dropped.
+pub(crate) async fn client_of_mixed_version_group(
     cluster: &TestCluster,
     hook: impl Fn(&Command) + Send + Sync + 'static,
 ) -> ArustioFileSystem {
     let config = cluster.client_config();
-    let seam = Seam {
+    let metadata = InterceptedMetadata {
         loses_attributes: true,
-        ..Seam::new(&config, Link::default(), Box::new(hook))
+        ..InterceptedMetadata::new(&config, MetadataLink::default(), Box::new(hook))
     };
-    let builder = Builder::new().config(config).metadata(Arc::new(seam));
+    let builder = Builder::new().config(config).metadata(Arc::new(metadata));
     builder.connect().await.unwrap()
 }
 
@@ -101,63 +103,71 @@ pub(crate) async fn client_with_loss(
     loss: CommandLoss,
 ) -> ArustioFileSystem {
     let config = cluster.client_config();
-    let seam = Seam {
+    let metadata = InterceptedMetadata {
         loss: Mutex::new(Some(loss)),
-        ..Seam::new(&config, Link::default(), Box::new(|_| ()))
+        ..InterceptedMetadata::new(&config, MetadataLink::default(), Box::new(|_| ()))
     };
-    let builder = Builder::new().config(config).metadata(Arc::new(seam));
+    let builder = Builder::new().config(config).metadata(Arc::new(metadata));
     builder.connect().await.unwrap()
 }
 
-/// A client, and how many requests it has sent to the metadata service.
+/// Returns a client and a counter of the RPCs that it has sent to the metadata service.
 pub(crate) async fn counted_client(cluster: &TestCluster) -> (ArustioFileSystem, Arc<AtomicU64>) {
-    let link = Link::default();
+    let link = MetadataLink::default();
     let sent = Arc::clone(&link.sent);
     let connected = connect(cluster.client_config(), link, Box::new(|_| ())).await;
     (connected.unwrap(), sent)
 }
 
-async fn connect(config: ClientConfig, link: Link, hook: Hook) -> Result<ArustioFileSystem> {
-    let seam = Arc::new(Seam::new(&config, link, hook));
-    Builder::new().config(config).metadata(seam).connect().await
+async fn connect(
+    config: ClientConfig,
+    link: MetadataLink,
+    hook: CommandHook,
+) -> Result<ArustioFileSystem> {
+    let metadata = Arc::new(InterceptedMetadata::new(&config, link, hook));
+    Builder::new()
+        .config(config)
+        .metadata(metadata)
+        .connect()
+        .await
 }
 
-/// The lines that a client said.
+/// The notices that a client has emitted.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Said(Arc<Mutex<Vec<String>>>);
+pub(crate) struct Notices(Arc<Mutex<Vec<String>>>);
 
-impl Said {
+impl Notices {
     pub(crate) fn lines(&self) -> Vec<String> {
         self.0.lock().clone()
     }
 }
 
-/// A client that a test ends in the middle of something, as a killed process ends: its session is
-/// not closed.
-pub(crate) struct Victim {
+/// A client that a test can kill in the middle of an operation. As with a killed process, its
+/// session is not closed.
+pub(crate) struct KillableClient {
     process: Process,
     pub(crate) fs: ArustioFileSystem,
-    link: Link,
+    link: MetadataLink,
 }
 
-impl Victim {
-    pub(crate) async fn of(cluster: &TestCluster) -> Self {
-        Self::with_session(cluster, SHORT).await
+impl KillableClient {
+    pub(crate) async fn connect(cluster: &TestCluster) -> Self {
+        Self::with_session(cluster, SHORT_SESSION_TTL).await
     }
 
-    /// The same, with a session that others wait for so long after its end.
+    /// Connects a client whose session expires at most `session_ttl` after it is killed.
     pub(crate) async fn with_session(cluster: &TestCluster, session_ttl: Duration) -> Self {
         let config = ClientConfig {
             session_ttl,
             ..cluster.client_config()
         };
-        let (process, link) = (Process::start(), Link::default());
+        let (process, link) = (Process::start(), MetadataLink::default());
         let connecting = process.spawn(connect(config, link.clone(), Box::new(|_| ())));
         let fs = connecting.await.unwrap().unwrap();
         Self { process, fs, link }
     }
 
-    /// Starts work in its process.
+    /// Spawns `work` in the client's simulated process.
     pub(crate) fn start<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -165,17 +175,17 @@ impl Victim {
         self.process.spawn(work)
     }
 
-    /// Nothing reaches the metadata service from now on.
-    pub(crate) fn cut_off(&self) {
+    /// Blocks all further requests to the metadata service.
+    pub(crate) fn disconnect(&self) {
         self.link.up.send_replace(false);
     }
 
-    /// Everything reaches it again.
-    pub(crate) fn connect_again(&self) {
+    /// Unblocks requests to the metadata service.
+    pub(crate) fn reconnect(&self) {
         self.link.up.send_replace(true);
     }
 
-    /// Ends it without a word.
+    /// Kills the client without closing its session.
     pub(crate) async fn kill(self) {
         self.process.kill().await;
     }
@@ -184,12 +194,12 @@ impl Victim {
 /// A client that pauses before a chosen metadata RPC, so that a test can run another client there.
 pub(crate) struct PausingClient {
     pub(crate) fs: ArustioFileSystem,
-    link: Link,
+    link: MetadataLink,
 }
 
 impl PausingClient {
     pub(crate) async fn connect(cluster: &TestCluster) -> Self {
-        let link = Link::default();
+        let link = MetadataLink::default();
         let pause_at = Arc::clone(&link.pause_at);
         let hook = move |command: &Command| {
             // After its guarded command, a client may hold an intent or effect that blocks others.
@@ -220,16 +230,16 @@ impl PausingClient {
     }
 }
 
-/// Whether a victim reaches the metadata service.
+/// A switch for a client's connection to the metadata service, which also counts RPCs.
 #[derive(Debug, Clone)]
-struct Link {
+struct MetadataLink {
     up: watch::Sender<bool>,
     sent: Arc<AtomicU64>,
     /// The link goes down before the RPC with this number.
     pause_at: Arc<AtomicU64>,
 }
 
-impl Default for Link {
+impl Default for MetadataLink {
     fn default() -> Self {
         Self {
             up: watch::Sender::new(true),
@@ -239,34 +249,34 @@ impl Default for Link {
     }
 }
 
-impl Link {
-    async fn up(&self) {
+impl MetadataLink {
+    async fn wait_until_up(&self) {
         if self.sent.fetch_add(1, Ordering::Relaxed) == self.pause_at.load(Ordering::Relaxed) {
             self.up.send_replace(false);
         }
         let mut state = self.up.subscribe();
-        // The sender lives in self.
+        // This cannot fail, because `self` owns the sender.
         let _ = state.wait_for(|up| *up).await;
     }
 }
 
-/// Called with each command that was applied.
-type Hook = Box<dyn Fn(&Command) + Send + Sync>;
+/// A callback that is invoked for each applied command.
+type CommandHook = Box<dyn Fn(&Command) + Send + Sync>;
 
-/// A way to the metadata service that a test can cut (requests wait before they are sent)
-/// and listen to.
-struct Seam {
+/// A metadata client that a test can observe and disconnect. While it is disconnected, requests
+/// wait before they are sent.
+struct InterceptedMetadata {
     inner: Arc<RemoteMetadata>,
-    link: Link,
-    hook: Hook,
-    /// Instead of what the metadata service says.
+    link: MetadataLink,
+    hook: CommandHook,
+    /// If set, the cluster view to return instead of the metadata service's.
     view: Option<Arc<ClusterView>>,
     loses_attributes: bool,
-    /// Taken by the first command that it matches.
+    /// The loss to inject. The first matching command consumes it.
     loss: Mutex<Option<CommandLoss>>,
 }
 
-/// A command as an earlier release reads it.
+/// Returns `command` as an older release decodes it, without its attributes.
 fn without_attributes(mut command: Command) -> Command {
     match &mut command {
         Command::CommitWrite(commit) => commit.attributes = AttributeChange::default(),
@@ -276,8 +286,8 @@ fn without_attributes(mut command: Command) -> Command {
     command
 }
 
-impl Seam {
-    fn new(config: &ClientConfig, link: Link, hook: Hook) -> Self {
+impl InterceptedMetadata {
+    fn new(config: &ClientConfig, link: MetadataLink, hook: CommandHook) -> Self {
         let entropy = Arc::new(Entropy::from_os());
         let inner = RemoteMetadata::new(config, Principal::default(), entropy).unwrap();
         Self {
@@ -291,7 +301,7 @@ impl Seam {
     }
 }
 
-impl std::fmt::Debug for Seam {
+impl std::fmt::Debug for InterceptedMetadata {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Seam")
             .field("inner", &self.inner)
@@ -300,13 +310,13 @@ impl std::fmt::Debug for Seam {
 }
 
 #[async_trait]
-impl MetadataClient for Seam {
+impl MetadataClient for InterceptedMetadata {
     async fn identity(&self) -> Result<ClusterIdentity> {
         self.inner.identity().await
     }
 
     async fn propose(&self, context: &RequestContext, command: &Command) -> Result<CommandReply> {
-        self.link.up().await;
+        self.link.wait_until_up().await;
         let loss = self.loss.lock().take_if(|loss| (loss.matches)(command));
         if let Some(loss) = loss {
             if !loss.applied {
@@ -322,7 +332,7 @@ impl MetadataClient for Seam {
             }
             false => self.inner.propose(context, command).await?,
         };
-        // Asking for a proof or for patience changes nothing.
+        // These outcomes only request a sync or a wait, so nothing was applied.
         if !matches!(
             proposed.outcome,
             Outcome::NeedsSync { .. } | Outcome::Pending(_)
@@ -333,12 +343,12 @@ impl MetadataClient for Seam {
     }
 
     async fn query(&self, query: Query, consistency: Consistency) -> Result<QueryResponse> {
-        self.link.up().await;
+        self.link.wait_until_up().await;
         self.inner.query(query, consistency).await
     }
 
     async fn begin_sync(&self, request: SyncRequest) -> Result<SyncLockResult> {
-        self.link.up().await;
+        self.link.wait_until_up().await;
         self.inner.begin_sync(request).await
     }
 
@@ -346,14 +356,14 @@ impl MetadataClient for Seam {
         &self,
         target: SyncTarget,
         ticket: u64,
-        looked: SyncCompletion,
+        sync_result: SyncCompletion,
     ) -> Result<()> {
-        self.link.up().await;
-        self.inner.end_sync(target, ticket, looked).await
+        self.link.wait_until_up().await;
+        self.inner.end_sync(target, ticket, sync_result).await
     }
 
     async fn cluster_view(&self) -> Result<Arc<ClusterView>> {
-        self.link.up().await;
+        self.link.wait_until_up().await;
         match &self.view {
             Some(view) => Ok(Arc::clone(view)),
             None => self.inner.cluster_view().await,
@@ -361,7 +371,7 @@ impl MetadataClient for Seam {
     }
 }
 
-/// Short forms of what tests do most.
+/// Shorthands for the file system operations that tests use most.
 #[async_trait]
 pub(crate) trait FileSystemExt {
     async fn write(&self, path: &str, bytes: &str) -> Result<Committed>;
@@ -375,8 +385,8 @@ pub(crate) trait FileSystemExt {
     async fn rm_r(&self, path: &str) -> Result<u64>;
     async fn mkdirs(&self, path: &str);
     async fn sync_all(&self, path: &str);
-    async fn owed(&self) -> Vec<PendingItem>;
-    async fn nothing_owed(&self);
+    async fn pending_ops(&self) -> Vec<PendingItem>;
+    async fn wait_until_no_pending_ops(&self);
     async fn take_over_all(&self);
 }
 
@@ -408,8 +418,8 @@ impl FileSystemExt for ArustioFileSystem {
 
     async fn read(&self, path: &str) -> Result<String> {
         let reader = self.open(&p(path), OpenOptions::default()).await?;
-        let pieces: Vec<Bytes> = reader.stream(0..u64::MAX).try_collect().await?;
-        Ok(String::from_utf8(pieces.concat()).unwrap())
+        let chunks: Vec<Bytes> = reader.stream(0..u64::MAX).try_collect().await?;
+        Ok(String::from_utf8(chunks.concat()).unwrap())
     }
 
     async fn exists(&self, path: &str) -> bool {
@@ -426,7 +436,8 @@ impl FileSystemExt for ArustioFileSystem {
         entries.map_ok(name).try_collect().await.unwrap()
     }
 
-    /// Everything below, with content for files.
+    /// Returns all entries under `path` by relative path, with the content of each file and `None`
+    /// for directories.
     async fn tree(&self, path: &str) -> BTreeMap<String, Option<String>> {
         let mut entries = self.list(
             &p(path),
@@ -482,35 +493,35 @@ impl FileSystemExt for ArustioFileSystem {
         self.sync(&p(path), options).await.unwrap();
     }
 
-    async fn owed(&self) -> Vec<PendingItem> {
+    async fn pending_ops(&self) -> Vec<PendingItem> {
         self.pending().await.unwrap()
     }
 
-    async fn nothing_owed(&self) {
-        eventually(async || match self.owed().await {
+    async fn wait_until_no_pending_ops(&self) {
+        eventually(async || match self.pending_ops().await {
             items if items.is_empty() => Ok(()),
             items => Err(format!("{items:?}")),
         })
         .await;
     }
 
-    /// Does what a server does for dead clients, until nothing is owed.
+    /// Takes over the pending operations of dead clients, as a server does, until none remain.
     async fn take_over_all(&self) {
         let rounds = tokio::sync::Mutex::new(arustio_client::RecoveryScanState::default());
         eventually(async || {
             let report = self.run_pending(&mut *rounds.lock().await, 100).await;
             match report.unwrap() {
                 report if report.seen == 0 => Ok(()),
-                report => Err(format!("{report:?} {:?}", self.owed().await)),
+                report => Err(format!("{report:?} {:?}", self.pending_ops().await)),
             }
         })
         .await;
     }
 }
 
-/// It failed, with this kind; gives the error for more.
+/// Asserts that `result` is an error of `kind`, and returns the error for further checks.
 #[track_caller]
-pub(crate) fn fails<T: std::fmt::Debug>(result: Result<T>, kind: ErrorKind) -> FsError {
+pub(crate) fn assert_fails<T: std::fmt::Debug>(result: Result<T>, kind: ErrorKind) -> FsError {
     match result {
         Err(error) if error.kind() == kind => error,
         other => panic!("expected {kind:?}: {other:?}"),

@@ -13,7 +13,8 @@ use futures::TryStreamExt as _;
 
 use crate::clients::FileSystemExt as _;
 
-/// Half the default for threads. An unoptimized build needs more than 512 KiB even for a flat tree.
+/// The stack size for these tests: half the default for threads. An unoptimized build needs more
+/// than 512 KiB even for a flat tree.
 const STACK_BYTES: usize = 1 << 20;
 
 fn on_small_stack<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {

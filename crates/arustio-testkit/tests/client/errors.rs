@@ -1,4 +1,4 @@
-//! E1: an error says what was attempted, on what, and what stood in the way; never a secret.
+//! E1: an error names the operation, the path and the cause, and never contains a secret.
 
 use arustio_client::{
     CreateOptions, ErrorKind, FileSystem, FsError, MkdirOptions, OpenOptions, StatOptions,
@@ -7,10 +7,11 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{SECRET, TestCluster, p};
 use arustio_types::meta::mount::WriteType;
 
-use crate::clients::{FileSystemExt as _, SHORT, fails};
+use crate::clients::{FileSystemExt as _, SHORT_SESSION_TTL, assert_fails};
 
-/// The whole chain of causes, as a careless program would log it.
-fn everything(error: &FsError) -> String {
+/// Formats `error` and all its causes with both `Display` and `Debug`, as a careless program might
+/// log them.
+fn format_error_chain(error: &FsError) -> String {
     let mut text = format!("{error} {error:?} {error:#?}");
     let mut cause = std::error::Error::source(error);
     while let Some(inner) = cause {
@@ -21,7 +22,7 @@ fn everything(error: &FsError) -> String {
 }
 
 #[track_caller]
-fn says(error: &FsError, verb: &str, path: &str) {
+fn assert_message(error: &FsError, verb: &str, path: &str) {
     let line = error.to_string();
     assert!(
         line.starts_with(&format!("cannot {verb} {path}: ")),
@@ -31,64 +32,71 @@ fn says(error: &FsError, verb: &str, path: &str) {
     assert_eq!(error.path(), Some(path));
     assert!(error.message().len() > 10, "{line}");
     assert!(error.exit_code() > 1, "{line}");
-    assert!(!everything(error).contains(SECRET), "a secret: {line}");
+    assert!(
+        !format_error_chain(error).contains(SECRET),
+        "a secret: {line}"
+    );
 }
 
 #[tokio::test]
-async fn e1_every_refusal_names_the_operation_the_path_and_the_reason() {
+async fn e1_every_rejection_names_the_operation_the_path_and_the_reason() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/f", "bytes").await.unwrap();
     fs.write("/data/d/g", "bytes").await.unwrap();
     let absent = "/data/no/such";
     let stat = fs.stat(&p(absent), StatOptions::default()).await;
-    says(&fails(stat, ErrorKind::NotFound), "stat", absent);
+    assert_message(&assert_fails(stat, ErrorKind::NotFound), "stat", absent);
     let open = fs.open(&p(absent), OpenOptions::default()).await;
-    says(&fails(open, ErrorKind::NotFound), "open", absent);
+    assert_message(&assert_fails(open, ErrorKind::NotFound), "open", absent);
     let open = fs.open(&p("/data/d"), OpenOptions::default()).await;
-    says(&fails(open, ErrorKind::IsADirectory), "open", "/data/d");
-    says(
-        &fails(fs.rm(absent).await, ErrorKind::NotFound),
+    assert_message(
+        &assert_fails(open, ErrorKind::IsADirectory),
+        "open",
+        "/data/d",
+    );
+    assert_message(
+        &assert_fails(fs.rm(absent).await, ErrorKind::NotFound),
         "remove",
         absent,
     );
-    says(
-        &fails(fs.rm("/data/d").await, ErrorKind::NotEmpty),
+    assert_message(
+        &assert_fails(fs.rm("/data/d").await, ErrorKind::NotEmpty),
         "remove",
         "/data/d",
     );
-    says(
-        &fails(fs.mv(absent, "/data/x").await, ErrorKind::NotFound),
+    assert_message(
+        &assert_fails(fs.mv(absent, "/data/x").await, ErrorKind::NotFound),
         "move",
         absent,
     );
-    let moved = fails(
+    let moved = assert_fails(
         fs.mv("/data/f", "/data/d/g").await,
         ErrorKind::AlreadyExists,
     );
-    says(&moved, "move", "/data/d/g");
-    let inside = fails(
+    assert_message(&moved, "move", "/data/d/g");
+    let inside = assert_fails(
         fs.mv("/data/d", "/data/d/e").await,
         ErrorKind::InvalidArgument,
     );
-    says(&inside, "move", inside.path().unwrap());
-    let made = fs.mkdir(&p("/data/f"), MkdirOptions::default()).await;
-    says(
-        &fails(made, ErrorKind::AlreadyExists),
+    assert_message(&inside, "move", inside.path().unwrap());
+    let created = fs.mkdir(&p("/data/f"), MkdirOptions::default()).await;
+    assert_message(
+        &assert_fails(created, ErrorKind::AlreadyExists),
         "make directory",
         "/data/f",
     );
-    let made = fs.mkdir(&p("/data/f/x"), MkdirOptions::default()).await;
-    let error = fails(made, ErrorKind::NotADirectory);
-    says(&error, "make directory", error.path().unwrap());
+    let created = fs.mkdir(&p("/data/f/x"), MkdirOptions::default()).await;
+    let error = assert_fails(created, ErrorKind::NotADirectory);
+    assert_message(&error, "make directory", error.path().unwrap());
     let created = fs.create(&p("/data/f"), CreateOptions::default()).await;
-    says(
-        &fails(created, ErrorKind::AlreadyExists),
+    assert_message(
+        &assert_fails(created, ErrorKind::AlreadyExists),
         "create",
         "/data/f",
     );
     let created = fs.create(&p("/outside"), CreateOptions::default()).await;
-    says(
-        &fails(created, ErrorKind::Unsupported),
+    assert_message(
+        &assert_fails(created, ErrorKind::Unsupported),
         "create",
         "/outside",
     );
@@ -97,33 +105,40 @@ async fn e1_every_refusal_names_the_operation_the_path_and_the_reason() {
         ..CreateOptions::default()
     };
     let created = fs.create(&p("/data/m"), options).await;
-    says(&fails(created, ErrorKind::Unsupported), "create", "/data/m");
-    let fixed = fails(fs.rm_r("/data").await, ErrorKind::Unsupported);
-    says(&fixed, "remove", "/data");
-    assert!(fixed.message().contains("arustio fs unmount"), "{fixed}");
-    let unmounted = fails(fs.unmount(&p("/data/d"), false).await, ErrorKind::NotFound);
-    says(&unmounted, "unmount", "/data/d");
+    assert_message(
+        &assert_fails(created, ErrorKind::Unsupported),
+        "create",
+        "/data/m",
+    );
+    let mount_point_error = assert_fails(fs.rm_r("/data").await, ErrorKind::Unsupported);
+    assert_message(&mount_point_error, "remove", "/data");
+    assert!(
+        mount_point_error.message().contains("arustio fs unmount"),
+        "{mount_point_error}"
+    );
+    let unmounted = assert_fails(fs.unmount(&p("/data/d"), false).await, ErrorKind::NotFound);
+    assert_message(&unmounted, "unmount", "/data/d");
     assert_eq!(cluster.keys().len(), 2);
 }
 
 #[tokio::test]
-async fn e1_a_store_that_fails_is_named_with_key_attempts_and_cause() {
+async fn e1_store_failure_names_the_key_the_attempts_and_the_cause() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/f", "bytes").await.unwrap();
     fs.free(&p("/data/f")).await.unwrap();
-    let brief = cluster
-        .client_with(|config| config.session_ttl = SHORT)
+    let short_lived = cluster
+        .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
         .await;
     let busy = FaultRule::new(FaultAction::SlowDown);
     cluster.fault(busy.clone().on(S3Operation::GetObject));
     cluster.fault(busy.on(S3Operation::PutObject));
-    let read = fails(brief.read("/data/f").await, ErrorKind::Unavailable);
-    says(&read, "read", "/data/f");
-    let write = fails(
-        brief.write("/data/g", "bytes").await,
+    let read = assert_fails(short_lived.read("/data/f").await, ErrorKind::Unavailable);
+    assert_message(&read, "read", "/data/f");
+    let write = assert_fails(
+        short_lived.write("/data/g", "bytes").await,
         ErrorKind::Unavailable,
     );
-    says(&write, "write", "/data/g");
+    assert_message(&write, "write", "/data/g");
     for (error, key) in [(read, "s3://test-bucket/f"), (write, "s3://test-bucket/g")] {
         assert!(error.message().contains(key), "{error}");
         assert!(error.message().contains("attempts"), "{error}");
@@ -132,7 +147,7 @@ async fn e1_a_store_that_fails_is_named_with_key_attempts_and_cause() {
 }
 
 #[tokio::test]
-async fn e1_what_a_store_refuses_is_said_of_the_name_that_was_meant() {
+async fn e1_store_rejection_is_reported_for_the_requested_path() {
     let (cluster, fs) = TestCluster::mounted().await;
     for path in ["/data/f", "/data/d/a", "/data/d/b"] {
         fs.write(path, "bytes").await.unwrap();
@@ -144,20 +159,28 @@ async fn e1_what_a_store_refuses_is_said_of_the_name_that_was_meant() {
         .fold(denied, FaultRule::on);
     cluster.fault(denied);
     let denied = ErrorKind::PermissionDenied;
-    says(&fails(fs.rm("/data/f").await, denied), "remove", "/data/f");
-    says(
-        &fails(fs.rm_r("/data/d").await, denied),
+    assert_message(
+        &assert_fails(fs.rm("/data/f").await, denied),
+        "remove",
+        "/data/f",
+    );
+    assert_message(
+        &assert_fails(fs.rm_r("/data/d").await, denied),
         "remove",
         "/data/d",
     );
-    let moved = fails(fs.mv("/data/f", "/data/g").await, denied);
-    says(&moved, "move", "/data/g");
-    let made = fs.mkdir(&p("/data/new"), MkdirOptions::default()).await;
-    says(&fails(made, denied), "make directory", "/data/new");
+    let moved = assert_fails(fs.mv("/data/f", "/data/g").await, denied);
+    assert_message(&moved, "move", "/data/g");
+    let created = fs.mkdir(&p("/data/new"), MkdirOptions::default()).await;
+    assert_message(
+        &assert_fails(created, denied),
+        "make directory",
+        "/data/new",
+    );
 }
 
 #[tokio::test]
-async fn e1_credentials_that_are_refused_are_not_shown() {
+async fn e1_rejected_credentials_do_not_appear_in_the_error() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     let request = cluster
@@ -172,12 +195,12 @@ async fn e1_credentials_that_are_refused_are_not_shown() {
         ),
         "{error}"
     );
-    says(&error, "mount", "s3://test-bucket at /data");
-    assert!(!everything(&error).contains("wrong-and-secret"));
+    assert_message(&error, "mount", "s3://test-bucket at /data");
+    assert!(!format_error_chain(&error).contains("wrong-and-secret"));
 }
 
 #[tokio::test]
-async fn e1_a_metadata_service_that_is_not_there_is_named_with_its_address() {
+async fn e1_unreachable_metadata_service_is_named_by_its_address() {
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = closed.local_addr().unwrap().to_string();
     drop(closed);

@@ -6,7 +6,7 @@ use arustio_client::{
 use arustio_testkit::s3::{FaultAction, FaultRule, ObjectAttributes, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
-use crate::clients::{FileSystemExt as _, fails, large};
+use crate::clients::{FileSystemExt as _, assert_fails, multipart_content};
 
 fn attributes() -> ObjectAttributes {
     let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
@@ -28,7 +28,7 @@ fn stored(cluster: &TestCluster, key: &str) -> ObjectAttributes {
     attributes
 }
 
-/// Replaces the current version of a file the way the mount publishes an edit.
+/// Replaces the current version of a file the way the FUSE mount publishes an edit.
 async fn edit(fs: &ArustioFileSystem, path: &str, bytes: &str) -> Result<Committed> {
     let status = fs.stat(&p(path), StatOptions::default()).await?;
     let options = CreateOptions {
@@ -47,7 +47,7 @@ async fn u9_edits_and_renames_keep_headers_metadata_and_tags() {
     // Between them, these stores copy with `CopyObject`, with a GET and a PUT, and in parts.
     for profile in [Profile::Aws, Profile::Minio, Profile::Gcs] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        for (name, bytes) in [("small", "x".to_owned()), ("large", large())] {
+        for (name, bytes) in [("small", "x".to_owned()), ("large", multipart_content())] {
             let (key, moved) = (format!("{name}.html"), format!("{name}.txt"));
             let path = format!("/data/{key}");
             let bucket = cluster.bucket();
@@ -123,10 +123,10 @@ async fn u9_tagging_permissions_are_needed_only_for_objects_with_tags() {
     bucket.put_with_attributes(BUCKET, "tagged", "old", attributes());
     let edited = edit(&fs, "/data/tagged", "new").await.map(drop);
     for result in [edited, fs.mv("/data/tagged", "/data/other").await] {
-        let error = fails(result, ErrorKind::PermissionDenied).to_string();
+        let error = assert_fails(result, ErrorKind::PermissionDenied).to_string();
         assert!(error.contains("s3:GetObjectTagging"), "{error}");
     }
     assert_eq!(fs.read("/data/tagged").await.unwrap(), "old");
     assert_eq!(cluster.keys(), ["moved", "tagged"]);
-    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.pending_ops().await, []);
 }

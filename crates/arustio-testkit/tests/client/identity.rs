@@ -17,7 +17,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
 use crate::clients::{
-    FileSystemExt as _, PausingClient, Victim, client_of_older_group, counted_client, fails,
+    FileSystemExt as _, KillableClient, PausingClient, assert_fails, client_of_mixed_version_group,
+    counted_client,
 };
 
 const MINTED: FileId = FileId::new(FileId::MINTED.start + 7);
@@ -159,8 +160,9 @@ impl Request {
     }
 }
 
-/// Pauses `request` before each of its metadata RPCs in turn. During the pause, another client
-/// moves the guarded directory away and, if `replace` is set, puts another one in its place.
+/// Runs `request` repeatedly, pausing it before a different metadata RPC each time. During the
+/// pause, another client moves the guarded directory away and, if `replace` is set, creates another
+/// one at its path.
 async fn move_directory_at_every_step(
     cluster: &TestCluster,
     other: &ArustioFileSystem,
@@ -254,7 +256,7 @@ async fn n12_a_listing_never_continues_in_another_directory() {
     fs.mkdirs("/data/z").await;
     client.resume();
     let mut results: Vec<_> = with_timeout(listing.collect()).await;
-    fails(results.pop().unwrap(), ErrorKind::Moved);
+    assert_fails(results.pop().unwrap(), ErrorKind::Moved);
     assert_eq!(results.len(), MAX_LIST_ENTRIES);
 }
 
@@ -281,7 +283,7 @@ async fn n12_guards_that_hold_cost_no_extra_rpc() {
         );
     }
     let too_many = vec![guard(&fs, "/").await.remove(0); MAX_GUARDS + 1];
-    fails(
+    assert_fails(
         fs.stat(&p("/"), guarded(&too_many)).await,
         ErrorKind::InvalidArgument,
     );
@@ -307,7 +309,7 @@ async fn n12_attributes_are_not_applied_to_a_file_that_was_rewritten() {
     );
     assert!(changed.changed > written.changed);
     fs.overwrite("/data/f", "new").await.unwrap();
-    fails(
+    assert_fails(
         fs.update_attributes(
             &p("/data/f"),
             mode(0o666),
@@ -326,7 +328,7 @@ async fn m17_attributes_change_only_if_they_are_the_expected_ones() {
     let stored = fs.write("/data/f", "old").await.unwrap().status.mode;
     let path = p("/data/f");
     let update = |expected| fs.update_attributes(&path, mode(0o4700), mode(expected), Vec::new());
-    fails(update(0o600).await, ErrorKind::Conflict);
+    assert_fails(update(0o600).await, ErrorKind::Conflict);
     assert_eq!(update(stored).await.unwrap().mode, 0o4700);
     let rewritten = fs.overwrite("/data/f", "new").await.unwrap();
     assert_eq!(rewritten.status.mode, 0o700, "new contents clear setuid");
@@ -344,7 +346,7 @@ async fn n12_attributes_that_follow_a_commit_are_not_applied_to_the_next_version
         }
     };
     // This client's commit loses its attributes, so it sends them in a second command.
-    let fs = client_of_older_group(&cluster, rewrite_after_commit).await;
+    let fs = client_of_mixed_version_group(&cluster, rewrite_after_commit).await;
     let mut writer = fs
         .create(&p("/data/f"), CreateOptions::default())
         .await
@@ -370,7 +372,7 @@ async fn n12_deleting_a_directory_that_was_just_renamed_is_not_a_success() {
     with_timeout(client.paused()).await;
     other.mv("/data/d", "/data/e").await.unwrap();
     client.resume();
-    fails(with_timeout(deleting).await.unwrap(), ErrorKind::NotFound);
+    assert_fails(with_timeout(deleting).await.unwrap(), ErrorKind::NotFound);
 }
 
 #[tokio::test]
@@ -387,7 +389,7 @@ async fn n12_locate_follows_a_directory_until_it_is_deleted() {
     );
     assert!(located.freshness.is_some());
     fs.rm_r("/data/c").await.unwrap();
-    fails(fs.locate(inode).await, ErrorKind::NotFound);
+    assert_fails(fs.locate(inode).await, ErrorKind::NotFound);
 }
 
 #[tokio::test]
@@ -439,23 +441,23 @@ async fn n10_an_id_survives_appends_and_moves_but_not_an_external_rewrite() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn w3_recovery_publishes_a_file_with_its_id_and_mode() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let victim = Victim::of(&cluster).await;
+    let killable = KillableClient::connect(&cluster).await;
     let options = CreateOptions {
         id: Some(MINTED),
         attributes: mode(0o600),
         ..CreateOptions::default()
     };
-    let client = victim.fs.clone();
-    let created = victim.start(async move { client.create(&p("/data/f"), options).await });
+    let client = killable.fs.clone();
+    let created = killable.start(async move { client.create(&p("/data/f"), options).await });
     let mut writer = created.await.unwrap().unwrap();
     // The store receives the object, but the commit never reaches the metadata service.
-    victim.cut_off();
-    victim.start(async move {
+    killable.disconnect();
+    killable.start(async move {
         writer.write(Bytes::from("secret")).await?;
         writer.commit().await
     });
     eventually(async || cluster.object("f").ok_or("the object is missing")).await;
-    victim.kill().await;
+    killable.kill().await;
     fs.take_over_all().await;
     let status = stat(&fs, "/data/f").await;
     assert_eq!((status.id, status.mode), (MINTED, 0o600));
@@ -561,7 +563,7 @@ async fn n5_start_after_resumes_a_listing_whether_or_not_the_directory_is_loaded
         recursive: true,
         ..after("f")
     };
-    fails(
+    assert_fails(
         names(&fs, "/data/d", recursive).await,
         ErrorKind::InvalidArgument,
     );

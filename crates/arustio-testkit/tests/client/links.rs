@@ -1,5 +1,5 @@
-//! U2: a symbolic link is a small file that says where it leads, in the namespace and in its
-//! object.
+//! U2: a symbolic link is a small file that contains its target, and is marked as a link both in
+//! the namespace and in its object.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,41 +13,42 @@ use arustio_types::meta::setting::{PathConf, SyncInterval};
 use arustio_types::meta::{Command, FileStatus};
 use futures::TryStreamExt as _;
 
-use crate::clients::{FileSystemExt as _, client_with_hook, fails};
+use crate::clients::{FileSystemExt as _, assert_fails, client_with_hook};
 
 async fn link(fs: &ArustioFileSystem, target: &str, path: &str) -> Result<FileStatus> {
     fs.symlink(target, &p(path), CreateOptions::default()).await
 }
 
-/// Where the names of `/data` lead, as a listing tells it.
+/// Lists `/data` and returns each entry's path and link target.
 async fn listed(fs: &ArustioFileSystem) -> Vec<(String, Option<String>)> {
     let entries = fs.list(&p("/data"), ListOptions::default());
-    let told = entries.map_ok(|entry| (entry.path.as_str().to_owned(), entry.target));
-    told.try_collect().await.unwrap()
+    let targets = entries.map_ok(|entry| (entry.path.as_str().to_owned(), entry.target));
+    targets.try_collect().await.unwrap()
 }
 
 #[tokio::test]
-async fn u2_a_link_is_told_with_its_target_and_its_object_says_that_it_is_one() {
+async fn u2_link_reports_its_target_and_its_object_is_marked_as_a_link() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let made = link(&fs, "../a/ü", "/data/l").await.unwrap();
+    let created = link(&fs, "../a/ü", "/data/l").await.unwrap();
     let found = fs.stat(&p("/data/l"), StatOptions::default()).await;
-    assert_eq!(made.target.as_deref(), Some("../a/ü"));
-    assert_eq!((made.size, made.mode), (7, 0o777));
-    assert_eq!(found.unwrap().target, made.target);
+    assert_eq!(created.target.as_deref(), Some("../a/ü"));
+    assert_eq!((created.size, created.mode), (7, 0o777));
+    assert_eq!(found.unwrap().target, created.target);
     assert_eq!(fs.read("/data/l").await.unwrap(), "../a/ü", "not followed");
     fs.mv("/data/l", "/data/m").await.unwrap();
     assert_eq!(fs.read_link(&p("/data/m")).await.unwrap(), "../a/ü");
-    let expected = vec![("/data/m".to_owned(), made.target)];
+    let expected = vec![("/data/m".to_owned(), created.target)];
     assert_eq!(listed(&fs).await, expected);
     assert_eq!(cluster.object("m").as_deref(), Some("../a/ü"));
 
-    // s3fs writes them so, and says of files that they are files.
+    // s3fs writes links in this format, and also marks regular files with a mode.
     let bucket = cluster.bucket();
     for (key, mode) in [("of-s3fs", "41471"), ("file", "33188")] {
         let metadata = [("mode".to_owned(), mode.to_owned())].into();
         bucket.put_with_metadata(BUCKET, key, "b", metadata);
     }
-    // Whoever has nothing but the bucket is told by a look at the name, or by reading it.
+    // A namespace that has only the bucket discovers a link when the path is checked individually
+    // or read.
     let (_server, fresh) = cluster.fresh_namespace().await;
     assert!(
         listed(&fresh)
@@ -70,19 +71,19 @@ async fn u2_a_link_is_told_with_its_target_and_its_object_says_that_it_is_one() 
 }
 
 #[tokio::test]
-async fn what_is_no_link_or_cannot_be_one_is_refused() {
+async fn invalid_link_operations_are_rejected() {
     let (_cluster, fs) = TestCluster::mounted().await;
     for target in ["", "a\0b", &"x".repeat(4096)] {
-        fails(link(&fs, target, "/data/l").await, ErrorKind::InvalidPath);
+        assert_fails(link(&fs, target, "/data/l").await, ErrorKind::InvalidPath);
     }
-    let longest = "x".repeat(4095);
-    link(&fs, &longest, "/data/l").await.unwrap();
-    assert_eq!(fs.read_link(&p("/data/l")).await.unwrap(), longest);
-    fails(link(&fs, "b", "/data/l").await, ErrorKind::AlreadyExists);
-    fails(fs.write("/data/l/f", "x").await, ErrorKind::NotADirectory);
-    // One takes the place of the other.
+    let max_target = "x".repeat(4095);
+    link(&fs, &max_target, "/data/l").await.unwrap();
+    assert_eq!(fs.read_link(&p("/data/l")).await.unwrap(), max_target);
+    assert_fails(link(&fs, "b", "/data/l").await, ErrorKind::AlreadyExists);
+    assert_fails(fs.write("/data/l/f", "x").await, ErrorKind::NotADirectory);
+    // A file can replace a link, and a link can replace a file.
     fs.overwrite("/data/l", "bytes").await.unwrap();
-    fails(
+    assert_fails(
         fs.read_link(&p("/data/l")).await,
         ErrorKind::InvalidArgument,
     );
@@ -92,7 +93,7 @@ async fn what_is_no_link_or_cannot_be_one_is_refused() {
     };
     fs.symlink("b", &p("/data/l"), overwrite).await.unwrap();
     assert_eq!(fs.read_link(&p("/data/l")).await.unwrap(), "b");
-    fails(fs.read_link(&p("/data")).await, ErrorKind::InvalidArgument);
+    assert_fails(fs.read_link(&p("/data")).await, ErrorKind::InvalidArgument);
 }
 
 const LISTED_FILES: usize = 600;
@@ -180,5 +181,5 @@ async fn u2_resolving_notices_an_object_that_changed_after_the_listing() {
     cluster.bucket().delete(BUCKET, "100");
     let replaced = resolved(&fs, 0).await.unwrap();
     assert_eq!((replaced.size, replaced.target), (16, None));
-    fails(resolved(&fs, 100).await, ErrorKind::NotFound);
+    assert_fails(resolved(&fs, 100).await, ErrorKind::NotFound);
 }

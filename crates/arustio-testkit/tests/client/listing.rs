@@ -1,4 +1,4 @@
-//! N5: listings stream, name everything once, and ask for no more than is taken.
+//! N5: listings stream, return every entry once, and fetch little more than the consumer takes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -38,25 +38,25 @@ fn fill(cluster: &TestCluster) {
 }
 
 #[tokio::test]
-async fn a_look_at_one_name_tells_what_became_of_it() {
+async fn syncing_one_path_reports_whether_it_was_added_changed_or_removed() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let look = async |path: &str| {
-        let done = fs.sync(&p(path), SyncOptions::default()).await;
-        done.map(|done| (done.added, done.changed, done.removed))
+    let sync = async |path: &str| {
+        let summary = fs.sync(&p(path), SyncOptions::default()).await;
+        summary.map(|summary| (summary.added, summary.changed, summary.removed))
     };
     cluster.put("d/f", "old");
-    assert_eq!(look("/data/d/f").await.unwrap(), (1, 0, 0));
-    assert_eq!(look("/data/d/f").await.unwrap(), (0, 0, 0));
+    assert_eq!(sync("/data/d/f").await.unwrap(), (1, 0, 0));
+    assert_eq!(sync("/data/d/f").await.unwrap(), (0, 0, 0));
     cluster.put("d/f", "newer");
-    assert_eq!(look("/data/d/f").await.unwrap(), (0, 1, 0));
+    assert_eq!(sync("/data/d/f").await.unwrap(), (0, 1, 0));
     assert!(cluster.bucket().delete(BUCKET, "d/f"));
-    assert_eq!(look("/data/d/f").await.unwrap(), (0, 0, 1));
-    let gone = look("/data/d/f").await.unwrap_err();
+    assert_eq!(sync("/data/d/f").await.unwrap(), (0, 0, 1));
+    let gone = sync("/data/d/f").await.unwrap_err();
     assert_eq!(gone.kind(), ErrorKind::NotFound);
 }
 
 #[tokio::test]
-async fn n5_a_recursive_listing_of_thousands_names_everything_once() {
+async fn n5_large_recursive_listing_returns_every_entry_once() {
     for profile in [Profile::Aws, Profile::Minio] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         fill(&cluster);
@@ -88,7 +88,7 @@ async fn n5_a_recursive_listing_of_thousands_names_everything_once() {
 }
 
 #[tokio::test]
-async fn n5_the_first_entries_come_while_the_store_still_lists() {
+async fn n5_first_entries_arrive_while_the_store_is_still_being_listed() {
     let (cluster, fs) = TestCluster::mounted().await;
     for i in 0..3500 {
         cluster.put(&format!("flat/f{i:05}"), "x");
@@ -96,8 +96,8 @@ async fn n5_the_first_entries_come_while_the_store_still_lists() {
     fs.sync_all("/data").await;
     let (_server, fresh) = cluster.fresh_namespace().await;
     cluster.s3.stats().reset();
-    // Its name and three pages are asked for; the fourth page never comes. A request that is
-    // repeated on a busy machine takes one of the pages away, and not the first.
+    // Allow the lookup of the directory and three pages, then hang on the fourth page. A retry on a
+    // busy machine uses up one of those pages, but not the first.
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::ListObjectsV2);
     let rule = cluster.fault(hang.skip(4));
     let mut entries = fresh.list(&p("/data/flat"), ListOptions::default());
@@ -107,7 +107,7 @@ async fn n5_the_first_entries_come_while_the_store_still_lists() {
 }
 
 #[tokio::test]
-async fn l4_whoever_comes_next_does_not_wait_for_a_look_that_was_dropped() {
+async fn l4_canceled_sync_releases_its_sync_lock() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("d/f", "x");
     cluster.put("g", "x");
@@ -121,11 +121,11 @@ async fn l4_whoever_comes_next_does_not_wait_for_a_look_that_was_dropped() {
     let listing = fs.list(&p("/data/d"), ListOptions::default());
     cluster.wait_for_fault(lists).await;
     drop(listing);
-    let looking = tokio::spawn(async move { fs.exists("/data/g").await });
+    let lookup = tokio::spawn(async move { fs.exists("/data/g").await });
     cluster.wait_for_fault(heads).await;
-    looking.abort();
+    lookup.abort();
     cluster.s3.faults().clear();
-    // A turn that nobody gives back is waited for much longer.
+    // Waiting for a sync lock that is never released would take much longer.
     let short = Duration::from_secs(15);
     let names = tokio::time::timeout(short, other.names("/data/d"));
     assert_eq!(names.await.unwrap(), ["f"]);
@@ -134,7 +134,7 @@ async fn l4_whoever_comes_next_does_not_wait_for_a_look_that_was_dropped() {
 }
 
 #[tokio::test]
-async fn n5_a_listing_that_nobody_takes_asks_for_little() {
+async fn n5_unconsumed_listing_sends_few_store_requests() {
     let (cluster, fs) = TestCluster::mounted().await;
     fill(&cluster);
     fs.exists("/data/t").await;
@@ -149,7 +149,8 @@ async fn n5_a_listing_that_nobody_takes_asks_for_little() {
     for _ in 0..3 {
         entries.next().await.unwrap().unwrap();
     }
-    // Another whole listing takes longer than the first one needs to run full.
+    // Another client's complete listing takes longer than the first listing needs to fill its
+    // read-ahead.
     let other = cluster.client().await;
     other.exists("/data/t/d0/f00000").await;
     let lists = cluster
@@ -161,20 +162,20 @@ async fn n5_a_listing_that_nobody_takes_asks_for_little() {
 }
 
 #[tokio::test]
-async fn l4_a_name_that_somebody_else_is_looking_for_is_found_by_all_who_wait() {
+async fn l4_clients_that_wait_for_a_sync_see_its_result() {
     let (cluster, fs) = TestCluster::mounted().await;
     let other = cluster.client().await;
     cluster.put("d/f", "put there");
-    let looks = FaultRule::new(FaultAction::Delay(Duration::from_millis(300)));
-    let looks = cluster.fault(looks.on(S3Operation::ListObjectsV2).times(1));
+    let delay_rule = FaultRule::new(FaultAction::Delay(Duration::from_millis(300)));
+    let delay_rule = cluster.fault(delay_rule.on(S3Operation::ListObjectsV2).times(1));
     let first = tokio::spawn(async move { fs.read("/data/d/f").await });
-    cluster.wait_for_fault(looks).await;
+    cluster.wait_for_fault(delay_rule).await;
     assert_eq!(other.read("/data/d/f").await.unwrap(), "put there");
     assert_eq!(first.await.unwrap().unwrap(), "put there");
 }
 
 #[tokio::test]
-async fn many_names_of_a_directory_are_looked_at_with_one_listing() {
+async fn many_lookups_in_a_directory_trigger_a_single_listing() {
     let (cluster, fs) = TestCluster::mounted().await;
     for i in 0..100 {
         cluster.put(&format!("d/f{i:02}"), "x");
@@ -183,10 +184,11 @@ async fn many_names_of_a_directory_are_looked_at_with_one_listing() {
     for i in 0..100 {
         assert_eq!(fs.read(&format!("/data/d/f{i:02}")).await.unwrap(), "x");
     }
-    let asked = cluster.s3.stats().snapshot();
-    // The directory itself and the first eight names by themselves, then all of them.
-    assert_eq!(asked.requests(S3Operation::HeadObject), 9, "{asked:?}");
-    assert_eq!(asked.requests(S3Operation::ListObjectsV2), 10, "{asked:?}");
+    let stats = cluster.s3.stats().snapshot();
+    // The directory and its first eight files are checked individually, and then one listing covers
+    // the rest.
+    assert_eq!(stats.requests(S3Operation::HeadObject), 9, "{stats:?}");
+    assert_eq!(stats.requests(S3Operation::ListObjectsV2), 10, "{stats:?}");
     cluster.put("d/late", "x");
     assert!(!fs.exists("/data/d/late").await, "R3: within the interval");
     fs.sync_all("/data/d").await;
@@ -194,9 +196,9 @@ async fn many_names_of_a_directory_are_looked_at_with_one_listing() {
 }
 
 #[tokio::test]
-async fn a_directory_that_is_too_large_to_be_listed_for_a_few_names_is_left_alone() {
+async fn few_lookups_do_not_trigger_a_full_listing_of_a_large_directory() {
     let (cluster, fs) = TestCluster::mounted().await;
-    // A page has 1,000 names: eight of them are what eight looks are worth.
+    // A page has 1,000 entries, and eight lookups justify listing at most eight pages.
     for i in 0..8_050 {
         cluster.put(&format!("d/f{i:04}"), "x");
     }
@@ -204,20 +206,20 @@ async fn a_directory_that_is_too_large_to_be_listed_for_a_few_names_is_left_alon
     for i in 8_010..8_050 {
         assert!(fs.exists(&format!("/data/d/f{i:04}")).await);
     }
-    let asked = cluster.s3.stats().snapshot();
-    let lists = asked.requests(S3Operation::ListObjectsV2);
-    assert!((40..60).contains(&lists), "{asked:?}");
+    let stats = cluster.s3.stats().snapshot();
+    let lists = stats.requests(S3Operation::ListObjectsV2);
+    assert!((40..60).contains(&lists), "{stats:?}");
 }
 
 #[tokio::test]
-async fn r3_what_another_client_has_looked_at_lately_is_one_question() {
+async fn r3_path_recently_synced_by_another_client_costs_one_rpc() {
     let (cluster, fs) = TestCluster::mounted().await;
     for i in 0..10 {
         cluster.put(&format!("d/f{i}"), "x");
     }
     fs.names("/data/d").await;
     let (other, sent) = counted_client(&cluster).await;
-    // Mounts and what else is asked for once.
+    // Warm up, so that mounts and other one-time queries are not counted.
     assert!(other.exists("/data/d/f0").await);
     cluster.s3.stats().reset();
     let before = sent.load(Ordering::Relaxed);
@@ -229,7 +231,7 @@ async fn r3_what_another_client_has_looked_at_lately_is_one_question() {
 }
 
 #[tokio::test]
-async fn r3_what_is_older_than_the_interval_of_its_path_is_looked_at_again() {
+async fn r3_metadata_older_than_the_paths_sync_interval_is_revalidated() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("d/f", "x");
     fs.names("/data/d").await;
@@ -239,30 +241,32 @@ async fn r3_what_is_older_than_the_interval_of_its_path_is_looked_at_again() {
         status.unwrap().size
     };
     assert_eq!(size().await, 1, "known for less than a minute");
-    let each_time = PathConf {
+    let always_sync = PathConf {
         sync_interval: Some(SyncInterval::Every(Duration::ZERO)),
         ..PathConf::default()
     };
-    fs.set_conf(&p("/data/d"), each_time, vec![]).await.unwrap();
+    fs.set_conf(&p("/data/d"), always_sync, vec![])
+        .await
+        .unwrap();
     assert_eq!(size().await, 7);
 }
 
 #[tokio::test]
-async fn r3_a_name_is_found_that_a_listing_brought_while_it_was_asked_for() {
+async fn r3_lookup_finds_a_file_that_a_concurrent_listing_merged() {
     let (cluster, fs) = TestCluster::mounted().await;
-    // The question stands still after each of its first steps in turn, while a listing overtakes it.
+    // Suspend the lookup after each of its first steps, and let a listing overtake it.
     for steps in 1..6 {
         let (dir, file) = (format!("/data/{steps}"), format!("/data/{steps}/f"));
         cluster.put(&format!("{steps}/f"), "x");
         assert!(fs.exists(&dir).await);
-        let mut asked = std::pin::pin!(futures::future::maybe_done(fs.exists(&file)));
+        let mut lookup = std::pin::pin!(futures::future::maybe_done(fs.exists(&file)));
         for _ in 0..steps {
-            let _goes_on = futures::poll!(asked.as_mut());
+            let _pending = futures::poll!(lookup.as_mut());
             tokio::task::yield_now().await;
         }
         assert_eq!(fs.names(&dir).await, ["f"]);
-        asked.as_mut().await;
-        assert_eq!(asked.take_output(), Some(true), "after {steps} steps");
+        lookup.as_mut().await;
+        assert_eq!(lookup.take_output(), Some(true), "after {steps} steps");
     }
 }
 

@@ -1,7 +1,7 @@
-//! The promises of the client, against a server and an object store in this process.
+//! Integration tests of the client's guarantees, against an in-process server and object store.
 //!
-//! What a process does as a whole is tested by `cli`; here several clients meet on one
-//! namespace, die at chosen requests, and are cut off from the metadata service.
+//! The `cli` tests cover whole processes. In these tests, several clients share one namespace, are
+//! killed at chosen requests, and are disconnected from the metadata service.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -10,29 +10,29 @@
     reason = "helpers of tests fail as tests do, and clippy excuses only the tests"
 )]
 
-mod blocks;
 mod clients;
 mod deep_trees;
 mod errors;
+mod fake_blocks;
 mod headers;
-mod herd;
 mod identity;
+mod in_doubt;
 mod links;
 mod listing;
 mod load;
 mod mounts;
-mod names;
+mod namespace;
 mod no_blocks;
 mod nodes;
 mod outages;
-mod owed;
+mod pending_ops;
+mod permissions;
 mod process;
 mod reads;
 mod requests;
-mod rights;
 mod stores;
 mod takeover;
+mod thundering_herd;
 mod tree_changes;
 mod trees;
-mod unanswered;
 mod writes;

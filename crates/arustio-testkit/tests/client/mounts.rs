@@ -1,4 +1,5 @@
-//! N8: what unmounting ends and what it leaves.
+//! N8: what unmounting invalidates and what it leaves untouched. Also tests nested and overlapping
+//! mounts (N7).
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use arustio_client::{CreateOptions, ErrorKind, FileSystem, OpenOptions};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, eventually, p};
 
-use crate::clients::{FileSystemExt as _, Victim, fails};
+use crate::clients::{FileSystemExt as _, KillableClient, assert_fails};
 
 #[tokio::test]
 async fn n8_handles_that_are_open_become_stale() {
@@ -16,21 +17,21 @@ async fn n8_handles_that_are_open_become_stale() {
     let other = cluster
         .client_with(|config| config.session_ttl = second)
         .await;
-    let own = fs
+    let own_reader = fs
         .open(&p("/data/f"), OpenOptions::default())
         .await
         .unwrap();
-    let far = other
+    let other_reader = other
         .open(&p("/data/f"), OpenOptions::default())
         .await
         .unwrap();
-    assert_eq!(own.read_at(0, 10).await.unwrap(), vec![7; 10]);
-    assert_eq!(far.read_at(0, 10).await.unwrap(), vec![7; 10]);
+    assert_eq!(own_reader.read_at(0, 10).await.unwrap(), vec![7; 10]);
+    assert_eq!(other_reader.read_at(0, 10).await.unwrap(), vec![7; 10]);
     fs.unmount(&p("/data"), false).await.unwrap();
-    fails(own.read_at(1 << 19, 10).await, ErrorKind::Stale);
-    fails(own.read_at(0, 10).await, ErrorKind::Stale);
-    // Others ask once in the time of a session.
-    eventually(async || match far.read_at(0, 10).await {
+    assert_fails(own_reader.read_at(1 << 19, 10).await, ErrorKind::Stale);
+    assert_fails(own_reader.read_at(0, 10).await, ErrorKind::Stale);
+    // Other clients revalidate the mount once per session TTL.
+    eventually(async || match other_reader.read_at(0, 10).await {
         Ok(bytes) => Err(format!("{bytes:?}")),
         Err(error) if error.kind() == ErrorKind::Stale => Ok(()),
         Err(error) => panic!("{error}"),
@@ -40,7 +41,7 @@ async fn n8_handles_that_are_open_become_stale() {
 }
 
 #[tokio::test]
-async fn n8_an_open_write_keeps_the_mount_unless_it_is_abandoned_by_force() {
+async fn n8_open_write_blocks_unmount_unless_forced() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/old", "old").await.unwrap();
     let mut writer = fs
@@ -48,33 +49,33 @@ async fn n8_an_open_write_keeps_the_mount_unless_it_is_abandoned_by_force() {
         .await
         .unwrap();
     writer.write("half".into()).await.unwrap();
-    let error = fails(fs.unmount(&p("/data"), false).await, ErrorKind::Conflict);
+    let error = assert_fails(fs.unmount(&p("/data"), false).await, ErrorKind::Conflict);
     assert!(error.to_string().contains("/data"), "{error}");
     assert_eq!(fs.read("/data/old").await.unwrap(), "old");
 
-    let left = fs.unmount(&p("/data"), true).await.unwrap();
-    assert_eq!(left.abandoned, ["write of /data/f"]);
+    let unmounted = fs.unmount(&p("/data"), true).await.unwrap();
+    assert_eq!(unmounted.abandoned, ["write of /data/f"]);
     assert!(writer.commit().await.is_err(), "its mount is gone");
     assert!(!fs.exists("/data/old").await);
     assert_eq!(cluster.object("old").unwrap(), "old");
-    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.pending_ops().await, []);
 }
 
 #[tokio::test]
-async fn n8_work_owed_to_the_store_keeps_the_mount_unless_it_is_abandoned_by_force() {
+async fn n8_pending_operation_blocks_unmount_unless_forced() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/f", "bytes").await.unwrap();
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
     let rule = cluster.fault(hang.key_prefix("f"));
-    let victim = Victim::of(&cluster).await;
-    let remover = victim.fs.clone();
-    victim.start(async move { remover.rm("/data/f").await });
+    let killable = KillableClient::connect(&cluster).await;
+    let remover = killable.fs.clone();
+    killable.start(async move { remover.rm("/data/f").await });
     cluster.wait_for_fault(rule).await;
-    victim.kill().await;
-    fails(fs.unmount(&p("/data"), false).await, ErrorKind::Conflict);
-    let left = fs.unmount(&p("/data"), true).await.unwrap();
-    assert_eq!(left.abandoned.len(), 1, "{left:?}");
-    assert!(left.abandoned[0].contains("/data/f"), "{left:?}");
+    killable.kill().await;
+    assert_fails(fs.unmount(&p("/data"), false).await, ErrorKind::Conflict);
+    let unmounted = fs.unmount(&p("/data"), true).await.unwrap();
+    assert_eq!(unmounted.abandoned.len(), 1, "{unmounted:?}");
+    assert!(unmounted.abandoned[0].contains("/data/f"), "{unmounted:?}");
     assert_eq!(cluster.object("f").unwrap(), "bytes");
 }
 
@@ -107,7 +108,7 @@ async fn n8_a_new_mount_trusts_nothing_that_was_cached_before() {
 }
 
 #[tokio::test]
-async fn n7_mounts_nest_the_longest_prefix_wins_and_none_is_crossed_or_covered() {
+async fn n7_mounts_nest_by_longest_prefix_and_cannot_be_crossed_or_covered() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
     cluster
@@ -122,27 +123,27 @@ async fn n7_mounts_nest_the_longest_prefix_wins_and_none_is_crossed_or_covered()
     fs.write("/a/inner/f", "inner").await.unwrap();
     assert_eq!(cluster.object("root/a/f").unwrap(), "outer");
     assert_eq!(cluster.object("inner/f").unwrap(), "inner");
-    // What the outer store has under the mount point is covered by it.
+    // The inner mount hides the outer store's objects under its mount point.
     cluster.put("root/a/inner/hidden", "hidden");
     fs.sync_all("/").await;
     assert_eq!(fs.names("/a").await, ["f", "inner"]);
     assert_eq!(fs.names("/a/inner").await, ["f"]);
     let before = cluster.keys();
-    for refused in [
+    for rejected in [
         fs.rm_r("/a").await.map(drop),
         fs.rm_r("/a/inner").await.map(drop),
         fs.mv("/a", "/b").await,
         fs.mv("/a/inner", "/b").await,
         fs.mv("/a/f", "/a/inner/g").await,
     ] {
-        fails(refused, ErrorKind::Unsupported);
+        assert_fails(rejected, ErrorKind::Unsupported);
     }
     let over = cluster
         .mount(&fs, "/a/inner", "s3://test-bucket/other")
         .await;
     assert!(over.is_err(), "{over:?}");
     let outer = fs.unmount(&p("/"), false).await;
-    fails(outer, ErrorKind::Conflict);
+    assert_fails(outer, ErrorKind::Conflict);
     assert_eq!(cluster.keys(), before);
     assert_eq!(fs.read("/a/inner/f").await.unwrap(), "inner");
 }
@@ -152,42 +153,48 @@ async fn n7_two_mounts_of_the_same_objects_may_not_both_be_writable() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/d/f", "bytes").await.unwrap();
     let second = cluster.mount(&fs, "/second", "s3://test-bucket/d").await;
-    fails(second, ErrorKind::Conflict);
+    assert_fails(second, ErrorKind::Conflict);
     let mut request = cluster.mount_request("/second", "s3://test-bucket/d");
     request.readonly = true;
     fs.mount(request).await.unwrap();
     assert_eq!(fs.read("/second/f").await.unwrap(), "bytes");
-    fails(fs.rm("/second/f").await, ErrorKind::ReadOnly);
+    assert_fails(fs.rm("/second/f").await, ErrorKind::ReadOnly);
     // Outside mounts there are only directories.
-    fails(fs.write("/f", "bytes").await, ErrorKind::Unsupported);
+    assert_fails(fs.write("/f", "bytes").await, ErrorKind::Unsupported);
     fs.mkdirs("/plain/inside").await;
     assert_eq!(fs.names("/").await, ["data", "plain", "second"]);
 }
 
 #[tokio::test]
-async fn a_client_that_sees_the_store_elsewhere_maps_its_endpoint() {
+async fn endpoint_map_redirects_a_mounts_endpoint_for_one_client() {
     let cluster = TestCluster::start().await;
-    // As in a network of containers: a name that means nothing here.
-    let inside = "http://store.invalid:9000";
+    // This host name does not resolve here, like one from a container network.
+    let internal_endpoint = "http://store.invalid:9000";
     let fs = cluster
         .client_with(|config| {
             let map = &mut config.ufs.endpoint_map;
-            map.insert(inside.to_owned(), cluster.s3.endpoint().to_owned());
+            map.insert(
+                internal_endpoint.to_owned(),
+                cluster.s3.endpoint().to_owned(),
+            );
         })
         .await;
     let request = cluster.mount_request("/data", "s3://test-bucket");
-    let request = request.option("endpoint", inside);
+    let request = request.option("endpoint", internal_endpoint);
     fs.mount(request).await.unwrap();
     fs.write("/data/f", "bytes").await.unwrap();
     assert_eq!(cluster.object("f").unwrap(), "bytes");
     cluster.put("g", "outside");
     assert_eq!(fs.read("/data/g").await.unwrap(), "outside");
     let recorded = &fs.mounts().await.unwrap()[0].spec.options;
-    assert_eq!(recorded["endpoint"], inside, "the mount is for everybody");
+    assert_eq!(
+        recorded["endpoint"], internal_endpoint,
+        "the mount is for everybody"
+    );
 }
 
 #[tokio::test]
-async fn u6_open_handles_go_on_when_the_keys_of_their_mount_are_changed() {
+async fn u6_open_handles_survive_rotation_of_the_mounts_credentials() {
     const MIB: usize = 1 << 20;
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", vec![b'f'; 12 * MIB]);
@@ -196,7 +203,7 @@ async fn u6_open_handles_go_on_when_the_keys_of_their_mount_are_changed() {
     assert_eq!(reader.read_at(0, 3).await.unwrap(), "fff");
     let path = p("/data/w");
     let mut writer = fs.create(&path, CreateOptions::default()).await.unwrap();
-    // More than one part: an upload is under way.
+    // Write more than one part, so that a multipart upload is in progress.
     writer.write(vec![b'w'; 9 * MIB].into()).await.unwrap();
 
     cluster.s3.add_credentials("other", "a new secret");

@@ -1,4 +1,5 @@
-//! A cluster without block nodes, for doubles that answer only some questions themselves.
+//! A block client without any nodes, as the fallback for test doubles that override only some
+//! requests.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use arustio_client::types::EvictionHint;
 use arustio_client::types::cluster::NodeInfo;
 use async_trait::async_trait;
 
-/// It has no block, and takes none.
+/// A [`BlockClient`] for which every read is a cache miss and every write is rejected.
 #[derive(Debug)]
 pub(crate) struct NoBlocks;
 

@@ -1,5 +1,5 @@
-//! Several block nodes: where blocks go, and what happens when a node drains, dies, comes
-//! back, is removed, or is there twice (R4, R5).
+//! Tests with several block nodes: block placement, and nodes that drain, die, restart, are
+//! removed, or are duplicated (R4, R5).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,35 +33,37 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use tonic::transport::Endpoint;
 
-use crate::blocks::{Answers, FakeBlocks};
-use crate::clients::{FileSystemExt as _, builder_of_nodes};
+use crate::clients::{FileSystemExt as _, builder_with_view};
+use crate::fake_blocks::{FakeBlocks, ResponseOverrides};
 use crate::no_blocks::NoBlocks;
 use crate::process::Process;
 
 const BLOCK: u64 = 64 << 10;
 const BLOCKS: u64 = 128;
-const PATIENT: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Signs of life come fast, and hundreds in a row have to be missed before a node counts as dead.
-fn hasty(config: &mut ServerConfig) {
+/// Configures frequent heartbeats, hundreds of which must be missed in a row before a node is
+/// considered down.
+fn fast_heartbeats(config: &mut ServerConfig) {
     config.metadata.nodes.heartbeat = Duration::from_millis(50);
     config.metadata.nodes.expiry = Duration::from_secs(20);
 }
 
-/// A cluster whose server has no blocks, with the bucket at `/data`.
+/// Starts a cluster whose server has no block node, with the bucket mounted at `/data`.
 async fn metadata_only() -> TestCluster {
     let change = |config: &mut ServerConfig| {
         config.server.role = vec![Role::Metadata];
-        hasty(config);
+        fast_heartbeats(config);
     };
     let (cluster, _) = TestCluster::mounted_with(Profile::Aws, change).await;
     cluster
 }
 
-/// As if a dead node had been silent for long enough: nobody waits for that here.
-async fn forget(cluster: &TestCluster, node: &BlockNode) {
+/// Marks a dead node as down by sending a final heartbeat in its name, so that the test need not
+/// wait for its expiry.
+async fn mark_down(cluster: &TestCluster, node: &BlockNode) {
     let entry = &node.entry;
-    let last_word = HeartbeatRequest {
+    let final_heartbeat = HeartbeatRequest {
         caller: None,
         node: entry.node.id.get(),
         instance: Some(entry.instance.into()),
@@ -73,20 +75,20 @@ async fn forget(cluster: &TestCluster, node: &BlockNode) {
     let endpoint = Endpoint::from_shared(metadata).unwrap();
     let channel = arustio_client::net::connect_channel(&endpoint).await;
     let mut service = NodeServiceClient::new(channel.unwrap());
-    service.heartbeat(last_word).await.unwrap();
+    service.heartbeat(final_heartbeat).await.unwrap();
 }
 
-/// A block node that can end as a killed process does.
+/// A block node that a test can kill like a process.
 struct Node {
     server: TestServer,
     process: Option<Process>,
 }
 
 impl Node {
-    /// One that does not run yet.
+    /// Creates a node without starting it.
     fn new(cluster: &TestCluster) -> Self {
         Self {
-            server: cluster.block_node(hasty),
+            server: cluster.block_node(fast_heartbeats),
             process: None,
         }
     }
@@ -107,8 +109,8 @@ impl Node {
         self.server.address()
     }
 
-    /// Waits until it says why it ends by itself.
-    async fn ends(&self) -> String {
+    /// Waits until the node stops with an error, and returns the error message.
+    async fn wait_for_failure(&self) -> String {
         with_timeout(self.server.server().failed())
             .await
             .to_string()
@@ -119,7 +121,7 @@ impl Node {
         self.process = None;
     }
 
-    /// Ends it without a word.
+    /// Kills the node without notifying the cluster.
     async fn kill(&mut self) {
         self.process.take().unwrap().kill().await;
         self.server.running = None;
@@ -130,13 +132,13 @@ pub(crate) fn admin(cluster: &TestCluster) -> Admin {
     Admin::new(&cluster.client_config(), Entropy::from_seed(5)).unwrap()
 }
 
-/// The node at an address, once it is in this state.
-pub(crate) async fn known(admin: &Admin, address: &str, state: &str) -> BlockNode {
+/// Waits until the node at `address` is in `state`, and returns its entry in the node list.
+pub(crate) async fn wait_for_node_state(admin: &Admin, address: &str, state: &str) -> BlockNode {
     eventually(async || {
         let nodes = admin.nodes().await.map_err(|error| error.to_string())?;
         let mut nodes = nodes.nodes.iter();
-        let there = nodes.any(|n| n.entry.node.address == address && n.state() == state);
-        there.then_some(()).ok_or_else(|| format!("{nodes:?}"))
+        let found = nodes.any(|n| n.entry.node.address == address && n.state() == state);
+        found.then_some(()).ok_or_else(|| format!("{nodes:?}"))
     })
     .await;
     let nodes = admin.nodes().await.unwrap().nodes;
@@ -144,12 +146,13 @@ pub(crate) async fn known(admin: &Admin, address: &str, state: &str) -> BlockNod
     nodes.find(|n| n.entry.node.address == address).unwrap()
 }
 
-/// Two nodes that serve, and what the cluster knows of them.
+/// Starts two nodes and waits until they are serving. Returns an admin client, the nodes, and their
+/// entries in the node list.
 async fn two_nodes(cluster: &TestCluster) -> (Admin, [Node; 2], [BlockNode; 2]) {
     let admin = admin(cluster);
     let nodes = [Node::started(cluster), Node::started(cluster)];
-    let one = known(&admin, &nodes[0].address(), "serves").await;
-    let two = known(&admin, &nodes[1].address(), "serves").await;
+    let one = wait_for_node_state(&admin, &nodes[0].address(), "serves").await;
+    let two = wait_for_node_state(&admin, &nodes[1].address(), "serves").await;
     (admin, nodes, [one, two])
 }
 
@@ -157,28 +160,29 @@ async fn change(admin: &Admin, node: NodeId, change: NodeChange) {
     admin.change_node(node, change).await.unwrap();
 }
 
-/// Bytes of one file, different in every block.
+/// Returns test content for a file in which every block is different.
 fn bytes(seed: u8) -> Bytes {
     let block = |index: u64| (0..BLOCK).map(move |at| seed ^ (index as u8) ^ (at as u8));
     (0..BLOCKS).flat_map(block).collect()
 }
 
-/// Reads a file with a client that has just come, and compares.
+/// Reads `path` with a new client, asserts that it equals `expected`, and returns the read
+/// statistics.
 async fn read(cluster: &TestCluster, path: &str, expected: &Bytes) -> ReadStats {
     let fs = cluster.client().await;
-    read_by(&fs, path, expected).await
+    read_with(&fs, path, expected).await
 }
 
-async fn read_by(fs: &ArustioFileSystem, path: &str, expected: &Bytes) -> ReadStats {
+async fn read_with(fs: &ArustioFileSystem, path: &str, expected: &Bytes) -> ReadStats {
     let reader = fs.open(&p(path), OpenOptions::default()).await.unwrap();
-    let pieces: Vec<Bytes> = with_timeout(reader.stream(0..u64::MAX).try_collect())
+    let chunks: Vec<Bytes> = with_timeout(reader.stream(0..u64::MAX).try_collect())
         .await
         .unwrap();
-    assert!(pieces.concat() == *expected, "{path} has other bytes");
+    assert!(chunks.concat() == *expected, "{path} has other bytes");
     reader.stats()
 }
 
-/// Bytes of a file that a node has.
+/// Returns the number of bytes of `path` that are cached on `node`.
 async fn cached(fs: &ArustioFileSystem, path: &str, node: &BlockNode) -> u64 {
     let status = fs.stat(&p(path), StatOptions::default()).await.unwrap();
     let extents = [BlockExtent {
@@ -188,41 +192,41 @@ async fn cached(fs: &ArustioFileSystem, path: &str, node: &BlockNode) -> u64 {
         blocks: BLOCKS,
     }];
     let blocks = FramedBlocks::new(ClusterIdentity::default());
-    let asked = blocks.cached_bytes(&node.entry.node, &extents, None, PATIENT);
-    asked.await.unwrap()[0]
+    let counts = blocks.cached_bytes(&node.entry.node, &extents, None, TEST_TIMEOUT);
+    counts.await.unwrap()[0]
 }
 
-/// Waits until these nodes together have all of a file.
-async fn all_cached(fs: &ArustioFileSystem, path: &str, nodes: &[&BlockNode]) {
+/// Waits until `nodes` together have cached the whole file at `path`.
+async fn wait_until_cached(fs: &ArustioFileSystem, path: &str, nodes: &[&BlockNode]) {
     eventually(async || {
-        let mut sum = 0;
+        let mut total = 0;
         for node in nodes {
-            sum += cached(fs, path, node).await;
+            total += cached(fs, path, node).await;
         }
-        (sum == BLOCK * BLOCKS)
+        (total == BLOCK * BLOCKS)
             .then_some(())
-            .ok_or_else(|| format!("{sum} bytes of {path}"))
+            .ok_or_else(|| format!("{total} bytes of {path}"))
     })
     .await;
 }
 
 async fn small_blocks(fs: &ArustioFileSystem) {
-    let set = PathConf {
+    let conf = PathConf {
         block_size: Some(BlockSize::from_log2(16).unwrap()),
         ..PathConf::default()
     };
-    fs.set_conf(&p("/data"), set, Vec::new()).await.unwrap();
+    fs.set_conf(&p("/data"), conf, Vec::new()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn blocks_follow_weights_drains_deaths_and_removals() {
+async fn block_placement_follows_weights_drains_failures_and_removals() {
     let cluster = metadata_only().await;
     let admin = admin(&cluster);
     let mut nodes = Vec::new();
     let mut all = Vec::new();
     for _ in 0..3 {
         let node = Node::started(&cluster);
-        all.push(known(&admin, &node.address(), "serves").await);
+        all.push(wait_for_node_state(&admin, &node.address(), "serves").await);
         nodes.push(node);
     }
     change(&admin, all[2].id(), NodeChange::Weight(200)).await;
@@ -232,9 +236,9 @@ async fn blocks_follow_weights_drains_deaths_and_removals() {
     cluster.put("first", first.clone());
     cluster.put("second", second.clone());
 
-    // By weight: 1, 1, 2.
+    // Blocks are distributed by weight, in the ratio 1:1:2.
     read(&cluster, "/data/first", &first).await;
-    all_cached(&fs, "/data/first", &all.iter().collect::<Vec<_>>()).await;
+    wait_until_cached(&fs, "/data/first", &all.iter().collect::<Vec<_>>()).await;
     let mut share = Vec::new();
     for node in &all {
         share.push(cached(&fs, "/data/first", node).await / BLOCK);
@@ -250,64 +254,68 @@ async fn blocks_follow_weights_drains_deaths_and_removals() {
     let found = fs.location(&p("/data/first")).await.unwrap();
     let owns: Vec<u64> = found.nodes.iter().map(|share| share.owned_blocks).collect();
     assert_eq!(owns, share, "each has what belongs on it");
-    // As of its last sign of life.
+    // The reported usage is that of the node's last heartbeat.
     eventually(async || {
-        let told = known(&admin, &nodes[2].address(), "serves").await;
-        let some = told.tiers.iter().any(|tier| tier.used > 0);
-        some.then_some(()).ok_or_else(|| format!("{told:?}"))
+        let reported = wait_for_node_state(&admin, &nodes[2].address(), "serves").await;
+        let in_use = reported.tiers.iter().any(|tier| tier.used > 0);
+        in_use.then_some(()).ok_or_else(|| format!("{reported:?}"))
     })
     .await;
 
-    // Draining: read without the store, moved on by that, and given nothing new.
+    // A draining node still serves reads, which copy its blocks to the other nodes, but it gets no
+    // new blocks.
     change(&admin, all[2].id(), NodeChange::Draining(true)).await;
     let stats = read(&cluster, "/data/first", &first).await;
     assert_eq!((stats.ufs_requests, stats.cache_bytes), (0, BLOCK * BLOCKS));
-    all_cached(&fs, "/data/first", &[&all[0], &all[1]]).await;
+    wait_until_cached(&fs, "/data/first", &[&all[0], &all[1]]).await;
     read(&cluster, "/data/second", &second).await;
-    all_cached(&fs, "/data/second", &[&all[0], &all[1]]).await;
+    wait_until_cached(&fs, "/data/second", &[&all[0], &all[1]]).await;
     assert_eq!(cached(&fs, "/data/second", &all[2]).await, 0);
-    let drained = known(&admin, &nodes[2].address(), "draining").await;
+    let drained = wait_for_node_state(&admin, &nodes[2].address(), "draining").await;
     assert_eq!(drained.entry.node.weight, 200);
 
-    // Dead: others and the store take over; back, it has its number and its blocks.
+    // When a node dies, the other nodes and the store take over. After a restart it has the same ID
+    // and its blocks.
     nodes[0].kill().await;
-    read_by(&fs, "/data/first", &first).await;
+    read_with(&fs, "/data/first", &first).await;
     read(&cluster, "/data/second", &second).await;
-    forget(&cluster, &all[0]).await;
+    mark_down(&cluster, &all[0]).await;
     nodes[0].start();
-    let back = known(&admin, &nodes[0].address(), "serves").await;
-    assert_eq!(back.id(), all[0].id());
-    eventually(async || match cached(&fs, "/data/first", &back).await {
-        0 => Err("it has nothing".to_owned()),
-        _ => Ok(()),
-    })
+    let restarted = wait_for_node_state(&admin, &nodes[0].address(), "serves").await;
+    assert_eq!(restarted.id(), all[0].id());
+    eventually(
+        async || match cached(&fs, "/data/first", &restarted).await {
+            0 => Err("it has nothing".to_owned()),
+            _ => Ok(()),
+        },
+    )
     .await;
     read(&cluster, "/data/first", &first).await;
 
-    // Removed: it ends by itself, and is refused when it comes back.
+    // A removed node stops on its own, and is rejected when it restarts.
     change(&admin, all[1].id(), NodeChange::Remove).await;
-    let said = nodes[1].ends().await;
+    let message = nodes[1].wait_for_failure().await;
     assert!(
-        said.contains("was removed") && said.contains("empty data folder"),
-        "{said}"
+        message.contains("was removed") && message.contains("empty data folder"),
+        "{message}"
     );
     nodes[1].stop().await;
     nodes[1].start();
-    assert!(nodes[1].ends().await.contains("was removed"));
-    let gone = known(&admin, &all[1].entry.node.address, "removed").await;
-    assert_eq!(gone.id(), all[1].id());
+    assert!(nodes[1].wait_for_failure().await.contains("was removed"));
+    let removed = wait_for_node_state(&admin, &all[1].entry.node.address, "removed").await;
+    assert_eq!(removed.id(), all[1].id());
     read(&cluster, "/data/second", &second).await;
 
-    // All of them dead: everything comes from the store.
+    // With all nodes dead, every byte is read from the store.
     nodes[0].kill().await;
     nodes[2].kill().await;
-    let stats = read_by(&fs, "/data/second", &second).await;
+    let stats = read_with(&fs, "/data/second", &second).await;
     assert_eq!((stats.ufs_bytes, stats.cache_bytes), (BLOCK * BLOCKS, 0));
     nodes[1].stop().await;
 }
 
-/// What is said to a node that registers and is refused.
-async fn register(cluster: &TestCluster, instance: u128, address: &str) -> FsError {
+/// Tries to register a node and returns the error. Panics if the registration succeeds.
+async fn register_rejected(cluster: &TestCluster, instance: u128, address: &str) -> FsError {
     let entropy = Arc::new(Entropy::from_seed(6));
     let metadata =
         RemoteMetadata::new(&cluster.client_config(), Principal::default(), entropy).unwrap();
@@ -318,35 +326,35 @@ async fn register(cluster: &TestCluster, instance: u128, address: &str) -> FsErr
         data: DataEndpoints::default(),
     };
     let context = RequestContext {
-        deadline: PATIENT,
+        deadline: TEST_TIMEOUT,
         ..RequestContext::default()
     };
     metadata.propose(&context, &command).await.unwrap_err()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_two_replicas_the_death_of_a_node_costs_the_store_nothing() {
+async fn node_failure_causes_no_store_reads_with_two_replicas() {
     let cluster = metadata_only().await;
     let (_, mut nodes, [one, two]) = two_nodes(&cluster).await;
     let fs = cluster.client_with(|config| config.read.replicas = 2).await;
     small_blocks(&fs).await;
     let content = bytes(3);
     cluster.put("f", content.clone());
-    read_by(&fs, "/data/f", &content).await;
-    all_cached(&fs, "/data/f", &[&one]).await;
-    all_cached(&fs, "/data/f", &[&two]).await;
+    read_with(&fs, "/data/f", &content).await;
+    wait_until_cached(&fs, "/data/f", &[&one]).await;
+    wait_until_cached(&fs, "/data/f", &[&two]).await;
     nodes[0].kill().await;
-    let stats = read_by(&fs, "/data/f", &content).await;
+    let stats = read_with(&fs, "/data/f", &content).await;
     assert_eq!((stats.ufs_requests, stats.cache_bytes), (0, BLOCK * BLOCKS));
     nodes[1].stop().await;
 }
 
-/// The node of this number answers reads with damaged bytes.
+/// Makes every read from the node with this ID fail as corrupt.
 #[derive(Debug)]
-struct Damaged(AtomicU64);
+struct CorruptNode(AtomicU64);
 
 #[async_trait]
-impl Answers for Damaged {
+impl ResponseOverrides for CorruptNode {
     async fn read(
         &self,
         node: &NodeInfo,
@@ -361,7 +369,7 @@ impl Answers for Damaged {
         })
     }
 
-    /// Every reader reads for itself, so that it asks for what is there.
+    /// Disables fill leases, so that readers send plain reads for cached data.
     fn want(&self, _: &ReadOrLeaseRequest) -> Option<Result<ReadOrLeaseResponse, NodeError>> {
         Some(Ok(ReadOrLeaseResponse::bypass(
             CacheBypassReason::Unsupported,
@@ -369,23 +377,23 @@ impl Answers for Damaged {
     }
 }
 
-/// A node that has all of one file and answers at once, so that no machine is too slow for it,
-/// until it does not answer any more.
+/// A fake node that serves one file from memory without any delay, so that even a slow machine
+/// triggers no hedged read. Once `stalled` is set, it never responds.
 #[derive(Debug)]
-struct Stalling {
+struct StallingNode {
     content: Bytes,
     stalled: AtomicBool,
 }
 
 #[async_trait]
-impl Answers for Stalling {
+impl ResponseOverrides for StallingNode {
     async fn read(
         &self,
         _: &NodeInfo,
         request: &BlockRead,
     ) -> Option<Result<Vec<BlockPart>, NodeError>> {
         if self.stalled.load(Ordering::Relaxed) {
-            // Only whoever is asked instead ends the read.
+            // Only the hedged request can complete this read.
             return std::future::pending().await;
         }
         let start = request.key.start();
@@ -397,13 +405,13 @@ impl Answers for Stalling {
     }
 }
 
-/// A file on a node that does not answer any more, and a client that has made so many requests
-/// that one may be made twice.
+/// Caches a file on a node and then stalls the node. Returns the file's content and a client that
+/// has made enough requests to have the budget for one hedged read.
 async fn cached_on_a_stalled_node(cluster: &TestCluster) -> (ArustioFileSystem, Bytes) {
     let content = bytes(4);
     cluster.put("f", content.clone());
     let blocks = Arc::new(FakeBlocks {
-        answers: Stalling {
+        overrides: StallingNode {
             content: content.clone(),
             stalled: AtomicBool::new(false),
         },
@@ -422,18 +430,18 @@ async fn cached_on_a_stalled_node(cluster: &TestCluster) -> (ArustioFileSystem, 
     };
     let mut config = cluster.client_config();
     config.read.hedge = true;
-    let builder = builder_of_nodes(view, config);
+    let builder = builder_with_view(view, config);
     let fs = builder.blocks(Arc::clone(&blocks) as _).connect();
     let fs = fs.await.unwrap();
     small_blocks(&fs).await;
-    let stats = read_by(&fs, "/data/f", &content).await;
+    let stats = read_with(&fs, "/data/f", &content).await;
     assert_eq!((stats.ufs_requests, stats.hedges), (0, 0));
-    blocks.answers.stalled.store(true, Ordering::Relaxed);
+    blocks.overrides.stalled.store(true, Ordering::Relaxed);
     (fs, content)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r4_a_reader_of_a_node_that_stalls_gets_the_bytes_from_the_store() {
+async fn r4_read_from_a_stalled_node_is_hedged_to_the_store() {
     let cluster = metadata_only().await;
     let (fs, content) = cached_on_a_stalled_node(&cluster).await;
     let reader = fs.open(&p("/data/f"), OpenOptions::default()).await;
@@ -446,25 +454,25 @@ async fn r4_a_reader_of_a_node_that_stalls_gets_the_bytes_from_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r5_a_stream_to_which_nothing_comes_asks_the_store_as_well() {
+async fn r5_stalled_stream_is_hedged_to_the_store() {
     let cluster = metadata_only().await;
     let (fs, content) = cached_on_a_stalled_node(&cluster).await;
     let reader = fs.open(&p("/data/f"), OpenOptions::default()).await;
     let reader = reader.unwrap();
-    let pieces = reader.stream(0..100).try_collect::<Vec<_>>();
-    let pieces = with_timeout(pieces).await.unwrap();
-    assert_eq!(pieces.concat(), content.slice(..100));
+    let chunks = reader.stream(0..100).try_collect::<Vec<_>>();
+    let chunks = with_timeout(chunks).await.unwrap();
+    assert_eq!(chunks.concat(), content.slice(..100));
     let stats = reader.stats();
     assert_eq!((stats.hedges, stats.hedges_won), (1, 1));
     assert_eq!((stats.ufs_requests, stats.cache_bytes), (1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn r4_blocks_that_are_damaged_on_one_node_come_from_its_replica() {
+async fn r4_blocks_that_are_corrupt_on_one_node_are_read_from_a_replica() {
     let cluster = metadata_only().await;
     let (_, mut nodes, [one, two]) = two_nodes(&cluster).await;
     let blocks = Arc::new(FakeBlocks {
-        answers: Damaged(AtomicU64::new(0)),
+        overrides: CorruptNode(AtomicU64::new(0)),
         nodes: FramedBlocks::new(ClusterIdentity::default()),
     });
     let mut config = cluster.client_config();
@@ -475,11 +483,11 @@ async fn r4_blocks_that_are_damaged_on_one_node_come_from_its_replica() {
     small_blocks(&fs).await;
     let content = bytes(5);
     cluster.put("f", content.clone());
-    read_by(&fs, "/data/f", &content).await;
-    all_cached(&fs, "/data/f", &[&one]).await;
-    all_cached(&fs, "/data/f", &[&two]).await;
-    blocks.answers.0.store(one.id().get(), Ordering::Relaxed);
-    let stats = read_by(&fs, "/data/f", &content).await;
+    read_with(&fs, "/data/f", &content).await;
+    wait_until_cached(&fs, "/data/f", &[&one]).await;
+    wait_until_cached(&fs, "/data/f", &[&two]).await;
+    blocks.overrides.0.store(one.id().get(), Ordering::Relaxed);
+    let stats = read_with(&fs, "/data/f", &content).await;
     assert!(stats.corrupt_blocks > 0, "{stats:?}");
     assert_eq!((stats.ufs_requests, stats.cache_bytes), (0, BLOCK * BLOCKS));
     for node in &mut nodes {
@@ -488,41 +496,43 @@ async fn r4_blocks_that_are_damaged_on_one_node_come_from_its_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copied_data_folder_is_refused_while_the_other_lives_and_moves_afterwards() {
+async fn copied_data_directory_is_rejected_until_the_original_node_stops() {
     let cluster = metadata_only().await;
     let admin = admin(&cluster);
     let mut first = Node::started(&cluster);
-    let node = known(&admin, &first.address(), "serves").await;
+    let node = wait_for_node_state(&admin, &first.address(), "serves").await;
     let mut second = Node::new(&cluster);
     let file = |node: &Node| node.server.data_dir().join("node.json");
     std::fs::copy(file(&first), file(&second)).unwrap();
     second.start();
-    let refused = register(&cluster, node.entry.instance, &second.address()).await;
-    assert_eq!(refused.kind(), ErrorKind::Conflict);
-    let said = refused.to_string();
+    let rejected = register_rejected(&cluster, node.entry.instance, &second.address()).await;
+    assert_eq!(rejected.kind(), ErrorKind::Conflict);
+    let message = rejected.to_string();
     assert!(
-        said.contains(&first.address()) && said.contains("empty data folder"),
-        "{said}"
+        message.contains(&first.address()) && message.contains("empty data folder"),
+        "{message}"
     );
-    let refused = register(&cluster, 99, &first.address()).await.to_string();
-    assert!(refused.contains("--advertise"), "{refused}");
+    let rejected = register_rejected(&cluster, 99, &first.address())
+        .await
+        .to_string();
+    assert!(rejected.contains("--advertise"), "{rejected}");
     let nodes = admin.nodes().await.unwrap().nodes;
     assert_eq!(nodes.len(), 1, "{nodes:?}");
     assert_eq!(nodes[0].entry.node.address, first.address());
     first.stop().await;
-    let moved = known(&admin, &second.address(), "serves").await;
+    let moved = wait_for_node_state(&admin, &second.address(), "serves").await;
     assert_eq!(moved.id(), node.id());
     second.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn answers_tell_of_newer_views_on_every_wire_and_unknown_numbers_are_refused() {
+async fn responses_report_newer_views_and_unknown_node_ids_are_rejected() {
     let cluster = metadata_only().await;
     let admin = admin(&cluster);
     let mut node = Node::started(&cluster);
-    let known = known(&admin, &node.address(), "serves").await;
+    let registered = wait_for_node_state(&admin, &node.address(), "serves").await;
     let old = admin.nodes().await.unwrap().epoch;
-    change(&admin, known.id(), NodeChange::Weight(7)).await;
+    change(&admin, registered.id(), NodeChange::Weight(7)).await;
     let key = BlockKey {
         content: arustio_types::ContentId::new(1),
         size: BlockSize::DEFAULT,
@@ -534,14 +544,14 @@ async fn answers_tell_of_newer_views_on_every_wire_and_unknown_numbers_are_refus
         epoch: old,
         lane: None,
     };
-    let told = Arc::new(ViewEpochHint::default());
-    let frames =
-        FramedBlocks::new(ClusterIdentity::default()).with_epoch_tracker(Arc::clone(&told));
+    let reported_epoch = Arc::new(ViewEpochHint::default());
+    let frames = FramedBlocks::new(ClusterIdentity::default())
+        .with_epoch_tracker(Arc::clone(&reported_epoch));
     eventually(async || {
-        // A miss tells as well.
-        let parts = frames.read(&known.entry.node, request.clone(), PATIENT);
+        // Even a cache miss reports the node's epoch.
+        let parts = frames.read(&registered.entry.node, request.clone(), TEST_TIMEOUT);
         assert!(parts.await.unwrap().is_empty());
-        match told.is_newer_than(old) {
+        match reported_epoch.is_newer_than(old) {
             true => Ok(()),
             false => Err("no newer view than before".to_owned()),
         }
@@ -552,17 +562,21 @@ async fn answers_tell_of_newer_views_on_every_wire_and_unknown_numbers_are_refus
         NodeChange::Draining(true),
         NodeChange::Remove,
     ] {
-        let refused = admin
+        let rejected = admin
             .change_node(NodeId::new(77), change)
             .await
             .unwrap_err();
-        assert_eq!(refused.kind(), ErrorKind::NotFound);
-        assert!(refused.to_string().contains("admin node list"), "{refused}");
+        assert_eq!(rejected.kind(), ErrorKind::NotFound);
+        assert!(
+            rejected.to_string().contains("admin node list"),
+            "{rejected}"
+        );
     }
     node.stop().await;
 }
 
-/// Loads everything, and gives what failed.
+/// Loads all of `/data` with `replicas` copies. Returns the byte counts and the errors of the files
+/// that failed.
 async fn load(fs: &ArustioFileSystem, replicas: usize) -> (ReadStats, Vec<FsError>) {
     let options = LoadOptions {
         replicas: Some(replicas),
@@ -582,7 +596,7 @@ async fn load(fs: &ArustioFileSystem, replicas: usize) -> (ReadStats, Vec<FsErro
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_load_gives_copies_from_node_to_node_and_moves_what_drains() {
+async fn load_replicates_between_nodes_and_moves_blocks_off_draining_nodes() {
     let cluster = metadata_only().await;
     let (admin, mut nodes, [one, two]) = two_nodes(&cluster).await;
     let fs = cluster.client().await;
@@ -593,17 +607,17 @@ async fn a_load_gives_copies_from_node_to_node_and_moves_what_drains() {
     let (stats, failed) = load(&fs, 1).await;
     assert!(failed.is_empty(), "{failed:?}");
     assert_eq!(stats.ufs_bytes, all);
-    let there = cached(&fs, "/data/f", &one).await;
-    assert_eq!(there + cached(&fs, "/data/f", &two).await, all);
+    let cached_on_first = cached(&fs, "/data/f", &one).await;
+    assert_eq!(cached_on_first + cached(&fs, "/data/f", &two).await, all);
 
-    // What one node has, the other gets from it.
+    // The second replica is copied from the node that has the first.
     let (stats, failed) = load(&fs, 2).await;
     assert!(failed.is_empty(), "{failed:?}");
     assert_eq!(stats.ufs_bytes, 0);
     assert_eq!(cached(&fs, "/data/f", &one).await, all);
     assert_eq!(cached(&fs, "/data/f", &two).await, all);
 
-    // Cold to both at once.
+    // Load a file that neither node has cached.
     cluster.put("g", bytes(5));
     fs.sync_all("/data").await;
     let (stats, failed) = load(&fs, 2).await;
@@ -615,18 +629,18 @@ async fn a_load_gives_copies_from_node_to_node_and_moves_what_drains() {
     assert_eq!(cached(&fs, "/data/g", &one).await, all);
     assert_eq!(cached(&fs, "/data/g", &two).await, all);
 
-    // What only a node has that drains goes to the other one.
+    // Blocks that only a draining node has are copied to the other node.
     fs.free(&p("/data")).await.unwrap();
     load(&fs, 1).await;
     change(&admin, one.id(), NodeChange::Draining(true)).await;
-    known(&admin, &nodes[0].address(), "draining").await;
+    wait_for_node_state(&admin, &nodes[0].address(), "draining").await;
     let fs = cluster.client().await;
     let (stats, failed) = load(&fs, 1).await;
     assert!(failed.is_empty(), "{failed:?}");
     assert_eq!(stats.ufs_bytes, 0);
     assert_eq!(cached(&fs, "/data/f", &two).await, all);
 
-    // Nobody is left who would take anything.
+    // No node is left that accepts new blocks.
     fs.free(&p("/data")).await.unwrap();
     nodes[1].kill().await;
     let (stats, failed) = load(&fs, 1).await;

@@ -1,6 +1,7 @@
-//! Operations outlast a store outage, and work that fails anyway never keeps its name blocked.
+//! Tests that operations survive a store outage, and that an operation that still fails never
+//! leaves its path blocked.
 //!
-//! The server does not recover pending work here, so everything that finishes is the clients' doing.
+//! The server does not recover pending operations here, so only clients can complete them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,8 @@ use arustio_testkit::test_cluster::{
 use tokio::sync::Notify;
 
 use crate::clients::{
-    CommandLoss, FileSystemExt as _, Victim, client_with_hook, client_with_loss, fails, large,
+    CommandLoss, FileSystemExt as _, KillableClient, assert_fails, client_with_hook,
+    client_with_loss, multipart_content,
 };
 
 /// More failures of one request than the UFS layers retry.
@@ -60,11 +62,11 @@ async fn u6_writes_outlast_an_outage_at_every_request() {
             assert_eq!(other.read("/data/f").await.unwrap(), bytes);
         }
         for request in [CreateMultipartUpload, UploadPart, CompleteMultipartUpload] {
-            let bytes = large() + request.name();
+            let bytes = multipart_content() + request.name();
             outlasts(&cluster, (action, request), fs.overwrite("/data/f", &bytes)).await;
             assert!(cluster.object("f").unwrap() == bytes);
         }
-        other.nothing_owed().await;
+        other.wait_until_no_pending_ops().await;
         assert_eq!(cluster.bucket().uploads(BUCKET), []);
     };
     tokio::join!(run(FaultAction::SlowDown), run(FaultAction::Reset));
@@ -96,7 +98,7 @@ async fn u6_mkdir_rename_delete_and_symlink_outlast_an_outage() {
         );
         fs.rm_r("/data/t").await.unwrap();
         assert_eq!(cluster.s3.faults().hits(rule), OUTAGE_REQUESTS);
-        other.nothing_owed().await;
+        other.wait_until_no_pending_ops().await;
         assert_eq!(cluster.keys(), ["d/", "l", "y"]);
         assert_eq!(other.read("/data/y").await.unwrap(), "a");
     };
@@ -108,10 +110,10 @@ async fn u6_a_permission_error_is_not_retried() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = retrying_client(&cluster, Duration::ZERO).await;
     let rule = cluster.fault(FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject));
-    fails(fs.write("/data/f", "x").await, ErrorKind::PermissionDenied);
+    assert_fails(fs.write("/data/f", "x").await, ErrorKind::PermissionDenied);
     // The UFS layer resends a denied PUT once with a signed body, which some policies require.
     assert_eq!(cluster.s3.faults().hits(rule), 2);
-    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.pending_ops().await, []);
 }
 
 #[tokio::test]
@@ -130,7 +132,7 @@ async fn p5_a_successful_retry_returns_immediately_but_keeps_the_name_until_expi
     for client in [&fs, &other] {
         assert_eq!(client.settle_pending().await.unwrap().finished, 0);
     }
-    assert_eq!(other.owed().await.len(), 3);
+    assert_eq!(other.pending_ops().await.len(), 3);
 }
 
 #[tokio::test]
@@ -147,14 +149,17 @@ async fn w2_a_write_in_doubt_that_finds_a_foreign_object_is_unknown() {
         cluster.s3.faults().clear();
     };
     let (written, ()) = tokio::join!(fs.write("/data/f", "ours"), overwrite);
-    fails(written, ErrorKind::Unknown);
-    other.nothing_owed().await;
+    assert_fails(written, ErrorKind::Unknown);
+    other.wait_until_no_pending_ops().await;
     assert_eq!(cluster.object("f").unwrap(), "theirs");
 }
 
 #[tokio::test]
 async fn w2_the_namespace_shows_the_winner_after_a_conflict() {
-    for (profile, old) in [(Profile::Aws, "old".to_owned()), (Profile::Minio, large())] {
+    for (profile, old) in [
+        (Profile::Aws, "old".to_owned()),
+        (Profile::Minio, multipart_content()),
+    ] {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         // The writer's own client has the headers cached; the other one has to request them.
         for client in [fs.clone(), cluster.client().await] {
@@ -170,10 +175,10 @@ async fn w2_the_namespace_shows_the_winner_after_a_conflict() {
                 writer.write("more".into()).await?;
                 writer.commit().await
             };
-            assert!(!fails(edit.await, ErrorKind::Conflict).is_busy());
+            assert!(!assert_fails(edit.await, ErrorKind::Conflict).is_busy());
             let status = fs.stat(&p("/data/f"), Default::default()).await.unwrap();
             assert_eq!(status.size, 6);
-            assert_eq!(fs.owed().await, []);
+            assert_eq!(fs.pending_ops().await, []);
         }
     }
 }
@@ -185,33 +190,33 @@ async fn p4_a_client_finishes_its_failed_writes_after_an_outage() {
     let create = async |path| fs.create(&p(path), CreateOptions::default()).await.unwrap();
     let (mut stored, mut upload) = (create("/data/stored").await, create("/data/upload").await);
     stored.write("bytes".into()).await.unwrap();
-    upload.write(large().into()).await.unwrap();
+    upload.write(multipart_content().into()).await.unwrap();
     cluster.fault(
         FaultRule::new(FaultAction::ApplyThenReset)
             .key_prefix("stored")
             .times(1),
     );
     cluster.fault(FaultRule::new(FaultAction::SlowDown));
-    fails(stored.commit().await, ErrorKind::Unknown);
-    fails(upload.commit().await, ErrorKind::Unavailable);
-    assert_eq!(other.owed().await.len(), 2);
+    assert_fails(stored.commit().await, ErrorKind::Unknown);
+    assert_fails(upload.commit().await, ErrorKind::Unavailable);
+    assert_eq!(other.pending_ops().await.len(), 2);
     cluster.s3.faults().clear();
-    other.nothing_owed().await;
+    other.wait_until_no_pending_ops().await;
     assert_eq!(other.names("/data").await, ["stored"]);
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
 }
 
 #[tokio::test]
-async fn p4_another_client_can_settle_an_intent_that_its_live_writer_cannot() {
+async fn p4_another_client_can_complete_an_intent_that_its_live_writer_cannot() {
     let (cluster, other) = TestCluster::mounted().await;
     let fs = cluster.client().await;
     let created = fs.create(&p("/data/f"), CreateOptions::default()).await;
     let mut writer = created.unwrap();
-    writer.write(large().into()).await.unwrap();
+    writer.write(multipart_content().into()).await.unwrap();
     let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::AbortMultipartUpload);
     // The abort and the writer's own recovery fail, and a permission error is not retried.
     let rule = cluster.fault(deny.times(2));
-    fails(writer.abort().await, ErrorKind::PermissionDenied);
+    assert_fails(writer.abort().await, ErrorKind::PermissionDenied);
     eventually(async || match cluster.s3.faults().hits(rule) {
         2 => Ok(()),
         hits => Err(hits),
@@ -229,7 +234,7 @@ async fn p4_another_client_can_settle_an_intent_that_its_live_writer_cannot() {
 }
 
 #[tokio::test]
-async fn p4_another_client_can_settle_effects_that_their_live_executor_cannot() {
+async fn p4_another_client_can_complete_effects_that_their_live_executor_cannot() {
     let (cluster, other) = TestCluster::mounted().await;
     // The lease outlasts the test.
     let fs = cluster
@@ -237,9 +242,9 @@ async fn p4_another_client_can_settle_effects_that_their_live_executor_cannot() 
         .await;
     let deny = FaultRule::new(FaultAction::Deny).on(S3Operation::PutObject);
     let rule = cluster.fault(deny);
-    let made = fs.mkdir(&p("/data/d"), MkdirOptions::default()).await;
-    fails(made, ErrorKind::PermissionDenied);
-    // A failed attempt to settle releases the effect again.
+    let created = fs.mkdir(&p("/data/d"), MkdirOptions::default()).await;
+    assert_fails(created, ErrorKind::PermissionDenied);
+    // A failed `settle_pending` releases the effect again.
     assert_eq!(fs.settle_pending().await.unwrap().failed.len(), 1);
     cluster.s3.faults().remove(rule);
     assert_eq!(other.settle_pending().await.unwrap().finished, 1);
@@ -253,7 +258,7 @@ async fn p5_settle_waits_until_the_last_request_of_released_work_has_expired() {
     let fs = retrying_client(&cluster, Duration::from_secs(3)).await;
     let outage = (FaultAction::Reset, S3Operation::DeleteObject);
     outlasts(&cluster, outage, fs.rm("/data/f")).await;
-    eventually(async || match &other.owed().await[..] {
+    eventually(async || match &other.pending_ops().await[..] {
         [effect] if effect.last_error.is_none() => Err("not released"),
         _ => Ok(()),
     })
@@ -261,18 +266,18 @@ async fn p5_settle_waits_until_the_last_request_of_released_work_has_expired() {
     // This stops the client's own retry.
     fs.close().await.unwrap();
     other.settle_pending().await.unwrap();
-    assert_eq!(other.owed().await, []);
+    assert_eq!(other.pending_ops().await, []);
 }
 
 #[tokio::test]
-async fn p4_a_cancelled_settle_finishes_the_intent_that_it_claimed() {
+async fn p4_a_canceled_settle_finishes_the_intent_that_it_claimed() {
     let (cluster, other) = TestCluster::mounted().await;
-    let victim = Victim::of(&cluster).await;
-    let created = victim
+    let killable = KillableClient::connect(&cluster).await;
+    let created = killable
         .fs
         .create(&p("/data/f"), CreateOptions::default())
         .await;
-    victim.cut_off();
+    killable.disconnect();
     let claimed = Arc::new(Notify::new());
     let notify = Arc::clone(&claimed);
     let fs = client_with_hook(&cluster, move |command| {
@@ -290,8 +295,8 @@ async fn p4_a_cancelled_settle_finishes_the_intent_that_it_claimed() {
         () = claimed.notified() => {}
         () = settle => panic!("not cancelled"),
     }
-    other.nothing_owed().await;
-    victim.connect_again();
+    other.wait_until_no_pending_ops().await;
+    killable.reconnect();
     drop(created);
 }
 
@@ -305,7 +310,7 @@ async fn p4_a_background_move_finishes_after_an_outage() {
     };
     let rename = async {
         fs.rename(&p("/data/a"), &p("/data/b"), options).await?;
-        fs.nothing_owed().await;
+        fs.wait_until_no_pending_ops().await;
         Ok(())
     };
     let outage = (FaultAction::SlowDown, S3Operation::CopyObject);
@@ -321,13 +326,13 @@ async fn p4_a_client_finishes_the_work_of_lost_metadata_commands() {
     let fs = losing(|command| matches!(command, Command::BeginWrite(_)), true).await;
     other.names("/data").await;
     other.write("/data/f", "old").await.unwrap();
-    fails(fs.overwrite("/data/f", "new").await, ErrorKind::Unavailable);
-    other.nothing_owed().await;
+    assert_fails(fs.overwrite("/data/f", "new").await, ErrorKind::Unavailable);
+    other.wait_until_no_pending_ops().await;
     assert_eq!(other.read("/data/f").await.unwrap(), "old");
 
     let fs = losing(|command| matches!(command, Command::CommitWrite(_)), false).await;
-    fails(fs.overwrite("/data/f", "new").await, ErrorKind::Unknown);
-    other.nothing_owed().await;
+    assert_fails(fs.overwrite("/data/f", "new").await, ErrorKind::Unknown);
+    other.wait_until_no_pending_ops().await;
     assert_eq!(other.read("/data/f").await.unwrap(), "new");
 
     let fs = losing(
@@ -340,34 +345,34 @@ async fn p4_a_client_finishes_the_work_of_lost_metadata_commands() {
             .await
             .unwrap(),
     );
-    other.nothing_owed().await;
+    other.wait_until_no_pending_ops().await;
 
     let fs = losing(|command| matches!(command, Command::Delete { .. }), true).await;
-    fails(fs.rm("/data/f").await, ErrorKind::Unknown);
-    other.nothing_owed().await;
+    assert_fails(fs.rm("/data/f").await, ErrorKind::Unknown);
+    other.wait_until_no_pending_ops().await;
     assert_eq!(cluster.keys(), Vec::<String>::new());
 }
 
 #[tokio::test]
 async fn p4_a_client_clears_its_intent_under_a_new_session_after_its_lease_expired() {
     let (cluster, other) = TestCluster::mounted().await;
-    let victim = Victim::of(&cluster).await;
-    let created = victim
+    let killable = KillableClient::connect(&cluster).await;
+    let created = killable
         .fs
         .create(&p("/data/f"), CreateOptions::default())
         .await;
     let writer = created.unwrap();
-    let second = victim
+    let second = killable
         .fs
         .create(&p("/data/g"), CreateOptions::default())
         .await;
-    victim.cut_off();
+    killable.disconnect();
     // This waits until the lease has expired.
     other.write("/data/f", "theirs").await.unwrap();
-    victim.connect_again();
-    fails(writer.commit().await, ErrorKind::Unavailable);
-    fails(second.unwrap().commit().await, ErrorKind::Unavailable);
-    other.nothing_owed().await;
+    killable.reconnect();
+    assert_fails(writer.commit().await, ErrorKind::Unavailable);
+    assert_fails(second.unwrap().commit().await, ErrorKind::Unavailable);
+    other.wait_until_no_pending_ops().await;
     assert_eq!(cluster.keys(), ["f"]);
     assert_eq!(cluster.object("f").unwrap(), "theirs");
 }

@@ -1,14 +1,15 @@
-//! What ends as a process does that is killed.
+//! Simulates a process that a test can kill.
 
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 
-/// Longer than any task needs that is told to end.
-const PATIENT: Duration = Duration::from_secs(60);
+/// A timeout that is longer than any task needs to stop during shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A runtime of its own. When it ends its tasks and connections are gone, and nobody was told.
+/// A separate Tokio runtime that simulates a process. Killing it drops its tasks and connections
+/// without a graceful shutdown.
 pub(crate) struct Process(Option<Runtime>);
 
 impl Process {
@@ -22,7 +23,7 @@ impl Process {
         self.0.as_ref().unwrap()
     }
 
-    /// Starts work in it.
+    /// Spawns `work` on this process's runtime.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -30,16 +31,17 @@ impl Process {
         self.runtime().spawn(work)
     }
 
-    /// Does work of which the tasks stay in it. For tests on several threads.
+    /// Runs `work` to completion, so that the tasks that it spawns belong to this process. The
+    /// calling test must use a multi-threaded runtime.
     pub(crate) fn run<T>(&self, work: impl Future<Output = T>) -> T {
         block_in_place(|| self.runtime().block_on(work))
     }
 
-    /// Ends it, and waits until nothing of it is left.
+    /// Kills the process and waits until all its tasks have stopped.
     pub(crate) async fn kill(mut self) {
         let runtime = self.0.take().unwrap();
-        let end = spawn_blocking(move || runtime.shutdown_timeout(PATIENT));
-        end.await.unwrap();
+        let shutdown = spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT));
+        shutdown.await.unwrap();
     }
 }
 

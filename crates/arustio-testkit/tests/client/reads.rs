@@ -1,4 +1,4 @@
-//! R1 and R2: what a handle returns while others change the file.
+//! R1 and R2: what an open handle returns while other clients change the file.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,12 +11,12 @@ use arustio_client::{
 use arustio_testkit::test_cluster::{TestCluster, p, with_timeout};
 use futures::StreamExt as _;
 
-use crate::clients::{FileSystemExt as _, SHORT, Victim, fails};
+use crate::clients::{FileSystemExt as _, KillableClient, SHORT_SESSION_TTL, assert_fails};
 
 const MIB: usize = 1 << 20;
 
 #[tokio::test]
-async fn r1_a_handle_never_mixes_versions_when_its_object_is_replaced_between_two_requests() {
+async fn r1_handle_never_mixes_versions_when_its_object_is_replaced() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", vec![b'a'; 3 * MIB]);
     let reader = fs
@@ -24,20 +24,20 @@ async fn r1_a_handle_never_mixes_versions_when_its_object_is_replaced_between_tw
         .await
         .unwrap();
     assert_eq!(reader.read_at(0, 100).await.unwrap(), vec![b'a'; 100]);
-    // The same length: nothing but the version tells them apart.
+    // The new object has the same length, so only the version distinguishes the two.
     cluster.put("f", vec![b'b'; 3 * MIB]);
-    fails(reader.read_at(2 * MIB as u64, 100).await, ErrorKind::Stale);
+    assert_fails(reader.read_at(2 * MIB as u64, 100).await, ErrorKind::Stale);
     match reader.read_at(0, 100).await {
         Ok(bytes) => assert_eq!(bytes, vec![b'a'; 100]),
         Err(error) => assert_eq!(error.kind(), ErrorKind::Stale),
     }
-    // One that is opened and looks gets the new one whole.
+    // After a sync, a new handle reads the complete new version.
     fs.sync_all("/data").await;
     assert!(fs.read("/data/f").await.unwrap().bytes().all(|b| b == b'b'));
 }
 
 #[tokio::test]
-async fn r1_a_stream_ends_stale_where_its_object_was_replaced() {
+async fn r1_stream_fails_with_stale_when_its_object_is_replaced() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| {
@@ -58,9 +58,9 @@ async fn r1_a_stream_ends_stale_where_its_object_was_replaced() {
     cluster.put("f", vec![b'b'; 8 * MIB]);
     let ended = loop {
         match bytes.next().await {
-            Some(Ok(piece)) => {
-                assert!(piece.iter().all(|b| *b == b'a'));
-                read += piece.len();
+            Some(Ok(chunk)) => {
+                assert!(chunk.iter().all(|b| *b == b'a'));
+                read += chunk.len();
             }
             other => break other,
         }
@@ -73,7 +73,7 @@ async fn r1_a_stream_ends_stale_where_its_object_was_replaced() {
 }
 
 #[tokio::test]
-async fn r1_a_handle_whose_first_read_is_refused_is_opened_again_once() {
+async fn r1_handle_reopens_once_if_its_first_read_is_stale() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("f", "first");
     let reader = fs
@@ -90,20 +90,23 @@ async fn r1_a_handle_whose_first_read_is_refused_is_opened_again_once() {
     }
 }
 
-/// Reads until it is told to stop; every read is as new as what was acknowledged before
-/// its open.
-async fn read_on(
+/// Reads `/data/f` repeatedly until `stop` is set, and returns the number of successful reads.
+/// Asserts that each read sees at least the version that was acknowledged before its open.
+async fn read_until_stopped(
     fs: ArustioFileSystem,
     acknowledged: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 ) -> u64 {
     let mut reads = 0;
     while !stop.load(Ordering::SeqCst) {
-        let floor = acknowledged.load(Ordering::SeqCst);
+        let min_version = acknowledged.load(Ordering::SeqCst);
         match fs.read("/data/f").await {
             Ok(text) => {
                 let seen: u64 = text.trim_start_matches('x').parse().unwrap();
-                assert!(seen >= floor, "saw {seen} after {floor} was closed");
+                assert!(
+                    seen >= min_version,
+                    "saw {seen} after {min_version} was closed"
+                );
                 reads += 1;
             }
             Err(error) => assert_eq!(error.kind(), ErrorKind::Stale, "{error}"),
@@ -121,11 +124,11 @@ async fn r2_an_open_after_a_close_sees_that_content_or_a_newer_one() {
     let mut readers = Vec::new();
     for _ in 0..2 {
         let reader = cluster.client().await;
-        let reading = read_on(reader, Arc::clone(&acknowledged), Arc::clone(&stop));
+        let reading = read_until_stopped(reader, Arc::clone(&acknowledged), Arc::clone(&stop));
         readers.push(tokio::spawn(reading));
     }
     for version in 1..=25u64 {
-        // Lengths differ, so that a mixture would not parse.
+        // Vary the length, so that a mix of two versions would not parse.
         let text = format!("{}{version}", "x".repeat(version as usize % 7));
         fs.overwrite("/data/f", &text).await.unwrap();
         acknowledged.store(version, Ordering::SeqCst);
@@ -142,7 +145,7 @@ async fn r2_an_open_after_a_close_sees_that_content_or_a_newer_one() {
 }
 
 #[tokio::test]
-async fn r1_a_block_size_that_is_changed_later_changes_no_byte() {
+async fn r1_changing_the_block_size_does_not_affect_file_contents() {
     let (cluster, fs) = TestCluster::mounted().await;
     let size = |kib: u64| PathConf {
         block_size: BlockSize::from_bytes(kib << 10),
@@ -183,18 +186,18 @@ async fn r1_a_block_size_that_is_changed_later_changes_no_byte() {
 }
 
 #[tokio::test]
-async fn m9_a_version_that_is_known_is_opened_while_no_server_answers() {
+async fn m9_known_version_can_be_opened_without_the_metadata_service() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/f", "bytes").await.unwrap();
-    let (alone, path) = (Victim::of(&cluster).await, p("/data/f"));
-    alone.fs.read("/data/f").await.unwrap();
+    let (offline, path) = (KillableClient::connect(&cluster).await, p("/data/f"));
+    offline.fs.read("/data/f").await.unwrap();
     let status = fs.stat(&path, StatOptions::default()).await.unwrap();
-    alone.cut_off();
-    // What it knows of the mount grows old.
-    tokio::time::sleep(SHORT).await;
+    offline.disconnect();
+    // Let the client's cached mount entry expire.
+    tokio::time::sleep(SHORT_SESSION_TTL).await;
     let options = OpenOptions {
         version: Some(Arc::new(status)),
         ..OpenOptions::default()
     };
-    with_timeout(alone.fs.open(&path, options)).await.unwrap();
+    with_timeout(offline.fs.open(&path, options)).await.unwrap();
 }

@@ -1,4 +1,5 @@
-//! L3, U2 and U4: what the store holds is what the namespace says, found or moved.
+//! L3, U2 and U4: the namespace matches the store's contents, both for objects that are discovered
+//! and for objects that are moved.
 
 use arustio_client::types::meta::Command;
 use arustio_client::{
@@ -7,12 +8,14 @@ use arustio_client::{
 use arustio_testkit::s3::{FaultAction, FaultRule, Profile, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
-use crate::clients::{FileSystemExt as _, PROFILES, SHORT, client_with_hook, fails};
+use crate::clients::{
+    FileSystemExt as _, PROFILES, SHORT_SESSION_TTL, assert_fails, client_with_hook,
+};
 
-const NOTHING: [&str; 0] = [];
+const NO_ENTRIES: [&str; 0] = [];
 
 #[tokio::test]
-async fn l3_a_directory_that_nobody_looked_at_is_removed_whole() {
+async fn l3_unsynced_directory_is_removed_with_all_its_objects() {
     let (cluster, fs) = TestCluster::mounted().await;
     for key in ["d/f", "d/sub/g", "d/sub/deep/h", "e/f"] {
         cluster.put(key, "bytes");
@@ -23,15 +26,15 @@ async fn l3_a_directory_that_nobody_looked_at_is_removed_whole() {
 }
 
 #[tokio::test]
-async fn l3_a_directory_that_nobody_looked_at_is_not_taken_for_an_empty_one() {
+async fn l3_unsynced_directory_is_not_assumed_to_be_empty() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("d/f", "bytes");
-    fails(fs.rm("/data/d").await, ErrorKind::NotEmpty);
+    assert_fails(fs.rm("/data/d").await, ErrorKind::NotEmpty);
     assert_eq!(cluster.keys(), ["d/f"]);
 }
 
 #[tokio::test]
-async fn l3_a_directory_that_nobody_looked_at_is_moved_whole() {
+async fn l3_unsynced_directory_is_moved_with_all_its_objects() {
     for profile in Profile::ALL {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         for key in ["d/f", "d/sub/g", "d/sub/"] {
@@ -42,12 +45,12 @@ async fn l3_a_directory_that_nobody_looked_at_is_moved_whole() {
         assert_eq!(fs.read("/data/e/sub/g").await.unwrap(), "bytes");
         assert!(!fs.exists("/data/d").await);
         cluster.put("x/f", "bytes");
-        fails(fs.mv("/data/e", "/data/x").await, ErrorKind::AlreadyExists);
+        assert_fails(fs.mv("/data/e", "/data/x").await, ErrorKind::AlreadyExists);
     }
 }
 
 #[tokio::test]
-async fn u2_a_fresh_namespace_over_the_same_bucket_shows_the_same_names_and_bytes() {
+async fn u2_fresh_namespace_over_the_same_bucket_shows_the_same_files() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/f", "one").await.unwrap();
     fs.write("/data/d/größe ü.txt", "two").await.unwrap();
@@ -57,16 +60,16 @@ async fn u2_a_fresh_namespace_over_the_same_bucket_shows_the_same_names_and_byte
     fs.mv("/data/d/deep", "/data/moved").await.unwrap();
     fs.mv("/data/empty", "/data/hollow").await.unwrap();
     fs.rm_r("/data/moved/g").await.unwrap();
-    fs.nothing_owed().await;
+    fs.wait_until_no_pending_ops().await;
     let (_server, fresh) = cluster.fresh_namespace().await;
-    let there = fs.tree("/data").await;
-    assert_eq!(there["hollow/inside"], None);
-    assert_eq!(there["f"].as_deref(), Some("replaced"));
-    assert_eq!(fresh.tree("/data").await, there);
+    let tree = fs.tree("/data").await;
+    assert_eq!(tree["hollow/inside"], None);
+    assert_eq!(tree["f"].as_deref(), Some("replaced"));
+    assert_eq!(fresh.tree("/data").await, tree);
 }
 
 #[tokio::test]
-async fn u2_a_directory_without_a_marker_goes_with_its_last_object() {
+async fn u2_directory_without_a_marker_disappears_with_its_last_object() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("d/sub/f", "bytes");
     cluster.put("d/g", "bytes");
@@ -78,25 +81,25 @@ async fn u2_a_directory_without_a_marker_goes_with_its_last_object() {
     }
     fs.sync_all("/data").await;
     assert_eq!(fs.names("/data/d").await, ["g"]);
-    assert_eq!(fs.names("/data/marked").await, NOTHING);
+    assert_eq!(fs.names("/data/marked").await, NO_ENTRIES);
     assert!(cluster.bucket().delete(BUCKET, "d/g"));
     fs.sync_all("/data").await;
     assert_eq!(fs.names("/data").await, ["marked"]);
 }
 
-/// Moves `/data/a` to `/data/b` while `meddle` happens after the command that it names.
-async fn meddled(
+/// Renames `/data/a` to `/data/b` with a client that calls `hook` after each applied command.
+async fn rename_with_hook(
     cluster: &TestCluster,
     options: RenameOptions,
-    meddle: impl Fn(&Command) + Send + Sync + 'static,
+    hook: impl Fn(&Command) + Send + Sync + 'static,
 ) -> arustio_client::Result<()> {
-    let fs = client_with_hook(cluster, meddle).await;
+    let fs = client_with_hook(cluster, hook).await;
     let moved = fs.rename(&p("/data/a"), &p("/data/b"), options).await;
     moved.map(drop)
 }
 
 #[tokio::test]
-async fn u4_an_object_that_came_to_the_destination_undoes_the_move_and_nothing_is_destroyed() {
+async fn u4_foreign_object_at_the_destination_undoes_the_move_without_data_loss() {
     for profile in Profile::ALL {
         for replace in [false, true] {
             let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
@@ -109,12 +112,12 @@ async fn u4_an_object_that_came_to_the_destination_undoes_the_move_and_nothing_i
                 replace,
                 ..RenameOptions::default()
             };
-            let moved = meddled(&cluster, options, move |command| {
+            let moved = rename_with_hook(&cluster, options, move |command| {
                 if let Command::Rename { .. } = command {
                     bucket.put(BUCKET, "b", "foreign");
                 }
             });
-            let error = fails(moved.await, ErrorKind::Conflict);
+            let error = assert_fails(moved.await, ErrorKind::Conflict);
             assert!(error.to_string().contains("/data/a"), "{error}");
             assert_eq!(cluster.object("a").unwrap(), "moving");
             assert_eq!(cluster.object("b").unwrap(), "foreign");
@@ -122,13 +125,13 @@ async fn u4_an_object_that_came_to_the_destination_undoes_the_move_and_nothing_i
             fs.sync_all("/data").await;
             assert_eq!(fs.read("/data/a").await.unwrap(), "moving");
             assert_eq!(fs.read("/data/b").await.unwrap(), "foreign");
-            assert_eq!(fs.owed().await, []);
+            assert_eq!(fs.pending_ops().await, []);
         }
     }
 }
 
 #[tokio::test]
-async fn u4_an_object_that_comes_while_the_copy_is_on_its_way_is_not_destroyed() {
+async fn u4_object_written_while_the_copy_is_in_flight_is_not_overwritten() {
     let large = "x".repeat(300 << 10);
     let cases = PROFILES.map(|profile| [(profile, "moving"), (profile, large.as_str())]);
     for (profile, bytes) in cases.into_iter().flatten() {
@@ -140,13 +143,13 @@ async fn u4_an_object_that_comes_while_the_copy_is_on_its_way_is_not_destroyed()
             .on(S3Operation::CompleteMultipartUpload)
             .key_prefix("b");
         let rule = cluster.fault(copies.times(1));
-        let brief = cluster
-            .client_with(|config| config.session_ttl = SHORT)
+        let short_lived = cluster
+            .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
             .await;
-        let moving = tokio::spawn(async move { brief.mv("/data/a", "/data/b").await });
+        let moving = tokio::spawn(async move { short_lived.mv("/data/a", "/data/b").await });
         cluster.wait_for_fault(rule).await;
         cluster.put("b", "foreign");
-        fails(moving.await.unwrap(), ErrorKind::Conflict);
+        assert_fails(moving.await.unwrap(), ErrorKind::Conflict);
         assert_eq!(cluster.object("b").unwrap(), "foreign");
         assert_eq!(fs.read("/data/a").await.unwrap(), bytes);
         assert_eq!(cluster.bucket().uploads(BUCKET), []);
@@ -154,13 +157,13 @@ async fn u4_an_object_that_comes_while_the_copy_is_on_its_way_is_not_destroyed()
 }
 
 #[tokio::test]
-async fn u4_a_source_that_was_replaced_or_removed_before_the_copy_is_no_longer_moved() {
+async fn u4_source_replaced_or_deleted_before_the_copy_is_not_moved() {
     for profile in Profile::ALL {
         for replaced in [true, false] {
             let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
             fs.write("/data/a", "moving").await.unwrap();
             let bucket = cluster.bucket();
-            let moved = meddled(&cluster, RenameOptions::default(), move |command| {
+            let moved = rename_with_hook(&cluster, RenameOptions::default(), move |command| {
                 if !matches!(command, Command::Rename { .. }) {
                 } else if replaced {
                     bucket.put(BUCKET, "a", "foreign");
@@ -168,21 +171,26 @@ async fn u4_a_source_that_was_replaced_or_removed_before_the_copy_is_no_longer_m
                     bucket.delete(BUCKET, "a");
                 }
             });
-            let error = fails(moved.await, ErrorKind::Conflict);
+            let error = assert_fails(moved.await, ErrorKind::Conflict);
             assert!(error.to_string().contains("/data/a"), "{error}");
             assert!(!fs.exists("/data/b").await);
             fs.sync_all("/data").await;
-            let left = if replaced { &["a"][..] } else { &[] };
-            assert_eq!(cluster.keys(), left);
-            assert_eq!(fs.names("/data").await, left);
-            let kinds: Vec<_> = fs.owed().await.iter().map(|item| item.kind).collect();
+            let remaining = if replaced { &["a"][..] } else { &[] };
+            assert_eq!(cluster.keys(), remaining);
+            assert_eq!(fs.names("/data").await, remaining);
+            let kinds: Vec<_> = fs
+                .pending_ops()
+                .await
+                .iter()
+                .map(|item| item.kind)
+                .collect();
             assert_eq!(kinds, [PendingKind::LostFile]);
         }
     }
 }
 
 #[tokio::test]
-async fn u4_a_directory_moves_although_somebody_removed_or_replaced_its_marker() {
+async fn u4_directory_moves_even_if_its_marker_was_deleted_or_replaced() {
     for profile in Profile::ALL {
         for replaced in [true, false] {
             let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
@@ -199,12 +207,12 @@ async fn u4_a_directory_moves_although_somebody_removed_or_replaced_its_marker()
                 .unwrap();
             assert_eq!(fs.read("/data/b/in/file").await.unwrap(), "moving");
             assert_eq!(cluster.object("b/in/file").unwrap(), "moving");
-            assert_eq!(fs.owed().await, []);
+            assert_eq!(fs.pending_ops().await, []);
         }
     }
 }
 
-fn later() -> RenameOptions {
+fn background_move() -> RenameOptions {
     RenameOptions {
         objects: ObjectsMove::ByServer,
         ..RenameOptions::default()
@@ -212,22 +220,23 @@ fn later() -> RenameOptions {
 }
 
 #[tokio::test]
-async fn u4_a_move_returns_when_the_names_have_moved_and_a_server_moves_the_objects() {
-    for many in [3, 300] {
+async fn u4_background_move_returns_before_a_server_moves_the_objects() {
+    for count in [3, 300] {
         let (cluster, fs) = TestCluster::mounted().await;
         let keys = |dir: &str| {
-            (0..many)
+            (0..count)
                 .map(|n| format!("{dir}/{n:03}"))
                 .collect::<Vec<_>>()
         };
         keys("d").iter().for_each(|key| cluster.put(key, "bytes"));
-        fs.rename(&p("/data/d"), &p("/data/e"), later())
+        fs.rename(&p("/data/d"), &p("/data/e"), background_move())
             .await
             .unwrap();
         assert_eq!(fs.names("/data").await, ["e"]);
         assert_eq!(fs.read("/data/e/001").await.unwrap(), "bytes");
         assert_eq!(cluster.keys(), keys("d"), "nobody has moved them yet");
-        // The client that moved the names still lives, and is not waited for.
+        // The client that renamed the directory is still alive, but the takeover does not wait for
+        // it.
         cluster.client().await.take_over_all().await;
         assert_eq!(cluster.keys(), keys("e"));
         assert_eq!(fs.read("/data/e/001").await.unwrap(), "bytes");
@@ -235,10 +244,10 @@ async fn u4_a_move_returns_when_the_names_have_moved_and_a_server_moves_the_obje
 }
 
 #[tokio::test]
-async fn u4_a_move_that_fails_later_keeps_its_name_until_somebody_decides() {
+async fn u4_failed_background_move_keeps_its_new_path_until_settled() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/a", "moving").await.unwrap();
-    fs.rename(&p("/data/a"), &p("/data/b"), later())
+    fs.rename(&p("/data/a"), &p("/data/b"), background_move())
         .await
         .unwrap();
     cluster.put("b", "foreign");
@@ -246,8 +255,8 @@ async fn u4_a_move_that_fails_later_keeps_its_name_until_somebody_decides() {
     let report = fs.run_pending(&mut rounds, 10).await.unwrap();
     assert_eq!((report.finished, report.failed.len()), (0, 1), "{report:?}");
     assert_eq!(fs.read("/data/b").await.unwrap(), "moving");
-    let owed = fs.owed().await;
-    let reason = owed[0].last_error.as_deref().unwrap();
+    let pending = fs.pending_ops().await;
+    let reason = pending[0].last_error.as_deref().unwrap();
     assert!(
         reason.contains("another object") && reason.contains("--settle"),
         "{reason}"
@@ -257,7 +266,7 @@ async fn u4_a_move_that_fails_later_keeps_its_name_until_somebody_decides() {
         report.failed[0].contains("/data/a has its name again"),
         "{report:?}"
     );
-    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.pending_ops().await, []);
     assert_eq!(fs.read("/data/a").await.unwrap(), "moving");
     fs.sync_all("/data").await;
     assert_eq!(fs.read("/data/b").await.unwrap(), "foreign");
@@ -271,13 +280,15 @@ async fn u4_a_full_store_delays_a_move_and_only_settle_undoes_it() {
     fs.write("/data/a", "first").await.unwrap();
     fs.write("/data/c", "second").await.unwrap();
     let rule = full();
-    let renamed = fs.rename(&p("/data/a"), &p("/data/b"), later()).await;
+    let renamed = fs
+        .rename(&p("/data/a"), &p("/data/b"), background_move())
+        .await;
     renamed.unwrap();
     // A client that needs the name takes over the acknowledged move, and must not undo it.
     let other = cluster.client().await;
-    fails(other.rm("/data/b").await, ErrorKind::NoSpace);
+    assert_fails(other.rm("/data/b").await, ErrorKind::NoSpace);
     // A move that is awaited fails, but it was already visible, so it stays too.
-    fails(fs.mv("/data/c", "/data/d").await, ErrorKind::NoSpace);
+    assert_fails(fs.mv("/data/c", "/data/d").await, ErrorKind::NoSpace);
     assert_eq!(other.names("/data").await, ["b", "d"]);
     assert_eq!(other.read("/data/b").await.unwrap(), "first");
     cluster.s3.faults().remove(rule);
@@ -285,9 +296,9 @@ async fn u4_a_full_store_delays_a_move_and_only_settle_undoes_it() {
     assert_eq!(cluster.keys(), ["b", "d"]);
 
     full();
-    fails(fs.mv("/data/d", "/data/e").await, ErrorKind::NoSpace);
+    assert_fails(fs.mv("/data/d", "/data/e").await, ErrorKind::NoSpace);
     fs.settle_pending().await.unwrap();
-    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.pending_ops().await, []);
     assert_eq!(fs.names("/data").await, ["b", "d"]);
 }
 
@@ -297,7 +308,9 @@ async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settle
     for count in [4, 300] {
         let (cluster, fs) = TestCluster::mounted().await;
         (0..count).for_each(|number| cluster.put(&format!("d/{number:03}"), "old"));
-        let moved = fs.rename(&p("/data/d"), &p("/data/e"), later()).await;
+        let moved = fs
+            .rename(&p("/data/d"), &p("/data/e"), background_move())
+            .await;
         moved.unwrap();
         cluster.put("d/001", "replaced");
         cluster.bucket().delete(BUCKET, "d/002");
@@ -305,7 +318,7 @@ async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settle
         fs.write("/data/d/002", "new").await.unwrap();
         fs.take_over_all().await;
 
-        let lost = fs.owed().await;
+        let lost = fs.pending_ops().await;
         let mut paths: Vec<_> = lost.iter().map(|item| item.subject.as_str()).collect();
         paths.sort_unstable();
         assert_eq!(paths, ["/data/e/001", "/data/e/002"]);
@@ -317,11 +330,11 @@ async fn u4_files_that_drop_out_of_an_acknowledged_move_are_pending_until_settle
 
         let report = fs.settle_pending().await.unwrap();
         assert_eq!((report.seen, report.lost.len()), (0, 2));
-        assert_eq!(fs.owed().await.len(), 2, "not shown to the user yet");
+        assert_eq!(fs.pending_ops().await.len(), 2, "not shown to the user yet");
         fs.dismiss_lost_files(&report.lost[..1]).await.unwrap();
-        assert_eq!(fs.owed().await.len(), 1);
+        assert_eq!(fs.pending_ops().await.len(), 1);
         fs.dismiss_lost_files(&report.lost).await.unwrap();
-        assert_eq!(fs.owed().await, []);
+        assert_eq!(fs.pending_ops().await, []);
     }
 }
 
@@ -339,7 +352,7 @@ async fn u4_every_file_that_drops_out_of_an_awaited_move_is_listed() {
         }
     });
     let moved = mover.await.mv("/data/d", "/data/e").await;
-    fails(moved, ErrorKind::Conflict);
+    assert_fails(moved, ErrorKind::Conflict);
     let lost = fs.settle_pending().await.unwrap().lost;
     let mut paths: Vec<_> = lost.iter().map(|item| item.subject.as_str()).collect();
     paths.sort_unstable();
@@ -350,7 +363,9 @@ async fn u4_every_file_that_drops_out_of_an_awaited_move_is_listed() {
 async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/a", "moving").await.unwrap();
-    let moved = fs.rename(&p("/data/a"), &p("/data/b"), later()).await;
+    let moved = fs
+        .rename(&p("/data/a"), &p("/data/b"), background_move())
+        .await;
     moved.unwrap();
     cluster.put("a", "replaced");
     let report = fs.settle_pending().await.unwrap();
@@ -359,7 +374,7 @@ async fn u4_settle_reports_a_lost_file_that_it_finds_itself() {
         "{report:?}"
     );
     fs.dismiss_lost_files(&report.lost).await.unwrap();
-    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.pending_ops().await, []);
 }
 
 #[tokio::test]
@@ -368,7 +383,7 @@ async fn u4_a_source_that_was_replaced_after_the_copy_survives() {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         fs.write("/data/a", "moving").await.unwrap();
         let bucket = cluster.bucket();
-        let moved = meddled(&cluster, RenameOptions::default(), move |command| {
+        let moved = rename_with_hook(&cluster, RenameOptions::default(), move |command| {
             if let Command::CopyCompleted { .. } = command {
                 bucket.put(BUCKET, "a", "foreign");
             }
@@ -409,7 +424,7 @@ async fn u4_a_path_whose_key_would_be_too_long_is_rejected_before_anything_chang
         (0..count).for_each(|number| cluster.put(&format!("s/{number}"), ""));
         // With this name, the longest key has exactly 1,024 bytes.
         let name = "n".repeat(1_024 - key("").len());
-        fails(
+        assert_fails(
             fs.mv("/data/s", &format!("/data/{name}x")).await,
             ErrorKind::InvalidPath,
         );
@@ -418,15 +433,15 @@ async fn u4_a_path_whose_key_would_be_too_long_is_rejected_before_anything_chang
             fs.read(&format!("/data/{}", key("s"))).await.unwrap(),
             "keep"
         );
-        fails(fs.read(&path).await, ErrorKind::InvalidPath);
-        fails(fs.write(&path, "").await, ErrorKind::InvalidPath);
-        fails(fs.overwrite(&path, "").await, ErrorKind::InvalidPath);
-        fails(fs.mv("/data/s/0", &path).await, ErrorKind::InvalidPath);
-        fails(
+        assert_fails(fs.read(&path).await, ErrorKind::InvalidPath);
+        assert_fails(fs.write(&path, "").await, ErrorKind::InvalidPath);
+        assert_fails(fs.overwrite(&path, "").await, ErrorKind::InvalidPath);
+        assert_fails(fs.mv("/data/s/0", &path).await, ErrorKind::InvalidPath);
+        assert_fails(
             fs.mkdir(&p(&path), Default::default()).await,
             ErrorKind::InvalidPath,
         );
-        assert_eq!(fs.owed().await, []);
+        assert_eq!(fs.pending_ops().await, []);
         fs.mv("/data/s", &format!("/data/{name}")).await.unwrap();
         assert_eq!(cluster.object(&key(&name)).unwrap(), "keep");
     }

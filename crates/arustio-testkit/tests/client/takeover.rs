@@ -1,5 +1,5 @@
-//! P4 and W3: whoever carries out what is owed, or writes, may die at any request, and
-//! another goes on.
+//! P4 and W3: a client that is writing or executing a pending operation may die at any request, and
+//! another client takes over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,18 +16,22 @@ use arustio_types::Timestamp;
 use arustio_types::meta::Command;
 use arustio_types::meta::command::AttributeChange;
 
-use crate::clients::{FileSystemExt as _, PROFILES, SHORT, Victim, client_with_hook, large};
+use crate::clients::{
+    FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, client_with_hook,
+    multipart_content,
+};
 
-/// Scenes of one client: it bounds its requests to a store, and each may hang with one.
-const AT_ONCE: usize = 4;
+/// The number of scenarios that one client runs concurrently. A client limits its concurrent store
+/// requests, and each scenario may leave one hanging.
+const SCENARIOS_PER_CLIENT: usize = 4;
 
-/// The session of a client that dies while it sends many bytes. No request may outlive
-/// it, and some of those have to end in time beside other tests on few processors.
-const LONGER: Duration = Duration::from_secs(20);
+/// The session TTL of a client that dies during a multipart upload. No request may outlive the
+/// session, and large requests must finish in time even when other tests compete for a few CPUs.
+const MULTIPART_SESSION_TTL: Duration = Duration::from_secs(20);
 
-/// What is done below a folder of its own, by a client that dies.
+/// An operation that a client runs in its own directory before it is killed.
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum Work {
+enum Operation {
     MoveFile,
     MoveTree,
     RemoveFile,
@@ -39,9 +43,9 @@ enum Work {
     Link,
 }
 
-impl Work {
+impl Operation {
     async fn prepare(self, fs: &ArustioFileSystem, dir: &str) {
-        // With a marker, so that it is there whatever happens in it.
+        // Create the directory with a marker, so that it exists regardless of its contents.
         fs.mkdirs(dir).await;
         match self {
             Self::MoveFile | Self::RemoveFile | Self::Replace => {
@@ -56,27 +60,28 @@ impl Work {
         }
     }
 
-    async fn carry_out(self, fs: &ArustioFileSystem, dir: &str) -> arustio_client::Result<()> {
+    async fn execute(self, fs: &ArustioFileSystem, dir: &str) -> arustio_client::Result<()> {
         let (a, b) = (format!("{dir}/a"), format!("{dir}/b"));
         match self {
             Self::MoveFile | Self::MoveTree => fs.mv(&a, &b).await,
             Self::Write => fs.write(&a, "new").await.map(drop),
-            Self::WriteInParts => fs.write(&a, &large()).await.map(drop),
+            Self::WriteInParts => fs.write(&a, &multipart_content()).await.map(drop),
             Self::Replace => fs.overwrite(&a, "new").await.map(drop),
             Self::Link => {
-                let made = fs.symlink("new", &p(&a), CreateOptions::default()).await;
-                made.map(drop)
+                let created = fs.symlink("new", &p(&a), CreateOptions::default()).await;
+                created.map(drop)
             }
             Self::RemoveFile => fs.rm(&a).await.map(drop),
             Self::RemoveTree => fs.rm_r(&a).await.map(drop),
             Self::MakeDirectory => {
-                let made = fs.mkdir(&p(&a), MkdirOptions::default()).await;
-                made.map(drop)
+                let created = fs.mkdir(&p(&a), MkdirOptions::default()).await;
+                created.map(drop)
             }
         }
     }
 
-    /// What may be there afterwards: all of the old, or all of the new.
+    /// Returns the two valid directory trees after recovery: the complete old state and the
+    /// complete new state.
     fn outcomes(self) -> [BTreeMap<String, Option<String>>; 2] {
         let tree = |entries: &[(&str, Option<&str>)]| {
             let owned =
@@ -94,128 +99,156 @@ impl Work {
             Self::RemoveTree => [subtree("a"), tree(&[])],
             Self::MakeDirectory => [tree(&[]), tree(&[("a", None)])],
             Self::Write | Self::Link => [tree(&[]), tree(&[("a", Some("new"))])],
-            Self::WriteInParts => [tree(&[]), tree(&[("a", Some(&large()))])],
+            Self::WriteInParts => [tree(&[]), tree(&[("a", Some(&multipart_content()))])],
             Self::Replace => [tree(&[("a", Some("bytes"))]), tree(&[("a", Some("new"))])],
         }
     }
 }
 
-/// How the requests of a dying client fail from its last one on.
+/// What happens to the last store request of a client that is killed. All later requests hang.
 #[derive(Debug, Clone, Copy)]
 enum Death {
-    /// The last request never arrives.
+    /// The last request never reaches the store.
     Before,
-    /// It arrives, its answer does not.
+    /// The store executes the last request, but the response is lost.
     After,
 }
 
-struct Scene {
-    work: Work,
+struct Scenario {
+    operation: Operation,
     death: Death,
-    at: u64,
+    request_index: u64,
     dir: String,
     rule: RuleId,
 }
 
-fn scene(cluster: &TestCluster, work: Work, death: Death, at: u64) -> Scene {
-    let key = format!("{work:?}-{death:?}-{at}").to_lowercase();
+fn inject_faults(
+    cluster: &TestCluster,
+    operation: Operation,
+    death: Death,
+    request_index: u64,
+) -> Scenario {
+    let key = format!("{operation:?}-{death:?}-{request_index}").to_lowercase();
     if let Death::After = death {
         let lost = FaultRule::new(FaultAction::ApplyThenReset);
-        cluster.fault(lost.key_prefix(format!("{key}/")).nth(at + 1));
+        cluster.fault(lost.key_prefix(format!("{key}/")).nth(request_index + 1));
     }
-    // A request that the first rule strikes is not counted by the second.
+    // A request that triggers the first rule is not counted by the second.
     let hang = FaultRule::new(FaultAction::Hang).key_prefix(format!("{key}/"));
-    let rule = cluster.fault(hang.skip(at));
-    Scene {
-        work,
+    let rule = cluster.fault(hang.skip(request_index));
+    Scenario {
+        operation,
         death,
-        at,
+        request_index,
         dir: format!("/data/{key}"),
         rule,
     }
 }
 
-/// Starts the work of a scene; it hangs at its request, or ends, and then how is returned.
-async fn until_it_hangs(cluster: &TestCluster, victim: &Victim, scene: &Scene) -> Option<String> {
-    let (fs, work, dir) = (victim.fs.clone(), scene.work, scene.dir.clone());
-    let working = victim.start(async move { work.carry_out(&fs, &dir).await });
+/// Starts the operation of `scenario` and waits until it hangs at its fault or finishes. Returns
+/// `None` if it hangs, or else a description of its result.
+async fn run_until_hung(
+    cluster: &TestCluster,
+    killable: &KillableClient,
+    scenario: &Scenario,
+) -> Option<String> {
+    let (fs, operation, dir) = (
+        killable.fs.clone(),
+        scenario.operation,
+        scenario.dir.clone(),
+    );
+    let task = killable.start(async move { operation.execute(&fs, &dir).await });
     eventually(
-        async || match working.is_finished() || cluster.s3.faults().hits(scene.rule) > 0 {
+        async || match task.is_finished() || cluster.s3.faults().hits(scenario.rule) > 0 {
             true => Ok(()),
             false => Err("neither done nor at its request".to_owned()),
         },
     )
     .await;
-    if cluster.s3.faults().hits(scene.rule) > 0 {
+    if cluster.s3.faults().hits(scenario.rule) > 0 {
         return None;
     }
-    let ended = with_timeout(working).await.unwrap();
+    let result = with_timeout(task).await.unwrap();
     Some(format!(
-        "{work:?} {:?} {}: {ended:?}",
-        scene.death, scene.at
+        "{operation:?} {:?} {}: {result:?}",
+        scenario.death, scenario.request_index
     ))
 }
 
-/// One client begins all this, and ends when each has ended or hangs. How those ended that
-/// did not hang.
-async fn die(cluster: &TestCluster, lease: Duration, scenes: &[Scene]) -> Vec<String> {
-    let victim = Victim::with_session(cluster, lease).await;
-    let hanging = scenes
+/// Runs all `scenarios` on one client, and kills it once each has finished or hangs. Returns the
+/// results of those that finished.
+async fn run_and_kill(
+    cluster: &TestCluster,
+    lease: Duration,
+    scenarios: &[Scenario],
+) -> Vec<String> {
+    let killable = KillableClient::with_session(cluster, lease).await;
+    let hanging = scenarios
         .iter()
-        .map(|scene| until_it_hangs(cluster, &victim, scene));
-    let ended = futures::future::join_all(hanging).await;
-    victim.kill().await;
-    ended.into_iter().flatten().collect()
+        .map(|scenario| run_until_hung(cluster, &killable, scenario));
+    let results = futures::future::join_all(hanging).await;
+    killable.kill().await;
+    results.into_iter().flatten().collect()
 }
 
-/// `most` is more than any of the works sends on its keys.
-async fn die_at_every_request(profile: Profile, works: &[Work], most: u64) {
+/// Kills a client at each store request of each operation, and asserts that recovery leaves the
+/// complete old or new state. `max_requests` must exceed the number of requests that any of the
+/// operations sends for its keys.
+async fn die_at_every_request(profile: Profile, operations: &[Operation], max_requests: u64) {
     let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-    let mut scenes = Vec::new();
-    for work in works {
+    let mut scenarios = Vec::new();
+    for operation in operations {
         for death in [Death::Before, Death::After] {
-            for at in 0..most {
-                scenes.push((*work, death, at));
+            for request_index in 0..max_requests {
+                scenarios.push((*operation, death, request_index));
             }
         }
     }
-    // What is there before is made without faults.
-    for (work, death, at) in &scenes {
-        let dir = format!("/data/{work:?}-{death:?}-{at}").to_lowercase();
-        work.prepare(&fs, &dir).await;
+    // Create the initial state before injecting faults.
+    for (operation, death, request_index) in &scenarios {
+        let dir = format!("/data/{operation:?}-{death:?}-{request_index}").to_lowercase();
+        operation.prepare(&fs, &dir).await;
     }
-    let scenes: Vec<_> = scenes
+    let scenarios: Vec<_> = scenarios
         .into_iter()
-        .map(|(work, death, at)| scene(&cluster, work, death, at))
+        .map(|(operation, death, request_index)| {
+            inject_faults(&cluster, operation, death, request_index)
+        })
         .collect();
-    let lease = match works.contains(&Work::WriteInParts) {
-        true => LONGER,
-        false => SHORT,
+    let lease = match operations.contains(&Operation::WriteInParts) {
+        true => MULTIPART_SESSION_TTL,
+        false => SHORT_SESSION_TTL,
     };
-    let dying = scenes
-        .chunks(AT_ONCE)
-        .map(|some| die(&cluster, lease, some));
-    let ended = with_timeout(futures::future::join_all(dying))
+    let dying = scenarios
+        .chunks(SCENARIOS_PER_CLIENT)
+        .map(|batch| run_and_kill(&cluster, lease, batch));
+    let results = with_timeout(futures::future::join_all(dying))
         .await
         .concat();
-    let reached = |scene: &&Scene| cluster.s3.faults().hits(scene.rule) > 0;
-    let died = scenes.iter().filter(reached).count();
+    let reached = |scenario: &&Scenario| cluster.s3.faults().hits(scenario.rule) > 0;
+    let died = scenarios.iter().filter(reached).count();
     assert!(
-        died < scenes.len(),
+        died < scenarios.len(),
         "some ended before they had sent so many"
     );
-    assert!(died >= works.len() * 2, "only {died} died on their way");
+    assert!(
+        died >= operations.len() * 2,
+        "only {died} died on their way"
+    );
     cluster.s3.faults().clear();
 
     fs.take_over_all().await;
-    let mut ends = [0, 0];
-    for scene in &scenes {
-        let Scene {
-            work, death, at, ..
-        } = scene;
-        if *work == Work::Link {
-            // Before anybody looks at its object.
-            let path = p(&format!("{}/a", scene.dir));
+    let mut outcome_counts = [0, 0];
+    for scenario in &scenarios {
+        let Scenario {
+            operation,
+            death,
+            request_index,
+            ..
+        } = scenario;
+        if *operation == Operation::Link {
+            // Check the link before any sync has read its object.
+            let path = p(&format!("{}/a", scenario.dir));
             let link = fs
                 .stat(
                     &path,
@@ -226,52 +259,58 @@ async fn die_at_every_request(profile: Profile, works: &[Work], most: u64) {
                 )
                 .await;
             let target = link.map_or(Some("new".to_owned()), |link| link.target);
-            assert_eq!(target.as_deref(), Some("new"), "{death:?} {at}");
+            assert_eq!(target.as_deref(), Some("new"), "{death:?} {request_index}");
         }
-        let there = fs.tree(&scene.dir).await;
-        let outcomes = work.outcomes();
-        let end = outcomes.iter().position(|outcome| *outcome == there);
-        let end = end.unwrap_or_else(|| panic!("{work:?} {death:?} {at}: {there:?}"));
-        ends[end] += 1;
+        let actual = fs.tree(&scenario.dir).await;
+        let outcomes = operation.outcomes();
+        let outcome_index = outcomes.iter().position(|outcome| *outcome == actual);
+        let outcome_index = outcome_index
+            .unwrap_or_else(|| panic!("{operation:?} {death:?} {request_index}: {actual:?}"));
+        outcome_counts[outcome_index] += 1;
     }
-    assert!(ends[1] > 0, "{ends:?}; {ended:#?}");
+    assert!(outcome_counts[1] > 0, "{outcome_counts:?}; {results:#?}");
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
-    // The bucket alone says the same.
+    // A fresh namespace over the same bucket shows the same tree.
     let (_server, fresh) = cluster.fresh_namespace().await;
     assert_eq!(fresh.tree("/data").await, fs.tree("/data").await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_moves_whose_client_dies_at_any_request_are_finished_by_another() {
-    let both = PROFILES
-        .map(|profile| die_at_every_request(profile, &[Work::MoveFile, Work::MoveTree], 16));
+async fn p4_moves_are_taken_over_after_a_crash_at_any_request() {
+    let both = PROFILES.map(|profile| {
+        die_at_every_request(profile, &[Operation::MoveFile, Operation::MoveTree], 16)
+    });
     futures::future::join_all(both).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_removals_and_markers_whose_client_dies_at_any_request_are_finished_by_another() {
-    let works = [Work::RemoveFile, Work::RemoveTree, Work::MakeDirectory];
-    let both = PROFILES.map(|profile| die_at_every_request(profile, &works, 6));
+async fn p4_deletes_and_mkdirs_are_taken_over_after_a_crash_at_any_request() {
+    let operations = [
+        Operation::RemoveFile,
+        Operation::RemoveTree,
+        Operation::MakeDirectory,
+    ];
+    let both = PROFILES.map(|profile| die_at_every_request(profile, &operations, 6));
     futures::future::join_all(both).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn w3_writers_that_die_at_any_request_leave_the_whole_file_or_nothing() {
-    let small = [Work::Write, Work::Replace, Work::Link];
+    let small = [Operation::Write, Operation::Replace, Operation::Link];
     let both = PROFILES.map(|profile| die_at_every_request(profile, &small, 6));
     futures::future::join_all(both).await;
-    die_at_every_request(Profile::Aws, &[Work::WriteInParts], 9).await;
+    die_at_every_request(Profile::Aws, &[Operation::WriteInParts], 9).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w3_a_late_commit_keeps_attributes_that_changed_after_its_contents_became_visible() {
+async fn w3_late_commit_keeps_attributes_changed_after_the_data_became_visible() {
     let change = |mode, owner: Option<&str>, millis: Option<i64>| AttributeChange {
         mode,
         owner: owner.map(str::to_owned),
         group: None,
         modified: millis.map(Timestamp::from_millis),
     };
-    for (later, expected) in [
+    for (later_change, expected) in [
         (change(None, None, None), (0o4755, "ann", 1_000)),
         (change(Some(0o600), None, None), (0o600, "ann", 1_000)),
         (change(Some(0o4711), None, None), (0o711, "ann", 1_000)),
@@ -281,25 +320,25 @@ async fn w3_a_late_commit_keeps_attributes_that_changed_after_its_contents_becam
         let (cluster, fs) = TestCluster::mounted().await;
         let path = p("/data/f");
         cluster.put("f", "old");
-        let victim = Victim::with_session(&cluster, 10 * HANG_TIMEOUT).await;
+        let killable = KillableClient::with_session(&cluster, 10 * HANG_TIMEOUT).await;
         let options = CreateOptions {
             overwrite: true,
             ..CreateOptions::default()
         };
-        let mut writer = victim.fs.create(&path, options).await.unwrap();
+        let mut writer = killable.fs.create(&path, options).await.unwrap();
         writer.write("newer".into()).await.unwrap();
-        victim.cut_off();
+        killable.disconnect();
         writer.set_attributes(change(Some(0o4755), Some("ann"), Some(1_000)));
-        let commit = victim.start(writer.commit());
+        let commit = killable.start(writer.commit());
         eventually(async || match cluster.object("f").unwrap() {
             object if object == "newer" => Ok(()),
             object => Err(object),
         })
         .await;
         assert_eq!(fs.read("/data/f").await.unwrap(), "newer");
-        fs.set_attributes(&path, later).await.unwrap();
+        fs.set_attributes(&path, later_change).await.unwrap();
 
-        victim.connect_again();
+        killable.reconnect();
         with_timeout(commit).await.unwrap().unwrap();
         let now = fs.stat(&path, StatOptions::default()).await.unwrap();
         assert_eq!((now.mode, &*now.owner, now.modified.millis()), expected);
@@ -307,22 +346,22 @@ async fn w3_a_late_commit_keeps_attributes_that_changed_after_its_contents_becam
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w3_a_file_is_readable_while_its_writer_is_stalled_between_the_store_and_the_commit() {
+async fn w3_file_is_readable_while_its_writer_stalls_between_upload_and_commit() {
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
         // No block node has the old bytes.
         cluster.put("f", "old");
         // The lease outlasts the test.
-        let victim = Victim::with_session(&cluster, 10 * HANG_TIMEOUT).await;
+        let killable = KillableClient::with_session(&cluster, 10 * HANG_TIMEOUT).await;
         let options = CreateOptions {
             overwrite: true,
             modified: Some(Timestamp::from_millis(1_000)),
             ..CreateOptions::default()
         };
-        let mut writer = victim.fs.create(&p("/data/f"), options).await.unwrap();
+        let mut writer = killable.fs.create(&p("/data/f"), options).await.unwrap();
         writer.write("newer".into()).await.unwrap();
-        victim.cut_off();
-        let commit = victim.start(writer.commit());
+        killable.disconnect();
+        let commit = killable.start(writer.commit());
         eventually(async || match cluster.object("f").unwrap() {
             object if object == "newer" => Ok(()),
             object => Err(object),
@@ -335,15 +374,15 @@ async fn w3_a_file_is_readable_while_its_writer_is_stalled_between_the_store_and
             .await
             .unwrap();
         assert_eq!(fs.settle_pending().await.unwrap().finished, 0);
-        assert_eq!(fs.owed().await.len(), 1);
+        assert_eq!(fs.pending_ops().await.len(), 1);
 
-        victim.connect_again();
+        killable.reconnect();
         let committed = with_timeout(commit).await.unwrap().unwrap();
         assert_eq!(committed.status.id, seen.id);
         assert_eq!(Some(committed.content), seen.content_id());
         assert_eq!(committed.status.modified, Timestamp::from_millis(1_000));
-        assert_eq!(fs.owed().await, []);
-        victim.kill().await;
+        assert_eq!(fs.pending_ops().await, []);
+        killable.kill().await;
     }
 }
 
@@ -356,26 +395,26 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
         }
         let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
         let rules = ["a", "x"].map(|key| cluster.fault(hang.clone().key_prefix(key).times(1)));
-        let victim = Victim::of(&cluster).await;
-        let (mover, remover) = (victim.fs.clone(), victim.fs.clone());
-        let moving = victim.start(async move { mover.mv("/data/a", "/data/b").await });
-        let removing = victim.start(async move { remover.rm("/data/x").await.map(drop) });
+        let killable = KillableClient::connect(&cluster).await;
+        let (mover, remover) = (killable.fs.clone(), killable.fs.clone());
+        let moving = killable.start(async move { mover.mv("/data/a", "/data/b").await });
+        let removing = killable.start(async move { remover.rm("/data/x").await.map(drop) });
         for rule in rules {
             cluster.wait_for_fault(rule).await;
         }
-        victim.cut_off();
-        // Its lease ends; others go on and use the names again.
+        killable.disconnect();
+        // The lease expires, and another client takes over and reuses the paths.
         fs.take_over_all().await;
         assert_eq!(cluster.keys(), ["b"]);
         fs.write("/data/a", "new").await.unwrap();
         fs.write("/data/x", "new").await.unwrap();
         fs.rm("/data/b").await.unwrap();
-        victim.connect_again();
-        for ended in [
+        killable.reconnect();
+        for result in [
             with_timeout(moving).await.unwrap(),
             with_timeout(removing).await.unwrap(),
         ] {
-            if let Err(error) = ended {
+            if let Err(error) = result {
                 assert_eq!(error.kind(), ErrorKind::Unknown, "{error}");
             }
         }
@@ -384,15 +423,16 @@ async fn p4_an_executor_that_was_superseded_does_nothing_more() {
         assert_eq!(cluster.object("x").unwrap(), "new");
         assert_eq!(fs.read("/data/a").await.unwrap(), "new");
         assert_eq!(fs.names("/data").await, ["a", "x"]);
-        assert_eq!(fs.owed().await, []);
+        assert_eq!(fs.pending_ops().await, []);
     }
 }
 
-/// More names than one command gives effects of their own.
-const MANY: usize = 600;
+/// The number of files in a large directory: more than one command can create individual effects
+/// for.
+const LARGE_DIR_FILES: usize = 600;
 
 fn fill(cluster: &TestCluster, dir: &str) {
-    for number in 0..MANY {
+    for number in 0..LARGE_DIR_FILES {
         cluster.put(
             &format!("{dir}/sub{}/f{number:03}", number % 7),
             format!("bytes {number}"),
@@ -401,110 +441,118 @@ fn fill(cluster: &TestCluster, dir: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn n4_a_large_directory_has_its_new_name_at_once_and_another_finishes_the_move() {
+async fn n4_large_directory_is_renamed_atomically_and_its_move_is_taken_over() {
     let (cluster, fs) = TestCluster::mounted().await;
     fill(&cluster, "d");
     fs.sync_all("/data").await;
     let before = fs.tree("/data/d").await;
-    assert_eq!(before.len(), MANY + 7);
+    assert_eq!(before.len(), LARGE_DIR_FILES + 7);
     let hang = FaultRule::new(FaultAction::Hang).key_prefix("e/sub3/");
     let rule = cluster.fault(hang.skip(20));
-    let victim = Victim::of(&cluster).await;
-    let mover = victim.fs.clone();
-    let moving = victim.start(async move { mover.mv("/data/d", "/data/e").await });
+    let killable = KillableClient::connect(&cluster).await;
+    let mover = killable.fs.clone();
+    let moving = killable.start(async move { mover.mv("/data/d", "/data/e").await });
     cluster.wait_for_fault(rule).await;
-    // Some objects have moved, some are on their way, some wait: names and bytes are whole.
+    // Some objects have moved, some are in flight, and some are waiting, but all entries and
+    // contents are intact.
     assert!(!fs.exists("/data/d").await);
     assert_eq!(fs.tree("/data/e").await, before);
-    victim.cut_off();
+    killable.disconnect();
     cluster.s3.faults().remove(rule);
     fs.take_over_all().await;
-    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.pending_ops().await, []);
     assert_eq!(fs.tree("/data/e").await, before);
     assert_eq!(fs.names("/data").await, ["e"]);
     assert!(cluster.keys().iter().all(|key| key.starts_with("e/")));
     let (_server, fresh) = cluster.fresh_namespace().await;
     assert_eq!(fresh.tree("/data/e").await, before);
     drop(moving);
-    victim.kill().await;
+    killable.kill().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u4_a_foreign_object_in_the_way_of_a_large_directory_undoes_that_name_alone() {
+async fn u4_foreign_object_undoes_only_its_own_file_in_a_large_directory_move() {
     let (cluster, fs) = TestCluster::mounted().await;
     fill(&cluster, "d");
     fs.sync_all("/data").await;
     let bucket = cluster.bucket();
-    let meddle = move |command: &Command| {
+    let hook = move |command: &Command| {
         if let Command::ExpandRename { .. } = command {
             bucket.put(BUCKET, "e/sub6/f006", "somebody else's");
         }
     };
-    let mover = client_with_hook(&cluster, meddle).await;
+    let mover = client_with_hook(&cluster, hook).await;
     let error = mover.mv("/data/d", "/data/e").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
-    fs.nothing_owed().await;
+    fs.wait_until_no_pending_ops().await;
     assert_eq!(fs.read("/data/d/sub6/f006").await.unwrap(), "bytes 6");
     fs.sync_all("/data").await;
     assert_eq!(
         fs.read("/data/e/sub6/f006").await.unwrap(),
         "somebody else's"
     );
-    assert_eq!(fs.tree("/data/e").await.len(), MANY + 7);
-    assert_eq!(cluster.keys().len(), MANY + 1);
+    assert_eq!(fs.tree("/data/e").await.len(), LARGE_DIR_FILES + 7);
+    assert_eq!(cluster.keys().len(), LARGE_DIR_FILES + 1);
 }
 
-/// Whoever may mount could otherwise have anything moved and removed that the server can reach.
+/// Otherwise any user who can create a mount could make the server move or delete anything that it
+/// has access to.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p4_the_server_uses_its_own_files_only_where_its_operator_says_so() {
-    let (own, lent) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let uri = |folder: &tempfile::TempDir| format!("file://{}", folder.path().display());
+async fn p4_server_recovers_local_stores_only_if_listed_in_recovery_stores() {
+    let (unlisted, allowed) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let uri = |dir: &tempfile::TempDir| format!("file://{}", dir.path().display());
     let cluster = TestCluster::start_with(Profile::Aws, |config| {
         config.recovery.enabled = true;
         config.recovery.interval = Duration::from_millis(10);
-        config.recovery.stores = vec![uri(&lent)];
+        config.recovery.stores = vec![uri(&allowed)];
     })
     .await;
     let fs = cluster.client().await;
-    for (path, folder) in [("/own", &own), ("/lent", &lent)] {
-        fs.mount(MountRequest::new(p(path), uri(folder)))
+    for (path, dir) in [("/own", &unlisted), ("/lent", &allowed)] {
+        fs.mount(MountRequest::new(p(path), uri(dir)))
             .await
             .unwrap();
     }
-    let announce = async |path: &'static str| {
-        let victim = Victim::of(&cluster).await;
-        let client = victim.fs.clone();
-        let writing = victim.start(async move {
+    let abandon_write = async |path: &'static str| {
+        let killable = KillableClient::connect(&cluster).await;
+        let client = killable.fs.clone();
+        let writing = killable.start(async move {
             let writer = client.create(&p(path), CreateOptions::default()).await;
             let _held = writer.unwrap();
             std::future::pending::<()>().await;
         });
-        eventually(
-            async || match fs.owed().await.iter().any(|item| item.subject == path) {
+        eventually(async || {
+            match fs
+                .pending_ops()
+                .await
+                .iter()
+                .any(|item| item.subject == path)
+            {
                 true => Ok(()),
                 false => Err(format!("{path} is not announced")),
-            },
-        )
+            }
+        })
         .await;
         drop(writing);
-        victim.kill().await;
+        killable.kill().await;
     };
-    announce("/own/f").await;
-    // The server has looked at everything once more between the first of these and the second.
+    abandon_write("/own/f").await;
+    // Recovering two writes in sequence proves that the server has made a full pass over all
+    // pending operations.
     for path in ["/lent/f", "/lent/g"] {
-        announce(path).await;
-        eventually(async || match &fs.owed().await[..] {
-            [left] if left.subject == "/own/f" => Ok(()),
+        abandon_write(path).await;
+        eventually(async || match &fs.pending_ops().await[..] {
+            [remaining] if remaining.subject == "/own/f" => Ok(()),
             items => Err(format!("{items:?}")),
         })
         .await;
     }
     fs.take_over_all().await;
-    fs.nothing_owed().await;
+    fs.wait_until_no_pending_ops().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_records_of_a_removed_tree_go_although_no_client_is_left() {
+async fn records_of_a_deleted_tree_are_freed_without_any_client() {
     let (cluster, fs) = TestCluster::mounted_with(Profile::Aws, |config| {
         config.recovery.enabled = true;
         config.recovery.interval = Duration::from_millis(10);

@@ -1,4 +1,4 @@
-//! Directories that are deleted by another client or directly in the store.
+//! Tests with directories that are deleted by another client or directly in the store.
 
 use arustio_client::{ErrorKind, FileSystem as _, MountRequest, SyncOptions};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};

@@ -1,5 +1,5 @@
-//! L1, L2, U3: a tree is looked at with a request for a thousand keys, however many directories it
-//! has, and comes out as directory by directory.
+//! L1, L2, U3: syncing a tree takes one request per 1,000 keys, regardless of the number of
+//! directories, and has the same result as syncing each directory separately.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -18,10 +18,10 @@ use rand::{Rng as _, SeedableRng as _};
 
 use crate::clients::{FileSystemExt as _, counted_client};
 
-/// Names below a directory, with the sizes of files.
+/// The relative paths under a directory, each with its file size, or `None` for a directory.
 type Tree = BTreeMap<String, Option<u64>>;
 
-/// Everything below `/data`; `stale` as the namespace has it, without a look.
+/// Lists `/data` recursively. If `stale` is set, returns what the namespace has without syncing.
 async fn listed(fs: &ArustioFileSystem, stale: bool) -> Tree {
     let options = ListOptions {
         recursive: true,
@@ -39,19 +39,19 @@ async fn listed(fs: &ArustioFileSystem, stale: bool) -> Tree {
     tree
 }
 
-/// What the keys of a bucket say, one after the other.
-fn told_by(bucket: &Backdoor) -> Tree {
+/// Returns the tree that the keys in the bucket represent.
+fn expected_tree(bucket: &Backdoor) -> Tree {
     let mut tree = Tree::new();
     for key in bucket.list(BUCKET, "") {
         let mut parts: Vec<&str> = key.split('/').collect();
         let file = parts.pop().unwrap();
-        let good = parts.iter().take_while(|name| name_fault(name).is_none());
-        let good = good.count();
-        for depth in 1..=good {
-            // The directory wins over the file of the same name.
+        let valid = parts.iter().take_while(|name| name_fault(name).is_none());
+        let valid = valid.count();
+        for depth in 1..=valid {
+            // A directory hides a file of the same name.
             tree.insert(parts[..depth].join("/"), None);
         }
-        if good == parts.len() && name_fault(file).is_none() {
+        if valid == parts.len() && name_fault(file).is_none() {
             let size = bucket.get(BUCKET, &key).unwrap().len() as u64;
             tree.entry(key).or_insert(Some(size));
         }
@@ -59,12 +59,12 @@ fn told_by(bucket: &Backdoor) -> Tree {
     tree
 }
 
-async fn with_pages_of(names: usize) -> (TestCluster, ArustioFileSystem) {
+async fn with_pages_of(page_size: usize) -> (TestCluster, ArustioFileSystem) {
     let mut cluster = TestCluster::start().await;
     let s3 = S3Server::builder()
         .credentials("test", SECRET)
         .bucket(BUCKET)
-        .page_size(names);
+        .page_size(page_size);
     cluster.s3 = s3.start().await.unwrap();
     let fs = cluster.client().await;
     let mounted = cluster.mount(&fs, "/data", "s3://test-bucket").await;
@@ -73,7 +73,7 @@ async fn with_pages_of(names: usize) -> (TestCluster, ArustioFileSystem) {
 }
 
 #[tokio::test]
-async fn l1_a_tree_costs_a_request_for_a_thousand_keys() {
+async fn l1_syncing_a_tree_costs_one_request_per_thousand_keys() {
     let (cluster, first) = TestCluster::mounted().await;
     for dir in 0..700 {
         for file in 0..4 {
@@ -84,26 +84,32 @@ async fn l1_a_tree_costs_a_request_for_a_thousand_keys() {
     cluster.s3.stats().reset();
     let usage = fs.usage(&p("/data"), UsageOptions::default()).await;
     let usage = usage.unwrap();
-    // The directory that was asked about is one of them.
+    // The count includes the queried directory itself.
     assert_eq!((usage.files, usage.directories), (2_800, 722));
-    let asked = cluster.s3.stats().snapshot_and_reset();
-    assert_eq!(asked.total().requests, 3, "{asked:?}");
+    let stats = cluster.s3.stats().snapshot_and_reset();
+    assert_eq!(stats.total().requests, 3, "{stats:?}");
     let sent = sent.load(Ordering::Relaxed);
     assert!(sent < 2 * 722 + 50, "{sent} questions and commands");
-    // Others need not look again.
-    assert_eq!(listed(&first, false).await, told_by(&cluster.bucket()));
-    let asked = cluster.s3.stats().snapshot_and_reset();
-    assert_eq!(asked.total().requests, 0, "{asked:?}");
-    // Whoever shows all names looks in the same way.
+    // Other clients do not need to sync again.
+    assert_eq!(
+        listed(&first, false).await,
+        expected_tree(&cluster.bucket())
+    );
+    let stats = cluster.s3.stats().snapshot_and_reset();
+    assert_eq!(stats.total().requests, 0, "{stats:?}");
+    // A recursive listing syncs in the same way.
     let (_server, fresh) = cluster.fresh_namespace().await;
     cluster.s3.stats().reset();
-    assert_eq!(listed(&fresh, false).await, told_by(&cluster.bucket()));
-    let asked = cluster.s3.stats().snapshot();
-    assert_eq!(asked.requests(S3Operation::ListObjectsV2), 3, "{asked:?}");
+    assert_eq!(
+        listed(&fresh, false).await,
+        expected_tree(&cluster.bucket())
+    );
+    let stats = cluster.s3.stats().snapshot();
+    assert_eq!(stats.requests(S3Operation::ListObjectsV2), 3, "{stats:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn r3_what_lies_in_a_known_directory_is_looked_at_together() {
+async fn r3_subdirectories_of_a_synced_directory_are_synced_together() {
     let (cluster, fs) = TestCluster::mounted().await;
     for dir in 0..200 {
         cluster.put(&format!("t/{dir:03}/f"), "x");
@@ -111,14 +117,14 @@ async fn r3_what_lies_in_a_known_directory_is_looked_at_together() {
     assert_eq!(fs.names("/data").await, ["t"]);
     assert_eq!(fs.names("/data/t").await.len(), 200);
     cluster.s3.stats().reset();
-    assert_eq!(listed(&fs, false).await, told_by(&cluster.bucket()));
-    let asked = cluster.s3.stats().snapshot();
-    // One of them may be asked for anew where this machine is slow.
-    assert!(asked.total().requests < 50, "{asked:?}");
+    assert_eq!(listed(&fs, false).await, expected_tree(&cluster.bucket()));
+    let stats = cluster.s3.stats().snapshot();
+    // On a slow machine, some directories may be listed again.
+    assert!(stats.total().requests < 50, "{stats:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p3_objects_of_a_removed_tree_go_in_several_requests_at_once() {
+async fn p3_objects_of_a_deleted_tree_are_deleted_in_concurrent_batches() {
     let (cluster, fs) = TestCluster::mounted().await;
     for number in 0..3_500 {
         cluster.put(&format!("t/{:02}/{number}", number % 30), "x");
@@ -135,19 +141,20 @@ async fn p3_objects_of_a_removed_tree_go_in_several_requests_at_once() {
     let removed = runner.remove(vec![p("/data/t")], &options, false).await;
     assert_eq!((removed.done, removed.failed), (1, 0), "{removed:?}");
     assert!(cluster.keys().is_empty());
-    let asked = cluster.s3.stats().snapshot();
-    assert_eq!(asked.requests(S3Operation::DeleteObjects), 14, "{asked:?}");
-    assert!(asked.peak_in_flight > 4, "{asked:?}");
-    // One look at the name, four pages of the tree, and one before each thousand removals.
-    let listings = asked.requests(S3Operation::ListObjectsV2);
-    assert_eq!(listings, 1 + 4 + 4, "{asked:?}");
+    let stats = cluster.s3.stats().snapshot();
+    assert_eq!(stats.requests(S3Operation::DeleteObjects), 14, "{stats:?}");
+    assert!(stats.peak_in_flight > 4, "{stats:?}");
+    // One listing checks the path, four fetch the pages of the tree, and one precedes each 1,000
+    // deletes.
+    let listings = stats.requests(S3Operation::ListObjectsV2);
+    assert_eq!(listings, 1 + 4 + 4, "{stats:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u3_a_removal_names_every_key_that_it_leaves() {
+async fn u3_delete_reports_every_key_that_it_leaves_behind() {
     let long = format!("t/{}", "n".repeat(256));
     let below_long = format!("{long}/x");
-    let odd = [
+    let unusual_keys = [
         "t/a",
         "t/a/b",
         "t/a//b",
@@ -158,10 +165,10 @@ async fn u3_a_removal_names_every_key_that_it_leaves() {
         &long,
         &below_long,
     ];
-    // A file and the directory that hides it come on one page, or on two.
+    // A file and the directory that hides it arrive either on the same page or on different pages.
     for page in [1, 1_000] {
         let (cluster, fs) = with_pages_of(page).await;
-        for key in odd {
+        for key in unusual_keys {
             for key in [key, "t/a.txt", "t/a/b/c"] {
                 cluster.put(key, "x");
             }
@@ -170,16 +177,16 @@ async fn u3_a_removal_names_every_key_that_it_leaves() {
                 ..DeleteOptions::default()
             };
             let deleted = fs.delete(&p("/data/t"), options).await.unwrap();
-            let named: Vec<_> = deleted.first_unusable.iter().map(|it| &it.key).collect();
+            let reported: Vec<_> = deleted.first_unusable.iter().map(|it| &it.key).collect();
             assert_eq!(cluster.keys(), [key]);
-            assert_eq!(named, [key], "pages of {page}");
+            assert_eq!(reported, [key], "pages of {page}");
             cluster.bucket().delete(BUCKET, key);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn u3_a_tree_is_what_its_keys_say_whatever_they_are_and_whoever_changes_them() {
+async fn u3_tree_matches_arbitrary_keys_after_external_changes() {
     const NAMES: [&str; 12] = [
         "a",
         "a-",
@@ -195,40 +202,46 @@ async fn u3_a_tree_is_what_its_keys_say_whatever_they_are_and_whoever_changes_th
         "..",
     ];
     for seed in 0..4 {
-        let mut random = StdRng::seed_from_u64(seed);
-        let page = random.random_range(1..12);
+        let mut rng = StdRng::seed_from_u64(seed);
+        let page = rng.random_range(1..12);
         let (cluster, fs) = with_pages_of(page).await;
         let bucket = cluster.bucket();
         for round in 0..4 {
-            let what = format!("seed {seed}, round {round}, pages of {page}");
+            let context = format!("seed {seed}, round {round}, pages of {page}");
             for _ in 0..40 {
-                let depth = random.random_range(1..6);
-                // Names that can be are drawn more often.
-                let mut name = || NAMES[11 - random.random_range(0..144_usize).isqrt()];
+                let depth = rng.random_range(1..6);
+                // Valid names are chosen more often.
+                let mut name = || NAMES[11 - rng.random_range(0..144_usize).isqrt()];
                 let parts: Vec<&str> = (0..depth).map(|_| name()).collect();
                 let key = parts.join("/");
-                let bytes = "x".repeat(random.random_range(0..3));
+                let bytes = "x".repeat(rng.random_range(0..3));
                 if !key.is_empty() {
                     bucket.put(BUCKET, &key, bytes);
                 }
             }
             let keys = bucket.list(BUCKET, "");
-            let gone = &keys[random.random_range(0..keys.len())];
-            let gone = &gone[..gone.find('/').map_or(gone.len(), |slash| slash + 1)];
-            for key in bucket.list(BUCKET, gone) {
+            let deleted_prefix = &keys[rng.random_range(0..keys.len())];
+            let deleted_prefix = &deleted_prefix[..deleted_prefix
+                .find('/')
+                .map_or(deleted_prefix.len(), |slash| slash + 1)];
+            for key in bucket.list(BUCKET, deleted_prefix) {
                 bucket.delete(BUCKET, &key);
             }
-            let wanted = told_by(&bucket);
+            let expected = expected_tree(&bucket);
             fs.sync_all("/data").await;
-            assert_eq!(listed(&fs, true).await, wanted, "{what}: looked at again");
+            assert_eq!(
+                listed(&fs, true).await,
+                expected,
+                "{context}: looked at again"
+            );
             let (_server, fresh) = cluster.fresh_namespace().await;
             match round % 2 {
-                0 => assert_eq!(listed(&fresh, false).await, wanted, "{what}: listed"),
+                0 => assert_eq!(listed(&fresh, false).await, expected, "{context}: listed"),
                 _ => {
                     let usage = fresh.usage(&p("/data"), UsageOptions::default()).await;
-                    let files = wanted.values().flatten().count() as u64;
-                    assert_eq!(usage.unwrap().files, files, "{what}: counted");
-                    assert_eq!(listed(&fresh, true).await, wanted, "{what}: loaded");
+                    let files = expected.values().flatten().count() as u64;
+                    assert_eq!(usage.unwrap().files, files, "{context}: counted");
+                    assert_eq!(listed(&fresh, true).await, expected, "{context}: loaded");
                 }
             }
         }
@@ -236,12 +249,12 @@ async fn u3_a_tree_is_what_its_keys_say_whatever_they_are_and_whoever_changes_th
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn l4_a_listing_that_waits_for_its_reader_answers_for_its_names_and_holds_up_no_others() {
+async fn l4_paused_listing_serves_listed_entries_and_blocks_no_other_lookups() {
     let (cluster, fs) = with_pages_of(10).await;
     for file in 0..400 {
         cluster.put(&format!("{file:03}"), "x");
     }
-    let looks = || {
+    let heads = || {
         cluster
             .s3
             .stats()
@@ -254,8 +267,8 @@ async fn l4_a_listing_that_waits_for_its_reader_answers_for_its_names_and_holds_
         let entry = listing.try_next().await.unwrap().unwrap();
         assert!(fs.exists(entry.path.as_str()).await);
     }
-    assert_eq!(looks(), 0);
-    // Who had waited for the turn in vain would list the directory beside it.
+    assert_eq!(heads(), 0);
+    // A lookup that timed out waiting for the sync lock would list the directory concurrently.
     for file in 380..400 {
         assert!(fs.exists(&format!("/data/{file}")).await);
     }
@@ -264,5 +277,5 @@ async fn l4_a_listing_that_waits_for_its_reader_answers_for_its_names_and_holds_
         .stats()
         .snapshot()
         .requests(S3Operation::ListObjectsV2);
-    assert!(lists - looks() < 16, "{lists}");
+    assert!(lists - heads() < 16, "{lists}");
 }

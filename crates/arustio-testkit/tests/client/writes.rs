@@ -1,4 +1,5 @@
-//! W1 to W3 and W6: what others see of a file that is being written, and what cannot be.
+//! W1 to W3 and W6: what other clients see of a file that is being written, and which writes are
+//! rejected.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +16,8 @@ use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 use bytes::Bytes;
 
 use crate::clients::{
-    FileSystemExt as _, client_of_older_group, client_with_hook, counted_client, fails,
+    FileSystemExt as _, assert_fails, client_of_mixed_version_group, client_with_hook,
+    counted_client,
 };
 
 const MIB: usize = 1 << 20;
@@ -28,14 +30,14 @@ fn overwrite() -> CreateOptions {
 }
 
 #[tokio::test]
-async fn w1_a_file_is_invisible_until_it_is_committed_and_whole_after() {
+async fn w1_file_is_invisible_before_its_commit_and_complete_afterward() {
     let (cluster, fs) = TestCluster::mounted().await;
-    // Everybody looks into the bucket every time.
-    let set = PathConf {
+    // Make every operation sync with the bucket.
+    let conf = PathConf {
         sync_interval: Some(SyncInterval::Every(Duration::ZERO)),
         ..PathConf::default()
     };
-    fs.set_conf(&p("/data"), set, Vec::new()).await.unwrap();
+    fs.set_conf(&p("/data"), conf, Vec::new()).await.unwrap();
     let other = cluster.client().await;
     for size in [100, 20 * MIB] {
         let mut writer = fs
@@ -64,7 +66,7 @@ async fn w1_a_file_is_invisible_until_it_is_committed_and_whole_after() {
 }
 
 #[tokio::test]
-async fn w1_a_replaced_file_is_the_old_one_until_the_commit_and_its_handles_never_mix() {
+async fn w1_old_version_is_visible_until_the_commit_and_handles_never_mix() {
     let (cluster, fs) = TestCluster::mounted().await;
     let old = "o".repeat(2 * MIB);
     fs.write("/data/f", &old).await.unwrap();
@@ -98,9 +100,9 @@ async fn w1_a_replaced_file_is_the_old_one_until_the_commit_and_its_handles_neve
 }
 
 #[tokio::test]
-async fn w2_a_second_writer_waits_for_the_first_and_then_has_to_look() {
+async fn w2_second_writer_waits_for_the_first_and_then_rechecks_the_path() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let hasty = cluster
+    let impatient = cluster
         .client_with(|config| config.pending_wait = Duration::from_millis(100))
         .await;
     let mut first = fs
@@ -108,19 +110,22 @@ async fn w2_a_second_writer_waits_for_the_first_and_then_has_to_look() {
         .await
         .unwrap();
     first.write("first".into()).await.unwrap();
-    let error = fails(hasty.write("/data/f", "second").await, ErrorKind::Conflict);
+    let error = assert_fails(
+        impatient.write("/data/f", "second").await,
+        ErrorKind::Conflict,
+    );
     assert!(error.to_string().contains("/data/f"), "{error}");
-    fails(
-        hasty.overwrite("/data/f", "second").await,
+    assert_fails(
+        impatient.overwrite("/data/f", "second").await,
         ErrorKind::Conflict,
     );
     let patient = cluster.client().await;
     let second = tokio::spawn(async move { patient.write("/data/f", "second").await });
     first.commit().await.unwrap();
-    fails(second.await.unwrap(), ErrorKind::AlreadyExists);
+    assert_fails(second.await.unwrap(), ErrorKind::AlreadyExists);
     assert_eq!(cluster.object("f").unwrap(), "first");
     assert_eq!(
-        hasty
+        impatient
             .overwrite("/data/f", "third")
             .await
             .unwrap()
@@ -132,33 +137,33 @@ async fn w2_a_second_writer_waits_for_the_first_and_then_has_to_look() {
 }
 
 #[tokio::test]
-async fn w2_who_does_not_wait_is_told_at_once_that_a_name_is_being_written() {
+async fn w2_no_wait_create_fails_immediately_if_the_path_is_being_written() {
     let (cluster, fs) = TestCluster::mounted().await;
     let other = cluster.client().await;
-    let at_once = || CreateOptions {
+    let no_wait = || CreateOptions {
         no_wait: true,
         ..CreateOptions::default()
     };
     let lock = p("/data/lock");
-    let mut writer = fs.create(&lock, at_once()).await.unwrap();
-    // Who waits is told of a `Conflict` in the end.
+    let mut writer = fs.create(&lock, no_wait()).await.unwrap();
+    // Without `no_wait`, these calls would wait and eventually fail with `Conflict`.
     for client in [&other, &fs] {
-        fails(
-            client.create(&lock, at_once()).await,
+        assert_fails(
+            client.create(&lock, no_wait()).await,
             ErrorKind::AlreadyExists,
         );
     }
     writer.abort().await.unwrap();
-    writer = other.create(&lock, at_once()).await.unwrap();
+    writer = other.create(&lock, no_wait()).await.unwrap();
     writer.commit().await.unwrap();
-    fails(fs.create(&lock, at_once()).await, ErrorKind::AlreadyExists);
+    assert_fails(fs.create(&lock, no_wait()).await, ErrorKind::AlreadyExists);
     other.rm("/data/lock").await.unwrap();
-    let writer = fs.create(&lock, at_once()).await.unwrap();
+    let writer = fs.create(&lock, no_wait()).await.unwrap();
     writer.abort().await.unwrap();
 }
 
 #[tokio::test]
-async fn w1_attributes_come_with_the_command_that_makes_a_name() {
+async fn w1_attributes_are_sent_with_the_command_that_creates_the_entry() {
     let (cluster, _) = TestCluster::mounted().await;
     for (older, changes) in [(false, 0), (true, 2)] {
         let sent = Arc::new(AtomicUsize::new(0));
@@ -168,27 +173,30 @@ async fn w1_attributes_come_with_the_command_that_makes_a_name() {
             count.fetch_add(usize::from(changes), Ordering::Relaxed);
         };
         let fs = match older {
-            true => client_of_older_group(&cluster, hook).await,
+            true => client_of_mixed_version_group(&cluster, hook).await,
             false => client_with_hook(&cluster, hook).await,
         };
-        let wanted = |mode| AttributeChange {
+        let attributes = |mode| AttributeChange {
             mode: Some(mode),
             owner: Some("ann".to_owned()),
             ..AttributeChange::default()
         };
         let dir = p(&format!("/data/{older}"));
         let options = MkdirOptions {
-            attributes: wanted(0o700),
+            attributes: attributes(0o700),
             ..MkdirOptions::default()
         };
-        let made = fs.mkdir(&dir, options).await.unwrap();
+        let created = fs.mkdir(&dir, options).await.unwrap();
         let file = dir.join("f").unwrap();
         let mut writer = fs.create(&file, CreateOptions::default()).await.unwrap();
-        writer.set_attributes(wanted(0o600));
+        writer.set_attributes(attributes(0o600));
         let written = writer.commit().await.unwrap().status;
-        for (told, mode) in [(made, 0o700), (written, 0o600)] {
-            let found = fs.stat(&told.path, StatOptions::default()).await.unwrap();
-            assert_eq!((told.mode, told.owner.as_str()), (mode, "ann"));
+        for (returned, mode) in [(created, 0o700), (written, 0o600)] {
+            let found = fs
+                .stat(&returned.path, StatOptions::default())
+                .await
+                .unwrap();
+            assert_eq!((returned.mode, returned.owner.as_str()), (mode, "ann"));
             assert_eq!((found.mode, found.owner.as_str()), (mode, "ann"));
         }
         assert_eq!(sent.load(Ordering::Relaxed), changes, "older: {older}");
@@ -196,22 +204,22 @@ async fn w1_attributes_come_with_the_command_that_makes_a_name() {
 }
 
 #[tokio::test]
-async fn w2_an_object_that_somebody_put_there_meanwhile_is_never_overwritten() {
+async fn w2_object_written_externally_during_a_write_is_never_overwritten() {
     let (cluster, fs) = TestCluster::mounted().await;
     for size in [10, 20 * MIB] {
         fs.write("/data/f", "seen at open").await.unwrap();
         let mut replacing = fs.create(&p("/data/f"), overwrite()).await.unwrap();
-        let mut making = fs
+        let mut creating = fs
             .create(&p("/data/g"), CreateOptions::default())
             .await
             .unwrap();
-        for writer in [&mut replacing, &mut making] {
+        for writer in [&mut replacing, &mut creating] {
             writer.write(Bytes::from(vec![b'x'; size])).await.unwrap();
         }
         cluster.put("f", "theirs");
         cluster.put("g", "theirs");
-        fails(replacing.commit().await, ErrorKind::Conflict);
-        fails(making.commit().await, ErrorKind::AlreadyExists);
+        assert_fails(replacing.commit().await, ErrorKind::Conflict);
+        assert_fails(creating.commit().await, ErrorKind::AlreadyExists);
         assert_eq!(cluster.object("f").unwrap(), "theirs");
         assert_eq!(cluster.object("g").unwrap(), "theirs");
         assert_eq!(cluster.bucket().uploads(BUCKET), []);
@@ -220,7 +228,7 @@ async fn w2_an_object_that_somebody_put_there_meanwhile_is_never_overwritten() {
         assert_eq!(fs.read("/data/g").await.unwrap(), "theirs");
         fs.rm("/data/f").await.unwrap();
         fs.rm("/data/g").await.unwrap();
-        assert_eq!(fs.owed().await, []);
+        assert_eq!(fs.pending_ops().await, []);
     }
 }
 
@@ -238,7 +246,7 @@ async fn w3_a_writer_that_is_dropped_or_aborted_leaves_nothing() {
                 true => drop(writer),
                 false => writer.abort().await.unwrap(),
             }
-            fs.nothing_owed().await;
+            fs.wait_until_no_pending_ops().await;
             assert!(!fs.exists("/data/f").await);
             assert_eq!(cluster.keys(), Vec::<String>::new());
             assert_eq!(cluster.bucket().uploads(BUCKET), []);
@@ -247,7 +255,7 @@ async fn w3_a_writer_that_is_dropped_or_aborted_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn w3_closing_the_client_waits_until_a_dropped_writer_is_gone() {
+async fn w3_closing_the_client_waits_for_the_cleanup_of_a_dropped_writer() {
     let (cluster, fs) = TestCluster::mounted().await;
     let writing = cluster.client().await;
     let mut writer = writing
@@ -260,9 +268,9 @@ async fn w3_closing_the_client_waits_until_a_dropped_writer_is_gone() {
         .unwrap();
     drop(writer);
     writing.close().await.unwrap();
-    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.pending_ops().await, []);
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
-    fails(
+    assert_fails(
         writing.write("/data/g", "late").await,
         ErrorKind::InvalidArgument,
     );
@@ -286,13 +294,13 @@ async fn w3_a_commit_dropped_while_parts_are_sent_leaves_nothing() {
     commit.abort();
     assert!(commit.await.unwrap_err().is_cancelled());
     writing.close().await.unwrap();
-    assert_eq!(fs.owed().await, []);
+    assert_eq!(fs.pending_ops().await, []);
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
-    fails(fs.read("/data/f").await, ErrorKind::NotFound);
+    assert_fails(fs.read("/data/f").await, ErrorKind::NotFound);
 }
 
 #[tokio::test]
-async fn w3_a_commit_that_nobody_waits_for_goes_on_to_its_end() {
+async fn w3_commit_completes_even_if_its_future_is_dropped() {
     let (cluster, fs) = TestCluster::mounted().await;
     let slow = FaultRule::new(FaultAction::Delay(Duration::from_millis(50)));
     let rule = cluster.fault(slow.on(S3Operation::PutObject).key_prefix("f"));
@@ -304,38 +312,39 @@ async fn w3_a_commit_that_nobody_waits_for_goes_on_to_its_end() {
     let commit = tokio::spawn(writer.commit());
     cluster.wait_for_fault(rule).await;
     commit.abort();
-    fs.nothing_owed().await;
+    fs.wait_until_no_pending_ops().await;
     assert_eq!(fs.read("/data/f").await.unwrap(), "whole");
 }
 
 #[tokio::test]
-async fn w6_changes_in_place_are_refused_and_say_what_to_do_instead() {
+async fn w6_append_and_truncate_are_rejected_and_suggest_an_alternative() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/f", "content").await.unwrap();
     let append = CreateOptions {
         append: true,
         ..CreateOptions::default()
     };
-    let refused = fs.create(&p("/data/f"), append).await;
-    let text = fails(refused, ErrorKind::Unsupported).to_string();
+    let rejected = fs.create(&p("/data/f"), append).await;
+    let text = assert_fails(rejected, ErrorKind::Unsupported).to_string();
     assert!(text.starts_with("cannot append to /data/f: "), "{text}");
     assert!(text.contains("write it again"), "{text}");
-    let refused = fs.truncate(&p("/data/f"), 3).await;
-    let text = fails(refused, ErrorKind::Unsupported).to_string();
+    let rejected = fs.truncate(&p("/data/f"), 3).await;
+    let text = assert_fails(rejected, ErrorKind::Unsupported).to_string();
     assert!(text.starts_with("cannot truncate /data/f: "), "{text}");
     assert!(text.contains("overwrite"), "{text}");
-    fails(fs.truncate(&p("/data/none"), 0).await, ErrorKind::NotFound);
-    fails(fs.truncate(&p("/data"), 0).await, ErrorKind::IsADirectory);
+    assert_fails(fs.truncate(&p("/data/none"), 0).await, ErrorKind::NotFound);
+    assert_fails(fs.truncate(&p("/data"), 0).await, ErrorKind::IsADirectory);
     assert_eq!(fs.read("/data/f").await.unwrap(), "content");
-    fs.nothing_owed().await;
+    fs.wait_until_no_pending_ops().await;
     assert_eq!(cluster.keys(), ["f"]);
 }
 
 #[tokio::test]
-async fn l3_what_was_seen_for_a_file_does_not_make_room_for_a_directory() {
+async fn l3_absence_check_for_a_file_does_not_permit_creating_a_directory() {
     let (cluster, fs) = TestCluster::mounted().await;
     cluster.put("taken", "theirs");
-    // A new file is announced without a look at its key, which the store guards.
+    // The intent for a new file is recorded without checking its key, because the store's
+    // precondition protects it.
     let writer = fs.create(&p("/data/taken"), CreateOptions::default()).await;
     writer.unwrap().abort().await.unwrap();
     let parents = CreateOptions {
@@ -343,15 +352,15 @@ async fn l3_what_was_seen_for_a_file_does_not_make_room_for_a_directory() {
         ..CreateOptions::default()
     };
     let below = fs.create(&p("/data/taken/below"), parents).await;
-    fails(below, ErrorKind::NotADirectory);
+    assert_fails(below, ErrorKind::NotADirectory);
     assert_eq!(fs.read("/data/taken").await.unwrap(), "theirs");
 }
 
 #[tokio::test]
-async fn l4_a_directory_that_is_being_written_is_known_after_one_listing() {
+async fn l4_directory_with_an_open_write_is_synced_after_one_listing() {
     let (cluster, other) = TestCluster::mounted().await;
     let (fs, sent) = counted_client(&cluster).await;
-    // Its object is there and not published yet, so that a listing has to skip it.
+    // The file's object exists but is not published yet, so a listing has to skip it.
     let writer = other
         .create(&p("/data/busy"), CreateOptions::default())
         .await;
@@ -367,23 +376,23 @@ async fn l4_a_directory_that_is_being_written_is_known_after_one_listing() {
 }
 
 #[tokio::test]
-async fn w2_a_name_that_was_missing_a_moment_ago_is_not_taken_from_who_has_made_it_since() {
+async fn w2_cached_absence_does_not_overwrite_an_entry_created_since() {
     let (cluster, other) = TestCluster::mounted().await;
     let (fs, _) = counted_client(&cluster).await;
     assert!(!fs.exists("/data/file").await && !fs.exists("/data/dir").await);
     other.write("/data/file", "theirs").await.unwrap();
     other.mkdirs("/data/dir").await;
-    fails(
+    assert_fails(
         fs.write("/data/file", "ours").await,
         ErrorKind::AlreadyExists,
     );
-    fails(fs.write("/data/dir", "ours").await, ErrorKind::IsADirectory);
+    assert_fails(fs.write("/data/dir", "ours").await, ErrorKind::IsADirectory);
     assert_eq!(cluster.keys(), ["dir/", "file"]);
     assert_eq!(fs.read("/data/file").await.unwrap(), "theirs");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn w5_writers_share_a_bound_on_what_is_on_its_way() {
+async fn w5_writers_share_a_limit_on_bytes_in_flight() {
     let (cluster, _) = TestCluster::mounted().await;
     let fs = cluster
         .client_with(|config| {
@@ -419,7 +428,7 @@ async fn p2_busy_timeout_applies_only_to_writes_of_other_clients() {
         .await;
     let path = p("/data/f");
     let writer = other.create(&path, overwrite()).await.unwrap();
-    let error = fails(fs.overwrite("/data/f", "x").await, ErrorKind::Conflict);
+    let error = assert_fails(fs.overwrite("/data/f", "x").await, ErrorKind::Conflict);
     assert!(error.is_busy(), "{error}");
     assert!(error.to_string().contains("after 0 s"), "{error}");
     writer.abort().await.unwrap();
@@ -437,6 +446,6 @@ async fn p2_busy_timeout_applies_only_to_writes_of_other_clients() {
         replaces: Some(content),
         ..overwrite()
     };
-    let error = fails(fs.create(&path, outdated).await, ErrorKind::Conflict);
+    let error = assert_fails(fs.create(&path, outdated).await, ErrorKind::Conflict);
     assert!(!error.is_busy(), "{error}");
 }

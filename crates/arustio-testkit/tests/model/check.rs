@@ -1,4 +1,4 @@
-//! The file system beside the tree: name by name, byte by byte, nothing left out.
+//! Compares the file system with the model tree, entry by entry and byte by byte.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use bytes::Bytes;
 
 use crate::step::Step;
 use crate::stores::Objects;
-use crate::tree::{Node, PLACES, Refused, Tree, is_below, place_of};
-use crate::world::{Brought, PARTS, World};
+use crate::tree::{MOUNTS, Node, Rejected, Tree, is_below, mount_index_of};
+use crate::world::{READS_PER_STEP, StepOutput, World};
 
-/// The errors that say that a call makes no sense here.
-const REFUSALS: [ErrorKind; 8] = [
+/// The error kinds that count as a valid rejection of a step.
+const REJECTION_KINDS: [ErrorKind; 8] = [
     ErrorKind::NotFound,
     ErrorKind::AlreadyExists,
     ErrorKind::NotADirectory,
@@ -23,38 +23,41 @@ const REFUSALS: [ErrorKind; 8] = [
     ErrorKind::Unsupported,
 ];
 
-/// Compares what a step said with what it should have said. `tree` is as it is after the step.
-pub(crate) fn answer(
+/// Compares the `actual` result of a step with the `expected` one. `tree` is the model after the
+/// step.
+pub(crate) fn step_result(
     step: &Step,
-    expected: Result<(), Refused>,
-    said: Result<Brought, FsError>,
+    expected: Result<(), Rejected>,
+    actual: Result<StepOutput, FsError>,
     tree: &Tree,
 ) -> Result<(), String> {
-    match (expected, said) {
-        (Err(Refused), Err(error)) if REFUSALS.contains(&error.kind()) => Ok(()),
-        (Err(Refused), Ok(Brought::NoNode)) => Ok(()),
-        (Err(Refused), other) => Err(format!("it has to be refused, and was not: {other:?}")),
+    match (expected, actual) {
+        (Err(Rejected), Err(error)) if REJECTION_KINDS.contains(&error.kind()) => Ok(()),
+        (Err(Rejected), Ok(StepOutput::NoNode)) => Ok(()),
+        (Err(Rejected), other) => Err(format!("it has to be refused, and was not: {other:?}")),
         (Ok(()), Err(error)) => Err(format!("it has to succeed: {error}")),
-        (Ok(()), Ok(brought)) => content(step, &brought, tree),
+        (Ok(()), Ok(output)) => check_output(step, &output, tree),
     }
 }
 
-fn content(step: &Step, brought: &Brought, tree: &Tree) -> Result<(), String> {
-    match (step, brought) {
-        (Step::Read { path, part, .. }, Brought::Bytes(bytes)) => {
+fn check_output(step: &Step, output: &StepOutput, tree: &Tree) -> Result<(), String> {
+    match (step, output) {
+        (Step::Read { path, part, .. }, StepOutput::Bytes(bytes)) => {
             let all = tree.file(path).map(|content| content.bytes());
             let all = all.unwrap_or_default();
-            let (from, length) = part.map_or((0, all.len()), |(from, one)| (from, PARTS * one));
+            let (from, length) = part.map_or((0, all.len()), |(from, read_size)| {
+                (from, READS_PER_STEP * read_size)
+            });
             let from = usize::try_from(from).unwrap_or(usize::MAX).min(all.len());
-            same_bytes(path, bytes, &all[from..all.len().min(from + length)])
+            check_bytes(path, bytes, &all[from..all.len().min(from + length)])
         }
         (
             Step::List {
                 path, recursive, ..
             },
-            Brought::Entries(entries),
-        ) => entries_of(tree, path, *recursive, entries),
-        (Step::Count { path, .. }, Brought::Usage(usage)) => {
+            StepOutput::Entries(entries),
+        ) => check_entries(tree, path, *recursive, entries),
+        (Step::Count { path, .. }, StepOutput::Usage(usage)) => {
             let own = tree.get(path).into_iter();
             let all = own.chain(tree.below(path).map(|(_, node)| node));
             let (mut files, mut directories, mut bytes) = (0, 0, 0);
@@ -64,12 +67,12 @@ fn content(step: &Step, brought: &Brought, tree: &Tree) -> Result<(), String> {
                     Node::File(content) => (files, bytes) = (files + 1, bytes + content.len()),
                 }
             }
-            let wanted = (files, directories, bytes as u64);
+            let expected = (files, directories, bytes as u64);
             let found = (usage.files, usage.directories, usage.bytes);
-            match wanted == found {
+            match expected == found {
                 true => Ok(()),
                 false => Err(format!(
-                    "files, directories, bytes: {found:?} instead of {wanted:?}"
+                    "files, directories, bytes: {found:?} instead of {expected:?}"
                 )),
             }
         }
@@ -77,8 +80,8 @@ fn content(step: &Step, brought: &Brought, tree: &Tree) -> Result<(), String> {
     }
 }
 
-fn same_bytes(path: &str, found: &[u8], wanted: &[u8]) -> Result<(), String> {
-    if found == wanted {
+fn check_bytes(path: &str, found: &[u8], expected: &[u8]) -> Result<(), String> {
+    if found == expected {
         return Ok(());
     }
     let start = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(8)]).into_owned();
@@ -86,109 +89,110 @@ fn same_bytes(path: &str, found: &[u8], wanted: &[u8]) -> Result<(), String> {
         "{path}: {} bytes ({:?}...) instead of {} ({:?}...)",
         found.len(),
         start(found),
-        wanted.len(),
-        start(wanted)
+        expected.len(),
+        start(expected)
     ))
 }
 
-fn entries_of(
+fn check_entries(
     tree: &Tree,
     path: &str,
     recursive: bool,
     entries: &[FileStatus],
 ) -> Result<(), String> {
-    let wanted: BTreeMap<_, _> = match tree.get(path) {
+    let expected: BTreeMap<_, _> = match tree.get(path) {
         Some(Node::File(_)) => tree.nodes.get_key_value(path).into_iter().collect(),
         _ => {
             let depth = path.trim_end_matches('/').matches('/').count() + 1;
-            let here = |name: &str| recursive || name.matches('/').count() == depth;
+            let in_listing = |name: &str| recursive || name.matches('/').count() == depth;
             let below = tree.nodes.iter().filter(|(name, _)| is_below(name, path));
-            below.filter(|(name, _)| here(name)).collect()
+            below.filter(|(name, _)| in_listing(name)).collect()
         }
     };
-    let loose = tree.loose();
-    let mut wrong = Vec::new();
+    let loose = tree.empty_implicit_dirs();
+    let mut mismatches = Vec::new();
     let mut found = BTreeMap::new();
     for entry in entries {
         let name = entry.path.to_string();
-        match (wanted.get(&name), entry.is_dir()) {
+        match (expected.get(&name), entry.is_dir()) {
             (Some(Node::Dir { .. }), true) => {}
             (Some(Node::File(content)), false)
                 if entry.size == content.len() as u64 && entry.target == content.target() => {}
-            (node, _) => wrong.push(format!(
+            (node, _) => mismatches.push(format!(
                 "{name}: {} bytes, leads to {:?}, wanted: {node:?}",
                 entry.size, entry.target
             )),
         }
         if found.insert(name.clone(), ()).is_some() {
-            wrong.push(format!("{name} twice"));
+            mismatches.push(format!("{name} twice"));
         }
     }
-    for name in wanted.keys() {
+    for name in expected.keys() {
         if !found.contains_key(*name) && !loose.contains(*name) {
-            wrong.push(format!("{name} is missing"));
+            mismatches.push(format!("{name} is missing"));
         }
     }
-    told(path, wrong)
+    report_mismatches(path, mismatches)
 }
 
-fn told(of: &str, wrong: Vec<String>) -> Result<(), String> {
-    match wrong.is_empty() {
+fn report_mismatches(subject: &str, mismatches: Vec<String>) -> Result<(), String> {
+    match mismatches.is_empty() {
         true => Ok(()),
-        false => Err(format!("{of}: {}", wrong.join("; "))),
+        false => Err(format!("{subject}: {}", mismatches.join("; "))),
     }
 }
 
-/// Compares the whole namespace, the contents of some files or of all, and the stores.
+/// Compares the whole namespace, the contents of one in `stride` files, and all stores with the
+/// model, and checks that no operation is pending.
 pub(crate) async fn everything(
     world: &World,
     tree: &Tree,
     client: usize,
-    every: usize,
+    stride: usize,
 ) -> Result<(), String> {
-    let listed = world.everything(client).await;
+    let listed = world.list_all(client).await;
     let listed = listed.map_err(|error| format!("listing everything: {error}"))?;
-    entries_of(tree, "/", true, &listed)?;
+    check_entries(tree, "/", true, &listed)?;
     let files = tree.nodes.iter().filter_map(|(path, node)| match node {
         Node::File(content) => Some((path, content)),
         Node::Dir { .. } => None,
     });
-    for (path, content) in files.skip(client % every).step_by(every) {
+    for (path, content) in files.skip(client % stride).step_by(stride) {
         let read = world.read(client, path).await;
         let read = read.map_err(|error| format!("reading {path}: {error}"))?;
-        same_bytes(path, &read, &content.bytes())?;
+        check_bytes(path, &read, &content.bytes())?;
     }
     for (at, objects) in world.objects().await.iter().enumerate() {
-        stored(tree, at, objects)?;
+        check_store(tree, at, objects)?;
     }
-    let owed = world.owed().await;
-    told("owed", owed)?;
-    told("in a store that nobody mounted", world.astray())
+    let pending = world.pending_ops().await;
+    report_mismatches("owed", pending)?;
+    report_mismatches("in a store that nobody mounted", world.misdirected_keys())
 }
 
-/// The keys of a store are the paths below its mount (U1).
-fn stored(tree: &Tree, place: usize, objects: &Objects) -> Result<(), String> {
-    let mount = PLACES[place].path;
-    let mut wanted = BTreeMap::new();
+/// Checks that a store's keys are exactly the paths under its mount, with the same contents (U1).
+fn check_store(tree: &Tree, mount_index: usize, objects: &Objects) -> Result<(), String> {
+    let mount = MOUNTS[mount_index].path;
+    let mut expected = BTreeMap::new();
     for (path, node) in &tree.nodes {
-        if place_of(path) != Some(place) || path == mount {
+        if mount_index_of(path) != Some(mount_index) || path == mount {
             continue;
         }
         let key = &path[mount.len() + 1..];
         match node {
-            Node::File(content) => wanted.insert(key.to_owned(), Bytes::from(content.bytes())),
-            Node::Dir { kept: true } => wanted.insert(format!("{key}/"), Bytes::new()),
-            Node::Dir { kept: false } => None,
+            Node::File(content) => expected.insert(key.to_owned(), Bytes::from(content.bytes())),
+            Node::Dir { explicit: true } => expected.insert(format!("{key}/"), Bytes::new()),
+            Node::Dir { explicit: false } => None,
         };
     }
-    let mut wrong = Vec::new();
-    for (key, bytes) in &wanted {
+    let mut mismatches = Vec::new();
+    for (key, bytes) in &expected {
         match objects.get(key) {
-            None => wrong.push(format!("{key:?} is missing")),
-            Some(found) => wrong.extend(same_bytes(key, found, bytes).err()),
+            None => mismatches.push(format!("{key:?} is missing")),
+            Some(found) => mismatches.extend(check_bytes(key, found, bytes).err()),
         }
     }
-    let more = objects.keys().filter(|key| !wanted.contains_key(*key));
-    wrong.extend(more.map(|key| format!("{key:?} is too much")));
-    told(&format!("the store of {mount}"), wrong)
+    let unexpected = objects.keys().filter(|key| !expected.contains_key(*key));
+    mismatches.extend(unexpected.map(|key| format!("{key:?} is too much")));
+    report_mismatches(&format!("the store of {mount}"), mismatches)
 }

@@ -1,15 +1,16 @@
-//! The whole file system beside a plain tree in memory.
+//! Model-based test that compares the whole file system with a simple in-memory tree.
 //!
-//! A seed draws steps: writes, reads, listings, counts, moves, removals, looks at the stores, and
-//! strangers who change what is in them. Real clients do them on a real server over real stores;
-//! the tree says what has to come of it. After each step its answer is compared, after some of
-//! them every name in the namespace and every byte in the stores.
+//! A seed generates steps: writes, reads, listings, counts, moves, deletes, syncs, and external
+//! changes to the stores. Real clients execute them against a real server and real stores, and the
+//! model tree defines the expected result. Each step's result is compared with the model.
+//! Periodically, so is every entry in the namespace and every byte in the stores.
 //!
-//! Everything that bounds one command or one page is tiny here: what happens to twenty names is
-//! what happens to twenty thousand elsewhere.
+//! All limits on the size of a command or a page are tiny here, so that 20 entries exercise the
+//! same code as 20,000 do in production.
 //!
-//! A seed that fails is played again with fewer and fewer steps, and the last of them are told.
-//! `ARUSTIO_MODEL_SEED` is the first seed, `ARUSTIO_MODEL_STEPS` the number of steps in all.
+//! A failing seed is shrunk by replaying it with fewer and fewer steps, and the remaining steps are
+//! printed. `ARUSTIO_MODEL_SEED` sets the first seed, and `ARUSTIO_MODEL_STEPS` the total number of
+//! steps.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -18,7 +19,7 @@
 )]
 
 mod check;
-mod play;
+mod runner;
 mod step;
 mod stores;
 mod tree;
@@ -26,52 +27,56 @@ mod world;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::play::Seed;
-use crate::step::{Change, Step};
+use crate::runner::Seed;
+use crate::step::{ExternalChange, Step};
 use crate::tree::Content;
 
-/// Steps that one world sees.
-const STEPS: usize = 500;
-/// Steps in all, unless somebody wants more: `cargo xtask ci` does.
-const ALL: usize = 2_000;
-/// Worlds that live beside one another.
-const AT_ONCE: usize = 4;
+/// The number of steps per seed. Each seed runs in its own `World`.
+const STEPS_PER_SEED: usize = 500;
+/// The total number of steps unless `ARUSTIO_MODEL_STEPS` overrides it, as `cargo xtask ci` does.
+const DEFAULT_TOTAL_STEPS: usize = 2_000;
+/// The number of seeds that run concurrently.
+const SEED_CONCURRENCY: usize = 4;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_file_system_is_a_plain_tree() {
-    let given = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
-    let first: u64 = given("ARUSTIO_MODEL_SEED").unwrap_or(1);
-    let all = given("ARUSTIO_MODEL_STEPS").map_or(ALL, |steps| steps as usize);
-    let worlds = all.div_ceil(STEPS) as u64;
+async fn file_system_matches_the_model_tree() {
+    let env_number = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
+    let first: u64 = env_number("ARUSTIO_MODEL_SEED").unwrap_or(1);
+    let total_steps =
+        env_number("ARUSTIO_MODEL_STEPS").map_or(DEFAULT_TOTAL_STEPS, |steps| steps as usize);
+    let worlds = total_steps.div_ceil(STEPS_PER_SEED) as u64;
     let seeds = (first..first + worlds).map(|number| Seed {
         number,
-        steps: all.min(STEPS),
+        steps: total_steps.min(STEPS_PER_SEED),
     });
-    let played = futures::stream::iter(seeds).map(|seed| async move {
-        match seed.play().await {
+    let runs = futures::stream::iter(seeds).map(|seed| async move {
+        match seed.run().await {
             Ok(()) => Ok(()),
             Err(failure) => {
-                // Making it shorter takes a while.
-                eprintln!("seed {}: {}", seed.number, failure.what);
-                Err(seed.explain(failure).await)
+                // Report the failure now, because shrinking takes a while.
+                eprintln!("seed {}: {}", seed.number, failure.message);
+                Err(seed.shrink(failure).await)
             }
         }
     });
-    let played = played.buffer_unordered(AT_ONCE).try_collect::<()>().await;
-    if let Err(failure) = played {
+    let runs = runs
+        .buffer_unordered(SEED_CONCURRENCY)
+        .try_collect::<()>()
+        .await;
+    if let Err(failure) = runs {
         panic!("{failure}");
     }
 }
 
-/// What seeds have found, in as few steps as it takes.
+/// Replays minimized step sequences of failures that random seeds have found.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn steps_that_once_failed_do_what_the_tree_says() {
-    let outside = |place, changes| Step::Outside {
+async fn regression_sequences_match_the_model_tree() {
+    let external = |mount_index, changes| Step::External {
         client: 0,
-        place,
+        mount_index,
         changes,
     };
-    let put = |path: &str, content| Change::Put(path.to_owned(), Content(content));
+    let put = |path: &str, content| ExternalChange::Put(path.to_owned(), Content(content));
     let write = |path: &str, content| Step::Write {
         client: 0,
         path: path.to_owned(),
@@ -79,31 +84,37 @@ async fn steps_that_once_failed_do_what_the_tree_says() {
         overwrite: false,
         parents: false,
     };
-    // A file takes the place of a directory that is too large to go in one command.
+    // A file replaces a directory that is too large to be removed in one command.
     let many = (10..40).map(|n| put(&format!("/s3/in/d/d/{n}"), n));
     let replaced = vec![
-        outside(1, many.collect()),
-        outside(
+        external(1, many.collect()),
+        external(
             1,
-            vec![Change::RemoveAll("/s3/in/d".to_owned()), put("/s3/in/d", 9)],
+            vec![
+                ExternalChange::RemoveAll("/s3/in/d".to_owned()),
+                put("/s3/in/d", 9),
+            ],
         ),
     ];
-    // The same where the listing has the file on one page and the directory on another one.
+    // A file replaces a directory, and their keys are on different pages of the listing.
     let between = ["a-", "a.1", "a.2", "a.3", "a.4", "a.5", "a.6"];
     let between = between.iter().zip(50..);
     let between = between.map(|(name, n)| put(&format!("/s3/{name}"), n));
-    let apart = vec![
-        outside(0, between.chain([put("/s3/a/b", 60)]).collect()),
-        outside(
+    let across_pages = vec![
+        external(0, between.chain([put("/s3/a/b", 60)]).collect()),
+        external(
             0,
-            vec![Change::RemoveAll("/s3/a".to_owned()), put("/s3/a", 61)],
+            vec![
+                ExternalChange::RemoveAll("/s3/a".to_owned()),
+                put("/s3/a", 61),
+            ],
         ),
     ];
-    // A move below a name that was a file until somebody removed it.
+    // A move to a path under a former file that was deleted externally.
     let moved = vec![
         write("/now/f", 5),
         write("/now/b", 6),
-        outside(2, vec![Change::Remove("/now/f".to_owned())]),
+        external(2, vec![ExternalChange::Remove("/now/f".to_owned())]),
         Step::Rename {
             client: 0,
             from: "/now/b".to_owned(),
@@ -112,7 +123,7 @@ async fn steps_that_once_failed_do_what_the_tree_says() {
             parents: true,
         },
     ];
-    for steps in [replaced, apart, moved] {
+    for steps in [replaced, across_pages, moved] {
         for number in 0..4 {
             Seed { number, steps: 0 }.check(steps.clone()).await;
         }

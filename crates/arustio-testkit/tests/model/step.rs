@@ -1,8 +1,7 @@
-//! What is done, and in which order: drawn from a seed.
+//! The steps of the model test, and their generation from a seed.
 //!
-//! A step names everything that it is about, so that any part of a sequence can be played
-//! alone: what it should do then is for the [`Tree`] to say. Most steps are drawn such that they
-//! succeed; some are not.
+//! Each step is self-contained, so any subsequence can be replayed on its own, and the [`Tree`]
+//! defines its expected result. Most generated steps succeed, and some are expected to be rejected.
 
 use std::collections::BTreeSet;
 
@@ -10,16 +9,18 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use crate::tree::{Content, Node, PLACES, Tree, place_of};
+use crate::tree::{Content, MOUNTS, Node, Tree, mount_index_of};
 
-/// Clients of a world.
+/// The number of clients in each `World`.
 pub(crate) const CLIENTS: usize = 3;
-/// More names than any bound lets one command look at, change or free.
-const MANY: u32 = 25;
-/// Names that an object store does not order as a directory does: `a-`, `a.txt`, `a/`, `a0`.
+/// The number of files in a large directory: more than any limit allows one command to read, change
+/// or free.
+const LARGE_DIR_FILES: u32 = 25;
+/// Entry names, including some that an object store sorts differently than a directory does: `a-`,
+/// `a.txt`, `a/`, `a0`.
 const NAMES: [&str; 8] = ["a", "a-", "a.txt", "a0", "b", "größe ü", "deep", "%2F+"];
 
-/// One thing that is done.
+/// One operation of a test sequence.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
     Write {
@@ -29,7 +30,8 @@ pub(crate) enum Step {
         overwrite: bool,
         parents: bool,
     },
-    /// The whole file, or parts of it: from where, and how many bytes at a time.
+    /// Reads a whole file or, if `part` is set, a series of ranges given as (start offset, bytes
+    /// per read).
     Read {
         client: usize,
         path: String,
@@ -75,49 +77,52 @@ pub(crate) enum Step {
         client: usize,
         path: String,
     },
-    /// Somebody goes past us; `client` looks at the store afterwards, where that is not done by
-    /// itself.
-    Outside {
+    /// An external writer changes a store directly. `client` then syncs the mount, unless the mount
+    /// detects the changes on its own.
+    External {
         client: usize,
-        place: usize,
-        changes: Vec<Change>,
+        mount_index: usize,
+        changes: Vec<ExternalChange>,
     },
-    /// A client ends, and a new one comes that knows nothing.
-    Renew {
+    /// Closes a client and replaces it with a new one that has no cached state.
+    RestartClient {
         client: usize,
     },
 }
 
-/// What is done behind our back.
+/// A change that an external writer makes directly in a store.
 #[derive(Debug, Clone)]
-pub(crate) enum Change {
-    /// An object comes, or another one takes its place.
+pub(crate) enum ExternalChange {
+    /// Creates or replaces an object.
     Put(String, Content),
-    /// An object goes.
+    /// Deletes an object.
     Remove(String),
-    /// Everything below a name goes.
+    /// Deletes a directory and everything under it.
     RemoveAll(String),
-    /// An empty directory comes.
-    Mark(String),
+    /// Creates the marker of an empty directory.
+    PutMarker(String),
 }
 
 impl Step {
-    /// Whether somebody looks at the whole store after it. Where every use looks at its own name
-    /// that is only needed for directories: one that is gone is still good to write into.
-    pub(crate) fn is_followed_by_a_look(&self) -> bool {
-        let of_directory = |change: &Change| match change {
-            Change::Put(..) | Change::Remove(_) => false,
-            Change::RemoveAll(_) | Change::Mark(_) => true,
+    /// Returns whether the whole mount must be synced after this step. If every operation syncs its
+    /// own path, only directory changes need this, because a deleted directory would still accept
+    /// writes.
+    pub(crate) fn is_followed_by_sync(&self) -> bool {
+        let affects_directory = |change: &ExternalChange| match change {
+            ExternalChange::Put(..) | ExternalChange::Remove(_) => false,
+            ExternalChange::RemoveAll(_) | ExternalChange::PutMarker(_) => true,
         };
         match self {
-            Self::Outside { place, changes, .. } => {
-                !PLACES[*place].now || changes.iter().any(of_directory)
-            }
+            Self::External {
+                mount_index,
+                changes,
+                ..
+            } => !MOUNTS[*mount_index].always_sync || changes.iter().any(affects_directory),
             _ => false,
         }
     }
 
-    /// The paths that it is about.
+    /// Returns the paths that this step operates on.
     pub(crate) fn paths(&self) -> Vec<&str> {
         match self {
             Self::Write { path, .. }
@@ -130,241 +135,243 @@ impl Step {
             | Self::Free { path, .. }
             | Self::Load { path, .. } => vec![path],
             Self::Rename { from, to, .. } => vec![from, to],
-            Self::Outside { place, .. } => vec![PLACES[*place].path],
-            Self::Renew { .. } => Vec::new(),
+            Self::External { mount_index, .. } => vec![MOUNTS[*mount_index].path],
+            Self::RestartClient { .. } => Vec::new(),
         }
     }
 }
 
-/// The steps of a seed.
-pub(crate) fn draw(seed: u64, count: usize) -> Vec<Step> {
-    let mut hand = Hand {
-        chance: StdRng::seed_from_u64(seed),
+/// Generates `count` steps from `seed`.
+pub(crate) fn generate_steps(seed: u64, count: usize) -> Vec<Step> {
+    let mut generator = StepGenerator {
+        rng: StdRng::seed_from_u64(seed),
         tree: Tree::new(),
-        contents: 0,
+        last_content: 0,
     };
     let mut steps = Vec::with_capacity(count);
     while steps.len() < count {
-        let step = hand.step();
-        (0..PLACES.len()).for_each(|place| hand.tree.drop_loose(place));
-        // What is refused changes nothing, here neither.
-        let _ = hand.tree.apply(&step);
+        let step = generator.step();
+        (0..MOUNTS.len())
+            .for_each(|mount_index| generator.tree.drop_empty_implicit_dirs(mount_index));
+        // A rejected step leaves the generator's tree unchanged, too.
+        let _ = generator.tree.apply(&step);
         steps.push(step);
     }
     steps
 }
 
-struct Hand {
-    chance: StdRng,
+struct StepGenerator {
+    rng: StdRng,
     tree: Tree,
-    contents: u32,
+    last_content: u32,
 }
 
-impl Hand {
-    fn often(&mut self) -> bool {
-        self.chance.random_bool(0.8)
+impl StepGenerator {
+    fn usually(&mut self) -> bool {
+        self.rng.random_bool(0.8)
     }
 
     fn step(&mut self) -> Step {
-        let client = self.chance.random_range(0..CLIENTS);
-        match self.chance.random_range(0..100) {
+        let client = self.rng.random_range(0..CLIENTS);
+        match self.rng.random_range(0..100) {
             0..22 => Step::Write {
                 client,
-                path: self.some_name(),
+                path: self.random_path(),
                 content: self.file_or_link(),
-                overwrite: self.often(),
-                parents: self.often(),
+                overwrite: self.usually(),
+                parents: self.usually(),
             },
             22..36 => Step::Read {
                 client,
-                path: self.some_file(),
+                path: self.existing_file(),
                 part: self.part(),
             },
             36..42 => Step::List {
                 client,
-                path: self.some_dir(),
-                recursive: self.chance.random_bool(0.3),
+                path: self.existing_dir(),
+                recursive: self.rng.random_bool(0.3),
             },
             42..46 => Step::Count {
                 client,
-                path: self.some_dir(),
+                path: self.existing_dir(),
             },
             46..54 => Step::Mkdir {
                 client,
-                path: self.some_name(),
-                parents: self.often(),
-                exist_ok: self.often(),
+                path: self.random_path(),
+                parents: self.usually(),
+                exist_ok: self.usually(),
             },
             54..70 => self.rename(client),
             70..80 => Step::Delete {
                 client,
-                path: self.something(),
-                recursive: self.often(),
+                path: self.existing_path(),
+                recursive: self.usually(),
             },
             80..83 => Step::Sync {
                 client,
-                path: self.something(),
-                recursive: self.chance.random_bool(0.5),
+                path: self.existing_path(),
+                recursive: self.rng.random_bool(0.5),
             },
             83..85 => Step::Free {
                 client,
-                path: self.something(),
+                path: self.existing_path(),
             },
             85..87 => Step::Load {
                 // The second one has no cache.
                 client: client / 2 * 2,
-                path: self.something(),
+                path: self.existing_path(),
             },
-            87..99 => self.outside(client),
-            _ => Step::Renew { client },
+            87..99 => self.external_step(client),
+            _ => Step::RestartClient { client },
         }
     }
 
     fn rename(&mut self, client: usize) -> Step {
-        let from = self.something();
-        let mut to = self.some_name();
-        if self.often() {
-            // Inside one mount, or it is refused for that alone.
-            let place = place_of(&from);
+        let from = self.existing_path();
+        let mut to = self.random_path();
+        if self.usually() {
+            // Prefer a target in the same mount, because a rename across mounts is always rejected.
+            let mount_index = mount_index_of(&from);
             for _ in 0..8 {
-                if place_of(&to) == place {
+                if mount_index_of(&to) == mount_index {
                     break;
                 }
-                to = self.some_name();
+                to = self.random_path();
             }
         }
         Step::Rename {
             client,
             from,
             to,
-            replace: self.chance.random_bool(0.5),
-            parents: self.chance.random_bool(0.3),
+            replace: self.rng.random_bool(0.5),
+            parents: self.rng.random_bool(0.3),
         }
     }
 
-    fn outside(&mut self, client: usize) -> Step {
-        let place = self.chance.random_range(0..PLACES.len());
-        let changes = match self.chance.random_range(0..10) {
+    fn external_step(&mut self, client: usize) -> Step {
+        let mount_index = self.rng.random_range(0..MOUNTS.len());
+        let changes = match self.rng.random_range(0..10) {
             0 => {
-                let dir = self.name_in(place);
-                let from = self.chance.random_range(0..MANY);
+                let dir = self.random_path_in(mount_index);
+                let from = self.rng.random_range(0..LARGE_DIR_FILES);
                 let path = |n: u32| format!("{dir}/n{n:02}");
-                let names = from..from + MANY;
+                let names = from..from + LARGE_DIR_FILES;
                 names
-                    .map(|n| Change::Put(path(n), self.content()))
+                    .map(|n| ExternalChange::Put(path(n), self.content()))
                     .collect()
             }
             _ => {
-                let count = self.chance.random_range(1..5);
-                (0..count).map(|_| self.change(place)).collect()
+                let count = self.rng.random_range(1..5);
+                (0..count).map(|_| self.change(mount_index)).collect()
             }
         };
-        Step::Outside {
+        Step::External {
             client,
-            place,
+            mount_index,
             changes,
         }
     }
 
-    fn change(&mut self, place: usize) -> Change {
-        let of = |node: bool, tree: &Tree| -> Vec<String> {
-            let here = tree
+    fn change(&mut self, mount_index: usize) -> ExternalChange {
+        let paths_of_kind = |is_file: bool, tree: &Tree| -> Vec<String> {
+            let in_mount = tree
                 .nodes
                 .iter()
-                .filter(|(path, _)| place_of(path) == Some(place));
-            let wanted = here.filter(|(_, found)| matches!(found, Node::File(_)) == node);
-            wanted.map(|(path, _)| path.clone()).collect()
+                .filter(|(path, _)| mount_index_of(path) == Some(mount_index));
+            let matching = in_mount.filter(|(_, found)| matches!(found, Node::File(_)) == is_file);
+            matching.map(|(path, _)| path.clone()).collect()
         };
-        let files = of(true, &self.tree);
-        let dirs = of(false, &self.tree);
-        match self.chance.random_range(0..10) {
-            0..3 => Change::Put(self.name_in(place), self.content()),
-            3..5 => match files.choose(&mut self.chance).cloned() {
-                Some(path) => Change::Put(path, self.content()),
-                None => Change::Put(self.name_in(place), self.content()),
+        let files = paths_of_kind(true, &self.tree);
+        let dirs = paths_of_kind(false, &self.tree);
+        match self.rng.random_range(0..10) {
+            0..3 => ExternalChange::Put(self.random_path_in(mount_index), self.content()),
+            3..5 => match files.choose(&mut self.rng).cloned() {
+                Some(path) => ExternalChange::Put(path, self.content()),
+                None => ExternalChange::Put(self.random_path_in(mount_index), self.content()),
             },
-            5..8 => match files.choose(&mut self.chance).cloned() {
-                Some(path) => Change::Remove(path),
-                None => Change::Mark(self.name_in(place)),
+            5..8 => match files.choose(&mut self.rng).cloned() {
+                Some(path) => ExternalChange::Remove(path),
+                None => ExternalChange::PutMarker(self.random_path_in(mount_index)),
             },
-            8 => match dirs.choose(&mut self.chance).cloned() {
-                Some(path) => Change::RemoveAll(path),
-                None => Change::Mark(self.name_in(place)),
+            8 => match dirs.choose(&mut self.rng).cloned() {
+                Some(path) => ExternalChange::RemoveAll(path),
+                None => ExternalChange::PutMarker(self.random_path_in(mount_index)),
             },
-            _ => Change::Mark(self.name_in(place)),
+            _ => ExternalChange::PutMarker(self.random_path_in(mount_index)),
         }
     }
 
     fn content(&mut self) -> Content {
-        self.contents += 1;
-        Content(self.contents)
+        self.last_content += 1;
+        Content(self.last_content)
     }
 
     fn file_or_link(&mut self) -> Content {
         let Content(number) = self.content();
-        match self.chance.random_bool(0.15) {
+        match self.rng.random_bool(0.15) {
             true => Content(number | Content::LINK),
             false => Content(number),
         }
     }
 
     fn part(&mut self) -> Option<(u64, usize)> {
-        let part = self.chance.random_bool(0.5);
+        let part = self.rng.random_bool(0.5);
         part.then(|| {
-            let from = self.chance.random_range(0..3000);
-            (from, self.chance.random_range(1..40_000))
+            let from = self.rng.random_range(0..3000);
+            (from, self.rng.random_range(1..40_000))
         })
     }
 
-    /// A name that may be there, or not.
-    fn some_name(&mut self) -> String {
-        match self.chance.random_range(0..100) {
-            0..2 => format!("/outside/{}", self.one_of_names()),
-            2..4 => self.something(),
+    /// Returns a random path that may or may not exist.
+    fn random_path(&mut self) -> String {
+        match self.rng.random_range(0..100) {
+            0..2 => format!("/outside/{}", self.random_name()),
+            2..4 => self.existing_path(),
             _ => {
-                let place = self.chance.random_range(0..PLACES.len());
-                self.name_in(place)
+                let mount_index = self.rng.random_range(0..MOUNTS.len());
+                self.random_path_in(mount_index)
             }
         }
     }
 
-    fn name_in(&mut self, place: usize) -> String {
-        let mut path = PLACES[place].path.to_owned();
-        for _ in 0..self.chance.random_range(1..=3) {
-            path = format!("{path}/{}", self.one_of_names());
+    fn random_path_in(&mut self, mount_index: usize) -> String {
+        let mut path = MOUNTS[mount_index].path.to_owned();
+        for _ in 0..self.rng.random_range(1..=3) {
+            path = format!("{path}/{}", self.random_name());
         }
         path
     }
 
-    fn one_of_names(&mut self) -> &'static str {
-        NAMES[self.chance.random_range(0..NAMES.len())]
+    fn random_name(&mut self) -> &'static str {
+        NAMES[self.rng.random_range(0..NAMES.len())]
     }
 
-    fn some_file(&mut self) -> String {
-        self.one_of(|node| matches!(node, Node::File(_)))
+    fn existing_file(&mut self) -> String {
+        self.existing_path_where(|node| matches!(node, Node::File(_)))
     }
 
-    fn some_dir(&mut self) -> String {
-        self.one_of(|node| matches!(node, Node::Dir { .. }))
+    fn existing_dir(&mut self) -> String {
+        self.existing_path_where(|node| matches!(node, Node::Dir { .. }))
     }
 
-    /// A name that is there, nearly always.
-    fn something(&mut self) -> String {
-        self.one_of(|_| true)
+    /// Returns a random path that almost always exists.
+    fn existing_path(&mut self) -> String {
+        self.existing_path_where(|_| true)
     }
 
-    /// Each directory is drawn as often as another one, however many names it has.
-    fn one_of(&mut self, wanted: impl Fn(Node) -> bool) -> String {
-        let wanted = self.tree.nodes.iter().filter(|(_, node)| wanted(**node));
-        let names: Vec<&String> = wanted.map(|(path, _)| path).collect();
+    /// Returns a random path whose node almost always matches `predicate`. Every parent directory
+    /// is equally likely, regardless of how many entries it has.
+    fn existing_path_where(&mut self, predicate: impl Fn(Node) -> bool) -> String {
+        let matching = self.tree.nodes.iter().filter(|(_, node)| predicate(**node));
+        let names: Vec<&String> = matching.map(|(path, _)| path).collect();
         let parent = |path: &str| path.rsplit_once('/').map(|(dir, _)| dir.to_owned());
         let dirs: BTreeSet<_> = names.iter().filter_map(|path| parent(path)).collect();
         let dirs: Vec<_> = dirs.into_iter().collect();
-        let dir = dirs.choose(&mut self.chance).cloned();
+        let dir = dirs.choose(&mut self.rng).cloned();
         let inside: Vec<_> = names.iter().filter(|path| parent(path) == dir).collect();
-        match inside.choose(&mut self.chance) {
-            Some(path) if self.chance.random_bool(0.97) => (**path).clone(),
-            _ => self.name_in(0),
+        match inside.choose(&mut self.rng) {
+            Some(path) if self.rng.random_bool(0.97) => (**path).clone(),
+            _ => self.random_path_in(0),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The stores below the mounts, as somebody sees and changes them who does not know us.
+//! Direct access to the mounted stores, as an external writer has it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,13 +16,13 @@ use arustio_ufs::{
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 
-/// Everything in a store by its key; a directory ends in `/` and has no bytes.
+/// The contents of a store by key. A directory's key ends in `/`, and its content is empty.
 pub(crate) type Objects = BTreeMap<String, Bytes>;
 
-/// Nothing in memory takes so long.
+/// The deadline for requests to the in-memory store, which they never reach.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// One store, at the place that is mounted.
+/// A handle to the mounted root of one store.
 #[derive(Debug, Clone)]
 pub(crate) enum Store {
     S3 { objects: Backdoor, bucket: String },
@@ -57,15 +57,15 @@ impl Store {
                 }
                 found
             }
-            Self::Disk(folder) => {
+            Self::Disk(root) => {
                 let mut found = Objects::new();
-                read_folder(folder, "", &mut found);
+                collect_objects(root, "", &mut found);
                 found
             }
         }
     }
 
-    /// A new object, never the old one with other bytes.
+    /// Writes a new object at `key`. Never modifies an existing object in place.
     pub(crate) async fn put(&self, key: &str, bytes: Vec<u8>) {
         match self {
             Self::S3 { objects, bucket } => {
@@ -78,12 +78,12 @@ impl Store {
                     .await
                     .unwrap();
             }
-            Self::Disk(folder) => {
-                let path = folder.join(key);
+            Self::Disk(root) => {
+                let path = root.join(key);
                 std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-                let new = folder.with_extension("new");
-                std::fs::write(&new, bytes).unwrap();
-                std::fs::rename(new, path).unwrap();
+                let temp_path = root.with_extension("new");
+                std::fs::write(&temp_path, bytes).unwrap();
+                std::fs::rename(temp_path, path).unwrap();
             }
         }
     }
@@ -97,14 +97,14 @@ impl Store {
                 let options = UfsDeleteOptions::new(None, DEADLINE);
                 ufs.delete(&UfsKey::new(key), options).await.unwrap();
             }
-            Self::Disk(folder) => std::fs::remove_file(folder.join(key)).unwrap(),
+            Self::Disk(root) => std::fs::remove_file(root.join(key)).unwrap(),
         }
     }
 
-    /// Everything below a directory, and the directory.
+    /// Deletes the directory `dir` and everything under it.
     pub(crate) async fn remove_all(&self, dir: &str) {
-        if let Self::Disk(folder) = self {
-            return std::fs::remove_dir_all(folder.join(dir)).unwrap();
+        if let Self::Disk(root) = self {
+            return std::fs::remove_dir_all(root.join(dir)).unwrap();
         }
         let prefix = format!("{dir}/");
         for key in self.objects().await.into_keys() {
@@ -115,17 +115,18 @@ impl Store {
     }
 }
 
-fn read_folder(folder: &Path, prefix: &str, found: &mut Objects) {
-    for entry in std::fs::read_dir(folder).unwrap() {
+fn collect_objects(dir: &Path, prefix: &str, found: &mut Objects) {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
-        // Uploads under way, and a lock: no object, and in no listing.
+        // This directory holds uploads in progress and a lock file. It is not an object and never
+        // appears in listings.
         if entry.file_name() == ".arustio-tmp" {
             continue;
         }
         let key = format!("{prefix}{}", entry.file_name().to_str().unwrap());
         if entry.file_type().unwrap().is_dir() {
             let key = format!("{key}/");
-            read_folder(&entry.path(), &key, found);
+            collect_objects(&entry.path(), &key, found);
             found.insert(key, Bytes::new());
         } else {
             found.insert(key, std::fs::read(entry.path()).unwrap().into());

@@ -1,60 +1,65 @@
-//! What the file system has to be: a plain tree in memory.
+//! The model of the file system: a simple in-memory tree.
 //!
-//! It knows nothing of sessions, listings, effects or caches. The only thing that it knows of
-//! stores is which of its directories one keeps by itself: an object store keeps those that have
-//! a marker, or anything that is kept below them; the others go with the next look at the store
-//! (U2). They are called *loose* here.
+//! The model has no sessions, listings, effects or caches. Its only knowledge of stores is which
+//! directories they persist. An object store persists a directory that has a marker, or that
+//! contains a file or a persisted directory. Any other directory is called an *empty implicit
+//! directory* here, and disappears at the next sync (U2).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::step::{Change, Step};
+use crate::step::{ExternalChange, Step};
 
-/// Where a mount is, and how it is looked at.
+/// A mount of the model test, with the properties that the model depends on.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct TestMount {
     /// The mount point.
     pub(crate) path: &'static str,
-    /// Directories are markers, and not things of their own.
-    pub(crate) marked: bool,
-    /// Every use looks at the store first: `sync.interval` is 0.
-    pub(crate) now: bool,
+    /// Whether the store represents directories with marker objects instead of real directories.
+    pub(crate) uses_markers: bool,
+    /// Whether every operation syncs with the store first (`sync.interval` is 0).
+    pub(crate) always_sync: bool,
 }
 
-/// The mounts of every world, an inner one behind the one that it lies in.
-pub(crate) const PLACES: [Place; 5] = [
-    place("/s3", true, false),
-    place("/s3/in", true, false),
-    place("/now", true, true),
-    place("/disk", false, false),
-    place("/disk-now", false, true),
+/// The mounts of every `World`. A nested mount comes after the mount that contains it.
+pub(crate) const MOUNTS: [TestMount; 5] = [
+    mount("/s3", true, false),
+    mount("/s3/in", true, false),
+    mount("/now", true, true),
+    mount("/disk", false, false),
+    mount("/disk-now", false, true),
 ];
 
-const fn place(path: &'static str, marked: bool, now: bool) -> Place {
-    Place { path, marked, now }
+const fn mount(path: &'static str, uses_markers: bool, always_sync: bool) -> TestMount {
+    TestMount {
+        path,
+        uses_markers,
+        always_sync,
+    }
 }
 
-/// The mount that a path lies in, by its place in [`PLACES`].
-pub(crate) fn place_of(path: &str) -> Option<usize> {
-    let within = |place: &Place| path == place.path || is_below(path, place.path);
-    PLACES.iter().rposition(within)
+/// Returns the index in [`MOUNTS`] of the innermost mount that contains `path`, or `None` if it is
+/// outside all mounts.
+pub(crate) fn mount_index_of(path: &str) -> Option<usize> {
+    let within = |mount: &TestMount| path == mount.path || is_below(path, mount.path);
+    MOUNTS.iter().rposition(within)
 }
 
-/// The bytes of a file, by number: two files never have the same.
+/// A number from which a file's bytes are derived. No two files have the same number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Content(pub(crate) u32);
 
 impl Content {
-    /// Set in the number of what is the target of a symbolic link.
+    /// The bit that marks a content number as the target of a symbolic link.
     pub(crate) const LINK: u32 = 1 << 31;
 
-    /// Where it leads, if it is that.
+    /// Returns the link target, or `None` if this is the content of a regular file.
     pub(crate) fn target(self) -> Option<String> {
         let link = self.0 & Self::LINK != 0;
         link.then(|| format!("../{:07}", self.0 ^ Self::LINK))
     }
 
-    /// So that a file is empty now and then, or larger than a block. Two that follow one
-    /// another have different lengths.
+    /// Returns the length in bytes. Some files are empty or larger than a block, and consecutive
+    /// numbers have different lengths.
     pub(crate) fn len(self) -> usize {
         if let Some(target) = self.target() {
             return target.len();
@@ -77,38 +82,38 @@ impl Content {
     }
 }
 
-/// What stands under a name.
+/// A file or directory in the model tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Node {
     File(Content),
     Dir {
-        /// The store has it by itself.
-        kept: bool,
+        /// Whether the store persists the directory even if it is empty.
+        explicit: bool,
     },
 }
 
-/// A step that has to be refused, and change nothing.
+/// The expected result of a step that must fail and change nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Refused;
+pub(crate) struct Rejected;
 
-/// The tree, by path.
+/// The expected state of the file system, by absolute path.
 #[derive(Debug, Clone)]
 pub(crate) struct Tree {
     pub(crate) nodes: BTreeMap<String, Node>,
 }
 
 impl Tree {
-    /// Only the mounts.
+    /// Creates a tree that contains only the mount points.
     pub(crate) fn new() -> Self {
-        let dir = |place: &Place| (place.path.to_owned(), Node::Dir { kept: true });
+        let dir = |mount: &TestMount| (mount.path.to_owned(), Node::Dir { explicit: true });
         Self {
-            nodes: PLACES.iter().map(dir).collect(),
+            nodes: MOUNTS.iter().map(dir).collect(),
         }
     }
 
     pub(crate) fn get(&self, path: &str) -> Option<Node> {
         match path {
-            "/" => Some(Node::Dir { kept: true }),
+            "/" => Some(Node::Dir { explicit: true }),
             path => self.nodes.get(path).copied(),
         }
     }
@@ -124,7 +129,7 @@ impl Tree {
         matches!(self.get(path), Some(Node::Dir { .. }))
     }
 
-    /// Everything below a path, in order.
+    /// Returns all entries under `path`, sorted by path.
     pub(crate) fn below(&self, path: &str) -> impl Iterator<Item = (&String, Node)> {
         let prefix = prefix(path);
         let names = self.nodes.range(prefix.clone()..);
@@ -132,29 +137,29 @@ impl Tree {
         names.map(|(name, node)| (name, *node))
     }
 
-    /// Directories that vanish with the next look at their store.
-    pub(crate) fn loose(&self) -> BTreeSet<String> {
-        let mut loose = BTreeSet::new();
+    /// Returns the directories that will disappear at the next sync of their store.
+    pub(crate) fn empty_implicit_dirs(&self) -> BTreeSet<String> {
+        let mut dirs = BTreeSet::new();
         for (path, node) in &self.nodes {
-            let kept = |(_, node): (&String, Node)| node != Node::Dir { kept: false };
-            if *node == (Node::Dir { kept: false }) && !self.below(path).any(kept) {
-                loose.insert(path.clone());
+            let is_persisted = |(_, node): (&String, Node)| node != Node::Dir { explicit: false };
+            if *node == (Node::Dir { explicit: false }) && !self.below(path).any(is_persisted) {
+                dirs.insert(path.clone());
             }
         }
-        loose
+        dirs
     }
 
-    /// Somebody looked at everything in a store.
-    pub(crate) fn drop_loose(&mut self, place: usize) {
-        for path in self.loose() {
-            if place_of(&path) == Some(place) {
+    /// Models a full sync of a mount by removing its empty implicit directories.
+    pub(crate) fn drop_empty_implicit_dirs(&mut self, mount_index: usize) {
+        for path in self.empty_implicit_dirs() {
+            if mount_index_of(&path) == Some(mount_index) {
                 self.nodes.remove(&path);
             }
         }
     }
 
-    /// Does a step; one that is refused changes nothing.
-    pub(crate) fn apply(&mut self, step: &Step) -> Result<(), Refused> {
+    /// Applies `step` to the model. A rejected step changes nothing.
+    pub(crate) fn apply(&mut self, step: &Step) -> Result<(), Rejected> {
         match step {
             Step::Write {
                 path,
@@ -179,19 +184,19 @@ impl Tree {
             Step::Delete {
                 path, recursive, ..
             } => self.delete(path, *recursive),
-            Step::Outside { changes, .. } => {
+            Step::External { changes, .. } => {
                 for change in changes {
                     self.change(change);
                 }
                 Ok(())
             }
-            Step::Read { path, .. } => self.file(path).map(|_| ()).ok_or(Refused),
+            Step::Read { path, .. } => self.file(path).map(|_| ()).ok_or(Rejected),
             Step::List { path, .. }
             | Step::Count { path, .. }
             | Step::Sync { path, .. }
             | Step::Free { path, .. }
-            | Step::Load { path, .. } => self.get(path).map(|_| ()).ok_or(Refused),
-            Step::Renew { .. } => Ok(()),
+            | Step::Load { path, .. } => self.get(path).map(|_| ()).ok_or(Rejected),
+            Step::RestartClient { .. } => Ok(()),
         }
     }
 
@@ -201,24 +206,25 @@ impl Tree {
         content: Content,
         overwrite: bool,
         parents: bool,
-    ) -> Result<(), Refused> {
-        place_of(path).ok_or(Refused)?;
+    ) -> Result<(), Rejected> {
+        mount_index_of(path).ok_or(Rejected)?;
         match self.get(path) {
             Some(Node::File(_)) if overwrite => {}
-            Some(_) => return Err(Refused),
-            None => self.parents(path, parents, false)?,
+            Some(_) => return Err(Rejected),
+            None => self.ensure_parents(path, parents, false)?,
         }
         self.nodes.insert(path.to_owned(), Node::File(content));
         Ok(())
     }
 
-    fn mkdir(&mut self, path: &str, parents: bool, exist_ok: bool) -> Result<(), Refused> {
+    fn mkdir(&mut self, path: &str, parents: bool, exist_ok: bool) -> Result<(), Rejected> {
         match self.get(path) {
             Some(Node::Dir { .. }) if exist_ok => return Ok(()),
-            Some(_) => return Err(Refused),
-            None => self.parents(path, parents, true)?,
+            Some(_) => return Err(Rejected),
+            None => self.ensure_parents(path, parents, true)?,
         }
-        self.nodes.insert(path.to_owned(), Node::Dir { kept: true });
+        self.nodes
+            .insert(path.to_owned(), Node::Dir { explicit: true });
         Ok(())
     }
 
@@ -228,21 +234,21 @@ impl Tree {
         to: &str,
         replace: bool,
         parents: bool,
-    ) -> Result<(), Refused> {
-        let source = self.get(from).ok_or(Refused)?;
-        if holds_place(from) {
-            return Err(Refused);
+    ) -> Result<(), Rejected> {
+        let source = self.get(from).ok_or(Rejected)?;
+        if contains_mount_point(from) {
+            return Err(Rejected);
         }
         if from == to {
             return Ok(());
         }
-        if is_below(to, from) || place_of(from) != place_of(to) {
-            return Err(Refused);
+        if is_below(to, from) || mount_index_of(from) != mount_index_of(to) {
+            return Err(Rejected);
         }
         match (source, self.get(to)) {
             (Node::File(_), Some(Node::File(_))) if replace => {}
-            (_, Some(_)) => return Err(Refused),
-            (_, None) => self.parents(to, parents, true)?,
+            (_, Some(_)) => return Err(Rejected),
+            (_, None) => self.ensure_parents(to, parents, true)?,
         }
         let below: Vec<_> = self.below(from).map(|(name, _)| name.clone()).collect();
         for name in below.iter().map(String::as_str).chain([from]) {
@@ -254,11 +260,11 @@ impl Tree {
         Ok(())
     }
 
-    fn delete(&mut self, path: &str, recursive: bool) -> Result<(), Refused> {
-        self.get(path).ok_or(Refused)?;
+    fn delete(&mut self, path: &str, recursive: bool) -> Result<(), Rejected> {
+        self.get(path).ok_or(Rejected)?;
         let empty = self.below(path).next().is_none();
-        if holds_place(path) || !(empty || recursive) {
-            return Err(Refused);
+        if contains_mount_point(path) || !(empty || recursive) {
+            return Err(Rejected);
         }
         self.remove_all(path);
         Ok(())
@@ -271,69 +277,81 @@ impl Tree {
         }
     }
 
-    /// Makes what is missing above a path, unless that is refused.
-    fn parents(&mut self, path: &str, make: bool, kept: bool) -> Result<(), Refused> {
-        let missing: Vec<_> = above(path).filter(|dir| self.get(dir).is_none()).collect();
-        let blocked = above(path).any(|dir| self.file(dir).is_some());
-        if blocked || !(make || missing.is_empty()) {
-            return Err(Refused);
+    /// Creates the missing parent directories of `path`. Fails if an ancestor is a file, or if one
+    /// is missing and `create_missing` is not set.
+    fn ensure_parents(
+        &mut self,
+        path: &str,
+        create_missing: bool,
+        explicit: bool,
+    ) -> Result<(), Rejected> {
+        let missing: Vec<_> = ancestors(path)
+            .filter(|dir| self.get(dir).is_none())
+            .collect();
+        let blocked = ancestors(path).any(|dir| self.file(dir).is_some());
+        if blocked || !(create_missing || missing.is_empty()) {
+            return Err(Rejected);
         }
-        let kept = kept || place_of(path).is_none_or(|at| !PLACES[at].marked);
+        let explicit = explicit || mount_index_of(path).is_none_or(|at| !MOUNTS[at].uses_markers);
         for dir in missing {
-            self.nodes.insert(dir.to_owned(), Node::Dir { kept });
+            self.nodes.insert(dir.to_owned(), Node::Dir { explicit });
         }
         Ok(())
     }
 
-    /// Whether somebody who goes past us can do this, and does not make a file and a directory
-    /// of one name (U3).
-    pub(crate) fn admits(&self, change: &Change) -> bool {
-        let marked = |path| place_of(path).is_some_and(|at| PLACES[at].marked);
-        let blocked = |path| above(path).any(|dir| self.file(dir).is_some());
+    /// Returns whether an external writer can make `change` without creating a file and a directory
+    /// with the same path (U3).
+    pub(crate) fn allows_change(&self, change: &ExternalChange) -> bool {
+        let uses_markers = |path| mount_index_of(path).is_some_and(|at| MOUNTS[at].uses_markers);
+        let blocked = |path| ancestors(path).any(|dir| self.file(dir).is_some());
         match change {
-            Change::Put(path, _) => !self.is_dir(path) && !blocked(path),
-            Change::Remove(path) => self.file(path).is_some(),
-            Change::RemoveAll(path) => self.is_dir(path) && !holds_place(path),
-            Change::Mark(path) => marked(path) && self.file(path).is_none() && !blocked(path),
+            ExternalChange::Put(path, _) => !self.is_dir(path) && !blocked(path),
+            ExternalChange::Remove(path) => self.file(path).is_some(),
+            ExternalChange::RemoveAll(path) => self.is_dir(path) && !contains_mount_point(path),
+            ExternalChange::PutMarker(path) => {
+                uses_markers(path) && self.file(path).is_none() && !blocked(path)
+            }
         }
     }
 
-    fn change(&mut self, change: &Change) {
-        if !self.admits(change) {
+    fn change(&mut self, change: &ExternalChange) {
+        if !self.allows_change(change) {
             return;
         }
         match change {
-            Change::Put(path, content) => {
-                // Cannot be refused: it was admitted.
-                let _ = self.parents(path, true, false);
+            ExternalChange::Put(path, content) => {
+                // This cannot fail, because `allows_change` has checked the ancestors.
+                let _ = self.ensure_parents(path, true, false);
                 self.nodes.insert(path.clone(), Node::File(*content));
             }
-            Change::Remove(path) | Change::RemoveAll(path) => self.remove_all(path),
-            Change::Mark(path) => {
-                let _ = self.parents(path, true, false);
-                self.nodes.insert(path.clone(), Node::Dir { kept: true });
+            ExternalChange::Remove(path) | ExternalChange::RemoveAll(path) => self.remove_all(path),
+            ExternalChange::PutMarker(path) => {
+                let _ = self.ensure_parents(path, true, false);
+                self.nodes
+                    .insert(path.clone(), Node::Dir { explicit: true });
             }
         }
     }
 }
 
-/// Whether a path lies below another one.
+/// Returns whether `path` is strictly under `dir`.
 pub(crate) fn is_below(path: &str, dir: &str) -> bool {
     path.starts_with(&prefix(dir)) && path != "/"
 }
 
-/// Whether a path can be neither moved nor removed.
-fn holds_place(path: &str) -> bool {
-    let holds = |place: &Place| place.path == path || is_below(place.path, path);
-    path == "/" || PLACES.iter().any(holds)
+/// Returns whether `path` is the root, a mount point or an ancestor of one. Such a path cannot be
+/// moved or deleted.
+fn contains_mount_point(path: &str) -> bool {
+    let holds = |mount: &TestMount| mount.path == path || is_below(mount.path, path);
+    path == "/" || MOUNTS.iter().any(holds)
 }
 
 fn prefix(dir: &str) -> String {
     format!("{}/", dir.trim_end_matches('/'))
 }
 
-/// The directories above a path, the root left out.
-fn above(path: &str) -> impl Iterator<Item = &str> {
+/// Returns the ancestors of `path`, excluding the root.
+fn ancestors(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/')
         .filter(|(at, _)| *at > 0)
         .map(|(at, _)| &path[..at])

@@ -1,5 +1,5 @@
-//! The file system itself: a server in this process whose bounds are tiny, stores of every kind,
-//! and clients that differ in what they know, what they cache and what their environment says.
+//! The system under test: an in-process server with tiny limits, stores of every kind, and clients
+//! that differ in their cached metadata, their use of the block cache, and their environment.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,23 +21,23 @@ use arustio_ufs::registry::{Environment, MemoryProvider, UfsRegistry};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 
-use crate::step::{CLIENTS, Change, Step};
+use crate::step::{CLIENTS, ExternalChange, Step};
 use crate::stores::{Objects, Store};
-use crate::tree::{Content, PLACES, Tree};
+use crate::tree::{Content, MOUNTS, Tree};
 
 const BUCKETS: [&str; 2] = ["first-bucket", "second-bucket"];
-/// Names on one page of a listing of a store.
-const PAGE: usize = 4;
-/// Reads of a file that is read in parts, one behind the other.
-pub(crate) const PARTS: usize = 6;
-/// An object in the store that nobody mounted.
-const DECOY: &str = "a";
+/// The number of entries per page of a store listing.
+const PAGE_SIZE: usize = 4;
+/// The number of consecutive reads in a step that reads part of a file.
+pub(crate) const READS_PER_STEP: usize = 6;
+/// The key of an object in the S3 server that is not mounted.
+const DECOY_KEY: &str = "a";
 
-/// What a step brought that can be compared.
+/// The output of a step, for comparison with the model.
 #[derive(Debug)]
-pub(crate) enum Brought {
+pub(crate) enum StepOutput {
     Nothing,
-    /// There is no block node to do it, whatever stands there.
+    /// A load failed because there is no block node, whether or not the path exists.
     NoNode,
     Bytes(Bytes),
     Entries(Vec<FileStatus>),
@@ -47,24 +47,26 @@ pub(crate) enum Brought {
 pub(crate) struct World {
     clients: Vec<ArustioFileSystem>,
     registry: Arc<UfsRegistry>,
-    /// The store that is mounted, and one where the same bucket holds something else.
+    /// The S3 server that is mounted, and a decoy server whose buckets have the same names and
+    /// different contents.
     s3: [S3Server; 2],
     stores: Vec<Store>,
     server: TestServer,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl World {
-    /// Worlds of even numbers have a block node, and the other ones none.
+    /// Starts the server, stores and clients for seed `number`. The server has a block node only if
+    /// `number` is even.
     pub(crate) async fn start(number: u64) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let profile = match number % 4 {
             0 | 1 => Profile::Aws,
             _ => Profile::Minio,
         };
         let s3 = [start_s3(profile).await, start_s3(profile).await];
         for bucket in BUCKETS {
-            s3[1].backdoor().put(bucket, DECOY, "of somebody else");
+            s3[1].backdoor().put(bucket, DECOY_KEY, "of somebody else");
         }
         let server = start_server(number.is_multiple_of(2)).await;
         let memory = Arc::new(MemoryProvider::new(number, Arc::new(SystemClock)));
@@ -75,7 +77,7 @@ impl World {
         };
         let inner = MemoryUfs::new("inner", memory.store("inner"));
         let disk = |name: &str| {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             std::fs::create_dir(&path).unwrap();
             Store::Disk(path)
         };
@@ -92,7 +94,7 @@ impl World {
             s3,
             stores,
             server,
-            _folder: folder,
+            _dir: dir,
         };
         for client in 0..CLIENTS {
             let client = world.client(client).await;
@@ -102,8 +104,9 @@ impl World {
         world
     }
 
-    /// The first one mounts everything; the second one has an environment that names another
-    /// store, the third one none at all.
+    /// Connects client `number`. The environment of client 0, which creates the mounts, points to
+    /// the mounted S3 server. That of client 1 points to the decoy server, and that of client 2 is
+    /// empty.
     async fn client(&self, number: usize) -> ArustioFileSystem {
         let endpoint = |server: &S3Server| ("AWS_ENDPOINT_URL".to_owned(), server.endpoint());
         let environment = self.s3.get(number).map(endpoint);
@@ -121,8 +124,8 @@ impl World {
 
     async fn mount_all(&self) {
         let fs = &self.clients[0];
-        for (place, store) in PLACES.iter().zip(&self.stores) {
-            let path = p(place.path);
+        for (mount, store) in MOUNTS.iter().zip(&self.stores) {
+            let path = p(mount.path);
             let request = match store {
                 Store::S3 { bucket, .. } => {
                     MountRequest::new(path.clone(), format!("s3://{bucket}"))
@@ -130,13 +133,15 @@ impl World {
                         .option("secret_access_key", SECRET)
                 }
                 Store::Memory(_) => MountRequest::new(path.clone(), "mem://inner"),
-                Store::Disk(folder) => {
-                    MountRequest::new(path.clone(), format!("file://{}", folder.display()))
+                Store::Disk(dir) => {
+                    MountRequest::new(path.clone(), format!("file://{}", dir.display()))
                 }
             };
             fs.mount(request).await.unwrap();
             let conf = PathConf {
-                sync_interval: place.now.then_some(SyncInterval::Every(Duration::ZERO)),
+                sync_interval: mount
+                    .always_sync
+                    .then_some(SyncInterval::Every(Duration::ZERO)),
                 block_size: BlockSize::from_bytes(64 << 10),
                 ..PathConf::default()
             };
@@ -144,7 +149,7 @@ impl World {
         }
     }
 
-    pub(crate) async fn end(mut self) {
+    pub(crate) async fn shut_down(mut self) {
         for client in self.clients {
             client.close().await.unwrap();
         }
@@ -154,61 +159,80 @@ impl World {
         }
     }
 
-    /// Does a step. `tree` is what was there before it.
-    pub(crate) async fn play(&mut self, step: &Step, tree: &Tree) -> Result<Brought, FsError> {
+    /// Executes `step` against the real system. `tree` is the model before the step.
+    pub(crate) async fn execute(
+        &mut self,
+        step: &Step,
+        tree: &Tree,
+    ) -> Result<StepOutput, FsError> {
         match step {
-            Step::Outside {
+            Step::External {
                 client,
-                place,
+                mount_index,
                 changes,
             } => {
                 let mut tree = tree.clone();
                 for change in changes {
-                    self.meddle(*place, change, &tree).await;
-                    let one = Step::Outside {
+                    self.apply_external_change(*mount_index, change, &tree)
+                        .await;
+                    let single_change = Step::External {
                         client: *client,
-                        place: *place,
+                        mount_index: *mount_index,
                         changes: vec![change.clone()],
                     };
-                    // Is never refused.
-                    let _ = tree.apply(&one);
+                    // An external step is never rejected.
+                    let _ = tree.apply(&single_change);
                 }
-                if step.is_followed_by_a_look() {
-                    self.sync(*client, PLACES[*place].path).await?;
+                if step.is_followed_by_sync() {
+                    self.sync(*client, MOUNTS[*mount_index].path).await?;
                 }
-                Ok(Brought::Nothing)
+                Ok(StepOutput::Nothing)
             }
-            Step::Renew { client } => {
+            Step::RestartClient { client } => {
                 let new = self.client(*client).await;
                 let old = std::mem::replace(&mut self.clients[*client], new);
                 old.close().await?;
-                Ok(Brought::Nothing)
+                Ok(StepOutput::Nothing)
             }
-            step => play(&self.clients, step).await,
+            step => execute_on_client(&self.clients, step).await,
         }
     }
 
-    /// Looks at everything below a path.
+    /// Syncs everything under `path` using the given client.
     pub(crate) async fn sync(&self, client: usize, path: &str) -> Result<(), FsError> {
         let options = SyncOptions { recursive: true };
         self.clients[client].sync(&p(path), options).await?;
         Ok(())
     }
 
-    async fn meddle(&self, place: usize, change: &Change, tree: &Tree) {
-        if !tree.admits(change) {
+    async fn apply_external_change(
+        &self,
+        mount_index: usize,
+        change: &ExternalChange,
+        tree: &Tree,
+    ) {
+        if !tree.allows_change(change) {
             return;
         }
-        let (store, at) = (&self.stores[place], PLACES[place].path.len() + 1);
+        let (store, key_start) = (
+            &self.stores[mount_index],
+            MOUNTS[mount_index].path.len() + 1,
+        );
         match change {
-            Change::Put(path, content) => store.put(&path[at..], content.bytes()).await,
-            Change::Remove(path) => store.remove(&path[at..]).await,
-            Change::RemoveAll(path) => store.remove_all(&path[at..]).await,
-            Change::Mark(path) => store.put(&format!("{}/", &path[at..]), Vec::new()).await,
+            ExternalChange::Put(path, content) => {
+                store.put(&path[key_start..], content.bytes()).await
+            }
+            ExternalChange::Remove(path) => store.remove(&path[key_start..]).await,
+            ExternalChange::RemoveAll(path) => store.remove_all(&path[key_start..]).await,
+            ExternalChange::PutMarker(path) => {
+                store
+                    .put(&format!("{}/", &path[key_start..]), Vec::new())
+                    .await
+            }
         }
     }
 
-    /// What the stores hold, in the order of [`PLACES`].
+    /// Returns the contents of each store, in the order of [`PLACES`].
     pub(crate) async fn objects(&self) -> Vec<Objects> {
         let mut found = Vec::new();
         for store in &self.stores {
@@ -217,14 +241,15 @@ impl World {
         found
     }
 
-    /// What is in the store that only an environment names.
-    pub(crate) fn astray(&self) -> Vec<String> {
+    /// Returns the keys that clients wrongly wrote to the decoy server, which only a client's
+    /// environment refers to.
+    pub(crate) fn misdirected_keys(&self) -> Vec<String> {
         let other = self.s3[1].backdoor();
         let keys = BUCKETS.iter().flat_map(|bucket| other.list(bucket, ""));
-        keys.filter(|key| key != DECOY).collect()
+        keys.filter(|key| key != DECOY_KEY).collect()
     }
 
-    pub(crate) async fn everything(&self, client: usize) -> Result<Vec<FileStatus>, FsError> {
+    pub(crate) async fn list_all(&self, client: usize) -> Result<Vec<FileStatus>, FsError> {
         list(&self.clients[client], "/", true).await
     }
 
@@ -232,7 +257,7 @@ impl World {
         read(&self.clients[client], path, None).await
     }
 
-    pub(crate) async fn owed(&self) -> Vec<String> {
+    pub(crate) async fn pending_ops(&self) -> Vec<String> {
         let items = self.clients[0].pending().await.unwrap();
         items.into_iter().map(|item| format!("{item:?}")).collect()
     }
@@ -242,7 +267,7 @@ async fn start_s3(profile: Profile) -> S3Server {
     let builder = S3Server::builder()
         .profile(profile)
         .credentials("test", SECRET)
-        .page_size(PAGE);
+        .page_size(PAGE_SIZE);
     let builder = BUCKETS.iter().fold(builder, |all, name| all.bucket(*name));
     builder.start().await.unwrap()
 }
@@ -260,7 +285,10 @@ async fn start_server(blocks: bool) -> TestServer {
     server
 }
 
-async fn play(clients: &[ArustioFileSystem], step: &Step) -> Result<Brought, FsError> {
+async fn execute_on_client(
+    clients: &[ArustioFileSystem],
+    step: &Step,
+) -> Result<StepOutput, FsError> {
     match step {
         Step::Write {
             client,
@@ -278,7 +306,7 @@ async fn play(clients: &[ArustioFileSystem], step: &Step) -> Result<Brought, FsE
         }
         Step::Read { client, path, part } => {
             let bytes = read(&clients[*client], path, *part).await?;
-            return Ok(Brought::Bytes(bytes));
+            return Ok(StepOutput::Bytes(bytes));
         }
         Step::List {
             client,
@@ -286,13 +314,13 @@ async fn play(clients: &[ArustioFileSystem], step: &Step) -> Result<Brought, FsE
             recursive,
         } => {
             let entries = list(&clients[*client], path, *recursive).await?;
-            return Ok(Brought::Entries(entries));
+            return Ok(StepOutput::Entries(entries));
         }
         Step::Count { client, path } => {
             let usage = clients[*client]
                 .usage(&p(path), UsageOptions::default())
                 .await?;
-            return Ok(Brought::Usage(usage));
+            return Ok(StepOutput::Usage(usage));
         }
         Step::Mkdir {
             client,
@@ -346,9 +374,9 @@ async fn play(clients: &[ArustioFileSystem], step: &Step) -> Result<Brought, FsE
             clients[*client].free(&p(path)).await?;
         }
         Step::Load { client, path } => return load(&clients[*client], path).await,
-        Step::Outside { .. } | Step::Renew { .. } => {}
+        Step::External { .. } | Step::RestartClient { .. } => {}
     }
-    Ok(Brought::Nothing)
+    Ok(StepOutput::Nothing)
 }
 
 async fn write(
@@ -373,17 +401,17 @@ async fn read(
     part: Option<(u64, usize)>,
 ) -> Result<Bytes, FsError> {
     let reader = fs.open(&p(path), OpenOptions::default()).await?;
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     match part {
-        None => pieces = reader.stream(0..u64::MAX).try_collect().await?,
+        None => chunks = reader.stream(0..u64::MAX).try_collect().await?,
         Some((from, length)) => {
-            for part in 0..PARTS {
+            for part in 0..READS_PER_STEP {
                 let at = from + (part * length) as u64;
-                pieces.push(reader.read_at(at, length).await?);
+                chunks.push(reader.read_at(at, length).await?);
             }
         }
     }
-    Ok(pieces.concat().into())
+    Ok(chunks.concat().into())
 }
 
 async fn list(
@@ -398,9 +426,10 @@ async fn list(
     fs.list(&p(path), options).try_collect().await
 }
 
-/// Where there is no block node nothing can be loaded, and that is said.
-async fn load(fs: &ArustioFileSystem, path: &str) -> Result<Brought, FsError> {
-    let mut brought = Brought::Nothing;
+/// Loads `path` into the cache. Returns [`StepOutput::NoNode`] if that fails because there is no
+/// block node.
+async fn load(fs: &ArustioFileSystem, path: &str) -> Result<StepOutput, FsError> {
+    let mut output = StepOutput::Nothing;
     let mut events = fs.load(vec![p(path)], LoadOptions::default());
     while let Some(event) = events.next().await {
         let failed = match event {
@@ -409,10 +438,10 @@ async fn load(fs: &ArustioFileSystem, path: &str) -> Result<Brought, FsError> {
             Err(error) => Some(error),
         };
         match failed {
-            Some(error) if error.kind() == ErrorKind::Unavailable => brought = Brought::NoNode,
+            Some(error) if error.kind() == ErrorKind::Unavailable => output = StepOutput::NoNode,
             Some(error) => return Err(error),
             None => {}
         }
     }
-    Ok(brought)
+    Ok(output)
 }

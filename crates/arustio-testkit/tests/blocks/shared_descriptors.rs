@@ -1,5 +1,5 @@
-//! Descriptors of blocks: what they are good for, who gets them, and that a client which
-//! keeps them harms nobody.
+//! Tests of shared block descriptors: what a client can do with one, which clients get them, and
+//! that a client that holds on to them does not affect other clients.
 
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -19,17 +19,17 @@ use bytes::Bytes;
 use tokio::net::UnixStream;
 
 use super::peer::{
-    BlockNode as _, PATIENT, Peer, bytes_of, framed, key, local, start, store, whole_write, words,
-    write,
+    BlockNode as _, Peer, TEST_TIMEOUT, bytes_of, framed, key, local, payload_text, start, store,
+    whole_write, write,
 };
 
 const LENGTH: usize = 1_000_000;
 
-/// A server whose blocks lie on the disk alone.
-async fn on_disk(capacity: u64) -> TestServer {
+/// Starts a server that caches blocks only on disk.
+async fn disk_only_server(capacity_mib: u64) -> TestServer {
     start(|config| {
         config.block.memory.capacity = Some(ByteSize::default());
-        config.block.disk.capacity = Some(ByteSize::mib(capacity));
+        config.block.disk.capacity = Some(ByteSize::mib(capacity_mib));
     })
     .await
 }
@@ -41,20 +41,20 @@ async fn read(client: &LocalBlocks, node: &NodeInfo, key: BlockKey) -> Bytes {
         epoch: 0,
         lane: None,
     };
-    let parts = client.read(node, request, PATIENT).await.unwrap();
+    let parts = client.read(node, request, TEST_TIMEOUT).await.unwrap();
     assert_eq!(parts.len(), 1, "not all of it");
     parts[0].bytes.clone()
 }
 
-fn contents(loan: &SharedBlockFile) -> Vec<u8> {
-    let mut file = loan.file.try_clone().unwrap();
-    file.seek(SeekFrom::Start(loan.offset)).unwrap();
+fn contents(shared: &SharedBlockFile) -> Vec<u8> {
+    let mut file = shared.file.try_clone().unwrap();
+    file.seek(SeekFrom::Start(shared.offset)).unwrap();
     let mut bytes = Vec::new();
-    file.take(loan.length).read_to_end(&mut bytes).unwrap();
+    file.take(shared.length).read_to_end(&mut bytes).unwrap();
     bytes
 }
 
-fn pass(key: &BlockKey) -> (Header, Vec<u8>) {
+fn pass_request(key: &BlockKey) -> (Header, Vec<u8>) {
     (
         Header::request(FrameOperation::Pass, 0).with_key(key),
         Vec::new(),
@@ -62,85 +62,89 @@ fn pass(key: &BlockKey) -> (Header, Vec<u8>) {
 }
 
 async fn status(peer: &mut Peer<UnixStream>, key: &BlockKey) -> Status {
-    peer.ask(pass(key)).await.unwrap().0.status
+    peer.request(pass_request(key)).await.unwrap().0.status
 }
 
 #[tokio::test]
-async fn a_passed_block_is_right_read_only_and_stays_when_it_is_gone_from_the_node() {
-    let mut server = on_disk(128).await;
+async fn shared_descriptor_is_correct_read_only_and_outlives_the_cached_block() {
+    let mut server = disk_only_server(128).await;
     let (node, key) = (server.node(), key(1, 3));
     let client = framed();
     assert!(
         client
-            .open_shared_file(&node, key, PATIENT)
+            .open_shared_file(&node, key, TEST_TIMEOUT)
             .await
             .unwrap()
             .is_none()
     );
     store(&server, key, LENGTH).await;
-    let mut loan = client
-        .open_shared_file(&node, key, PATIENT)
+    let mut shared = client
+        .open_shared_file(&node, key, TEST_TIMEOUT)
         .await
         .unwrap()
         .unwrap();
     let all = bytes_of(&key, LENGTH);
-    assert_eq!(loan.checksum.0, crc32c::crc32c(&all));
-    assert!(contents(&loan) == all);
-    assert!(loan.file.write(b"x").is_err());
-    assert!(loan.file.set_len(0).is_err());
+    assert_eq!(shared.checksum.0, crc32c::crc32c(&all));
+    assert!(contents(&shared) == all);
+    assert!(shared.file.write(b"x").is_err());
+    assert!(shared.file.set_len(0).is_err());
 
-    let gone = client.remove(&node, BlockSelector::Block(key), PATIENT);
-    assert!(gone.await.unwrap() >= 1);
+    let removed = client.remove(&node, BlockSelector::Block(key), TEST_TIMEOUT);
+    assert!(removed.await.unwrap() >= 1);
     assert!(
         client
-            .open_shared_file(&node, key, PATIENT)
+            .open_shared_file(&node, key, TEST_TIMEOUT)
             .await
             .unwrap()
             .is_none()
     );
-    assert!(contents(&loan) == all);
+    assert!(contents(&shared) == all);
     server.stop().await;
     drop(server);
-    assert!(contents(&loan) == all);
+    assert!(contents(&shared) == all);
 }
 
 #[tokio::test]
-async fn partial_blocks_are_not_passed() {
-    let mut server = on_disk(128).await;
+async fn partial_blocks_are_not_shared() {
+    let mut server = disk_only_server(128).await;
     store(&server, key(1, 0), LENGTH).await;
     let half = write(key(1, 1), LENGTH, 0..LENGTH / 2);
     let (node, client) = (server.node(), framed());
-    client.write(&node, half, PATIENT).await.unwrap();
-    let loan = client
-        .open_shared_file(&node, key(1, 1), PATIENT)
+    client.write(&node, half, TEST_TIMEOUT).await.unwrap();
+    let shared = client
+        .open_shared_file(&node, key(1, 1), TEST_TIMEOUT)
         .await
         .unwrap();
-    assert!(loan.is_none());
+    assert!(shared.is_none());
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_client_has_so_many_descriptors_at_a_time_and_others_are_served() {
+async fn shared_descriptors_are_limited_per_connection() {
     let mut server = start(|config| {
         config.block.memory.capacity = Some(ByteSize::default());
         config.frames.passes_per_connection = 3;
     })
     .await;
     store(&server, key(1, 0), LENGTH).await;
-    let mut greedy = server.neighbour().await;
-    for asked in 0..2000 {
+    let mut greedy = server.unix_peer().await;
+    for attempt in 0..2000 {
         let status = status(&mut greedy, &key(1, 0)).await;
-        let expected = if asked < 3 { Status::Ok } else { Status::Busy };
+        let expected = if attempt < 3 {
+            Status::Ok
+        } else {
+            Status::Busy
+        };
         assert_eq!(status, expected);
     }
-    let mut modest = server.neighbour().await;
+    let mut modest = server.unix_peer().await;
     assert_eq!(status(&mut modest, &key(1, 0)).await, Status::Ok);
-    // The second request after the greeting was the first for a descriptor.
+    // The first descriptor request had ID 2, because the handshake used ID 1.
     for (request, count) in [(2, 1), (2, 0), (77, 0)] {
         let mut release = Header::request(FrameOperation::Release, 0);
         release.offset = request;
-        let (answer, _) = greedy.ask((release, Vec::new())).await.unwrap();
-        assert_eq!((answer.status, answer.length), (Status::Ok, count));
+        let (response, _) = greedy.request((release, Vec::new())).await.unwrap();
+        assert_eq!((response.status, response.length), (Status::Ok, count));
     }
     assert_eq!(status(&mut greedy, &key(1, 0)).await, Status::Ok);
     assert_eq!(status(&mut greedy, &key(1, 0)).await, Status::Busy);
@@ -148,43 +152,43 @@ async fn a_client_has_so_many_descriptors_at_a_time_and_others_are_served() {
 }
 
 #[tokio::test]
-async fn half_of_the_cache_is_lent_at_most_and_what_is_lent_is_kept() {
-    let mut server = on_disk(8).await;
-    let mut keepers = Vec::new();
+async fn shared_blocks_are_pinned_and_use_at_most_half_of_the_cache() {
+    let mut server = disk_only_server(8).await;
+    let mut holders = Vec::new();
     for index in 0..4 {
         store(&server, key(1, index), LENGTH).await;
-        let mut keeper = server.neighbour().await;
-        assert_eq!(status(&mut keeper, &key(1, index)).await, Status::Ok);
-        keepers.push(keeper);
+        let mut holder = server.unix_peer().await;
+        assert_eq!(status(&mut holder, &key(1, index)).await, Status::Ok);
+        holders.push(holder);
     }
     store(&server, key(1, 9), LENGTH).await;
-    let mut late = server.neighbour().await;
+    let mut late = server.unix_peer().await;
     assert_eq!(status(&mut late, &key(1, 9)).await, Status::Miss);
-    // Everybody else's blocks go through what is left.
+    // Other blocks cycle through the remaining capacity.
     for index in 0..30 {
         store(&server, key(2, index), LENGTH).await;
     }
     for index in 0..4 {
         let (header, payload) = late
-            .ask(super::peer::read(&key(1, index), 0, 10))
+            .request(super::peer::read(&key(1, index), 0, 10))
             .await
             .unwrap();
         assert_eq!((header.status, payload.len()), (Status::Ok, 10));
     }
-    // Who goes gives back.
-    keepers.clear();
+    // Disconnecting releases a peer's descriptors.
+    holders.clear();
     store(&server, key(3, 0), LENGTH).await;
-    let given_back = async {
+    let released = async {
         while status(&mut late, &key(3, 0)).await != Status::Ok {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(PATIENT, given_back).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, released).await.unwrap();
     server.stop().await;
 }
 
 #[tokio::test]
-async fn descriptors_that_a_client_drops_are_given_back() {
+async fn descriptors_that_a_client_drops_are_released() {
     let mut server = start(|config| {
         config.block.memory.capacity = Some(ByteSize::default());
         config.frames.passes_per_connection = 2;
@@ -193,32 +197,38 @@ async fn descriptors_that_a_client_drops_are_given_back() {
     let (node, client) = (server.node(), framed());
     store(&server, key(1, 0), LENGTH).await;
     for _ in 0..50 {
-        // What was given up may still be on its way back; if it never comes, the places of
-        // the connection are gone after two rounds.
-        let borrowed = async {
+        // The release of a canceled request may still be in flight. If it never arrives, the
+        // connection runs out of descriptor slots after two rounds.
+        let acquired = async {
             while !matches!(
-                client.open_shared_file(&node, key(1, 0), PATIENT).await,
+                client
+                    .open_shared_file(&node, key(1, 0), TEST_TIMEOUT)
+                    .await,
                 Ok(Some(_))
             ) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(PATIENT, borrowed).await.unwrap();
-        // Given up before the answer is there.
-        let dropped = client.open_shared_file(&node, key(1, 0), PATIENT);
+        tokio::time::timeout(TEST_TIMEOUT, acquired).await.unwrap();
+        // Cancel the request before its response arrives.
+        let dropped = client.open_shared_file(&node, key(1, 0), TEST_TIMEOUT);
         let _ = tokio::time::timeout(Duration::from_micros(1), dropped).await;
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn who_gets_no_descriptors_reads_through_the_socket() {
+async fn client_falls_back_to_the_socket_when_sharing_is_disabled() {
     let mut server = start(|config| config.frames.pass = Passing::Nobody).await;
     store(&server, key(1, 0), LENGTH).await;
-    let mut peer = server.neighbour().await;
-    let (answer, why) = peer.ask(pass(&key(1, 0))).await.unwrap();
-    assert_eq!(answer.status, Status::Unsupported);
-    assert!(words(&why).contains("to the user"), "{}", words(&why));
+    let mut peer = server.unix_peer().await;
+    let (response, reason) = peer.request(pass_request(&key(1, 0))).await.unwrap();
+    assert_eq!(response.status, Status::Unsupported);
+    assert!(
+        payload_text(&reason).contains("to the user"),
+        "{}",
+        payload_text(&reason)
+    );
     let client = local();
     let all = bytes_of(&key(1, 0), LENGTH);
     assert!(read(&client, &server.node(), key(1, 0)).await == all);
@@ -227,8 +237,8 @@ async fn who_gets_no_descriptors_reads_through_the_socket() {
 }
 
 #[tokio::test]
-async fn without_a_socket_or_on_another_host_the_wires_do_it() {
-    let mut server = on_disk(128).await;
+async fn client_falls_back_to_tcp_on_another_host_or_without_a_socket() {
+    let mut server = disk_only_server(128).await;
     store(&server, key(1, 0), LENGTH).await;
     let all = bytes_of(&key(1, 0), LENGTH);
     let mut node = server.node();
@@ -243,17 +253,17 @@ async fn without_a_socket_or_on_another_host_the_wires_do_it() {
 }
 
 #[tokio::test]
-async fn a_client_keeps_a_bounded_number_and_reads_on_when_its_node_is_gone() {
-    let mut server = on_disk(128).await;
+async fn client_descriptor_cache_is_bounded_and_outlives_the_node() {
+    let mut server = disk_only_server(128).await;
     let node = server.node();
-    let few = LocalConfig {
+    let config = LocalConfig {
         descriptors: 2,
         ..LocalConfig::default()
     };
     let client = LocalBlocks::new(
         Box::new(framed()),
         node.data.host.clone().unwrap(),
-        &few,
+        &config,
         BufferPool::default(),
     );
     for index in 0..5 {
@@ -266,8 +276,8 @@ async fn a_client_keeps_a_bounded_number_and_reads_on_when_its_node_is_gone() {
     drop(server);
     let all = bytes_of(&key(1, 4), LENGTH);
     assert!(read(&client, &node, key(1, 4)).await == all);
-    // A new node at the same place has its own blocks.
-    let mut server = on_disk(128).await;
+    // The client can also read the blocks of a new node.
+    let mut server = disk_only_server(128).await;
     store(&server, key(2, 0), LENGTH).await;
     let all = bytes_of(&key(2, 0), LENGTH);
     assert!(read(&client, &server.node(), key(2, 0)).await == all);
@@ -275,69 +285,80 @@ async fn a_client_keeps_a_bounded_number_and_reads_on_when_its_node_is_gone() {
 }
 
 #[tokio::test]
-async fn a_silent_peer_with_descriptors_is_not_closed() {
+async fn idle_peer_that_holds_descriptors_is_not_closed() {
     let mut server = start(|config| {
         config.block.memory.capacity = Some(ByteSize::default());
-        // The others take much less between two words.
+        // Active peers send their requests at much shorter intervals.
         config.frames.idle_timeout = Duration::from_secs(5);
     })
     .await;
     store(&server, key(1, 0), LENGTH).await;
-    let mut keeper = server.neighbour().await;
-    assert_eq!(status(&mut keeper, &key(1, 0)).await, Status::Ok);
-    let mut idle = server.neighbour().await;
-    assert!(idle.heard().await.is_none());
-    assert!(keeper.is_served().await);
+    let mut holder = server.unix_peer().await;
+    assert_eq!(status(&mut holder, &key(1, 0)).await, Status::Ok);
+    let mut idle = server.unix_peer().await;
+    assert!(idle.receive().await.is_none());
+    assert!(holder.responds_to_ping().await);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_block_in_memory_is_passed_sealed_and_counts_while_it_is_lent() {
+async fn shared_memory_block_is_sealed_and_counts_against_capacity() {
     let mut server = start(|config| {
         config.block.memory.capacity = Some(ByteSize::mib(8));
         config.block.disk.capacity = Some(ByteSize::default());
     })
     .await;
-    let mut peer = server.neighbour().await;
+    let mut peer = server.unix_peer().await;
     let (node, client) = (server.node(), framed());
-    let mut loans = Vec::new();
+    let mut shared_files = Vec::new();
     for index in 0..4 {
-        let stored = peer.ask(whole_write(&key(1, index), LENGTH)).await.unwrap();
-        assert_eq!(stored.0.status, Status::Ok);
-        let loan = client
-            .open_shared_file(&node, key(1, index), PATIENT)
+        let stored = peer
+            .request(whole_write(&key(1, index), LENGTH))
             .await
             .unwrap();
-        loans.push(loan.unwrap());
+        assert_eq!(stored.0.status, Status::Ok);
+        let shared = client
+            .open_shared_file(&node, key(1, index), TEST_TIMEOUT)
+            .await
+            .unwrap();
+        shared_files.push(shared.unwrap());
     }
-    let mut again = std::fs::OpenOptions::new()
+    let mut reopened = std::fs::OpenOptions::new()
         .write(true)
-        .open(format!("/proc/self/fd/{}", loans[0].file.as_raw_fd()))
+        .open(format!(
+            "/proc/self/fd/{}",
+            shared_files[0].file.as_raw_fd()
+        ))
         .unwrap();
-    assert!(again.write(b"x").is_err(), "it is not sealed");
-    // Everybody else shares what is left.
+    assert!(reopened.write(b"x").is_err(), "it is not sealed");
+    // Other blocks cycle through the remaining capacity.
     for index in 0..40 {
-        let stored = peer.ask(whole_write(&key(2, index), LENGTH)).await.unwrap();
+        let stored = peer
+            .request(whole_write(&key(2, index), LENGTH))
+            .await
+            .unwrap();
         assert_eq!(stored.0.status, Status::Ok);
     }
-    let beyond = client.open_shared_file(&node, key(2, 39), PATIENT).await;
-    assert!(beyond.unwrap().is_none(), "more than half is lent");
-    for (loan, index) in loans.iter().zip(0..) {
-        assert!(contents(loan) == bytes_of(&key(1, index), LENGTH));
+    let over_limit = client
+        .open_shared_file(&node, key(2, 39), TEST_TIMEOUT)
+        .await;
+    assert!(over_limit.unwrap().is_none(), "more than half is lent");
+    for (shared, index) in shared_files.iter().zip(0..) {
+        assert!(contents(shared) == bytes_of(&key(1, index), LENGTH));
     }
     server.stop().await;
-    assert!(contents(&loans[0]) == bytes_of(&key(1, 0), LENGTH));
+    assert!(contents(&shared_files[0]) == bytes_of(&key(1, 0), LENGTH));
 }
 
 #[tokio::test]
-async fn without_memory_files_the_wires_do_it() {
+async fn client_falls_back_to_frames_when_memfd_is_disabled() {
     let mut server = start(|config| {
         config.block.memory.memfd = false;
         config.block.disk.capacity = Some(ByteSize::default());
     })
     .await;
-    let mut peer = server.neighbour().await;
-    peer.ask(whole_write(&key(1, 0), LENGTH)).await.unwrap();
+    let mut peer = server.unix_peer().await;
+    peer.request(whole_write(&key(1, 0), LENGTH)).await.unwrap();
     let client = local();
     let all = bytes_of(&key(1, 0), LENGTH);
     assert!(read(&client, &server.node(), key(1, 0)).await == all);

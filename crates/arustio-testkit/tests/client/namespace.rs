@@ -1,4 +1,5 @@
-//! N1: operations of several clients are one sequence.
+//! N1: namespace operations of several clients are linearizable. Also tests deleting and moving
+//! directories in a local store.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -27,37 +28,38 @@ use crate::clients::FileSystemExt as _;
 const PATHS: [&str; 3] = ["/data/a", "/data/b", "/data/d/c"];
 const CLIENTS: u64 = 4;
 const CALLS: usize = 16;
-const ALWAYS: SyncInterval = SyncInterval::Every(Duration::ZERO);
-/// What a name will lead to is known when the service has said so.
-const NOT_YET: ContentId = ContentId::new(0);
+const SYNC_ALWAYS: SyncInterval = SyncInterval::Every(Duration::ZERO);
+/// The content id in a `Create` call until the call has returned the real one.
+const PLACEHOLDER_CONTENT: ContentId = ContentId::new(0);
 
 type Call = history::Call<ContentId>;
 type Event = history::Event<ContentId>;
 
-fn some_call(random: &mut StdRng) -> Call {
-    let path = random.random_range(0..PATHS.len());
-    match random.random_range(0..10) {
-        0..3 => Call::Create(path, NOT_YET),
+fn random_call(rng: &mut StdRng) -> Call {
+    let path = rng.random_range(0..PATHS.len());
+    match rng.random_range(0..10) {
+        0..3 => Call::Create(path, PLACEHOLDER_CONTENT),
         3..6 => Call::Stat(path),
         6..8 => Call::Delete(path),
         _ => Call::Rename(
             path,
-            (path + random.random_range(1..PATHS.len())) % PATHS.len(),
+            (path + rng.random_range(1..PATHS.len())) % PATHS.len(),
         ),
     }
 }
 
-async fn make(fs: &ArustioFileSystem, path: &str) -> Result<ContentId> {
+async fn create_file(fs: &ArustioFileSystem, path: &str) -> Result<ContentId> {
     let mut writer = fs.create(&p(path), CreateOptions::default()).await?;
     writer.write("bytes".into()).await?;
     Ok(writer.commit().await?.content)
 }
 
-/// The call, with what a name leads to that it made, and its answer.
-async fn carry_out(fs: &ArustioFileSystem, call: Call) -> (Call, CallOutcome<ContentId>) {
+/// Executes `call` and returns it with its outcome. A successful `Create` is returned with the
+/// content id of the new file.
+async fn execute(fs: &ArustioFileSystem, call: Call) -> (Call, CallOutcome<ContentId>) {
     let path = |index: usize| p(PATHS[index]);
-    let done = match call {
-        Call::Create(at, _) => match make(fs, PATHS[at]).await {
+    let result = match call {
+        Call::Create(at, _) => match create_file(fs, PATHS[at]).await {
             Ok(content) => return (Call::Create(at, content), CallOutcome::Done),
             Err(error) => Err(error),
         },
@@ -78,27 +80,27 @@ async fn carry_out(fs: &ArustioFileSystem, call: Call) -> (Call, CallOutcome<Con
         }
         Call::Write(..) | Call::Replace(..) | Call::List => panic!("{call:?} is never drawn"),
     };
-    let answer = done.unwrap_or_else(|error| match error.kind() {
+    let outcome = result.unwrap_or_else(|error| match error.kind() {
         ErrorKind::NotFound => CallOutcome::NotFound,
         ErrorKind::AlreadyExists => CallOutcome::Exists,
-        // Nothing happened, and the message says what to do.
+        // A conflict means that the call had no effect.
         ErrorKind::Conflict => CallOutcome::NoEffect,
         _ => panic!("{call:?}: {error}"),
     });
-    (call, answer)
+    (call, outcome)
 }
 
-async fn act(fs: ArustioFileSystem, seed: u64, clock: Arc<AtomicU64>) -> Vec<Event> {
-    let mut random = StdRng::seed_from_u64(seed);
+async fn run_random_calls(fs: ArustioFileSystem, seed: u64, clock: Arc<AtomicU64>) -> Vec<Event> {
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut events = Vec::new();
     for _ in 0..CALLS {
-        let call = some_call(&mut random);
+        let call = random_call(&mut rng);
         let called = clock.fetch_add(1, Ordering::SeqCst);
-        let (call, answer) = carry_out(&fs, call).await;
+        let (call, outcome) = execute(&fs, call).await;
         let returned = clock.fetch_add(1, Ordering::SeqCst);
         events.push(Event {
             call,
-            outcome: answer,
+            outcome,
             called,
             returned,
         });
@@ -106,32 +108,37 @@ async fn act(fs: ArustioFileSystem, seed: u64, clock: Arc<AtomicU64>) -> Vec<Eve
     events
 }
 
-async fn history(profile: Profile, interval: SyncInterval, seed: u64) -> Vec<Event> {
+async fn record_history(profile: Profile, interval: SyncInterval, seed: u64) -> Vec<Event> {
     let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
     fs.mkdirs("/data/d").await;
-    let set = PathConf {
+    let conf = PathConf {
         sync_interval: Some(interval),
         ..PathConf::default()
     };
-    fs.set_conf(&p("/data"), set, Vec::new()).await.unwrap();
+    fs.set_conf(&p("/data"), conf, Vec::new()).await.unwrap();
     let clock = Arc::new(AtomicU64::new(0));
     let mut tasks = Vec::new();
     for client in 0..CLIENTS {
         let fs = cluster.client().await;
         let clock = Arc::clone(&clock);
-        tasks.push(tokio::spawn(act(fs, seed * CLIENTS + client, clock)));
+        tasks.push(tokio::spawn(run_random_calls(
+            fs,
+            seed * CLIENTS + client,
+            clock,
+        )));
     }
     let mut events = Vec::new();
     for task in tasks {
         events.extend(with_timeout(task).await.unwrap());
     }
-    fs.nothing_owed().await;
-    settled(&cluster, &fs).await;
+    fs.wait_until_no_pending_ops().await;
+    assert_bucket_matches_namespace(&cluster, &fs).await;
     events
 }
 
-/// When all is done the bucket holds what the namespace shows, no more and no less.
-async fn settled(cluster: &TestCluster, fs: &ArustioFileSystem) {
+/// Asserts that the bucket contains exactly the entries that the namespace shows. Call this when no
+/// operations are pending.
+async fn assert_bucket_matches_namespace(cluster: &TestCluster, fs: &ArustioFileSystem) {
     let mut shown = Vec::new();
     for (path, content) in fs.tree("/data").await {
         shown.push(match content {
@@ -148,16 +155,19 @@ async fn n1_histories_of_four_clients_are_linearizable() {
     let first: u64 = rand::random();
     let rounds = [
         (Profile::Aws, SyncInterval::Never),
-        (Profile::Aws, ALWAYS),
-        (Profile::Minio, ALWAYS),
+        (Profile::Aws, SYNC_ALWAYS),
+        (Profile::Minio, SYNC_ALWAYS),
     ];
     for (round, (profile, interval)) in rounds.into_iter().enumerate() {
         let seed = first.wrapping_add(round as u64) >> 8;
         println!("seed {seed}");
-        let events = history(profile, interval, seed).await;
-        let nothing = |event: &&Event| event.outcome == CallOutcome::NoEffect;
-        let refused = events.iter().filter(nothing).count();
-        assert!(refused * 4 < events.len(), "mostly conflicts: {events:#?}");
+        let events = record_history(profile, interval, seed).await;
+        let is_conflict = |event: &&Event| event.outcome == CallOutcome::NoEffect;
+        let conflicts = events.iter().filter(is_conflict).count();
+        assert!(
+            conflicts * 4 < events.len(),
+            "mostly conflicts: {events:#?}"
+        );
         assert!(
             linearizable(PATHS.len(), &events),
             "seed {seed}: no sequence explains {events:#?}"
@@ -166,16 +176,16 @@ async fn n1_histories_of_four_clients_are_linearizable() {
 }
 
 #[tokio::test]
-async fn n1_what_one_client_was_told_all_others_see_at_once() {
+async fn n1_acknowledged_changes_are_immediately_visible_to_other_clients() {
     let (cluster, one) = TestCluster::mounted().await;
     let two = cluster.client().await;
     let mut contents = HashMap::new();
     for i in 0..8 {
         let (path, moved) = (format!("/data/d/f{i}"), format!("/data/d/g{i}"));
-        // The other one has looked, and knows that there is nothing.
+        // The second client first checks that neither path exists.
         assert!(!two.exists(&path).await && !two.exists(&moved).await);
-        let made = one.write(&path, &path).await.unwrap();
-        contents.insert(moved.clone(), made.content);
+        let created = one.write(&path, &path).await.unwrap();
+        contents.insert(moved.clone(), created.content);
         assert_eq!(two.read(&path).await.unwrap(), path);
         assert!(two.names("/data/d").await.contains(&format!("f{i}")));
         two.mv(&path, &moved).await.unwrap();
@@ -207,7 +217,7 @@ async fn p4_a_removed_tree_leaves_no_directory_in_a_local_store() {
     fs.mkdirs("/local/c/a/b").await;
     fs.mkdirs("/local/c/z/y/x").await;
     fs.write("/local/c/a/b/f", "x").await.unwrap();
-    // As it lies in the store: each directory is one.
+    // Sync, so that the namespace records each directory as it exists in the store.
     fs.sync_all("/local").await;
     fs.rm_r("/local/c").await.unwrap();
     assert!(!store.path().join("c").exists());
@@ -215,16 +225,16 @@ async fn p4_a_removed_tree_leaves_no_directory_in_a_local_store() {
     assert!(!fs.exists("/local/c").await);
 }
 
-/// More than one page of what is removed: directories end up in other pages than what is in them.
+/// The deletion spans several pages, so directories end up in different pages than their contents.
 #[tokio::test]
 async fn p4_a_large_removed_tree_leaves_no_directory_in_a_local_store() {
     let (_cluster, fs) = TestCluster::mounted().await;
     let store = tempfile::tempdir().unwrap();
     for outer in 0..30 {
-        let folder = store.path().join(format!("c/{outer}/in"));
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = store.path().join(format!("c/{outer}/in"));
+        std::fs::create_dir_all(&dir).unwrap();
         for inner in 0..40 {
-            std::fs::write(folder.join(inner.to_string()), "x").unwrap();
+            std::fs::write(dir.join(inner.to_string()), "x").unwrap();
         }
     }
     let uri = format!("file://{}", store.path().display());
@@ -233,10 +243,11 @@ async fn p4_a_large_removed_tree_leaves_no_directory_in_a_local_store() {
     fs.sync_all("/local").await;
     fs.rm_r("/local/c").await.unwrap();
     assert!(!store.path().join("c").exists());
-    fs.nothing_owed().await;
+    fs.wait_until_no_pending_ops().await;
 }
 
-/// Directories that the store makes on the way to a file are no markers, and go all the same.
+/// Parent directories that the store creates implicitly for a file are not markers, but are deleted
+/// too.
 #[tokio::test]
 async fn p4_a_removed_tree_leaves_no_directory_that_files_were_written_into() {
     let (_cluster, fs) = TestCluster::mounted().await;
@@ -260,14 +271,14 @@ async fn p4_a_removed_tree_leaves_no_directory_that_files_were_written_into() {
     assert!(store.path().join("d/kept").exists());
     fs.sync_all("/local").await;
     assert!(!fs.exists("/local/c").await);
-    fs.nothing_owed().await;
+    fs.wait_until_no_pending_ops().await;
 }
 
-/// A directory of this machine whose file system has no extended attributes.
+/// Opens local directories as if their file system had no extended attributes.
 #[derive(Debug)]
-struct Plain;
+struct NoXattrProvider;
 
-impl UfsProvider for Plain {
+impl UfsProvider for NoXattrProvider {
     fn schemes(&self) -> &[Scheme] {
         &[Scheme::File]
     }
@@ -280,9 +291,9 @@ impl UfsProvider for Plain {
 }
 
 #[tokio::test]
-async fn u4_a_move_ends_where_objects_cannot_say_who_wrote_them() {
+async fn u4_move_completes_in_a_store_that_cannot_record_write_ids() {
     let cluster = TestCluster::start().await;
-    let registry = Arc::new(UfsRegistry::new(1).with(Arc::new(Plain)));
+    let registry = Arc::new(UfsRegistry::new(1).with(Arc::new(NoXattrProvider)));
     let builder = Builder::new()
         .config(cluster.client_config())
         .registry(registry);
@@ -300,5 +311,5 @@ async fn u4_a_move_ends_where_objects_cannot_say_who_wrote_them() {
     assert_eq!(fs.names("/local").await, ["b", "e"]);
     assert_eq!(fs.read("/local/b").await.unwrap(), "moved");
     assert!(!store.path().join("d").exists());
-    fs.nothing_owed().await;
+    fs.wait_until_no_pending_ops().await;
 }

@@ -1,5 +1,5 @@
-//! Bytes that nobody can mean, at every port and in the middle of a connection: whoever sends
-//! them is closed, a line is written about it at most, and everybody else is served on.
+//! Sends garbage to every port, both on new and on established connections. The server closes the
+//! sender's connection, logs at most one line about it, and keeps serving other peers.
 
 use arustio_proto::frame::{FrameOperation, HEADER_LEN, Header};
 use futures::future::join_all;
@@ -12,13 +12,14 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use super::daemon::Daemon;
-use super::peer::{PATIENT, bytes_of, forged, hello, key, whole_write};
+use super::peer::{TEST_TIMEOUT, bytes_of, forged, hello, key, whole_write};
 
-/// Beginnings that other protocols have, and some that only look like ours.
-fn beginnings() -> Vec<Vec<u8>> {
+/// Returns invalid inputs for a new connection: some start like other protocols, and some only
+/// resemble the frame protocol.
+fn garbage_inputs() -> Vec<Vec<u8>> {
     let http2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     let settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-    // A frame that claims to be longer than any may be, and one for a stream nobody opened.
+    // An HTTP/2 frame that exceeds the maximum length, and one for a stream that was never opened.
     let long = [0xff, 0xff, 0xff, 1, 4, 0, 0, 0, 1];
     let data = [0, 0, 4, 0, 0, 0, 0, 0, 99, 1, 2, 3, 4];
     let noise = bytes_of(&key(3, 3), 20_000);
@@ -39,16 +40,16 @@ fn beginnings() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Sends it and waits until the other side has closed.
-async fn shout(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) {
-    let shouted = async {
-        // It may be closed before it has taken everything.
+/// Sends `bytes` and waits until the server closes the connection.
+async fn send_until_closed(mut stream: impl AsyncRead + AsyncWrite + Unpin, bytes: &[u8]) {
+    let exchange = async {
+        // The server may close the connection before it has read everything.
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
         let mut sink = vec![0; 1 << 16];
         while matches!(stream.read(&mut sink).await, Ok(1..)) {}
     };
-    let closed = timeout(2 * PATIENT, shouted).await;
+    let closed = timeout(2 * TEST_TIMEOUT, exchange).await;
     closed.unwrap_or_else(|_| panic!("not closed after {:?}", &bytes[..8]));
 }
 
@@ -57,17 +58,17 @@ async fn garbage_at_any_port_is_closed_and_logged_once_at_most() {
     let daemon = Daemon::start(&[]);
     let mut good = daemon.peer().await;
     let mut sent = 0;
-    for beginning in &beginnings() {
-        let shouts = ["grpc", "frames", "http"].map(|port| async {
-            shout(daemon.connect(port).await, beginning).await;
+    for input in &garbage_inputs() {
+        let sends = ["grpc", "frames", "http"].map(|port| async {
+            send_until_closed(daemon.connect(port).await, input).await;
         });
-        let socket = daemon.folder.path().join("data").join("block.sock");
-        let neighbour = async {
-            shout(UnixStream::connect(&socket).await.unwrap(), beginning).await;
+        let socket = daemon.dir.path().join("data").join("block.sock");
+        let over_unix_socket = async {
+            send_until_closed(UnixStream::connect(&socket).await.unwrap(), input).await;
         };
-        tokio::join!(join_all(shouts), neighbour);
+        tokio::join!(join_all(sends), over_unix_socket);
         sent += 4;
-        assert!(good.is_served().await);
+        assert!(good.responds_to_ping().await);
     }
     let log = daemon.log();
     assert!(log.lines().count() <= sent, "{log}");
@@ -76,31 +77,31 @@ async fn garbage_at_any_port_is_closed_and_logged_once_at_most() {
     daemon.stop();
 }
 
-/// One frame: a header of any operation with any fields and a checksum that fits, and bytes
-/// that are or are not what it says.
+/// A generated frame. Its header has an arbitrary operation, arbitrary fields and a valid checksum.
+/// Its payload may or may not match the header.
 #[derive(Debug, Clone)]
-struct Wild {
+struct FuzzedFrame {
     operation: FrameOperation,
-    /// Where in the header, and what.
+    /// The header bytes to overwrite, as (offset, value) pairs.
     fields: Vec<(usize, u8)>,
     payload: Vec<u8>,
-    /// Whether length and checksum of the payload are right.
-    honest: bool,
-    /// About a block that is there.
-    known: bool,
+    /// Whether the header has the correct length and checksum of the payload.
+    valid_payload: bool,
+    /// Whether the header refers to the test's fixed block key.
+    targets_known_block: bool,
 }
 
-impl Wild {
+impl FuzzedFrame {
     fn bytes(&self) -> Vec<u8> {
         let mut header = Header::request(self.operation, 5);
-        if self.known {
+        if self.targets_known_block {
             header = header.with_key(&key(1, 0));
         }
-        if self.honest {
+        if self.valid_payload {
             header = header.with_payload(&self.payload);
         }
         let mut raw = header.encode();
-        // Magic and version stay, so that it is looked at.
+        // Keep the magic number and version, so that the server parses the rest.
         for (at, value) in &self.fields {
             raw[*at] = *value;
         }
@@ -113,54 +114,54 @@ impl Wild {
     }
 }
 
-fn wild() -> impl Strategy<Value = Wild> {
+fn fuzzed_frame() -> impl Strategy<Value = FuzzedFrame> {
     let fields = vec((6..HEADER_LEN - 12, any::<u8>()), 0..6);
     let payload = prop_oneof![Just(Vec::new()), vec(any::<u8>(), 0..300)];
     let operation = select(&FrameOperation::ALL[..]);
     (operation, fields, payload, any::<bool>(), any::<bool>()).prop_map(
-        |(operation, fields, payload, honest, known)| Wild {
+        |(operation, fields, payload, valid_payload, targets_known_block)| FuzzedFrame {
             operation,
             fields,
             payload,
-            honest,
-            known,
+            valid_payload,
+            targets_known_block,
         },
     )
 }
 
 #[test]
-fn any_frames_on_a_running_connection_harm_nobody_else() {
+fn arbitrary_frames_do_not_affect_other_connections() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (daemon, good) = runtime.block_on(async {
         let daemon = Daemon::start(&[("ARUSTIO_FRAMES__STALL_TIMEOUT", "200ms")]);
         let mut good = daemon.peer().await;
-        good.ask(whole_write(&key(9, 0), 70_000)).await.unwrap();
+        good.request(whole_write(&key(9, 0), 70_000)).await.unwrap();
         (daemon, tokio::sync::Mutex::new(good))
     });
-    let memory = daemon.memory();
+    let memory = daemon.resident_memory();
     let mut runner = TestRunner::new(Config {
         cases: 200,
         failure_persistence: None,
         ..Config::default()
     });
-    let frames = (vec(wild(), 1..20), any::<bool>());
-    let tried = runner.run(&frames, |(frames, local)| {
-        let bytes: Vec<u8> = frames.iter().flat_map(Wild::bytes).collect();
+    let frames = (vec(fuzzed_frame(), 1..20), any::<bool>());
+    let result = runner.run(&frames, |(frames, local)| {
+        let bytes: Vec<u8> = frames.iter().flat_map(FuzzedFrame::bytes).collect();
         let (greeting, body) = hello(&Default::default());
         let bytes = [&greeting.encode()[..], &body, &bytes].concat();
         runtime.block_on(async {
-            let socket = daemon.folder.path().join("data").join("block.sock");
+            let socket = daemon.dir.path().join("data").join("block.sock");
             match local {
-                true => shout(UnixStream::connect(socket).await.unwrap(), &bytes).await,
-                false => shout(daemon.connect("frames").await, &bytes).await,
+                true => send_until_closed(UnixStream::connect(socket).await.unwrap(), &bytes).await,
+                false => send_until_closed(daemon.connect("frames").await, &bytes).await,
             }
-            assert!(good.lock().await.is_served().await);
+            assert!(good.lock().await.responds_to_ping().await);
         });
         prop_assert!(!daemon.log().contains("panicked"), "{}", daemon.log());
         Ok(())
     });
-    tried.unwrap();
-    let more = daemon.memory().saturating_sub(memory);
-    assert!(more < 64 << 20, "{more} bytes");
+    result.unwrap();
+    let memory_growth = daemon.resident_memory().saturating_sub(memory);
+    assert!(memory_growth < 64 << 20, "{memory_growth} bytes");
     daemon.stop();
 }

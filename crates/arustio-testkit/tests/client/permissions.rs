@@ -1,16 +1,16 @@
-//! U7 where the credentials may do less than everything: what comes of a mount, and that nothing
-//! stands in the bucket afterwards.
+//! U7 with restricted credentials: whether mounting succeeds, and that it leaves nothing behind in
+//! the bucket.
 
 use arustio_client::{ArustioFileSystem, ErrorKind, FileSystem, Result};
 use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
 
-use crate::clients::{FileSystemExt as _, fails};
+use crate::clients::{FileSystemExt as _, assert_fails};
 
-const NOTHING: [&str; 0] = [];
+const NO_KEYS: [&str; 0] = [];
 
-/// Rights as policies name them, and the requests that each of them allows.
-const RIGHTS: [(&str, &[S3Operation]); 6] = {
+/// IAM permission names, each with the S3 operations that it allows.
+const PERMISSIONS: [(&str, &[S3Operation]); 6] = {
     use S3Operation::*;
     [
         ("s3:ListBucket", &[ListObjectsV2]),
@@ -32,9 +32,12 @@ const RIGHTS: [(&str, &[S3Operation]); 6] = {
     ]
 };
 
-/// Takes one right away.
-fn lack(cluster: &TestCluster, right: &str) {
-    let (_, allows) = RIGHTS.iter().find(|(name, _)| *name == right).unwrap();
+/// Makes the store deny all operations that `permission` allows.
+fn deny(cluster: &TestCluster, permission: &str) {
+    let (_, allows) = PERMISSIONS
+        .iter()
+        .find(|(name, _)| *name == permission)
+        .unwrap();
     let denied = allows
         .iter()
         .fold(FaultRule::new(FaultAction::Deny), |rule, operation| {
@@ -43,12 +46,12 @@ fn lack(cluster: &TestCluster, right: &str) {
     cluster.fault(denied);
 }
 
-fn is_clean(cluster: &TestCluster) {
-    assert_eq!(cluster.keys(), NOTHING);
+fn assert_bucket_is_empty(cluster: &TestCluster) {
+    assert_eq!(cluster.keys(), NO_KEYS);
     assert_eq!(cluster.bucket().uploads(BUCKET), []);
 }
 
-/// Mounts the bucket; gives what `arustio fs list -v` says of it.
+/// Mounts the bucket and returns the capability summary that `arustio fs list -v` prints for it.
 async fn mount(cluster: &TestCluster, fs: &ArustioFileSystem, readonly: bool) -> Result<String> {
     let mut request = cluster.mount_request("/data", "s3://test-bucket");
     request.readonly = readonly;
@@ -57,21 +60,21 @@ async fn mount(cluster: &TestCluster, fs: &ArustioFileSystem, readonly: bool) ->
 }
 
 #[tokio::test]
-async fn u7_a_mount_names_the_right_that_is_missing_and_leaves_nothing_behind() {
-    let refused = Err::<&[&str], _>;
+async fn u7_mount_names_the_missing_permission_and_leaves_nothing_behind() {
+    let expect_error = Err::<&[&str], _>;
     let table = [
         (
             "s3:ListBucket",
-            refused(["s3:ListBucket", "s3://BUCKET/PREFIX"]),
+            expect_error(["s3:ListBucket", "s3://BUCKET/PREFIX"]),
         ),
         (
             "s3:GetObject",
-            refused(["s3:GetObject", "nothing can be read"]),
+            expect_error(["s3:GetObject", "nothing can be read"]),
         ),
-        ("s3:PutObject", refused(["s3:PutObject", "--readonly"])),
+        ("s3:PutObject", expect_error(["s3:PutObject", "--readonly"])),
         (
             "s3:AbortMultipartUpload",
-            refused(["s3:AbortMultipartUpload", "--readonly"]),
+            expect_error(["s3:AbortMultipartUpload", "--readonly"]),
         ),
         (
             "s3:DeleteObject",
@@ -84,56 +87,59 @@ async fn u7_a_mount_names_the_right_that_is_missing_and_leaves_nothing_behind() 
     ];
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
-    for (right, expected) in table {
-        lack(&cluster, right);
-        let came = mount(&cluster, &fs, false).await;
-        let (said, words) = match expected {
-            Ok(words) => (came.unwrap(), words.to_vec()),
-            Err(words) => (
-                fails(came, ErrorKind::PermissionDenied).to_string(),
-                words.to_vec(),
+    for (permission, expected) in table {
+        deny(&cluster, permission);
+        let result = mount(&cluster, &fs, false).await;
+        let (message, fragments) = match expected {
+            Ok(fragments) => (result.unwrap(), fragments.to_vec()),
+            Err(fragments) => (
+                assert_fails(result, ErrorKind::PermissionDenied).to_string(),
+                fragments.to_vec(),
             ),
         };
-        for word in words {
-            assert!(said.contains(word), "{right}, {word:?} is missing: {said}");
+        for fragment in fragments {
+            assert!(
+                message.contains(fragment),
+                "{permission}, {fragment:?} is missing: {message}"
+            );
         }
-        is_clean(&cluster);
+        assert_bucket_is_empty(&cluster);
         if expected.is_ok() {
             fs.unmount(&p("/data"), false).await.unwrap();
         }
         cluster.s3.faults().clear();
     }
-    let said = mount(&cluster, &fs, false).await.unwrap();
-    assert!(!said.contains("credentials"), "{said}");
+    let message = mount(&cluster, &fs, false).await.unwrap();
+    assert!(!message.contains("credentials"), "{message}");
 }
 
 #[tokio::test]
-async fn u7_credentials_that_only_read_are_told_to_and_suffice_for_a_mount_that_does() {
+async fn u7_read_only_credentials_require_and_suffice_for_a_read_only_mount() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
-    for right in ["s3:PutObject", "s3:DeleteObject", "s3:AbortMultipartUpload"] {
-        lack(&cluster, right);
+    for permission in ["s3:PutObject", "s3:DeleteObject", "s3:AbortMultipartUpload"] {
+        deny(&cluster, permission);
     }
-    let refused = mount(&cluster, &fs, false).await;
-    let said = fails(refused, ErrorKind::PermissionDenied).to_string();
-    for word in ["s3:AbortMultipartUpload and s3:DeleteObject", "--readonly"] {
-        assert!(said.contains(word), "{said}");
+    let rejected = mount(&cluster, &fs, false).await;
+    let message = assert_fails(rejected, ErrorKind::PermissionDenied).to_string();
+    for fragment in ["s3:AbortMultipartUpload and s3:DeleteObject", "--readonly"] {
+        assert!(message.contains(fragment), "{message}");
     }
-    is_clean(&cluster);
+    assert_bucket_is_empty(&cluster);
     mount(&cluster, &fs, true).await.unwrap();
     cluster.put("f", "bytes");
     assert_eq!(fs.read("/data/f").await.unwrap(), "bytes");
 }
 
 #[tokio::test]
-async fn u7_where_nothing_may_be_deleted_files_are_written_all_the_same() {
+async fn u7_files_can_be_written_without_delete_permission() {
     let cluster = TestCluster::start().await;
     let fs = cluster.client().await;
-    lack(&cluster, "s3:DeleteObject");
+    deny(&cluster, "s3:DeleteObject");
     mount(&cluster, &fs, false).await.unwrap();
-    let asked = cluster.s3.stats().snapshot();
+    let stats = cluster.s3.stats().snapshot();
     assert_eq!(
-        asked.requests(S3Operation::PutObject),
+        stats.requests(S3Operation::PutObject),
         0,
         "nothing to clean up"
     );
@@ -141,47 +147,51 @@ async fn u7_where_nothing_may_be_deleted_files_are_written_all_the_same() {
     fs.overwrite("/data/f", "two").await.unwrap();
     assert_eq!(cluster.object("f").unwrap(), "two");
     let taken = fs.write("/data/f", "three").await;
-    fails(taken, ErrorKind::AlreadyExists);
-    let refused = fails(fs.rm("/data/f").await, ErrorKind::PermissionDenied);
-    assert!(refused.to_string().contains("s3:DeleteObject"), "{refused}");
+    assert_fails(taken, ErrorKind::AlreadyExists);
+    let rejected = assert_fails(fs.rm("/data/f").await, ErrorKind::PermissionDenied);
+    assert!(
+        rejected.to_string().contains("s3:DeleteObject"),
+        "{rejected}"
+    );
     fs.sync_all("/data").await;
     assert_eq!(fs.read("/data/f").await.unwrap(), "two");
     assert_eq!(
-        (cluster.keys(), fs.owed().await),
+        (cluster.keys(), fs.pending_ops().await),
         (vec!["f".to_owned()], vec![])
     );
 }
 
-/// N7 without an object of our own: the second way to the store is another name of this host.
+/// Tests N7 when no probe object can be written. The second endpoint reaches the same store through
+/// another name of this host.
 #[tokio::test]
-async fn n7_two_endpoints_of_one_store_are_told_by_what_both_list_where_nothing_may_be_deleted() {
+async fn n7_endpoint_alias_is_detected_by_listing_without_delete_permission() {
     for may_delete in [true, false] {
         let (cluster, fs) = TestCluster::mounted().await;
         if !may_delete {
-            lack(&cluster, "s3:DeleteObject");
+            deny(&cluster, "s3:DeleteObject");
         }
         let second = async |uri: &str| {
             let endpoint = format!("http://localhost:{}", cluster.s3.address().port());
             let request = cluster.mount_request("/second", uri);
-            let refused = fs.mount(request.option("endpoint", endpoint)).await;
-            fails(refused, ErrorKind::Conflict).to_string()
+            let rejected = fs.mount(request.option("endpoint", endpoint)).await;
+            assert_fails(rejected, ErrorKind::Conflict).to_string()
         };
-        let said = second("s3://test-bucket/d").await;
-        assert_eq!(said.contains("both are empty"), !may_delete, "{said}");
+        let message = second("s3://test-bucket/d").await;
+        assert_eq!(message.contains("both are empty"), !may_delete, "{message}");
         cluster.put("d/f", "bytes");
         for uri in ["s3://test-bucket/d", "s3://test-bucket"] {
-            let said = second(uri).await;
-            assert!(said.contains("overlaps"), "{said}");
+            let message = second(uri).await;
+            assert!(message.contains("overlaps"), "{message}");
         }
         assert_eq!(cluster.keys(), ["d/f"]);
     }
 }
 
 #[tokio::test]
-async fn n7_two_stores_of_one_name_are_both_writable_also_where_nothing_may_be_deleted() {
+async fn n7_distinct_stores_of_one_name_are_writable_without_delete_permission() {
     let (cluster, fs) = TestCluster::mounted().await;
     let (other, _) = TestCluster::mounted().await;
-    lack(&other, "s3:DeleteObject");
+    deny(&other, "s3:DeleteObject");
     cluster.put("f", "bytes");
     other.put("f", "others");
     let request = other.mount_request("/second", "s3://test-bucket");

@@ -1,4 +1,4 @@
-//! Block nodes that answer otherwise than real ones.
+//! A block client whose responses a test can override.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -11,9 +11,10 @@ use arustio_client::types::EvictionHint;
 use arustio_client::types::cluster::NodeInfo;
 use async_trait::async_trait;
 
-/// What a test answers in the place of a node; where it has no answer (`None`) the node is asked.
+/// Responses that a test substitutes for those of a block node. If a method returns `None`, the
+/// request is forwarded to the node.
 #[async_trait]
-pub(crate) trait Answers: Debug + Send + Sync {
+pub(crate) trait ResponseOverrides: Debug + Send + Sync {
     async fn read(
         &self,
         _node: &NodeInfo,
@@ -30,23 +31,23 @@ pub(crate) trait Answers: Debug + Send + Sync {
     }
 }
 
-/// Block nodes behind the answers of a test.
+/// A [`BlockClient`] that applies a test's `overrides` and forwards all other requests to `nodes`.
 #[derive(Debug)]
 pub(crate) struct FakeBlocks<A, N> {
-    pub(crate) answers: A,
+    pub(crate) overrides: A,
     pub(crate) nodes: N,
 }
 
 #[async_trait]
-impl<A: Answers, N: BlockClient> BlockClient for FakeBlocks<A, N> {
+impl<A: ResponseOverrides, N: BlockClient> BlockClient for FakeBlocks<A, N> {
     async fn read(
         &self,
         node: &NodeInfo,
         request: BlockRead,
         deadline: Duration,
     ) -> Result<Vec<BlockPart>, NodeError> {
-        match self.answers.read(node, &request).await {
-            Some(answer) => answer,
+        match self.overrides.read(node, &request).await {
+            Some(response) => response,
             None => self.nodes.read(node, request, deadline).await,
         }
     }
@@ -64,12 +65,10 @@ impl<A: Answers, N: BlockClient> BlockClient for FakeBlocks<A, N> {
         &self,
         node: &NodeInfo,
         extents: &[BlockExtent],
-        regard: Option<EvictionHint>,
+        hint: Option<EvictionHint>,
         deadline: Duration,
     ) -> Result<Vec<u64>, NodeError> {
-        self.nodes
-            .cached_bytes(node, extents, regard, deadline)
-            .await
+        self.nodes.cached_bytes(node, extents, hint, deadline).await
     }
 
     async fn remove(
@@ -87,8 +86,8 @@ impl<A: Answers, N: BlockClient> BlockClient for FakeBlocks<A, N> {
         request: ReadOrLeaseRequest,
         deadline: Duration,
     ) -> Result<ReadOrLeaseResponse, NodeError> {
-        match self.answers.want(&request) {
-            Some(answer) => answer,
+        match self.overrides.want(&request) {
+            Some(response) => response,
             None => self.nodes.read_or_lease(node, request, deadline).await,
         }
     }

@@ -1,4 +1,4 @@
-//! P1 to P3: what is owed is shown, waited for, and touches only what was recorded.
+//! P1 to P3: pending operations are listed, are waited for, and affect only the recorded objects.
 
 use std::time::Duration;
 
@@ -8,14 +8,15 @@ use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
 use arustio_testkit::test_cluster::{BUCKET, SECRET, TestCluster, eventually, p, with_timeout};
 
 use crate::clients::{
-    FileSystemExt as _, PROFILES, SHORT, Victim, client_that_says, client_with_hook, fails,
+    FileSystemExt as _, KillableClient, PROFILES, SHORT_SESSION_TTL, assert_fails,
+    client_with_hook, client_with_notices,
 };
 
 #[tokio::test]
-async fn p1_what_is_owed_is_shown_with_key_kind_age_and_the_last_error() {
+async fn p1_pending_operations_are_listed_with_key_kind_age_and_last_error() {
     let (cluster, fs) = TestCluster::mounted().await;
-    let brief = cluster
-        .client_with(|config| config.session_ttl = SHORT)
+    let short_lived = cluster
+        .client_with(|config| config.session_ttl = SHORT_SESSION_TTL)
         .await;
     for key in ["f", "d/a", "d/b", "g"] {
         fs.write(&format!("/data/{key}"), "bytes").await.unwrap();
@@ -31,14 +32,14 @@ async fn p1_what_is_owed_is_shown_with_key_kind_age_and_the_last_error() {
         .await
         .unwrap();
     let (one, tree, moved) = tokio::join!(
-        brief.rm("/data/f"),
-        brief.rm_r("/data/d"),
-        brief.mv("/data/g", "/data/h"),
+        short_lived.rm("/data/f"),
+        short_lived.rm_r("/data/d"),
+        short_lived.mv("/data/g", "/data/h"),
     );
     for error in [one.unwrap_err(), tree.unwrap_err(), moved.unwrap_err()] {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     }
-    let items = fs.owed().await;
+    let items = fs.pending_ops().await;
     assert!(
         items.is_sorted_by_key(|item| std::cmp::Reverse(item.age)),
         "{items:?}"
@@ -73,7 +74,7 @@ async fn p1_what_is_owed_is_shown_with_key_kind_age_and_the_last_error() {
             "{effect:?}"
         );
         assert!(!error.contains(SECRET));
-        let now = fs.owed().await;
+        let now = fs.pending_ops().await;
         let later = now
             .iter()
             .find(|later| later.id == effect.id && later.kind == effect.kind);
@@ -81,8 +82,8 @@ async fn p1_what_is_owed_is_shown_with_key_kind_age_and_the_last_error() {
     }
     writer.abort().await.unwrap();
     cluster.s3.faults().clear();
-    // What it failed at is its own until its session ends.
-    brief.close().await.unwrap();
+    // The client keeps ownership of its failed operations until its session ends.
+    short_lived.close().await.unwrap();
     fs.take_over_all().await;
     assert_eq!(
         fs.tree("/data").await.into_keys().collect::<Vec<_>>(),
@@ -92,27 +93,27 @@ async fn p1_what_is_owed_is_shown_with_key_kind_age_and_the_last_error() {
 }
 
 #[tokio::test]
-async fn p2_a_name_whose_removal_is_owed_is_finished_first_and_the_wait_is_told() {
+async fn p2_write_completes_a_pending_delete_first_and_reports_the_wait() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/f", "old").await.unwrap();
     let hang = FaultRule::new(FaultAction::Hang).on(S3Operation::DeleteObject);
     let rule = cluster.fault(hang.key_prefix("f"));
-    let victim = Victim::of(&cluster).await;
-    let remover = victim.fs.clone();
-    victim.start(async move { remover.rm("/data/f").await });
+    let killable = KillableClient::connect(&cluster).await;
+    let remover = killable.fs.clone();
+    killable.start(async move { remover.rm("/data/f").await });
     cluster.wait_for_fault(rule).await;
-    victim.kill().await;
+    killable.kill().await;
     cluster.s3.faults().clear();
     assert!(
         !fs.exists("/data/f").await,
         "the name went with the command"
     );
-    let (other, said) = client_that_says(&cluster, |_| ()).await;
+    let (other, notices) = client_with_notices(&cluster, |_| ()).await;
     other.write("/data/f", "new").await.unwrap();
     assert_eq!(fs.read("/data/f").await.unwrap(), "new");
     assert_eq!(cluster.object("f").unwrap(), "new");
-    assert_eq!(fs.owed().await, []);
-    let lines = said.lines();
+    assert_eq!(fs.pending_ops().await, []);
+    let lines = notices.lines();
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert!(
         lines[0].starts_with("waiting for ") && lines[0].contains("/data/f"),
@@ -122,7 +123,7 @@ async fn p2_a_name_whose_removal_is_owed_is_finished_first_and_the_wait_is_told(
 }
 
 #[tokio::test]
-async fn p2_what_is_being_written_is_neither_removed_nor_moved_and_nothing_above_it_is() {
+async fn p2_open_write_blocks_delete_and_rename_of_the_file_and_its_parents() {
     let (cluster, fs) = TestCluster::mounted().await;
     fs.write("/data/d/f", "old").await.unwrap();
     let overwrite = CreateOptions {
@@ -130,28 +131,32 @@ async fn p2_what_is_being_written_is_neither_removed_nor_moved_and_nothing_above
         ..CreateOptions::default()
     };
     let mut writer = fs.create(&p("/data/d/f"), overwrite).await.unwrap();
-    let hasty = cluster
+    let impatient = cluster
         .client_with(|config| config.pending_wait = Duration::from_millis(50))
         .await;
-    for refused in [
-        hasty.rm("/data/d/f").await.map(drop),
-        hasty.rm_r("/data/d").await.map(drop),
-        hasty.mv("/data/d/f", "/data/g").await,
-        hasty.mv("/data/d", "/data/e").await,
+    for rejected in [
+        impatient.rm("/data/d/f").await.map(drop),
+        impatient.rm_r("/data/d").await.map(drop),
+        impatient.mv("/data/d/f", "/data/g").await,
+        impatient.mv("/data/d", "/data/e").await,
     ] {
-        let error = fails(refused, ErrorKind::Conflict);
+        let error = assert_fails(rejected, ErrorKind::Conflict);
         assert!(error.to_string().contains("/data/d/f"), "{error}");
         assert!(error.to_string().contains("pending"), "{error}");
     }
-    assert_eq!(hasty.read("/data/d/f").await.unwrap(), "old");
-    let (patient, said) = client_that_says(&cluster, |_| ()).await;
+    assert_eq!(impatient.read("/data/d/f").await.unwrap(), "old");
+    let (patient, notices) = client_with_notices(&cluster, |_| ()).await;
     let removing = tokio::spawn(async move { patient.rm_r("/data/d").await });
-    eventually(async || match said.lines().is_empty() {
+    eventually(async || match notices.lines().is_empty() {
         true => Err("it does not wait".to_owned()),
         false => Ok(()),
     })
     .await;
-    assert!(said.lines()[0].contains("/data/d/f"), "{:?}", said.lines());
+    assert!(
+        notices.lines()[0].contains("/data/d/f"),
+        "{:?}",
+        notices.lines()
+    );
     writer.write("new".into()).await.unwrap();
     writer.commit().await.unwrap();
     assert_eq!(with_timeout(removing).await.unwrap().unwrap(), 2);
@@ -163,14 +168,14 @@ async fn p2_what_is_being_written_is_neither_removed_nor_moved_and_nothing_above
 async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
     for profile in PROFILES {
         let (cluster, fs) = TestCluster::mounted_with(profile, |_| ()).await;
-        let (began, begun) = tokio::sync::oneshot::channel();
-        let began = parking_lot::Mutex::new(Some(began));
+        let (deleted_tx, deleted_rx) = tokio::sync::oneshot::channel();
+        let deleted_tx = parking_lot::Mutex::new(Some(deleted_tx));
         let removing = client_with_hook(&cluster, move |command| {
-            // The names have gone; no object has.
+            // The entries have been removed from the namespace, but no object has been deleted yet.
             if let Command::Delete { .. } = command
-                && let Some(began) = began.lock().take()
+                && let Some(deleted_tx) = deleted_tx.lock().take()
             {
-                let _ = began.send(());
+                let _ = deleted_tx.send(());
             }
         })
         .await;
@@ -178,18 +183,18 @@ async fn p2_a_write_into_a_directory_right_after_its_removal_survives_it() {
             fs.write(&format!("/data/d/sub/f{i}"), "old").await.unwrap();
         }
         let removal = tokio::spawn(async move { removing.rm_r("/data/d").await });
-        begun.await.unwrap();
+        deleted_rx.await.unwrap();
         fs.write("/data/d/sub/f7", "new").await.unwrap();
         fs.write("/data/d/g", "new").await.unwrap();
         with_timeout(removal).await.unwrap().unwrap();
-        fs.nothing_owed().await;
+        fs.wait_until_no_pending_ops().await;
         assert_eq!(cluster.object("d/sub/f7").unwrap(), "new");
-        let left: Vec<_> = cluster
+        let remaining: Vec<_> = cluster
             .keys()
             .into_iter()
             .filter(|key| !key.ends_with('/'))
             .collect();
-        assert_eq!(left, ["d/g", "d/sub/f7"]);
+        assert_eq!(remaining, ["d/g", "d/sub/f7"]);
         fs.sync_all("/data").await;
         assert_eq!(fs.read("/data/d/g").await.unwrap(), "new");
         assert_eq!(fs.names("/data/d/sub").await, ["f7"]);
@@ -214,7 +219,7 @@ async fn p3_an_object_that_was_replaced_during_a_recursive_removal_survives() {
         removing.rm_r("/data/d").await.unwrap();
         assert_eq!(cluster.keys(), ["d/f07", "d/unknown"]);
         assert_eq!(cluster.object("d/f07").unwrap(), "replaced");
-        assert_eq!(fs.owed().await, []);
+        assert_eq!(fs.pending_ops().await, []);
         fs.sync_all("/data").await;
         assert_eq!(fs.read("/data/d/f07").await.unwrap(), "replaced");
         assert_eq!(fs.names("/data/d").await, ["f07", "unknown"]);
@@ -222,7 +227,7 @@ async fn p3_an_object_that_was_replaced_during_a_recursive_removal_survives() {
 }
 
 #[tokio::test]
-async fn p3_whoever_takes_a_removal_over_spares_what_was_replaced_meanwhile() {
+async fn p3_takeover_of_a_delete_keeps_objects_that_were_since_replaced() {
     let (cluster, fs) = TestCluster::mounted().await;
     for i in 0..5 {
         fs.write(&format!("/data/d/f{i}"), "old").await.unwrap();
@@ -233,14 +238,14 @@ async fn p3_whoever_takes_a_removal_over_spares_what_was_replaced_meanwhile() {
         cluster.fault(hang.clone().on(S3Operation::DeleteObjects)),
         cluster.fault(hang.on(S3Operation::DeleteObject)),
     );
-    let victim = Victim::of(&cluster).await;
+    let killable = KillableClient::connect(&cluster).await;
     for path in ["/data/d", "/data/single"] {
-        let remover = victim.fs.clone();
-        victim.start(async move { remover.rm_r(path).await });
+        let remover = killable.fs.clone();
+        killable.start(async move { remover.rm_r(path).await });
     }
     cluster.wait_for_fault(tree).await;
     cluster.wait_for_fault(single).await;
-    victim.kill().await;
+    killable.kill().await;
     cluster.s3.faults().clear();
     cluster.put("d/f3", "replaced");
     cluster.put("single", "replaced");

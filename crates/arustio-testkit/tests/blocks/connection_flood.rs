@@ -1,0 +1,222 @@
+//! Tests with 10,000 concurrent connections: the server keeps serving existing peers, rejects the
+//! excess connections, and leaks no resources.
+
+use std::time::Duration;
+
+use arustio_client::net;
+use arustio_proto::frame::{HEADER_LEN, Header, Status};
+use arustio_proto::meta::v1::HelloRequest;
+use arustio_proto::meta::v1::metadata_service_client::MetadataServiceClient;
+use futures::stream::{self, StreamExt as _};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+use tonic::transport::Endpoint;
+
+use super::daemon::{Daemon, wait_until};
+use super::peer::{Peer, TEST_TIMEOUT, key, read, whole_write};
+
+const FLOOD_CONNECTIONS: usize = 10_000;
+/// The server's connection limit.
+const MAX_CONNECTIONS: usize = 100;
+/// The number of connections opened concurrently. It is smaller than the kernel's listen backlog.
+const CONNECT_BATCH: usize = 100;
+const LENGTH: usize = 70_000;
+/// The descriptor limit of the server in the descriptor exhaustion test.
+const LOW_DESCRIPTOR_LIMIT: usize = 250;
+/// The allowance for the server's short-lived descriptors, such as those for metrics and files.
+const DESCRIPTOR_SLACK: usize = 16;
+/// The maximum growth of the server's memory during a flood, in bytes.
+const MAX_MEMORY_GROWTH: u64 = 64 << 20;
+
+/// Allows only one flood at a time. Two would use all descriptors of this process, including those
+/// that its other tests need.
+static FLOOD_LOCK: Mutex<()> = Mutex::const_new(());
+
+/// Returns the number of connections that this process can open while leaving enough descriptors
+/// for its other tests.
+fn flood_size() -> usize {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit {
+        current: limit.maximum,
+        ..limit
+    };
+    // If the limit cannot be raised, the flood is sized to the current limit.
+    let _ = setrlimit(Resource::Nofile, raised);
+    let max_descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let max_descriptors = usize::try_from(max_descriptors).unwrap_or(usize::MAX);
+    FLOOD_CONNECTIONS
+        .min(max_descriptors.saturating_sub(500))
+        .max(CONNECT_BATCH)
+}
+
+/// Opens at least `peers` connections and returns them. Connects only as fast as the server
+/// accepts: a peer that finds the listen backlog full appears to be connected, and is never
+/// notified that it is not.
+async fn open_connections(address: &str, peers: usize) -> Vec<TcpStream> {
+    let connect = |_| TcpStream::connect(address.to_owned());
+    let mut connected = Vec::with_capacity(peers);
+    while connected.len() < peers {
+        let batch = stream::iter(0..CONNECT_BATCH)
+            .map(connect)
+            .buffer_unordered(CONNECT_BATCH);
+        connected.extend(batch.map(Result::unwrap).collect::<Vec<_>>().await);
+        // The server accepts connections in order, so once this one is rejected, all earlier ones
+        // have been accepted.
+        if connected.len() > MAX_CONNECTIONS {
+            read_until_closed(connect(0).await.unwrap()).await;
+        }
+    }
+    connected
+}
+
+/// Reads from `stream` without sending anything until the server closes it, and returns the bytes
+/// received.
+async fn read_until_closed(mut stream: TcpStream) -> Vec<u8> {
+    let mut received = Vec::new();
+    let closed = timeout(3 * TEST_TIMEOUT, stream.read_to_end(&mut received)).await;
+    // A connection reset also counts as closed.
+    let _ = closed.expect("a peer that says nothing is closed");
+    received
+}
+
+/// Connects a metadata client over a new connection and completes one `Hello` RPC.
+async fn connect_metadata(daemon: &Daemon) -> Result<MetadataServiceClient<net::Channel>, String> {
+    let address = format!("http://{}", daemon.address("grpc"));
+    let endpoint = Endpoint::from_shared(address).map_err(|error| error.to_string())?;
+    let channel = net::connect_channel(&endpoint).await;
+    let mut client = MetadataServiceClient::new(channel.map_err(|error| error.to_string())?);
+    let response = client.hello(HelloRequest::default()).await;
+    response
+        .map(|_| client)
+        .map_err(|status| status.to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flood_of_the_frames_port_gets_busy_responses_and_leaks_nothing() {
+    let _guard = FLOOD_LOCK.lock().await;
+    let max_connections = MAX_CONNECTIONS.to_string();
+    let daemon = Daemon::start(&[("ARUSTIO_FRAMES__CONNECTIONS", &max_connections)]);
+    let mut good = daemon.peer().await;
+    let stored = good.request(whole_write(&key(1, 0), LENGTH)).await.unwrap();
+    assert_eq!(stored.0.status, Status::Ok);
+    let (descriptors, memory) = (daemon.open_descriptors(), daemon.resident_memory());
+
+    let peers = open_connections(daemon.address("frames"), flood_size()).await;
+    let count = peers.len();
+    let open_descriptors = daemon.open_descriptors();
+    assert!(
+        open_descriptors <= descriptors + MAX_CONNECTIONS + DESCRIPTOR_SLACK,
+        "{open_descriptors}"
+    );
+    let (response, payload) = good.request(read(&key(1, 0), 0, 1 << 20)).await.unwrap();
+    assert_eq!((response.status, payload.len()), (Status::Ok, LENGTH));
+    let received = stream::iter(peers)
+        .map(read_until_closed)
+        .buffer_unordered(FLOOD_CONNECTIONS);
+    let received: Vec<Vec<u8>> = received.collect().await;
+    let busy = received.iter().filter(|bytes| {
+        let header = bytes.first_chunk::<HEADER_LEN>().map(Header::decode);
+        matches!(header, Some(Ok(header)) if header.status == Status::Busy && header.millis > 0)
+    });
+    let busy = busy.count();
+    assert!(busy >= count / 2, "{busy} of {count} were told");
+    assert!(received.iter().filter(|bytes| bytes.is_empty()).count() == count - busy);
+    let memory_growth = daemon.resident_memory().saturating_sub(memory);
+    assert!(memory_growth < MAX_MEMORY_GROWTH, "{memory_growth} bytes");
+
+    assert!(good.responds_to_ping().await);
+    wait_until("their descriptors are given back", || {
+        daemon.open_descriptors() <= descriptors + DESCRIPTOR_SLACK
+    })
+    .await;
+    let open = "arustio_server_block_connections{wire=\"tcp\"}";
+    assert_eq!(daemon.metric(open).await, 1.0);
+    Peer::new(daemon.connect("frames").await).handshake().await;
+    daemon.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flood_of_the_grpc_port_is_closed_and_leaks_nothing() {
+    let _guard = FLOOD_LOCK.lock().await;
+    let max_connections = MAX_CONNECTIONS.to_string();
+    let daemon = Daemon::start(&[("ARUSTIO_GRPC__CONNECTIONS", &max_connections)]);
+    let mut good = connect_metadata(&daemon).await.unwrap();
+    let (descriptors, memory) = (daemon.open_descriptors(), daemon.resident_memory());
+
+    let peers = open_connections(daemon.address("grpc"), flood_size()).await;
+    let open_descriptors = daemon.open_descriptors();
+    assert!(
+        open_descriptors <= descriptors + MAX_CONNECTIONS + DESCRIPTOR_SLACK,
+        "{open_descriptors}"
+    );
+    good.hello(HelloRequest::default()).await.unwrap();
+    // A client over the connection limit gets an error immediately, so it can retry.
+    let rejected = timeout(TEST_TIMEOUT, connect_metadata(&daemon))
+        .await
+        .unwrap();
+    assert!(rejected.is_err(), "all places are taken");
+    // The accepted connections send nothing, so the server closes them.
+    let received = stream::iter(peers)
+        .map(read_until_closed)
+        .buffer_unordered(FLOOD_CONNECTIONS);
+    received.collect::<Vec<_>>().await;
+    let memory_growth = daemon.resident_memory().saturating_sub(memory);
+    assert!(memory_growth < MAX_MEMORY_GROWTH, "{memory_growth} bytes");
+    wait_until("their descriptors are given back", || {
+        daemon.open_descriptors() <= descriptors + DESCRIPTOR_SLACK
+    })
+    .await;
+    good.hello(HelloRequest::default()).await.unwrap();
+    connect_metadata(&daemon).await.unwrap();
+    let log = daemon.log();
+    let full = log.matches("all connections are taken").count();
+    assert!((1..10).contains(&full), "{log}");
+    daemon.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_backs_off_while_out_of_descriptors_and_then_recovers() {
+    let _guard = FLOOD_LOCK.lock().await;
+    for port in ["grpc", "frames", "http"] {
+        let daemon = Daemon::with_descriptor_limit(
+            LOW_DESCRIPTOR_LIMIT,
+            &[
+                ("ARUSTIO_BLOCK__MEMORY__MEMFD", "false"),
+                ("ARUSTIO_BLOCK__DISK__CAPACITY", "0"),
+            ],
+        );
+        let mut good = daemon.peer().await;
+        let stored = good.request(whole_write(&key(1, 0), LENGTH)).await.unwrap();
+        assert_eq!(stored.0.status, Status::Ok);
+        let connect = |_| TcpStream::connect(daemon.address(port).to_owned());
+        let peers = stream::iter(0..LOW_DESCRIPTOR_LIMIT + CONNECT_BATCH / 2)
+            .map(connect)
+            .buffer_unordered(CONNECT_BATCH);
+        let mut peers: Vec<_> = peers.collect().await;
+        if port != "http" {
+            wait_until("no descriptor is left", || {
+                daemon.log().contains("cannot take a connection")
+            })
+            .await;
+        }
+        let before = daemon.cpu_time();
+        let second = Duration::from_secs(1);
+        sleep(second).await;
+        let used = daemon.cpu_time() - before;
+        assert!(used < second / 2, "{port}: {used:?} of a second");
+        let (response, payload) = good.request(read(&key(1, 0), 0, 1 << 20)).await.unwrap();
+        assert_eq!((response.status, payload.len()), (Status::Ok, LENGTH));
+        peers.clear();
+        wait_until("their descriptors are given back", || {
+            daemon.open_descriptors() < LOW_DESCRIPTOR_LIMIT / 2
+        })
+        .await;
+        connect_metadata(&daemon).await.unwrap();
+        daemon.peer().await;
+        daemon.metric("arustio_meta_leading").await;
+        daemon.stop();
+    }
+}

@@ -1,0 +1,165 @@
+//! P5: a write's intent stays pending until none of its requests can still reach the store.
+//!
+//! In these tests the writer stays alive, and its requests are executed late or cannot be undone.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arustio_client::{
+    ArustioFileSystem, Builder, ClientConfig, CreateOptions, ErrorKind, FileSystem,
+};
+use arustio_testkit::s3::{FaultAction, FaultRule, S3Operation};
+use arustio_testkit::test_cluster::{BUCKET, TestCluster, p};
+use arustio_types::{ManualClock, SystemClock, Timestamp, WallClock as _};
+use bytes::Bytes;
+
+use crate::clients::{
+    FileSystemExt as _, SHORT_SESSION_TTL, assert_fails, client_with_notices, multipart_content,
+};
+
+/// Returns the default time for which a store may still execute a request after its deadline.
+fn default_late_request() -> Duration {
+    ClientConfig::default().late_request
+}
+
+/// The delay after which the store executes a late request: past the deadline of its sender, whose
+/// session TTL is [`SHORT_SESSION_TTL`], but long before the request expires.
+const ARRIVAL_DELAY: Duration = Duration::from_secs(8);
+
+async fn short_session_client(cluster: &TestCluster, late_request: Duration) -> ArustioFileSystem {
+    let configure = |config: &mut ClientConfig| {
+        config.session_ttl = SHORT_SESSION_TTL;
+        config.late_request = late_request;
+    };
+    cluster.client_with(configure).await
+}
+
+fn create_upload_fault(action: FaultAction) -> FaultRule {
+    FaultRule::new(action).on(S3Operation::CreateMultipartUpload)
+}
+
+#[tokio::test]
+async fn w3_intent_stays_pending_if_its_upload_cannot_be_aborted() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let writing = short_session_client(&cluster, Duration::ZERO).await;
+    cluster.fault(create_upload_fault(FaultAction::ApplyThenReset).times(1));
+    cluster.fault(FaultRule::new(FaultAction::SlowDown).on(S3Operation::AbortMultipartUpload));
+    writing
+        .write("/data/f", &multipart_content())
+        .await
+        .unwrap_err();
+    // Closing waits until the failed writer has stopped its cleanup attempts.
+    writing.close().await.unwrap();
+    assert_eq!(cluster.bucket().uploads(BUCKET).len(), 1);
+    assert_eq!(fs.pending_ops().await.len(), 1);
+    cluster.s3.faults().clear();
+    fs.take_over_all().await;
+    assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    assert!(!fs.exists("/data/f").await);
+}
+
+#[tokio::test]
+async fn w3_lost_upload_is_found_and_aborted_despite_clock_skew() {
+    const CLOCK_SKEW_MS: i64 = 10 * 60 * 1000;
+    let (cluster, fs) = TestCluster::mounted().await;
+    for skew_ms in [-CLOCK_SKEW_MS, CLOCK_SKEW_MS] {
+        let skewed_now = SystemClock.now().millis() + skew_ms;
+        let clock = ManualClock::new(Timestamp::from_millis(skewed_now));
+        let config = ClientConfig {
+            late_request: Duration::ZERO,
+            // Closing waits until the lost request can no longer reach the store.
+            session_ttl: Duration::from_secs(10),
+            ..cluster.client_config()
+        };
+        let builder = Builder::new().config(config);
+        let writing = builder.clock(Arc::new(clock)).connect().await.unwrap();
+        cluster.fault(create_upload_fault(FaultAction::ApplyThenReset).times(1));
+        writing
+            .overwrite("/data/f", &multipart_content())
+            .await
+            .unwrap();
+        writing.close().await.unwrap();
+        assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    }
+    assert!(fs.exists("/data/f").await);
+}
+
+#[tokio::test]
+async fn p5_upload_that_is_created_after_its_writer_failed_is_aborted() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let writing = short_session_client(&cluster, default_late_request()).await;
+    cluster.fault(create_upload_fault(FaultAction::DelayApply(ARRIVAL_DELAY)).times(1));
+    cluster.fault(create_upload_fault(FaultAction::SlowDown).skip(1));
+    cluster.s3.stats().reset();
+    writing
+        .write("/data/f", &multipart_content())
+        .await
+        .unwrap_err();
+    writing.close().await.unwrap();
+    fs.take_over_all().await;
+    let stats = cluster.s3.stats().snapshot();
+    assert_eq!(stats.requests(S3Operation::AbortMultipartUpload), 1);
+    assert_eq!(cluster.bucket().uploads(BUCKET), []);
+}
+
+#[tokio::test]
+async fn p5_write_dropped_during_upload_creation_waits_and_aborts_the_upload() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let writing = cluster.client().await;
+    let delay = FaultAction::DelayApply(Duration::from_millis(300));
+    let rule = cluster.fault(create_upload_fault(delay));
+    cluster.s3.stats().reset();
+    let path = p("/data/f");
+    let created = writing.create(&path, CreateOptions::default()).await;
+    let mut writer = created.unwrap();
+    let sending = tokio::spawn(async move { writer.write(Bytes::from(multipart_content())).await });
+    cluster.wait_for_fault(rule).await;
+    sending.abort();
+    assert!(sending.await.unwrap_err().is_cancelled());
+    writing.close().await.unwrap();
+    let stats = cluster.s3.stats().snapshot();
+    assert_eq!(stats.requests(S3Operation::AbortMultipartUpload), 1);
+    assert_eq!(cluster.bucket().uploads(BUCKET), []);
+    assert_eq!(fs.pending_ops().await, []);
+}
+
+#[tokio::test]
+async fn p5_write_in_doubt_is_recovered_only_after_its_request_has_expired() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    let writing = short_session_client(&cluster, default_late_request()).await;
+    let put = FaultRule::new(FaultAction::DelayApply(ARRIVAL_DELAY)).on(S3Operation::PutObject);
+    let put = cluster.fault(put.key_prefix("f").times(1));
+    let writer = writing.clone();
+    let written = tokio::spawn(async move { writer.write("/data/f", "late").await });
+    cluster.wait_for_fault(put).await;
+    let head_fault = FaultRule::new(FaultAction::SlowDown).on(S3Operation::HeadObject);
+    let head_fault = cluster.fault(head_fault.key_prefix("f"));
+    assert_fails(written.await.unwrap(), ErrorKind::Unknown);
+    cluster.s3.faults().remove(head_fault);
+    // A client may resume its own pending operation immediately, but must not complete it too
+    // early.
+    writing.take_over_all().await;
+    assert_eq!(fs.read("/data/f").await.unwrap(), "late");
+}
+
+#[tokio::test]
+async fn p5_rejected_delete_waits_for_concurrent_requests_that_are_in_doubt() {
+    let (cluster, fs) = TestCluster::mounted().await;
+    fs.write("/data/d/a", "a").await.unwrap();
+    fs.write("/data/d/b", "b").await.unwrap();
+    // This key cannot appear in a `DeleteObjects` request, so each object is deleted individually.
+    fs.write("/data/d/\u{1}", "c").await.unwrap();
+    let short_session = |config: &mut ClientConfig| config.session_ttl = SHORT_SESSION_TTL;
+    let (removing, notices) = client_with_notices(&cluster, short_session).await;
+    let delete = |action| FaultRule::new(action).on(S3Operation::DeleteObject);
+    cluster.fault(delete(FaultAction::SlowDown).key_prefix("d/a"));
+    let lost = cluster.fault(delete(FaultAction::Hang).key_prefix("d/b"));
+    assert_fails(removing.rm_r("/data/d").await, ErrorKind::Unavailable);
+    assert!(cluster.s3.faults().hits(lost) > 0);
+    let reports_wait = |line: &String| line.contains("unanswered request") && line.contains("d/b");
+    assert!(
+        notices.lines().iter().any(reports_wait),
+        "{:?}",
+        notices.lines()
+    );
+}
